@@ -1,153 +1,294 @@
-//! A client that takes as much as it can. Its access token allows only locks below `hostile/`, so
-//! that the other clients should hardly notice it.
+//! A client that takes as much as it can. Its access token allows only locks and rings below
+//! `hostile/`, so the other clients should hardly notice it.
+//!
+//! Most attacks prepare their requests once, and repeat them. So they leave the CPU to the nodes.
 
+use std::future::pending;
 use std::io;
 use std::time::Duration;
 
-use serde_json::json;
+use clap::ValueEnum;
+use rand::seq::IndexedRandom;
+use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt, copy, sink};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::{Api, Cluster};
+use crate::{Api, Cluster, random};
 
-/// The access token of the hostile client, as a section of the configuration.
-pub const TOKEN_SECTION: &str = "[[tokens]]\nname = \"hostile\"\n\
-    sha256 = \"8f383ccddc6f17eb57a96c711523e4a8072d8e791b4a773ea0153e0d993d03e1\"\n\
-    rules = [{ locks = \"hostile/*\", allow = [\"read\", \"lock\"] }]\n";
+/// The access tokens of the hostile client, as sections of the configuration.
+pub(crate) const TOKEN_SECTIONS: &str = r#"
+[[tokens]]
+name = "hostile"
+sha256 = "8f383ccddc6f17eb57a96c711523e4a8072d8e791b4a773ea0153e0d993d03e1"
+rules = [
+    { locks = "hostile/*", allow = ["read", "lock"] },
+    { rings = "hostile/*", allow = ["read", "lock"] },
+]
+
+[[tokens]]
+name = "limited"
+sha256 = "7b508dace774f8adc1b121c1812b740904be6dfd37e3b5e3579bc81fbf6f5553"
+rules = [{ locks = "hostile/*", allow = ["lock"] }]
+sessions_max = 10
+"#;
 const TOKEN: &str = "hostile";
-/// The connections of an attack.
-const CONNECTIONS: u64 = 24;
-/// Then a connection without progress is closed, and another one opened.
-const CONNECTED_FOR: Duration = Duration::from_secs(2);
+/// The token with a quota. It is also the owner of its sessions.
+pub(crate) const LIMITED: &str = "limited";
+/// Its quota.
+pub(crate) const LIMITED_SESSIONS_MAX: usize = 10;
+/// Then a connection is closed, and starts again. Its leases have the same TTL.
+const CONNECTED_MS: u64 = 10_000;
 
-/// What the client does with each connection.
-#[derive(Clone, Copy, Debug)]
+/// What the client does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Attack {
-    /// Acquires many locks with long names at once.
+    /// 64 connections acquire 1,024 locks each
     ManyLocks,
-    /// Sends many requests before it reads a response.
+    /// 200 connections do so, with names of 500 bytes
+    LongNames,
+    /// 100 connections acquire locks without waiting for the responses
     Pipeline,
-    /// Requests long lists, and reads none.
+    /// 100 connections read and request a lock with 4,000 shared holders
+    SharedLock,
+    /// 120 connections list 10,000 leases with values of 1 KB, and read nothing
     UnreadLists,
-    /// Announces long bodies, and does not finish them.
+    /// 2,000 connections read the histories of locks
+    History,
+    /// 40 connections open sessions in batches, with a quota of 10
+    Batches,
+    /// 40 connections release locks that they do not hold, in batches
+    Releases,
+    /// 64 connections create rings, and look up keys of 30 KB
+    Rings,
+    /// 900 connections do not finish bodies of 1 MB
     UnfinishedBodies,
-    /// Sends deeply nested JSON.
+    /// 24 connections send deeply nested JSON
     Nested,
-    /// Runs scripts that never end, and deletes those of others.
+    /// 1,200 connections without a token send nothing
+    Idle,
+    /// 24 connections run endless and random scripts, and delete all scripts
     Scripts,
-    /// Publishes messages, and does not read those that it has subscribed to.
+    /// 24 connections publish messages, or subscribe to them and read nothing
     Messages,
 }
 
 impl Attack {
-    /// All of them.
-    pub const ALL: [Self; 7] = [
-        Self::ManyLocks,
-        Self::Pipeline,
-        Self::UnreadLists,
-        Self::UnfinishedBodies,
-        Self::Nested,
-        Self::Scripts,
-        Self::Messages,
-    ];
+    /// All attacks.
+    #[must_use]
+    pub fn all() -> &'static [Self] {
+        Self::value_variants()
+    }
 
     /// Attacks all nodes until the result is dropped. The cluster must have the
-    /// [token](TOKEN_SECTION).
-    #[must_use]
-    pub fn start(self, cluster: &Cluster) -> JoinSet<()> {
+    /// [tokens](TOKEN_SECTIONS).
+    pub(crate) fn start(self, cluster: &Cluster, connections_max: usize) -> JoinSet<()> {
         let ids: Vec<u64> = cluster.ids().collect();
+        let nodes = ids.into_iter().cycle();
         let mut connections = JoinSet::new();
-        for (nth, node) in (0..CONNECTIONS).zip(ids.into_iter().cycle()) {
+        for (nth, node) in nodes
+            .take(self.connections().min(connections_max))
+            .enumerate()
+        {
             let api = cluster.api(node).with_token(TOKEN);
             let redis = cluster.redis(node).to_owned();
             connections.spawn(async move {
                 loop {
+                    let connection = self.run(&api, &redis, nth);
                     // Many of these fail, as they should.
-                    let _ = timeout(CONNECTED_FOR, self.run(&api, &redis, nth)).await;
-                    sleep(Duration::from_millis(1)).await;
+                    let _ = timeout(Duration::from_millis(CONNECTED_MS), connection).await;
+                    sleep(Duration::from_millis(100)).await;
                 }
             });
         }
         connections
     }
 
-    async fn run(self, api: &Api, redis: &str, nth: u64) -> io::Result<()> {
-        let head = |method: &str, path: &str, length: usize| {
-            format!(
-                "{method} {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {TOKEN}\r\n\
-                 content-type: application/json\r\ncontent-length: {length}\r\n\r\n"
-            )
-        };
+    const fn connections(self) -> usize {
         match self {
-            Self::ManyLocks => {
-                let session = many_locks(api, nth).await?;
-                let _ = api.delete(&format!("/v1/sessions/{session}")).await;
-                Ok(())
-            }
-            Self::Pipeline => {
-                let body = json!({"ttl_ms": 1_000, "value": "x".repeat(1_000)}).to_string();
-                let acquire = |at| {
-                    let path = format!("/v1/locks/hostile%2F{nth}-{at}/acquire");
-                    head("POST", &path, body.len()) + &body
-                };
-                let requests: String = (0..100).map(acquire).collect();
-                send(api.address(), requests.as_bytes(), true).await
-            }
-            Self::UnreadLists => {
-                many_locks(api, nth).await?;
-                let list = head("GET", "/v1/locks?prefix=hostile/&limit=1000", 0);
-                send(api.address(), list.repeat(100).as_bytes(), false).await
-            }
-            Self::UnfinishedBodies => {
-                let begun = head("POST", "/v1/sessions", 1_000_000) + &" ".repeat(900_000);
-                send(api.address(), begun.as_bytes(), true).await
-            }
-            Self::Nested => {
-                let body = "[".repeat(1_000_000);
-                let request = head("POST", "/v1/sessions", body.len()) + &body;
-                send(api.address(), request.as_bytes(), true).await
-            }
-            Self::Scripts => {
-                let endless = "EVAL \"while true do end\" 1 hostile/x\r\nSCRIPT FLUSH\r\n";
-                let requests = format!("AUTH {TOKEN}\r\n{}", endless.repeat(50));
-                send(redis, requests.as_bytes(), true).await
-            }
-            Self::Messages => {
-                let publish = format!("PUBLISH hostile/x {}\r\n", "x".repeat(1_000));
-                let (request, reads) = match nth % 2 {
-                    0 => ("SUBSCRIBE hostile/x\r\n".to_owned(), false),
-                    _ => (publish.repeat(100), true),
-                };
-                let requests = format!("AUTH {TOKEN}\r\n{request}");
-                send(redis, requests.as_bytes(), reads).await
-            }
+            Self::Nested | Self::Scripts | Self::Messages => 24,
+            Self::Batches | Self::Releases => 40,
+            Self::ManyLocks | Self::Rings => 64,
+            Self::Pipeline | Self::SharedLock => 100,
+            Self::UnreadLists => 120,
+            Self::LongNames => 200,
+            Self::UnfinishedBodies => 900,
+            Self::Idle => 1_200,
+            Self::History => 2_000,
         }
     }
+
+    async fn run(self, api: &Api, redis: &str, nth: usize) -> io::Result<()> {
+        let (address, first, repeated) = match self {
+            Self::Scripts => (redis, command(&["AUTH", TOKEN]), scripts(nth)),
+            Self::Messages if nth.is_multiple_of(2) => {
+                let subscribe = command(&["AUTH", TOKEN]) + &command(&["SUBSCRIBE", "hostile/x"]);
+                return send_unread(redis, &subscribe).await;
+            }
+            Self::Messages => {
+                let publish = command(&["PUBLISH", "hostile/x", &"x".repeat(1_000)]);
+                (redis, command(&["AUTH", TOKEN]), publish.repeat(100))
+            }
+            Self::ManyLocks => return many_locks(api, nth, "").await,
+            Self::LongNames => return many_locks(api, nth, &"x".repeat(480)).await,
+            Self::Pipeline => (api.address(), String::new(), leases(nth, 100, 1_000)),
+            Self::SharedLock => {
+                let path = "/v1/locks/hostile%2Fshared";
+                let acquire = |body| post(&format!("{path}/acquire"), &body);
+                let share = acquire(
+                    json!({"mode": "shared", "ttl_ms": CONNECTED_MS, "value": "x".repeat(100)}),
+                );
+                let read = get(&format!("{path}?consistency=stale"));
+                let requests = read.repeat(20) + &acquire(json!({}));
+                (api.address(), share.repeat(40), requests.repeat(10))
+            }
+            Self::UnreadLists => {
+                let lists = get("/v1/locks?prefix=hostile/&limit=1000").repeat(100);
+                return send_unread(api.address(), &(leases(nth, 84, CONNECTED_MS) + &lists)).await;
+            }
+            Self::History => {
+                let history = get(&format!("/v1/locks/hostile%2F{nth}-0/history?limit=1000"));
+                (api.address(), leases(nth, 1, 1_000), history)
+            }
+            Self::Batches => {
+                let open = json!({"path": "/v1/sessions", "body": {"owner": LIMITED}});
+                (api.address(), String::new(), batch(LIMITED, open))
+            }
+            Self::Releases => {
+                let body = json!({"session": open(api).await?, "fence": 1});
+                let release = json!({"path": "/v1/locks/hostile%2Fx/release", "body": body});
+                (api.address(), String::new(), batch(TOKEN, release))
+            }
+            Self::Rings => {
+                let ring = format!("/v1/rings/hostile%2F{nth}");
+                let member = json!({"session": open(api).await?, "weight": 16}).to_string();
+                let join = head("PUT", &format!("{ring}/members/a"), TOKEN, member.len());
+                let lookup = get(&format!("{ring}/lookup?key={}", "x".repeat(30_000)));
+                (api.address(), String::new(), join + &member + &lookup)
+            }
+            Self::UnfinishedBodies => {
+                let begun = head("POST", "/v1/sessions", TOKEN, 1_000_000) + &" ".repeat(900_000);
+                return send_unread(api.address(), &begun).await;
+            }
+            Self::Nested => {
+                let body = format!("{{\"owner\":{}", "[".repeat(1_000_000));
+                let request = head("POST", "/v1/sessions", TOKEN, body.len()) + &body;
+                (api.address(), String::new(), request)
+            }
+            Self::Idle => return send_unread(api.address(), "").await,
+        };
+        flood(address, &first, &repeated).await
+    }
 }
 
-/// Acquires many locks at once, with long names. Returns their session.
-async fn many_locks(api: &Api, nth: u64) -> io::Result<String> {
-    let opened = api.post("/v1/sessions", json!({"ttl_ms": 5_000})).await;
-    let opened = opened.map_err(io::Error::other)?;
-    let session = opened.body["session"].as_str().unwrap_or_default();
-    let name = |at| format!("hostile/{nth}/{at}/{}", "x".repeat(400));
-    let locks: Vec<_> = (0..100).map(|at| json!({"lock": name(at)})).collect();
-    let all = json!({"session": session, "locks": locks});
-    let acquired = api.post("/v1/acquire", all).await;
-    acquired.map_err(io::Error::other)?;
-    Ok(session.to_owned())
+/// Acquires 1,024 locks with as few calls as possible, and closes their session. Then again.
+async fn many_locks(api: &Api, nth: usize, suffix: &str) -> io::Result<()> {
+    let lock = |at| format!("{{\"lock\":\"hostile/{nth}/{at}/{suffix}\"}}");
+    let locks: Vec<_> = (0..1_024).map(lock).collect();
+    loop {
+        let session = open(api).await?;
+        let mut requests = String::new();
+        for locks in locks.chunks(128) {
+            let body = format!("{{\"session\":{session},\"locks\":[{}]}}", locks.join(","));
+            requests += &(head("POST", "/v1/acquire", TOKEN, body.len()) + &body);
+        }
+        let session = session.as_str().unwrap_or_default();
+        let close = head("DELETE", &format!("/v1/sessions/{session}"), TOKEN, 0);
+        requests += &close.replace("host: x", "host: x\r\nconnection: close");
+        flood(api.address(), &requests, "").await?;
+    }
 }
 
-/// Sends bytes on a new connection, which stays open until the node closes it.
-async fn send(address: &str, bytes: &[u8], reads: bool) -> io::Result<()> {
+/// Opens a session, and returns its id.
+async fn open(api: &Api) -> io::Result<Value> {
+    let opened = api.post("/v1/sessions", json!({"ttl_ms": CONNECTED_MS}));
+    Ok(opened.await.map_err(io::Error::other)?.body["session"].take())
+}
+
+/// Requests for leases with values of 1 KB.
+fn leases(nth: usize, count: usize, ttl_ms: u64) -> String {
+    let body = json!({"ttl_ms": ttl_ms, "value": "x".repeat(1_000)});
+    let acquire = |at| post(&format!("/v1/locks/hostile%2F{nth}-{at}/acquire"), &body);
+    (0..count).map(acquire).collect()
+}
+
+/// As many copies of a request as a batch can have.
+fn batch(token: &str, request: Value) -> String {
+    let body = json!({"requests": vec![request; 256]}).to_string();
+    head("POST", "/v1/batch", token, body.len()) + &body
+}
+
+/// Scripts that never end, and random ones that are made of the expensive parts of Lua.
+fn scripts(nth: usize) -> String {
+    let functions = "unpack string.rep string.find string.gsub string.format table.concat \
+        table.sort pcall error tostring setmetatable redis.call redis.pcall redis.sha1hex";
+    let functions: Vec<_> = functions.split(' ').collect();
+    let values = "0 -1 2147483647 1e308 nil t f KEYS[1] 'set' '(.-)*b' '%99s' ('a'):rep(99999)";
+    let values: Vec<_> = values.split(' ').collect();
+    let mut rng = random::numbers(nth as u64, "scripts");
+    let mut pick = |words: &[&'static str]| words.choose(&mut rng).copied().unwrap_or_default();
+    let mut requests = command(&["SCRIPT", "FLUSH"]);
+    for _ in 0..100 {
+        let random = format!(
+            "local t = {{1, 2}} t[3] = t local function f() return f() + 1 end \
+             return {}({}, {}, {})",
+            pick(&functions),
+            pick(&values),
+            pick(&values),
+            pick(&values),
+        );
+        for script in ["while true do end", &random] {
+            requests += &command(&["EVAL", script, "1", "hostile/x"]);
+        }
+    }
+    requests
+}
+
+/// A request in the Redis protocol.
+fn command(words: &[&str]) -> String {
+    let bulk = |word: &&str| format!("${}\r\n{word}\r\n", word.len());
+    format!("*{}\r\n", words.len()) + &words.iter().map(bulk).collect::<String>()
+}
+
+fn head(method: &str, path: &str, token: &str, length: usize) -> String {
+    format!(
+        "{method} {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\n\
+         content-type: application/json\r\ncontent-length: {length}\r\n\r\n"
+    )
+}
+
+fn get(path: &str) -> String {
+    head("GET", path, TOKEN, 0)
+}
+
+fn post(path: &str, body: &Value) -> String {
+    let body = body.to_string();
+    head("POST", path, TOKEN, body.len()) + &body
+}
+
+/// Sends `first`, and then `repeated` as fast as the node takes it. Reads all responses, until the
+/// node closes the connection.
+async fn flood(address: &str, first: &str, repeated: &str) -> io::Result<()> {
     let mut connection = TcpStream::connect(address).await?;
     let (mut responses, mut requests) = connection.split();
-    requests.write_all(bytes).await?;
-    match reads {
-        true => drop(copy(&mut responses, &mut sink()).await?),
-        false => std::future::pending().await,
+    let send = async {
+        requests.write_all(first.as_bytes()).await?;
+        while !repeated.is_empty() {
+            requests.write_all(repeated.as_bytes()).await?;
+        }
+        pending().await
+    };
+    let mut sink = sink();
+    tokio::select! {
+        failed = send => failed,
+        read = copy(&mut responses, &mut sink) => read.map(drop),
     }
-    Ok(())
+}
+
+/// Sends requests, and keeps the connection open without reading from it.
+async fn send_unread(address: &str, requests: &str) -> io::Result<()> {
+    let mut connection = TcpStream::connect(address).await?;
+    connection.write_all(requests.as_bytes()).await?;
+    pending().await
 }

@@ -7,7 +7,8 @@
 //! Reading order: [`Cluster`] (used by tests), `node` (one process), [`link`] (the network between
 //! nodes), `nemesis` (faults), `workload` (what clients do), `client`, `resource` (what the locks
 //! protect), [`history`] (requests and responses), [`checker`] (rules), `run` (a complete run),
-//! `report`, [`cli`].
+//! `report`, `hostile` (attacks of a client), [`isolation`] (what other clients notice of them),
+//! [`cli`].
 
 mod api;
 pub mod checker;
@@ -16,7 +17,8 @@ mod client;
 mod clock;
 mod cluster;
 pub mod history;
-pub mod hostile;
+mod hostile;
+pub mod isolation;
 pub mod link;
 mod nemesis;
 mod node;

@@ -41,13 +41,6 @@ impl Caller {
         Self::of_nodes(cluster, cluster.ids())
     }
 
-    pub(crate) fn with_token(cluster: &Cluster, token: &str) -> Self {
-        let apis = cluster.ids().map(|id| cluster.api(id).with_token(token));
-        Self {
-            apis: apis.collect(),
-        }
-    }
-
     pub(crate) fn of_nodes(cluster: &Cluster, ids: impl IntoIterator<Item = u64>) -> Self {
         let apis = ids.into_iter().map(|id| cluster.api(id)).collect();
         Self { apis }

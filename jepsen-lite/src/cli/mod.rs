@@ -1,6 +1,7 @@
 //! The command line. CI relies on the exit codes, which `EXIT_CODES` describes.
 
 mod host;
+mod isolation;
 mod plant;
 mod run;
 
@@ -58,6 +59,8 @@ enum Command {
     Plant(plant::Args),
     /// Run a cluster under faults, and test whether your own program loses data
     Host(host::Args),
+    /// Measure whether a hostile client can harm another one
+    Isolation(isolation::Args),
     /// Run some of the clients of a workload (internal)
     #[command(hide = true)]
     Worker {
@@ -97,6 +100,7 @@ fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Run(args) => runtime.block_on(until_interrupted(run::run(args))),
         Command::Plant(args) => runtime.block_on(until_interrupted(plant::run(args))),
         Command::Host(args) => runtime.block_on(host::run(args)),
+        Command::Isolation(args) => runtime.block_on(until_interrupted(isolation::run(args))),
         Command::Check { history } => {
             let properties = checker::check(&History::read(&history)?);
             say_properties(&properties);
@@ -187,12 +191,12 @@ fn choices<T: ValueEnum>(what: &str) -> String {
     let mut help = format!("{what}: `all`, `none`, or some of");
     for value in T::value_variants().iter().filter_map(T::to_possible_value) {
         let about = value.get_help().map(ToString::to_string);
-        help += &format!("\n{:<12} {}", value.get_name(), about.unwrap_or_default());
+        help += &format!("\n{:<17} {}", value.get_name(), about.unwrap_or_default());
     }
     help
 }
 
-/// Parses the names of workloads or nemeses.
+/// Parses the names of workloads, nemeses or attacks.
 fn selection<T: ValueEnum>(what: &str, names: &[String]) -> anyhow::Result<Vec<T>> {
     if names.iter().any(|name| name == "all") {
         return Ok(T::value_variants().to_vec());

@@ -20,6 +20,8 @@ use crate::hostile::Attack;
 const SYNC_DELAY: Duration = Duration::from_millis(400);
 /// Time limit for a node to exit after its writes began to fail.
 const EXIT_WITHIN: Duration = Duration::from_secs(60);
+/// Few, because the workloads and the other faults need the machine, too.
+const HOSTILE_CONNECTIONS: usize = 24;
 
 impl Faults<'_> {
     /// Slows down the flushes of all nodes, or makes the writes of one node fail.
@@ -37,8 +39,9 @@ impl Faults<'_> {
 
     /// Lets a client take as much as it can.
     pub(super) async fn attack(&mut self, hold: Duration) -> anyhow::Result<String> {
-        let attack = Attack::ALL[self.rng.random_range(0..Attack::ALL.len())];
-        let attacking = attack.start(&self.target.cluster());
+        let attacks = Attack::all();
+        let attack = attacks[self.rng.random_range(0..attacks.len())];
+        let attacking = attack.start(&self.target.cluster(), HOSTILE_CONNECTIONS);
         sleep(hold).await;
         drop(attacking);
         Ok(format!("attack: {attack:?}"))
@@ -90,7 +93,7 @@ async fn slow_disk(target: &Target, hold: Duration) -> anyhow::Result<String> {
     let ids: Vec<u64> = target.cluster().ids().collect();
     for id in ids {
         let pid = target.cluster().pid(id)?;
-        tracers.push(Tracer::attach(pid).await?);
+        tracers.push(Tracer::attach(pid, "fdatasync").await?);
     }
     let from = target.now();
     // Long enough for several flushes.
@@ -111,15 +114,16 @@ async fn check_exit(target: &Target, id: u64, what: String, within: Duration) {
     target.damaged.lock().push((what, serves));
 }
 
-/// An strace process that delays each fdatasync of a node. It needs no root privileges if the
+/// An strace process that delays some system calls of a node. It needs no root privileges if the
 /// system allows processes to trace others of the same user.
-struct Tracer(Child);
+pub(crate) struct Tracer(Child);
 
 impl Tracer {
-    async fn attach(pid: u32) -> anyhow::Result<Self> {
-        let inject = format!("inject=fdatasync:delay_enter={}", SYNC_DELAY.as_micros());
+    /// `calls` are separated by commas.
+    pub(crate) async fn attach(pid: u32, calls: &str) -> anyhow::Result<Self> {
+        let inject = format!("inject={calls}:delay_enter={}", SYNC_DELAY.as_micros());
         let tracer = Command::new("strace")
-            .args(["-f", "-q", "-e", "trace=fdatasync", "-e", &inject])
+            .args(["-f", "-q", "-e", &format!("trace={calls}"), "-e", &inject])
             .args(["-o", "/dev/null", "-p", &pid.to_string()])
             .stdin(Stdio::null())
             .stdout(Stdio::null())

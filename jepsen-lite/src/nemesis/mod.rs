@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::history::Event;
 use crate::{hostile, random};
 
-pub(crate) use machine::clock_environment;
+pub(crate) use machine::{Tracer, clock_environment};
 pub(crate) use target::{ClientProcess, Target};
 
 /// A fault that has ended.
@@ -127,7 +127,7 @@ impl Nemesis {
 /// What these faults need in the configuration of the nodes.
 pub(crate) fn sections(kinds: &[Nemesis]) -> &'static str {
     match kinds.contains(&Nemesis::Hostile) {
-        true => hostile::TOKEN_SECTION,
+        true => hostile::TOKEN_SECTIONS,
         false => "",
     }
 }
