@@ -30,6 +30,7 @@ mod tests;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
@@ -81,6 +82,9 @@ impl HistoryError {
     }
 }
 
+/// If this many events wait for the thread, the queue is full, too. With the longest names, they
+/// take about 100 MB.
+const QUEUED_EVENTS_MAX: usize = 128 * 1024;
 /// How long to wait for the thread. If it takes longer, the disk has failed, and sled may wait for
 /// it forever. The history then stays unavailable until the next start.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -137,15 +141,16 @@ impl History {
     /// full, the events are dropped, which causes a gap.
     pub fn record(&self, after: u64, up_to: u64, events: Events) {
         assert!(after <= up_to, "revisions {after} to {up_to}");
-        let recorded = Recorded {
+        let (queued, count) = (&self.shared.queued_events, (*events).as_ref().len());
+        let job = Job::Record(Recorded {
             after,
             up_to,
             events,
-        };
-        match self.jobs.try_send(Job::Record(recorded)) {
-            Ok(()) => {}
-            Err(TrySendError::Full(_)) => self.shared.note_dropped(up_to),
-            Err(TrySendError::Disconnected(_)) => {}
+        });
+        let has_room = queued.fetch_add(count, Relaxed) < QUEUED_EVENTS_MAX;
+        if !has_room || self.jobs.try_send(job).is_err() {
+            queued.fetch_sub(count, Relaxed);
+            self.shared.note_dropped(up_to);
         }
     }
 

@@ -16,7 +16,8 @@
 //! each row contains the key of the previous one, which reveals missing rows.
 //!
 //! At low load, rows are small. A new row is merged with those before it that are not longer than
-//! itself. So there are never many small rows, and each event is rewritten only a few times.
+//! itself. So there are never many small rows, and each event is rewritten only a few times. A row
+//! that thinning has emptied is removed.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -49,7 +50,8 @@ const ROW_BYTES_PER_EVENT_KEPT: u64 = 4;
 /// The most old rows that are deleted with each new one. It is more than one, so that the history
 /// shrinks after a limit was lowered.
 const ROWS_RETIRED_MAX: usize = 8;
-/// The most rows that are thinned, and examined for thinning, with each new row.
+/// The most rows that are thinned, and examined for thinning, with each new row, as long as that
+/// is enough to keep up.
 const ROWS_THINNED_MAX: usize = 4;
 const ROWS_EXAMINED_MAX: usize = 256;
 
@@ -273,29 +275,44 @@ impl Store {
             state.counts.note_excess(&self.options);
         }
         let from = state.examined.max(state.gaps.floor()) + 1;
-        let mut rows_thinned = 0;
-        let mut examined = 0;
-        for row in self
+        let (mut examined, mut rows_thinned) = (0, 0);
+        // If the previous row is empty: its key, and that of the row before it.
+        let mut empty = None;
+        let rows = self
             .db
-            .range(row::locks_key(from)..=row::locks_key(untouched))
-            .take(ROWS_EXAMINED_MAX)
-        {
-            let (key, locks) = row?;
-            examined = number(&key[1..])?;
-            if row::sums(&locks).any(|sum| state.counts.is_in_excess(sum)) {
-                self.thin_row(state, examined, batch)?;
-                rows_thinned += 1;
-            }
-            if rows_thinned == ROWS_THINNED_MAX {
+            .range(row::locks_key(from)..=row::locks_key(untouched));
+        for (nth, row) in rows.enumerate() {
+            // Soon, `retire` would delete the events of all locks.
+            let is_behind = state.events > self.options.events_max / 16 * 17;
+            let has_done_enough = rows_thinned >= ROWS_THINNED_MAX || nth >= ROWS_EXAMINED_MAX;
+            if has_done_enough && !(is_behind && state.counts.has_excess()) {
                 break;
             }
+            let (key, locks) = row?;
+            examined = number(&key[1..])?;
+            let is_busy = row::sums(&locks).any(|sum| state.counts.is_in_excess(sum));
+            if !is_busy && !locks.is_empty() && empty.is_none() {
+                continue;
+            }
+            let mut row = self.thinned_row(state, examined)?;
+            rows_thinned += usize::from(is_busy);
+            if let Some((up_to, previous)) = empty {
+                batch.remove(row::row_key(up_to));
+                batch.remove(row::locks_key(up_to));
+                row.previous = previous;
+            }
+            empty = row.events.is_empty().then_some((examined, row.previous));
+            let (bytes, locks) = row.encode()?;
+            batch.insert(row::row_key(examined), bytes);
+            batch.insert(row::locks_key(examined), locks);
         }
         // This is 0 if no row was left. Thinning then starts with the oldest one again.
         state.examined = examined;
         Ok(())
     }
 
-    fn thin_row(&self, state: &mut State, up_to: u64, batch: &mut Batch) -> Result<(), StoreError> {
+    /// A row without its events of busy locks and groups.
+    fn thinned_row(&self, state: &mut State, up_to: u64) -> Result<Row, StoreError> {
         let Some(bytes) = self.db.get(row::row_key(up_to))? else {
             return Err(StoreError::Format("a row is missing"));
         };
@@ -317,10 +334,7 @@ impl Store {
         }
         let mut row = Row::of(&kept)?;
         row.previous = Head::parse(&bytes)?.previous;
-        let (bytes, locks) = row.encode()?;
-        batch.insert(row::row_key(up_to), bytes);
-        batch.insert(row::locks_key(up_to), locks);
-        Ok(())
+        Ok(row)
     }
 
     pub(super) fn of_lock(

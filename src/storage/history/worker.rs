@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::Duration;
 
@@ -47,6 +47,8 @@ pub(super) struct Shared {
     state: Mutex<State>,
     /// The last revision whose events were dropped because the queue was full.
     dropped_up_to: AtomicU64,
+    /// The events in the queue.
+    pub(super) queued_events: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -164,7 +166,9 @@ impl Worker {
             };
             match job {
                 Ok(Job::Record(recorded)) => {
-                    self.waiting_events += (*recorded.events).as_ref().len();
+                    let count = (*recorded.events).as_ref().len();
+                    self.shared.queued_events.fetch_sub(count, Relaxed);
+                    self.waiting_events += count;
                     self.waiting.push(recorded);
                     if self.waiting_events.max(self.waiting.len()) >= ROW_EVENTS {
                         self.write();

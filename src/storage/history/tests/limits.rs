@@ -118,3 +118,29 @@ fn busy_team_loses_old_events_and_others_keep_theirs() {
         assert_eq!(page.missing.len(), 1, "{deleted}");
     }
 }
+
+/// Each row also has an event of a lock that exceeds its own limit. So thinning rewrites many rows
+/// in which it finds little to delete.
+#[test]
+fn long_flood_of_one_team_neither_displaces_others_nor_leaves_empty_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options {
+        events_max: 4_000,
+        lock_events_max: 100,
+        age_ms_max: u64::MAX,
+        ..test_options()
+    };
+    let history = open(&dir, options);
+    history.record(0, 1, Arc::new(vec![ended(1, "quiet/first")]));
+    for revision in 2..=800 {
+        let flood = (0..200).map(|nth| ended(revision, &format!("busy/{revision}/{nth}")));
+        let events: Vec<_> = flood.chain([ended(revision, "quiet/often")]).collect();
+        history.record(revision - 1, revision, Arc::new(events));
+        write_row(&history);
+    }
+    history.close();
+    let rows = database(&dir).scan_prefix(b"r").count();
+    assert!(rows < 200, "{rows} rows");
+    let first = open(&dir, options).of_lock(&lock("quiet/first"), 0, 10);
+    assert_eq!(revisions(&first.unwrap()), [1]);
+}

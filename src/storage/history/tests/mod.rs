@@ -183,24 +183,19 @@ fn unrecorded_revisions_are_reported_as_gaps() {
     assert_eq!(history.of_lock(&lock("a"), 90, 10).unwrap().missing, []);
 }
 
-#[test]
-fn full_queue_causes_a_gap_and_does_not_block() {
-    /// Events that block the thread until a gate opens.
+/// Blocks the thread with a record of revision 1, until the result is dropped.
+fn block(history: &History) -> std::sync::mpsc::Sender<()> {
     struct Slow(Mutex<std::sync::mpsc::Receiver<()>>, Vec<Event>);
     impl AsRef<[Event]> for Slow {
         fn as_ref(&self) -> &[Event] {
-            // The gate opens when its sender is dropped, and stays open.
-            assert!(self.0.lock().recv().is_err());
+            if std::thread::current().name() == Some("history") {
+                // The gate opens when its sender is dropped, and stays open.
+                assert!(self.0.lock().recv().is_err());
+            }
             &self.1
         }
     }
 
-    let dir = tempfile::tempdir().unwrap();
-    let options = Options {
-        queue_max: 4,
-        ..test_options()
-    };
-    let history = open(&dir, options);
     let (open_gate, gate) = std::sync::mpsc::channel();
     let slow = Arc::new(Slow(Mutex::new(gate), vec![ended(1, "a")]));
     history.record(0, 1, Arc::clone(&slow) as Events);
@@ -208,6 +203,33 @@ fn full_queue_causes_a_gap_and_does_not_block() {
     while slow.0.try_lock().is_some() {
         std::thread::yield_now();
     }
+    open_gate
+}
+
+#[test]
+fn few_records_with_many_events_fill_the_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let history = open(&dir, test_options());
+    let open_gate = block(&history);
+    for revision in 2..10 {
+        let events = vec![session_ended(revision); QUEUED_EVENTS_MAX / 2];
+        history.record(revision - 1, revision, Arc::new(events));
+    }
+    drop(open_gate);
+    assert_eq!(history.gaps().unwrap(), [gap(3, 9)]);
+    record(&history, 9, 10);
+    assert_eq!(revisions(&history.since(9, 10).unwrap()), [10]);
+}
+
+#[test]
+fn full_queue_causes_a_gap_and_does_not_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options {
+        queue_max: 4,
+        ..test_options()
+    };
+    let history = open(&dir, options);
+    let open_gate = block(&history);
     record(&history, 1, 1000);
     drop(open_gate);
     let page = history.since(0, usize::MAX).unwrap();
