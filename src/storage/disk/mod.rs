@@ -14,6 +14,8 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
 
 pub use faulty::{FaultDisk, Operation, Tear};
 pub use real::RealDisk;
@@ -67,9 +69,10 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync_data(&self) -> io::Result<()>;
 }
 
-/// How many zeros are written between two syncs. A larger amount would delay commits, which use the
-/// same device.
-const ZERO_BYTES_PER_SYNC: usize = 4 << 20;
+/// How many zeros are written between two syncs. Commits use the same device, and wait for them.
+const ZERO_BYTES_PER_SYNC: usize = 512 << 10;
+/// The pause after each of these syncs.
+const ZERO_PAUSE: Duration = Duration::from_millis(5);
 
 /// Fills a new file with `bytes` zeros and makes them durable. Stops early and returns `false` when
 /// `wanted` returns `false`.
@@ -95,6 +98,7 @@ pub(crate) fn zero_fill(
         )?;
         file.sync_data()?;
         at += step;
+        sleep(ZERO_PAUSE);
     }
     Ok(true)
 }
