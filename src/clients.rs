@@ -6,6 +6,8 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
@@ -30,7 +32,7 @@ pub(crate) async fn serve<C, E>(
     connect: impl Fn(TcpStream, IpAddr, Admitted) -> C,
 ) where
     C: Future<Output = Result<(), E>> + Send + 'static,
-    E: Display,
+    E: Display + Send,
 {
     let mut connections = JoinSet::new();
     loop {
@@ -46,8 +48,11 @@ pub(crate) async fn serve<C, E>(
         match (access.connections().admit(address, needs_no_token), refusal) {
             (Ok(admitted), _) => {
                 let closing = admitted.closing.clone();
+                let schedule = Arc::clone(&admitted.schedule);
                 let served = connect(stream, address, admitted);
                 connections.spawn(async move {
+                    let served = pin!(served);
+                    let served = schedule.run(served);
                     if let Some(Err(error)) = closing.run_until_cancelled(served).await {
                         tracing::debug!(%error, %address, "connection of a client failed");
                     }

@@ -7,15 +7,17 @@
 use lockring_core::{
     About, Acquire, Machine, Op, Outcome, Refusal, RingOp, Rules, Sender, SessionId, TokenId,
 };
-use tokio::time::{Instant, sleep};
+use postcard::ser_flavors::Size;
 
-use super::load::REST_MAX;
 use super::{AccessError, AccessScope, Tenant, Turn};
 use crate::config::Permission;
 use crate::service::{Acquired, Allowance, Answer, Freshness, Key, Service, ServiceError};
 
-/// An operation on more locks keeps the state machine busy for more than 0.1 ms.
+/// An operation on more locks keeps the state machine busy for more than 0.1 ms, like a change of
+/// a ring.
 const MANY_LOCKS: usize = 64;
+/// So many bytes of an operation take about as long as another lock.
+const BYTES_PER_LOCK: usize = 256;
 
 /// A client that was authenticated.
 pub(crate) struct Caller {
@@ -33,16 +35,15 @@ impl Caller {
         op: Op,
         take: impl FnOnce(Outcome) -> Result<T, Outcome>,
     ) -> Result<Answer<T>, AccessError> {
-        let is_large = op.rules().about.locks().len() > MANY_LOCKS;
-        let allowance = self.admit(&op).await?;
-        let begun = Instant::now();
-        let committed = self.service.commit_within(&allowance, key, op, take).await;
-        if is_large {
-            // The client keeps its room meanwhile, so that others get half of the time. Without a
-            // leader, operations take long, but do not keep the state machine busy.
-            sleep(begun.elapsed().min(REST_MAX)).await;
+        let is_heavy = matches!(op, Op::Ring(_)) || op.rules().about.locks().len() > MANY_LOCKS;
+        let commit = async {
+            let allowance = self.admit(&op).await?;
+            self.note(self.service.commit_within(&allowance, key, op, take).await)
+        };
+        match is_heavy {
+            true => Box::pin(self.tenant.pace(commit)).await,
+            false => commit.await,
         }
-        self.note(committed)
     }
 
     /// As [`Service::acquire`], after checking that the client may do this.
@@ -102,16 +103,16 @@ impl Caller {
     async fn admit(&self, op: &Op) -> Result<Allowance, AccessError> {
         let rules = op.rules();
         self.check_rights(&rules).await?;
-        // Others may wait for what an operation releases.
         let only_releases = match op {
             Op::Release(_) | Op::Close(_) | Op::Ring(RingOp::Release(_)) => true,
             Op::Keys(keys) => keys.only_releases(),
             _ => false,
         };
-        let room = match only_releases {
-            true => None,
-            false => Some(self.tenant.room(size_of(op)).await?),
+        let window = match only_releases {
+            true => &self.tenant.load().releases,
+            false => &self.tenant.load().changes,
         };
+        let room = Some(self.tenant.room(window, size_of(op, &rules)).await?);
         let quotas = self.tenant.quotas();
         Ok(Allowance { quotas, room })
     }
@@ -143,14 +144,8 @@ impl Caller {
 
 /// How much room an operation takes: 1 for each lock, and more for long names and values, because
 /// they take time on the disks and in the network.
-fn size_of(op: &Op) -> usize {
-    let extra = |length: usize| length.saturating_sub(64) / 32;
-    let rules = op.rules();
-    let locks = rules.about.locks().iter();
-    let names = locks.map(|lock| 1 + extra(lock.as_str().len()));
-    let values = match op {
-        Op::Keys(keys) => extra(keys.value_bytes()),
-        _ => 0,
-    };
-    names.sum::<usize>() + values
+fn size_of(op: &Op, rules: &Rules<'_>) -> usize {
+    let bytes = postcard::serialize_with_flavor(op, Size::default());
+    let bytes: usize = bytes.expect("counting bytes cannot fail");
+    rules.about.locks().len().max(1) + bytes / BYTES_PER_LOCK
 }

@@ -13,6 +13,8 @@ use tokio::task::JoinError;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::Tenant;
+use super::slice::{Schedule, Scheduler};
 use crate::config::Limits;
 
 /// For connections without an access token, the limit per address is divided by this.
@@ -61,6 +63,7 @@ pub(crate) fn log_panic(ended: Result<(), JoinError>) {
 pub(crate) struct Connections {
     limits: Limits,
     counts: Mutex<Counts>,
+    scheduler: Arc<Scheduler>,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +102,7 @@ pub(crate) struct Admitted {
     is_known: AtomicBool,
     /// Cancelled when the connection must be closed, because a new one takes its place.
     pub(crate) closing: CancellationToken,
+    pub(crate) schedule: Arc<Schedule>,
 }
 
 impl Connections {
@@ -106,6 +110,7 @@ impl Connections {
         Self {
             limits,
             counts: Mutex::default(),
+            scheduler: Arc::default(),
         }
     }
 
@@ -167,13 +172,19 @@ impl Connections {
             number,
             is_known: AtomicBool::new(is_known),
             closing,
+            schedule: Schedule::new(&self.scheduler),
         })
     }
 }
 
 impl Admitted {
     /// Records that the client has sent an access token.
-    pub(crate) fn identify(&self) {
+    pub(crate) fn identify(&self, tenant: &Tenant) {
+        self.schedule.assign(&tenant.load().slices);
+        self.count_as_known();
+    }
+
+    fn count_as_known(&self) {
         // Each request calls this. Only the first request writes to the flag.
         if self.is_known.load(Ordering::Relaxed) || self.is_known.swap(true, Ordering::Relaxed) {
             return;
@@ -185,7 +196,7 @@ impl Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         // Otherwise, a client that has never sent a token would still count as unknown.
-        self.identify();
+        self.count_as_known();
         let mut counts = self.connections.counts.lock();
         counts.total -= 1;
         if let Some(here) = counts.by_address.get_mut(&self.address) {
@@ -238,7 +249,7 @@ mod tests {
         let address = "10.0.0.1".parse().unwrap();
         let admit = || connections.admit(address, false).unwrap();
         let first = admit();
-        first.identify();
+        first.count_as_known();
         let idle = [admit(), admit()];
         let _elsewhere = connections.admit("10.0.0.2".parse().unwrap(), false);
         let new = [admit(), admit()];
@@ -255,13 +266,13 @@ mod tests {
         }));
         let admit = |from: u8| connections.admit([10, 0, 0, from].into(), false);
         let (first, second, third) = (admit(1).unwrap(), admit(2).unwrap(), admit(3).unwrap());
-        first.identify();
+        first.count_as_known();
         let fourth = admit(4).unwrap();
         let closing = [&first, &second, &third, &fourth].map(|it| it.closing.is_cancelled());
         assert_eq!(closing, [false, true, false, false]);
         drop(second);
-        third.identify();
-        fourth.identify();
+        third.count_as_known();
+        fourth.count_as_known();
         assert_eq!(admit(5).unwrap_err(), "connections");
         assert_eq!(connections.counts.lock().by_address.len(), 3);
     }

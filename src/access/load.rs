@@ -7,19 +7,24 @@
 //! one wait instead of failing.
 
 use std::ops::AddAssign;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::slice::Slices;
 use super::{AccessError, Tenant};
 use crate::service::Service;
 
-/// The locks that operations can name until they are committed.
-const LOCKS_MAX: u32 = 256;
-/// Operations that can wait until others are committed.
+/// The locks that the operations of a client with a token can name until they are committed. The
+/// operations of other clients wait for these in the log.
+pub(super) const WINDOW: u32 = 64;
+/// The same for all clients together, if no tokens are configured.
+pub(super) const WINDOW_WITHOUT_TOKENS: u32 = 256;
+/// Operations that can wait for room in a window.
 const WAITING_MAX: usize = 16 * 1024;
 /// Large requests that are in progress, and also large responses that are being sent.
 const LARGE_MAX: usize = 16;
@@ -27,13 +32,26 @@ const LARGE_MAX: usize = 16;
 /// What a client uses.
 #[derive(Debug)]
 pub(crate) struct Load {
-    locks: Arc<Semaphore>,
-    waiting: Semaphore,
+    pub(super) slices: Arc<Slices>,
+    /// For all operations but releases.
+    pub(super) changes: Window,
+    /// Releases have a window of their own, because other clients may wait for their locks.
+    pub(super) releases: Window,
     large_requests: Arc<Semaphore>,
     large_responses: Arc<Semaphore>,
     computing: Arc<Semaphore>,
+    /// When the next heavy operation may begin. Locked while one is in progress.
+    next_heavy: Mutex<Option<Instant>>,
     /// Refused requests.
     refused: AtomicU64,
+}
+
+/// Limits the operations that are not committed yet.
+#[derive(Debug)]
+pub(super) struct Window {
+    size: u32,
+    room: Arc<Semaphore>,
+    waiting: Semaphore,
 }
 
 /// Numbers for the metrics.
@@ -55,14 +73,21 @@ impl AddAssign for LoadNow {
     }
 }
 
-impl Default for Load {
-    fn default() -> Self {
-        Self {
-            locks: Arc::new(Semaphore::new(LOCKS_MAX as usize)),
+impl Load {
+    pub(super) fn new(window: u32) -> Self {
+        let window = || Window {
+            size: window,
+            room: Arc::new(Semaphore::new(window as usize)),
             waiting: Semaphore::new(WAITING_MAX),
+        };
+        Self {
+            slices: Arc::default(),
+            changes: window(),
+            releases: window(),
             large_requests: Arc::new(Semaphore::new(LARGE_MAX)),
             large_responses: Arc::new(Semaphore::new(LARGE_MAX)),
             computing: Arc::new(Semaphore::new(1)),
+            next_heavy: Mutex::default(),
             refused: AtomicU64::new(0),
         }
     }
@@ -73,7 +98,7 @@ impl Default for Load {
 pub(crate) struct Turn(Option<(Instant, Vec<OwnedSemaphorePermit>)>);
 
 /// The longest pause after something that has kept the node busy.
-pub(super) const REST_MAX: Duration = Duration::from_millis(50);
+const REST_MAX: Duration = Duration::from_millis(50);
 
 async fn acquire(semaphore: &Arc<Semaphore>, count: u32) -> OwnedSemaphorePermit {
     let permit = Arc::clone(semaphore).acquire_many_owned(count).await;
@@ -84,11 +109,15 @@ impl Tenant {
     /// What the client uses now.
     pub(crate) fn load_now(&self) -> LoadNow {
         let load = self.load();
-        LoadNow {
-            locks: LOCKS_MAX as usize - load.locks.available_permits(),
-            waiting: WAITING_MAX - load.waiting.available_permits(),
+        let mut now = LoadNow {
             refused: load.refused.load(Ordering::Relaxed),
+            ..LoadNow::default()
+        };
+        for window in [&load.changes, &load.releases] {
+            now.locks += window.size as usize - window.room.available_permits();
+            now.waiting += WAITING_MAX - window.waiting.available_permits();
         }
+        now
     }
 
     /// Counts a request that was refused because of a limit or a quota.
@@ -97,18 +126,40 @@ impl Tenant {
     }
 
     /// Waits until an operation on this many locks can be committed. An operation on more than the
-    /// limit is committed alone.
-    pub(crate) async fn room(&self, locks: usize) -> Result<OwnedSemaphorePermit, AccessError> {
-        let load = self.load();
+    /// size of the window is committed alone.
+    pub(super) async fn room(
+        &self,
+        window: &Window,
+        locks: usize,
+    ) -> Result<OwnedSemaphorePermit, AccessError> {
         let count = u32::try_from(locks).unwrap_or(u32::MAX);
-        let count = count.clamp(1, LOCKS_MAX);
-        if let Ok(room) = Arc::clone(&load.locks).try_acquire_many_owned(count) {
+        let count = count.clamp(1, window.size);
+        if let Ok(room) = Arc::clone(&window.room).try_acquire_many_owned(count) {
             return Ok(room);
         }
-        let waiting = load.waiting.try_acquire();
+        let waiting = window.waiting.try_acquire();
         let _waiting =
             waiting.map_err(|_| self.over_quota("waiting_operations", WAITING_MAX as u32))?;
-        Ok(acquire(&load.locks, count).await)
+        Ok(acquire(&window.room, count).await)
+    }
+
+    /// Commits an operation that keeps the state machine of every node busy. A client has one of
+    /// them in progress, and then pauses for twice as long, so that others get most of the time.
+    pub(super) async fn pace<T>(&self, commit: impl Future<Output = T>) -> T {
+        let mut next = self.load().next_heavy.lock().await;
+        if let Some(at) = next.filter(|at| *at > Instant::now()) {
+            sleep_until(at).await;
+        }
+        let (begun, mut commit) = (Instant::now(), pin!(commit));
+        // This remains if the client disconnects.
+        *next = Some(begun + REST_MAX);
+        if let Ok(committed) = timeout(REST_MAX, &mut commit).await {
+            *next = Some(begun + REST_MAX.min(3 * begun.elapsed()));
+            return committed;
+        }
+        // It waits for a leader or for the network, so the next one can begin.
+        drop(next);
+        commit.await
     }
 
     /// Waits until the client can send a large request.
@@ -153,13 +204,14 @@ impl Turn {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use futures_util::future::join_all;
 
     use super::*;
 
     #[tokio::test]
     async fn operations_wait_for_room() {
         let tenant = Tenant::default();
-        let room = |locks| tenant.room(locks).now_or_never();
+        let room = |locks| tenant.room(&tenant.load().changes, locks).now_or_never();
         let one = room(1).expect("there is room").unwrap();
         // This one needs all the room.
         assert!(room(5_000).is_none());
@@ -168,5 +220,28 @@ mod tests {
         assert!(room(1).is_none());
         drop(all);
         assert!(room(1).is_some());
+    }
+
+    #[tokio::test]
+    async fn releases_are_limited_but_do_not_wait_for_other_operations() {
+        let tenant = Tenant::default();
+        let load = tenant.load();
+        let _changes = tenant.room(&load.changes, 5_000).await.unwrap();
+        let rooms = std::iter::from_fn(|| tenant.room(&load.releases, 1).now_or_never());
+        let rooms: Vec<_> = rooms.take(5_000).collect();
+        assert_eq!(rooms.len(), 256);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn heavy_operations_leave_time_for_others_but_do_not_queue_behind_a_slow_one() {
+        let (tenant, begun) = (Tenant::default(), Instant::now());
+        let starts = [5, 5_000, 5].map(|ms| {
+            tenant.pace(async move {
+                let start = begun.elapsed().as_millis();
+                sleep(Duration::from_millis(ms)).await;
+                start
+            })
+        });
+        assert_eq!(join_all(starts).await, [0, 15, 65]);
     }
 }

@@ -8,6 +8,7 @@ mod connections;
 mod denied;
 mod error;
 mod load;
+mod slice;
 mod tokens;
 
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::AccessError;
-use super::load::Load;
+use super::load::{Load, WINDOW, WINDOW_WITHOUT_TOKENS};
 use crate::config::{Pattern, Permission, Quotas, Token};
 
 /// Event streams that a tenant can have open at one node: half of those that the node
@@ -38,7 +38,7 @@ impl Default for Tenant {
             permissions: vec![Permission::Read, Permission::Lock, Permission::Operate],
             ..Token::default()
         };
-        Self::new(all, None, Semaphore::MAX_PERMITS)
+        Self::new(all, None, Semaphore::MAX_PERMITS, WINDOW_WITHOUT_TOKENS)
     }
 }
 
@@ -57,17 +57,17 @@ impl Tenant {
     /// The clients with this token.
     pub(super) fn of(token: Token) -> Self {
         let token_id = TokenId::named(&token.name);
-        Self::new(token, Some(token_id), STREAMS_MAX)
+        Self::new(token, Some(token_id), STREAMS_MAX, WINDOW)
     }
 
-    fn new(token: Token, token_id: Option<TokenId>, streams_max: usize) -> Self {
+    fn new(token: Token, token_id: Option<TokenId>, streams_max: usize, window: u32) -> Self {
         let burst = f64::from(token.quotas.requests_per_second);
         Self(Arc::new(Shared {
             token,
             token_id,
             requests: Mutex::new((burst, Instant::now())),
             streams: Arc::new(Semaphore::new(streams_max)),
-            load: Load::default(),
+            load: Load::new(window),
         }))
     }
 

@@ -91,7 +91,7 @@ impl Server {
         stream: TcpStream,
         address: IpAddr,
         admitted: Admitted,
-    ) -> Result<(), Box<dyn std::error::Error>> {
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         set_up(&stream);
         let peer = |certificate| {
             Arc::new(Peer {

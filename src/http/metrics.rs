@@ -187,7 +187,7 @@ impl NodeCollector {
         let gauges: [(&str, &str, Read); 2] = [
             (
                 "lockring_token_locks_in_progress",
-                "Locks in operations that are not committed yet. At 256, further operations wait",
+                "Locks in operations that are not committed yet. At the limit, further ones wait",
                 |load| load.locks,
             ),
             (

@@ -13,10 +13,3 @@ pub(super) struct Peer {
     pub(super) certificate: Option<Certificate>,
     pub(super) admitted: Admitted,
 }
-
-impl Peer {
-    /// Records that the client has shown an access token.
-    pub(super) fn identify(&self) {
-        self.admitted.identify();
-    }
-}

@@ -14,6 +14,7 @@ use axum::routing::{MethodRouter, Route};
 use axum::{Extension, Router};
 use futures_util::{FutureExt, stream};
 use lockring_client::wire::{ErrorCode, route};
+use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 use tower::{Service as _, layer::layer_fn, service_fn};
 use tracing::Instrument;
@@ -111,6 +112,8 @@ const LARGE_BODY_BYTES: u64 = 16 * 1024;
 /// A longer response counts towards [`Tenant::large_response`].
 const LARGE_RESPONSE_BYTES: u64 = 64 * 1024;
 const PIECE_BYTES: usize = 16 * 1024;
+/// So many bytes of a response cost one unit, see [`spend_budget`].
+const BYTES_PER_UNIT: u64 = 256;
 
 /// Does what all requests have in common, and calls the handler.
 ///
@@ -130,12 +133,15 @@ fn serve(
     let length = request.body().size_hint().upper();
     // The body of a request in a batch is a part of that of the batch.
     let is_large = !served.api.in_batch && length.is_none_or(|bytes| bytes > LARGE_BODY_BYTES);
+    let is_read = request.method() == Method::GET;
     let handled = admitted.map(|tenant| {
         request.extensions_mut().insert(tenant);
         // A panic becomes an error response, except in builds where it ends the process.
         AssertUnwindSafe(handler.call(request).instrument(span)).catch_unwind()
     });
     async move {
+        // A stale read waits for nothing, so nothing else would use the budget.
+        spend_budget(u64::from(is_read)).await;
         let large_request = match &audited.tenant {
             Some(tenant) if is_large => Some(tenant.large_request().await),
             _ => None,
@@ -149,6 +155,7 @@ fn serve(
             Err(failure) => failure.into_response(),
         };
         drop(large_request);
+        spend_budget(response.body().size_hint().lower() / BYTES_PER_UNIT).await;
         let tenant = audited.tenant.as_ref().filter(|_| !served.api.in_batch);
         let response = limit_large(response, tenant).await;
         let mut response = served.api.respond(response);
@@ -160,6 +167,14 @@ fn serve(
         }
         served.latency.observe(begun.elapsed().as_secs_f64());
         Ok(response)
+    }
+}
+
+/// Uses units of the task's budget, of which tokio gives it 128 before it must yield. Otherwise, a
+/// connection with a batch or a pipeline of long responses would far exceed its time slice.
+async fn spend_budget(units: u64) {
+    for _ in 0..units.min(128) {
+        consume_budget().await;
     }
 }
 
@@ -211,7 +226,7 @@ impl Served {
             tenant = known.ok_or_else(|| unauthenticated(permission))?;
             audited.tenant = Some(tenant.clone());
             if let Some(peer) = peer {
-                peer.identify();
+                peer.admitted.identify(&tenant);
             }
             let name = |field| segment(request.uri(), field, 3);
             match scope {

@@ -126,7 +126,7 @@ pub(super) struct Connection {
 impl Connection {
     /// Records that the client has shown its access token, or needs none.
     pub(super) fn identify(&mut self, tenant: Tenant) {
-        self.admitted.identify();
+        self.admitted.identify(&tenant);
         self.tenant = Some(tenant);
     }
 }

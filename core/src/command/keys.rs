@@ -224,17 +224,6 @@ impl Keys {
         changed.clone().next().is_some() && changed.all(is_release)
     }
 
-    /// The length of all values and messages.
-    #[must_use]
-    pub fn value_bytes(&self) -> usize {
-        let values = self.steps.iter().map(|step| match &step.change {
-            Some(KeyChange::Set { value, .. }) => value.len(),
-            _ => 0,
-        });
-        let messages = self.messages.iter().map(|message| message.text.len());
-        values.chain(messages).sum()
-    }
-
     /// The session that the `nth` step opens. The ids differ in their first eight digits, which are
     /// all that other clients see.
     pub(crate) fn new_session(&self, nth: usize, ttl: Ttl) -> NewSession {
