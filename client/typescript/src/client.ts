@@ -2,11 +2,13 @@
 
 import { setMaxListeners } from "node:events";
 import os from "node:os";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { Cluster, TIMEOUT_MS } from "./cluster.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
+import { findDead } from "./life.js";
 import { Lock } from "./lock.js";
-import { lockPath, Session, type Opened } from "./session.js";
+import { isGone, lockPath, Session, type Opened } from "./session.js";
 
 const OWNER = `${os.hostname()}/${process.pid}`;
 
@@ -43,6 +45,7 @@ export interface Holder {
 export class Client {
   readonly #cluster: Cluster;
   readonly #sessions = new Set<Session>();
+  #deathsReported?: Promise<void>;
 
   /** `endpoints` are the API addresses of the nodes, in an array or separated by commas. */
   constructor(endpoints: string | string[] = "http://127.0.0.1:7420", options: ClientOptions = {}) {
@@ -98,6 +101,8 @@ export class Client {
     for (;;) {
       const opened = await this.#cluster.call<Opened>({ ...open, timeoutMs });
       const session = new Session(this.#cluster, this.#sessions, name, opened);
+      // A program that starts again after a crash gets its own old locks.
+      await (this.#deathsReported ??= this.#reportDeaths());
       try {
         return new Lock(await session.acquire({ mode, value }, endsAt, signal), session);
       } catch (error) {
@@ -108,5 +113,19 @@ export class Client {
       }
       timeoutMs = Math.max(endsAt - performance.now(), TIMEOUT_MS);
     }
+  }
+
+  /** Ends the sessions of dead processes on this machine. Waits for that for at most a second. */
+  async #reportDeaths(): Promise<void> {
+    const report = async (session: string): Promise<void> => {
+      const path = `/v1/sessions/${session}?died=true`;
+      await this.#cluster.call({ method: "DELETE", path, background: true }).catch((error) => {
+        if (!isGone(error)) throw error;
+      });
+    };
+    const reported = findDead(this.#cluster.number, report).catch(() => undefined);
+    const late = new AbortController();
+    await Promise.race([reported, sleep(1_000, undefined, { signal: late.signal })]);
+    late.abort();
   }
 }

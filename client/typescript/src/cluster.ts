@@ -58,6 +58,11 @@ export class Cluster {
     }
   }
 
+  /** The number of the cluster, after its first response. */
+  get number(): string {
+    return this.#identity?.number ?? "";
+  }
+
   /** From now on, the only calls are those that close sessions. */
   close(): void {
     this.#isClosed = true;

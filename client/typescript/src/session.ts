@@ -14,6 +14,7 @@ import { debuglog } from "node:util";
 import { bootTime } from "./clock.js";
 import type { Answer, Cluster } from "./cluster.js";
 import { LockLostError, LockTimeoutError, RefusedError, UnavailableError } from "./errors.js";
+import { beginLife } from "./life.js";
 
 const debug = debuglog("lockring");
 /** When a wait has lasted this long, the client logs who holds the lock. */
@@ -52,6 +53,8 @@ export class Session {
   readonly #ttlMs: number;
   readonly #lost = new AbortController();
   readonly #revoked = new AbortController();
+  /** Resolves to a function that removes the life file. */
+  readonly #life: Promise<() => void>;
   #fence?: number;
   /** When the session ends if it is not renewed, and when that is due, by `bootTime`. */
   #endsAt = 0;
@@ -66,6 +69,7 @@ export class Session {
     this.name = name;
     this.#id = opened.body.session;
     this.#ttlMs = opened.body.ttl_ms;
+    this.#life = beginLife(cluster.number, this.#id);
     this.#extend(opened);
     this.#tick();
   }
@@ -91,6 +95,7 @@ export class Session {
     cancelled?.addEventListener("abort", cancel);
     if (cancelled?.aborted) cancel();
     try {
+      await this.#life;
       const waitMs = (): number => Math.max(0, Math.min(endsAt - performance.now(), WAIT_MS_MAX));
       const { body } = await this.#cluster.call<{ fence: number }>({
         method: "POST",
@@ -130,7 +135,10 @@ export class Session {
 
   #close(): Promise<void> {
     clearTimeout(this.#timer);
-    return (this.#closed ??= this.#delete().finally(() => this.#sessions.delete(this)));
+    return (this.#closed ??= this.#delete().finally(async () => {
+      this.#sessions.delete(this);
+      (await this.#life)();
+    }));
   }
 
   /** Ends the session, and with it the lease or the wait. Tries this until its time is over. */
@@ -227,7 +235,7 @@ export class Session {
 
 export const lockPath = (name: string): string => `/v1/locks/${encodeURIComponent(name)}`;
 
-function isGone(error: unknown): error is RefusedError {
+export function isGone(error: unknown): error is RefusedError {
   return error instanceof RefusedError && error.code === "session_gone";
 }
 

@@ -238,8 +238,9 @@ describe("client", { concurrency: true, timeout: 30_000 }, () => {
     assert.deepEqual(await exit, [0, null]);
   });
 
-  it("releases its lock after SIGTERM, as the README shows", async () => {
-    const readme = await readFile(`${directory}README.md`, "utf8");
+  it("releases its lock after SIGTERM, as the guide shows", async () => {
+    const pages = ["README.md", "guide.md"].map((name) => readFile(directory + name, "utf8"));
+    const readme = (await Promise.all(pages)).join("");
     const [first, ...others] = Array.from(readme.matchAll(/```ts\n(.*?)```/gs), ([, code]) => code);
     const examples = [first, ...others.map((code) => `{\n${code}}`)].join("\n");
     const program = examples.replace(/"http:[^"]*:7420[^"]*"/, JSON.stringify(endpoints.join()));
