@@ -36,6 +36,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // This blocks only the main thread. The tasks run in others.
     for line in io::stdin().lock().lines() {
         let command: Command = serde_json::from_str(&line?)?;
+        if command.action == "worker" {
+            let client = client.clone();
+            std::thread::spawn(move || answer(command.id, result(work(&client, &command))));
+            continue;
+        }
         let Some(of) = command.of else {
             let (sender, commands) = mpsc::unbounded_channel();
             locks.insert(command.id, sender);
@@ -50,6 +55,19 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tasks.join_all().await;
     client.settled().await;
     Ok(())
+}
+
+/// Acquires and releases a lock in a runtime of its own, which then ends.
+#[tokio::main(flavor = "current_thread")]
+async fn work(client: &Client, command: &Command) -> Result<(), Error> {
+    Held::acquire(client, command).await?.release().await
+}
+
+fn result(result: Result<(), Error>) -> Value {
+    match result {
+        Ok(()) => json!({}),
+        Err(error) => json!({ "error": error.to_string() }),
+    }
 }
 
 fn answer(id: u64, mut answer: Value) {
@@ -94,13 +112,7 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
         match &*command.action {
             "state" => answer(command.id, json!({ "valid": lock.is_valid() })),
             "drop" => return answer(command.id, json!({})),
-            "release" => {
-                let released = match lock.release().await {
-                    Ok(()) => json!({}),
-                    Err(error) => json!({ "error": error.to_string() }),
-                };
-                return answer(command.id, released);
-            }
+            "release" => return answer(command.id, result(lock.release().await)),
             // It is too late to cancel the wait.
             _ => answer(command.id, json!({})),
         }

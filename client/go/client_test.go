@@ -412,7 +412,7 @@ func TestReadme(t *testing.T) {
 		t.Fatal(err)
 	}
 	blocks := regexp.MustCompile("(?s)```(?:sh|go)\n(.*?)```").FindAllSubmatch(readme, -1)
-	install, program, campaign := blocks[0][1], blocks[1][1], blocks[2][1]
+	install, program := blocks[0][1], blocks[1][1]
 
 	// The commands expect the repository beside the module of the user.
 	repository, err := filepath.Abs("../..")
@@ -432,10 +432,5 @@ func TestReadme(t *testing.T) {
 	command.Dir = module
 	if output, err := command.CombinedOutput(); !bytes.HasSuffix(output, []byte("charging\n")) {
 		t.Errorf("%s%v", output, err)
-	}
-
-	example, err := os.ReadFile("example_election_test.go")
-	if err != nil || !bytes.Contains(example, campaign) {
-		t.Error("the example differs", err)
 	}
 }

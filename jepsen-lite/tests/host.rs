@@ -182,6 +182,36 @@ async fn check_of_fences_stops_late_holders_or_lets_later_ones_wait() {
 }
 
 #[tokio::test]
+async fn adapter_of_a_client_can_be_the_program() {
+    let database = Database::start().await;
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+    let url = database.url();
+    let mut tool = tool();
+    tool.args([
+        "host",
+        "--base-port",
+        "0",
+        "--nemesis",
+        "holder",
+        "--binary",
+    ])
+    .arg(lockring())
+    .args(["--postgres", &url, "--table", "invoices", "--ttl", "2s"])
+    .args(["--time", "25s", "--"])
+    .args([&format!("{root}/tests/scenarios/counter.py"), &url])
+    .args([
+        "python3",
+        "-B",
+        &format!("{root}/client/python/tests/adapter.py"),
+    ])
+    .env("PYTHONPATH", format!("{root}/client/python/src"));
+    // A run is inconclusive if no copy was paused while it had the lock.
+    let mut runs = (0..4).map(|_| tool.output().unwrap());
+    let ran = runs.find(|ran| ran.status.code() != Some(2)).unwrap();
+    exits_with(&ran, 1, "VIOLATED");
+}
+
+#[tokio::test]
 async fn runs_that_prove_nothing_are_inconclusive() {
     let database = Database::start().await;
     exits_with(

@@ -177,6 +177,20 @@ def lock_is_dropped(cluster):
     cluster.start_program().lock("a", ttl_ms=LONG_TTL).run("drop")
 
 
+def worker_ends(cluster):
+    """A fork or a worker can use locks, and its end does not affect those of the program."""
+    program = cluster.start_program()
+    lock = program.lock("a", ttl_ms=LONG_TTL)
+    answer = program.answer(program.send("worker", name="b"))
+    assert "error" not in answer, answer
+    # A new program reports those that seem to be dead.
+    next_lock = cluster.start_program().lock("b")
+    assert next_lock.fence > lock.fence + 1, "the worker has not got its lock"
+    next_lock.release()
+    assert cluster.fences("a") == [lock.fence] and lock.run("state")["valid"]
+    lock.release()
+
+
 def input_ends(cluster):
     """A program that ends in an orderly way leaves neither locks nor places in a queue."""
     holder, program = cluster.start_program(), cluster.start_program()
@@ -191,11 +205,9 @@ def input_ends(cluster):
 
 def holder_dies(cluster):
     """The lock of a program that was terminated or killed is free when the program starts again."""
-    # Node.js cannot report the death of a process, so others wait for the TTL.
-    ttl_ms = 2_000 if cluster.adapter[0] == "node" else LONG_TTL
     for cause in (signal.SIGTERM, signal.SIGKILL):
         holder = cluster.start_program()
-        holder.lock("a", ttl_ms=ttl_ms)
+        holder.lock("a", ttl_ms=LONG_TTL)
         holder.process.send_signal(cause)
         holder.process.wait()
         cluster.start_program().lock("a").release()

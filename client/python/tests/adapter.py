@@ -53,7 +53,21 @@ def report_loss(number: int, lost: threading.Event) -> None:
     write(lost=number, why="the lease has ended")
 
 
+def work_in_fork(name: str) -> Fields:
+    if (worker := os.fork()) == 0:
+        try:
+            with client.lock(name):
+                pass
+        except BaseException:
+            os._exit(1)
+        os._exit(0)
+    _, status = os.waitpid(worker, 0)
+    return {"error": f"status {status}"} if status else {}
+
+
 def run(do: str, of: int, command: Fields) -> Fields:
+    if do == "worker":
+        return work_in_fork(command["name"])
     if do in ("lock", "campaign"):
         with_lost = (command["id"], create(command).__enter__().lost)
         # This thread must not refer to the lock. Otherwise, `drop` would have no effect.
@@ -99,6 +113,8 @@ async def hold(number: int, granted: "asyncio.Future[int]", released: asyncio.Ev
 
 
 async def run_async(do: str, of: int, command: Fields) -> Fields:
+    if do == "worker":
+        return await asyncio.to_thread(work_in_fork, command["name"])
     if do in ("lock", "campaign"):
         create(command)
         granted, released = asyncio.get_running_loop().create_future(), asyncio.Event()

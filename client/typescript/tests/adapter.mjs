@@ -1,8 +1,10 @@
 // Runs the commands that a test harness writes to standard input, one JSON object per line.
 
+import { once } from "node:events";
 import { createInterface } from "node:readline";
 import v8 from "node:v8";
 import vm from "node:vm";
+import { Worker } from "node:worker_threads";
 
 import { Client, LockTimeoutError } from "lockring";
 
@@ -44,6 +46,9 @@ async function acquire({ id, do: call, name, ttl_ms: ttlMs, wait_ms: waitMs, sha
 const commands = {
   lock: acquire,
   campaign: acquire,
+  worker: async ({ name }) => {
+    await once(new Worker(new URL("worker.mjs", import.meta.url), { workerData: name }), "exit");
+  },
   cancel: ({ of }) => waits.get(of)?.abort(),
   release: async ({ of }) => {
     const lock = locks.get(of);

@@ -51,6 +51,9 @@ func main() {
 			cancels[c.ID] = cancel
 			running.Add(1)
 			go c.lock(ctx, clientFor(c.TTL))
+		case "worker":
+			running.Add(1)
+			go c.work(clientFor(c.TTL))
 		case "cancel":
 			cancels[c.Of]()
 			write(answer{"id": c.ID})
@@ -131,9 +134,23 @@ func (c command) lock(ctx context.Context, client *lockring.Client) {
 	}
 }
 
+func (c command) work(client *lockring.Client) {
+	defer running.Done()
+	runtime.LockOSThread() // The thread ends with this goroutine.
+	lock, err := client.Lock(context.Background(), c.Name)
+	if err == nil {
+		err = lock.Unlock()
+	}
+	c.done(err)
+}
+
 func (c command) release() {
 	defer running.Done()
-	if err := held(c.Of).Unlock(); err != nil {
+	c.done(held(c.Of).Unlock())
+}
+
+func (c command) done(err error) {
+	if err != nil {
 		write(answer{"id": c.ID, "error": err.Error()})
 		return
 	}
