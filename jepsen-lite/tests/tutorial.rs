@@ -40,11 +40,10 @@ fn script(database_port: u16) -> String {
         "cargo() {{ test \"$1\" = build; }}\nmvn() {{ ln -sfn '{}' lib; }}\n",
         libraries.display()
     );
-    // The service has ports such as 8081.
-    let ports = (jepsen_lite::own_ports().start / 10 + 1).to_string();
     for (language, code) in blocks() {
         let code = code
-            .replace("808", &ports)
+            // The service has ports such as 8081. No cluster of a test has these, see `own_ports`.
+            .replace("808", "3090")
             .replace("localhost:5432", &format!("127.0.0.1:{database_port}"))
             .replace(
                 "jepsen-lite host",
