@@ -78,7 +78,7 @@ def main():
     parser.add_argument("systems", metavar="SYSTEM", nargs="*", help=", ".join(SYSTEMS))
     parser.add_argument("--faults", metavar="FAULT", nargs="+", choices=FAULTS, default=FAULTS)
     parser.add_argument("--seeds", metavar="N", type=int, default=5, help="repetitions [5]")
-    parser.add_argument("--jobs", metavar="N", type=int, default=3, help="runs at a time [3]")
+    parser.add_argument("--jobs", metavar="N", type=int, default=4, help="runs at a time [4]")
     parser.add_argument("--adapter", metavar="COMMAND", help="your program instead of the usual")
     parser.add_argument("--quick", action="store_true", help="only check that everything works")
     options = parser.parse_args()

@@ -239,7 +239,7 @@ def until(attempt, seconds=240):
 
 def main():
     directory, name, fault, seed, result = sys.argv[1:]
-    random.seed(f"{name} {fault} {seed}")
+    random.seed(f"{fault} {seed}")  # the same for all systems
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     trial = Trial(directory, SYSTEMS[name])
     trial.start_database()
