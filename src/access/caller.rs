@@ -40,7 +40,8 @@ impl Caller {
             let allowance = self.admit(&op).await?;
             self.note(self.service.commit_within(&allowance, key, op, take).await)
         };
-        match is_heavy {
+        // Without tokens, there is no other client for which to leave time.
+        match is_heavy && self.tenant.token_id().is_some() {
             true => Box::pin(self.tenant.pace(commit)).await,
             false => commit.await,
         }
