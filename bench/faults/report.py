@@ -1,7 +1,8 @@
-"""Writes the tables and the picture of the results into README.md."""
+"""Writes the tables and the picture of the results into README.md, and packs their histories."""
 
 import json
 import re
+import tarfile
 from datetime import date
 from pathlib import Path
 from statistics import median
@@ -11,6 +12,7 @@ from trial import FAULTS
 
 PAGE = Path(__file__).with_name("README.md")
 PICTURE = Path(__file__).with_name("late-writes.svg")
+HISTORIES = Path(__file__).with_name("histories.tar.xz")
 BAR, WIDTH, LEFT, TOP, ROW = 11, 400, 230, 64, 32
 
 
@@ -30,6 +32,8 @@ def write(results):
     pattern = re.compile(f"{re.escape(start)}.*{re.escape(end)}", re.DOTALL)
     PAGE.write_text(pattern.sub(lambda _: start + text + end, page))
     PICTURE.write_text(picture(combined))
+    with tarfile.open(HISTORIES, "w:xz") as archive:
+        archive.add(results, "results")
 
 
 def combine(files):
