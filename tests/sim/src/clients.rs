@@ -1,16 +1,34 @@
 //! Clients. Each has one call at a time, at a random node, and may lose the result.
 //!
 //! This module sends the calls. What a client does is determined by its [`Behaviour`]: it competes
-//! for locks (`holder`), waits for one (`waiter`), or is a member of a ring (`member`).
+//! for locks (`holder`), waits for one (`waiter`), is a member of a ring (`member`), or takes as
+//! much as it can (`hostile`).
 
 use std::fmt::Debug;
 
-use lockring_core::Usage;
+use lockring_core::{TokenId, Usage};
 
 use crate::call::call;
 use crate::history::{Call, Lease, Request, Response};
 use crate::node::{Collected, Node};
 use crate::rng::Rng;
+
+/// The clients that share an access token.
+#[derive(Debug)]
+pub(crate) struct Tenant {
+    /// The name of the token.
+    pub(crate) name: &'static str,
+    /// What they may use together.
+    pub(crate) quotas: Usage,
+    /// The name of an audit that finds one of the quotas used up, in the counters of a run.
+    pub(crate) used_up: &'static str,
+}
+
+impl Tenant {
+    pub(crate) fn token_id(&self) -> TokenId {
+        TokenId::named(self.name)
+    }
+}
 
 /// The behaviour of a client.
 pub trait Behaviour: Debug {

@@ -8,11 +8,11 @@
 
 use lockring_core::{
     Acquire, AcquireAll, Acquirer, Break, Close, EndSession, Fence, LockName, Mode, NewSession, Op,
-    Outcome, Owner, Reason, Refusal, Release, Renew, Renewal, RequestId, Revoke, SessionId,
-    TokenId, Ttl, Usage, Want, Wants,
+    Outcome, Owner, Reason, Refusal, Release, Renew, Renewal, RequestId, Revoke, SessionId, Ttl,
+    Usage, Want, Wants,
 };
 
-use crate::clients::Behaviour;
+use crate::clients::{Behaviour, Tenant};
 use crate::history::{Call, Lease, Request, Response};
 use crate::rng::Rng;
 
@@ -27,17 +27,16 @@ const AGAIN_MAX: usize = 8;
 /// How many former leases are kept when a session ends.
 const STALE_MAX: usize = 10;
 
-/// What all these clients may use together.
-pub(crate) const QUOTAS: Usage = Usage {
-    sessions: 7,
-    leases: 4,
-    waits: 2,
+/// All these clients have the same access token.
+pub(crate) const TENANT: Tenant = Tenant {
+    name: "holders",
+    quotas: Usage {
+        sessions: 7,
+        leases: 4,
+        waits: 2,
+    },
+    used_up: "quota used up",
 };
-
-/// The access token of these clients.
-pub(crate) fn token_id() -> TokenId {
-    TokenId::named("holders")
-}
 
 /// A client that competes for locks.
 #[derive(Debug)]
@@ -253,7 +252,7 @@ impl Behaviour for Holder {
     }
 
     fn quotas(&self) -> Option<Usage> {
-        Some(QUOTAS)
+        Some(TENANT.quotas)
     }
 }
 
@@ -286,7 +285,7 @@ fn new_session(rng: &mut Rng) -> NewSession {
         session: SessionId::from_bits(rng.number()),
         ttl: Ttl::parse(*rng.pick(&SPANS_MS)).expect("within the bounds"),
         owner: Owner::default(),
-        token_id: token_id(),
+        token_id: TENANT.token_id(),
         lock_delay_ms,
     }
 }

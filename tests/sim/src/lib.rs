@@ -17,8 +17,8 @@
 //! `jepsen-lite` tests them under real faults.
 //!
 //! Reading order: `rng`, `net`, `disk`, `node`, `world`, `history`, `call`, `clients`, `holder`,
-//! `member`, `watcher`, `kinds`, `faults`, `quiet`, `late`, `situations`, `shared_log`, `record`,
-//! `run`, `operations`.
+//! `member`, `waiter`, `hostile`, `watcher`, `kinds`, `faults`, `quiet`, `late`, `situations`,
+//! `shared_log`, `record`, `run`, `operations`.
 
 pub mod rng;
 pub mod net;
@@ -32,6 +32,7 @@ pub mod clients;
 pub mod holder;
 pub mod member;
 pub mod waiter;
+pub mod hostile;
 pub mod watcher;
 pub mod kinds;
 pub mod faults;

@@ -82,7 +82,9 @@ pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
     } else {
         0
     };
-    world.add_clients(holders, members);
+    // Their large calls are slow to simulate, too.
+    let is_attacked = Rng::of(seed, "hostile").happens_per_million(200_000);
+    world.add_clients(holders, members, if is_attacked { 4 } else { 0 });
     if let Some(path) = std::env::var_os(TRACE_FILE)
         && let Err(error) = world.trace.write_to(path.as_ref())
     {

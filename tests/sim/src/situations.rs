@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 
 use crate::kinds::{KINDS, Kind, name};
-use crate::{late, quiet, world};
+use crate::{holder, hostile, late, quiet};
 
 /// Situations other than faults.
-const EFFECTS: [&str; 8] = [
+const EFFECTS: [&str; 9] = [
     "power cut",
     "stopped by its disk",
     "damage refused",
@@ -19,7 +19,8 @@ const EFFECTS: [&str; 8] = [
     quiet::QUIET,
     quiet::LASTING_PARTITION,
     late::QUIET_CHANGE,
-    world::QUOTA_USED_UP,
+    holder::TENANT.used_up,
+    hostile::TENANT.used_up,
 ];
 
 /// The situations that have never happened, according to the counts of all runs.

@@ -16,7 +16,8 @@ use lockring_core::NodeId;
 use crate::call::call;
 use crate::clients::{Answers, Behaviour, Client};
 use crate::history::{Call, Lease, Request, Response};
-use crate::holder::{self, Holder, QUOTAS};
+use crate::holder::{self, Holder};
+use crate::hostile::{self, Hostile};
 use crate::late::Late;
 use crate::member::{Member, Span};
 use crate::net::Net;
@@ -44,9 +45,6 @@ pub(crate) const COARSE_STEP_MS: u64 = 4;
 
 /// How often the leader's state machine is audited.
 const AUDIT_EVERY_MS: u64 = 300;
-
-/// The name of an audit that finds a quota used up, in the counters of a run.
-pub(crate) const QUOTA_USED_UP: &str = "quota used up";
 
 /// The client number of calls that do not belong to a client of the run, such as those of tests.
 pub const NO_CLIENT: usize = usize::MAX;
@@ -139,17 +137,20 @@ impl World {
         }
     }
 
-    /// Adds clients that compete for locks, and ring members. Other clients wait for a lock for a
-    /// long time, or read the event stream.
-    pub fn add_clients(&mut self, holders: usize, members: usize) {
-        for number in 0..holders + members + WAITERS {
+    /// Adds clients that compete for locks, ring members, and hostile clients. Other clients wait
+    /// for a lock for a long time, or read the event stream.
+    pub fn add_clients(&mut self, holders: usize, members: usize, hostile: usize) {
+        let honest = holders + members + WAITERS;
+        for number in 0..honest + hostile {
             let mut rng = Rng::of(self.seed, &format!("client {number}"));
             let behaviour: Box<dyn Behaviour> = if number < holders {
                 Box::new(Holder::new(&mut rng))
             } else if number < holders + members {
                 Box::new(Member::new(number - holders, Arc::clone(&self.spans)))
-            } else {
+            } else if number < honest {
                 Box::new(Waiter::default())
+            } else {
+                Box::new(Hostile::default())
             };
             self.clients.push(Client::new(number, rng, behaviour));
         }
@@ -212,23 +213,25 @@ impl World {
     fn audit(&mut self) {
         let Some(at) = self.leader() else { return };
         let process = self.nodes[at].process.as_ref().expect("the leader is up");
-        let used = process
-            .replica
-            .view(|machine| machine.usage(holder::token_id()));
-        let pairs = [
-            (used.sessions, QUOTAS.sessions),
-            (used.leases, QUOTAS.leases),
-            (used.waits, QUOTAS.waits),
-        ];
-        if pairs.iter().any(|(used, most)| used > most) {
-            self.violations.push(format!("quotas hold: {used:?}"));
-        }
-        let is_used_up = pairs.iter().any(|(used, most)| used == most);
-        if let Err(why) = process.replica.view(lockring_core::Machine::audit) {
+        let replica = process.replica.clone();
+        if let Err(why) = replica.view(lockring_core::Machine::audit) {
             self.violations.push(format!("the audit passes: {why}"));
         }
-        if is_used_up {
-            self.count(QUOTA_USED_UP);
+        for tenant in [holder::TENANT, hostile::TENANT] {
+            let used = replica.view(|machine| machine.usage(tenant.token_id()));
+            let pairs = [
+                (used.sessions, tenant.quotas.sessions),
+                (used.leases, tenant.quotas.leases),
+                (used.waits, tenant.quotas.waits),
+            ];
+            if pairs.iter().any(|(used, most)| used > most) {
+                let name = tenant.name;
+                let why = format!("quotas hold: {name}: {used:?}");
+                self.violations.push(why);
+            }
+            if pairs.iter().any(|(used, most)| used == most) {
+                self.count(tenant.used_up);
+            }
         }
     }
 
