@@ -212,12 +212,12 @@ func TestDroppedLockIsReleased(t *testing.T) {
 
 func TestRevokedLockIsKeptUntilItsRelease(t *testing.T) {
 	t.Parallel()
-	client := newClient(t, shared.endpoints, time.Second)
+	client := newClient(t, shared.endpoints, 3*time.Second)
 	lock := take(t, client, "revoked")
 	request := `{"reason": "maintenance", "deadline_ms": 60000}`
 	shared.request(t, "POST", "/v1/locks/revoked/revoke", request, new(any))
 	waitForLoss(t, lock)
-	time.Sleep(2 * time.Second) // longer than the TTL
+	time.Sleep(4 * time.Second) // longer than the TTL
 	if _, err := client.TryLock(t.Context(), "revoked"); !errors.Is(err, lockring.ErrHeld) {
 		t.Error(err)
 	}
