@@ -82,7 +82,7 @@ pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
     } else {
         0
     };
-    // Their large calls are slow to simulate, too.
+    // Only a fifth of the runs have hostile clients, because large calls are slow to simulate.
     let is_attacked = Rng::of(seed, "hostile").happens_per_million(200_000);
     world.add_clients(holders, members, if is_attacked { 4 } else { 0 });
     if let Some(path) = std::env::var_os(TRACE_FILE)
