@@ -12,8 +12,12 @@
 //!   most half of the time. It really pauses, so that other threads get a CPU, too.
 //! - A client that is alone waits only if its connections together have kept the consensus waiting
 //!   for a long slice, and only until the other tasks have run once.
+//!
+//! Event streams use the same slice, but have their own queue. New events wake them whether or not
+//! the node has caught up. So on a slow node, each step of a request would wait for all streams.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -34,9 +38,12 @@ const SHARED_FOR: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Slices {
     current: Mutex<Slice>,
-    /// Has a permit for each thread.
-    queue: OnceLock<Semaphore>,
+    requests: Queue,
+    streams: Queue,
 }
+
+/// Has a permit for each thread.
+type Queue = OnceLock<Semaphore>;
 
 #[derive(Clone, Copy, Debug)]
 struct Slice {
@@ -71,6 +78,7 @@ pub(super) struct Scheduler {
 pub(crate) struct Schedule {
     scheduler: Arc<Scheduler>,
     slices: Mutex<Option<Arc<Slices>>>,
+    is_stream: AtomicBool,
 }
 
 impl Schedule {
@@ -78,6 +86,7 @@ impl Schedule {
         Arc::new(Self {
             scheduler: Arc::clone(scheduler),
             slices: Mutex::default(),
+            is_stream: AtomicBool::new(false),
         })
     }
 
@@ -90,6 +99,11 @@ impl Schedule {
         }
     }
 
+    /// Records whether the connection now sends an event stream.
+    pub(crate) fn set_stream(&self, is_stream: bool) {
+        self.is_stream.store(is_stream, Ordering::Relaxed);
+    }
+
     /// Runs the task of the connection, but only while its client has time left.
     pub(crate) async fn run<T>(&self, mut task: Pin<&mut impl Future<Output = T>>) -> T {
         let mut ran = None;
@@ -100,8 +114,13 @@ impl Schedule {
             let mut now = Instant::now();
             let is_shared = switched.is_some_and(|at| now < at + SHARED_FOR);
             let length = if is_shared { SHARED_SLICE } else { ALONE_SLICE };
-            if !slices.has_time(length) {
-                slices.wait_for_time(length).await;
+            let queue = if self.is_stream.load(Ordering::Relaxed) {
+                &slices.streams
+            } else {
+                &slices.requests
+            };
+            if !slices.has_time(queue, length) {
+                slices.wait_for_time(queue, length).await;
                 now = Instant::now();
             }
             let polled = poll!(&mut task);
@@ -128,16 +147,16 @@ impl Scheduler {
 }
 
 impl Slices {
-    /// Whether the slice is not used up, and no connection waits for it.
-    fn has_time(&self, length: Duration) -> bool {
-        let queue = self.queue.get();
+    /// Whether the slice is not used up, and no connection waits in the queue.
+    fn has_time(&self, queue: &Queue, length: Duration) -> bool {
+        let queue = queue.get();
         queue.is_none_or(|queue| queue.available_permits() > 0) && self.current.lock().used < length
     }
 
     /// Waits in the queue. The first connection in it begins the next slice.
-    async fn wait_for_time(&self, length: Duration) {
+    async fn wait_for_time(&self, queue: &Queue, length: Duration) {
         let threads = Handle::current().metrics().num_workers();
-        let queue = self.queue.get_or_init(|| Semaphore::new(threads));
+        let queue = queue.get_or_init(|| Semaphore::new(threads));
         let _first = queue.acquire().await;
         let Slice { begun, used } = *self.current.lock();
         if used < length {
@@ -150,7 +169,11 @@ impl Slices {
             // `used` is very long if the whole process was paused.
             sleep_until(end.min(now + ALONE_SLICE)).await;
         }
-        *self.current.lock() = Slice::beginning(Instant::now());
+        let mut slice = self.current.lock();
+        // Another connection may have waited for the same slice.
+        if slice.begun == begun {
+            *slice = Slice::beginning(Instant::now());
+        }
     }
 
     /// Counts the time since a connection has `started` to run. If it also ran `before` in this
@@ -168,19 +191,21 @@ impl Slices {
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::AtomicU64;
 
     use tokio::task::JoinSet;
 
     use super::*;
 
-    /// How many steps of 1 ms a client with 100 connections makes, while another task makes five.
-    async fn steps_meanwhile(scheduler: &Arc<Scheduler>) -> u64 {
+    /// How many steps of 1 ms the 100 event streams of a client make, while another task makes
+    /// five. That task is a connection of the same client if `is_request` is `true`.
+    async fn steps_meanwhile(scheduler: &Arc<Scheduler>, is_request: bool) -> u64 {
         let (slices, steps) = (Arc::default(), Arc::new(AtomicU64::new(0)));
         let mut connections = JoinSet::new();
         for _ in 0..100 {
             let (schedule, steps) = (Schedule::new(scheduler), Arc::clone(&steps));
             schedule.assign(&slices);
+            schedule.set_stream(true);
             let work = async move {
                 for _ in 0..3 {
                     std::thread::sleep(SHARED_SLICE);
@@ -190,13 +215,19 @@ mod tests {
             };
             connections.spawn(async move { schedule.run(pin!(work)).await });
         }
-        let counted = Arc::clone(&steps);
-        let other = tokio::spawn(async move {
+        let (schedule, counted) = (Schedule::new(scheduler), Arc::clone(&steps));
+        schedule.assign(&slices);
+        let work = async move {
             for _ in 0..5 {
                 yield_now().await;
             }
             counted.load(Ordering::Relaxed)
-        });
+        };
+        let other = if is_request {
+            tokio::spawn(async move { schedule.run(pin!(work)).await })
+        } else {
+            tokio::spawn(work)
+        };
         let meanwhile = other.await.unwrap();
         connections.join_all().await;
         assert_eq!(steps.load(Ordering::Relaxed), 300);
@@ -206,10 +237,16 @@ mod tests {
     #[tokio::test]
     async fn client_with_many_busy_connections_lets_other_tasks_run() {
         let scheduler = Arc::default();
-        let alone = steps_meanwhile(&scheduler).await;
+        let alone = steps_meanwhile(&scheduler, false).await;
         assert!(alone <= 70, "{alone}");
         // This is another client, so the node is shared now.
-        let shared = steps_meanwhile(&scheduler).await;
+        let shared = steps_meanwhile(&scheduler, false).await;
         assert!(shared <= 20, "{shared}");
+    }
+
+    #[tokio::test]
+    async fn request_does_not_wait_for_all_streams_of_its_client() {
+        let steps = steps_meanwhile(&Arc::default(), true).await;
+        assert!(steps <= 140, "{steps}");
     }
 }

@@ -20,10 +20,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use futures_util::TryFutureExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
+use hyper::header::CONTENT_TYPE;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use lockring_client::wire;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -130,7 +133,11 @@ where
     let router = server.router.clone();
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&peer));
-        router.clone().call(request)
+        let schedule = Arc::clone(&peer.admitted.schedule);
+        router.clone().call(request).inspect_ok(move |response| {
+            let content_type = response.headers().get(CONTENT_TYPE);
+            schedule.set_stream(content_type.is_some_and(|text| text == wire::EVENT_STREAM));
+        })
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
