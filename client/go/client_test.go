@@ -226,7 +226,7 @@ func TestRevokedLockIsKeptUntilItsRelease(t *testing.T) {
 
 func TestBrokenLockIsLost(t *testing.T) {
 	t.Parallel()
-	client := newClient(t, shared.endpoints, time.Second)
+	client := newClient(t, shared.endpoints, 3*time.Second)
 	lock := take(t, client, "broken")
 	shared.request(t, "POST", "/v1/locks/broken/break", `{"reason": "test"}`, new(any))
 	waitForLoss(t, lock)
