@@ -99,8 +99,8 @@ impl Machine {
         let session = rules.sender.session();
         let allowed = session.map_or(Ok(()), |session| self.check_alive(session));
         let allowed = allowed.and_then(|()| match quotas {
-            Some(quotas) => rules.check_quotas(self, quotas),
-            None => Ok(()),
+            Some(quotas) if !planted::is(Plant::NoQuotaCheck) => rules.check_quotas(self, quotas),
+            _ => Ok(()),
         });
         let outcome = allowed.and_then(|()| op.kind().run(self));
         let outcome = outcome.unwrap_or_else(Outcome::Refused);

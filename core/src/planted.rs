@@ -32,6 +32,8 @@ pub enum Plant {
     RevokedTooEarly,
     /// Renewals of its session extend a revoked lease.
     RenewalsMoveRevocations,
+    /// Quotas are not checked when a command is applied.
+    NoQuotaCheck,
     /// Applying a release panics. This tests how a node stops if it cannot apply an entry.
     PanicInApply,
     /// Not a bug: the node behaves like the next version of lockring, with a higher feature level.
@@ -40,7 +42,7 @@ pub enum Plant {
 
 impl Plant {
     /// All planted bugs.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -51,6 +53,7 @@ impl Plant {
         Self::TwoOwnersInAMove,
         Self::RevokedTooEarly,
         Self::RenewalsMoveRevocations,
+        Self::NoQuotaCheck,
         Self::PanicInApply,
         Self::NextLevel,
     ];
@@ -69,6 +72,7 @@ impl Plant {
             Self::TwoOwnersInAMove => "two-owners-in-a-move",
             Self::RevokedTooEarly => "revoked-too-early",
             Self::RenewalsMoveRevocations => "renewals-move-revocations",
+            Self::NoQuotaCheck => "no-quota-check",
             Self::PanicInApply => "panic-in-apply",
             Self::NextLevel => "next-level",
         }

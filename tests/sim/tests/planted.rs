@@ -55,7 +55,7 @@ fn finds_fences_from_the_wall_clock() {
 #[test]
 fn finds_snapshots_without_the_replay_table() {
     let rules = ["answers-match-log", "replicas agree"];
-    finds("replays-not-in-snapshot", 1, &rules);
+    finds("replays-not-in-snapshot", 7, &rules);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn finds_corruption_treated_as_a_torn_write() {
 #[test]
 fn finds_a_grant_to_an_expired_waiter() {
     let rules = ["log-is-legal", "answers-match-log"];
-    finds("grant-to-expired", 13, &rules);
+    finds("grant-to-expired", 16, &rules);
 }
 
 #[test]
@@ -118,6 +118,11 @@ fn finds_a_revoked_lease_that_ends_before_its_holder_stops() {
 #[test]
 fn finds_renewals_that_extend_a_revoked_lease() {
     finds("renewals-move-revocations", 1, &["log-is-legal"]);
+}
+
+#[test]
+fn finds_quotas_that_are_not_checked() {
+    finds("no-quota-check", 1, &["quotas hold"]);
 }
 
 #[test]
