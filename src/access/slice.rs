@@ -13,8 +13,8 @@
 //! - A client that is alone waits only if its connections together have kept the consensus waiting
 //!   for a long slice, and only until the other tasks have run once.
 //!
-//! Event streams use the same slice, but have their own queue. New events wake them whether or not
-//! the node has caught up. So on a slow node, each step of a request would wait for all streams.
+//! Event streams use the same slice, but have their own queue. On a slow node, new events keep that
+//! queue full. If requests were in it, too, each of their steps would wait for all streams.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
