@@ -20,7 +20,7 @@ use crate::origin::Origin;
 use crate::peer::{CallError, Peers, Request, Response};
 use crate::resp::Reply;
 use crate::serve::Config;
-use crate::store::{Absence, Store};
+use crate::store::{Absence, SlotVersion, Store};
 use crate::values::Runner;
 
 /// The purpose of the address that cache nodes have on the ring.
@@ -88,7 +88,7 @@ pub(crate) enum Ran {
     Partly(Vec<u16>, Option<Reply>),
     /// A `get` has found nothing that the origin would not know better.
     Missing {
-        changes: u64,
+        version: SlotVersion,
         old: Option<bytes::Bytes>,
     },
     /// This node may have lost the slots while it ran the part.
@@ -218,7 +218,7 @@ impl Node {
                         pending.is_unreachable = false;
                         again.push(pending);
                     }
-                    Ok(Ran::Missing { changes, old }) => missing.push((pending, changes, old)),
+                    Ok(Ran::Missing { version, old }) => missing.push((pending, version, old)),
                     Ok(Ran::Uncertain) | Err(CallError::Unanswered) if !pending.part.is_read() => {
                         let error = "ERR no response from the node with this key; the command may \
                                      have been executed, also later";
@@ -231,8 +231,8 @@ impl Node {
                 }
             }
         }
-        let loads = missing.into_iter().map(async |(pending, changes, old)| {
-            let reply = self.load(&pending.part, Some(changes), old).await;
+        let loads = missing.into_iter().map(async |(pending, version, old)| {
+            let reply = self.load(&pending.part, Some(version), old).await;
             (pending.at, reply)
         });
         for (at, reply) in join_all(loads).await {
@@ -427,7 +427,7 @@ fn missing(runner: &Runner<'_>, part: &Part, slot: u16) -> Ran {
     match runner.store.absence(&part.words[1], runner.now) {
         Absence::Known => Ran::Done(Reply::Null),
         Absence::Unknown(old) => Ran::Missing {
-            changes: runner.store.changes(slot),
+            version: runner.store.version(slot),
             old,
         },
     }

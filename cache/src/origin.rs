@@ -28,6 +28,7 @@ use crate::batch::Batch;
 use crate::command::Part;
 use crate::node::Node;
 use crate::resp::{BULK_BYTES_MAX, Reply};
+use crate::store::SlotVersion;
 
 /// Timeout for one value, with the time in which its request waits for others.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,9 +41,9 @@ const ABSENT_FOR_MS: u64 = 5_000;
 
 /// A value, and how long it may be stored, in milliseconds. `None`: there is no value.
 type Found = (Option<Bytes>, u64);
-/// A key, and the number of changes in its slot. After a change, the value in an older response may
-/// be outdated.
-type Version = (Bytes, Option<u64>);
+/// A key, and the version of its slot. After a change, the value in an older response may be
+/// outdated.
+type Version = (Bytes, Option<SlotVersion>);
 /// The result of a request to the origin, for all clients that wait for it.
 type Loaded = Arc<OnceCell<Result<Found, String>>>;
 
@@ -112,8 +113,8 @@ impl Origin {
         })
     }
 
-    fn wait_for(&self, key: Bytes, changes: Option<u64>) -> Waiting<'_> {
-        let version = (key, changes);
+    fn wait_for(&self, key: Bytes, version: Option<SlotVersion>) -> Waiting<'_> {
+        let version = (key, version);
         let cell = (self.loading.lock().entry(version.clone()))
             .or_default()
             .clone();
@@ -151,18 +152,18 @@ impl Origin {
 
 impl Node {
     /// The reply to a `get` whose key is not in the cache: the value of the origin, which is then
-    /// stored. `old` is the value that has expired last. Without the number of `changes` in the
-    /// slot, the node with the key cannot be reached, and nothing is stored.
+    /// stored. `old` is the value that has expired last. Without the `version` of the slot,
+    /// the node with the key cannot be reached, and nothing is stored.
     pub(crate) async fn load(
         &self,
         part: &Part,
-        changes: Option<u64>,
+        version: Option<SlotVersion>,
         old: Option<Bytes>,
     ) -> Reply {
         let Some(origin) = &self.origin else {
             return Reply::Null;
         };
-        let waiting = origin.wait_for(part.words[1].clone(), changes);
+        let waiting = origin.wait_for(part.words[1].clone(), version);
         let mut is_first = false;
         let loaded = waiting.cell.get_or_init(|| {
             is_first = true;
@@ -170,18 +171,10 @@ impl Node {
         });
         let loaded = loaded.await.clone();
         // The first one stores the value. Until then, nobody needs to load it again.
-        if let (true, Ok((value, lives_for)), Some(changes)) = (is_first, &loaded, changes)
+        if let (true, Ok((value, lives_for)), Some(version)) = (is_first, &loaded, version)
             && *lives_for > 0
         {
-            let numbers = [changes, *lives_for].map(|number| Bytes::from(number.to_string()));
-            let [changes, lives_for] = numbers;
-            let mut words = vec!["fill".into(), part.words[1].clone(), changes, lives_for];
-            words.extend(value.clone());
-            let fill = Part {
-                transaction: 0,
-                slots: part.slots.clone(),
-                words,
-            };
+            let fill = fill(part, version, value.clone(), *lives_for);
             // If this fails, the next client loads the value again.
             let mut batch = Batch::new(vec![fill]);
             Box::pin(self.run(&mut batch, 1)).await;
@@ -200,6 +193,19 @@ impl Node {
                 Reply::Error(error.into())
             }
         }
+    }
+}
+
+/// The command that stores the value for the key of a `get`.
+fn fill(get: &Part, version: SlotVersion, value: Option<Bytes>, lives_for: u64) -> Part {
+    let numbers = [version.epoch, version.changes, lives_for];
+    let mut words = vec!["fill".into(), get.words[1].clone()];
+    words.extend(numbers.map(|number| Bytes::from(number.to_string())));
+    words.extend(value);
+    Part {
+        transaction: 0,
+        slots: get.slots.clone(),
+        words,
     }
 }
 
@@ -243,9 +249,46 @@ fn encoded(key: &[u8]) -> String {
 mod tests {
     use futures_util::future::join_all;
     use http::HeaderValue;
+    use lockring_core::limits::NUMBERS_PER_SECOND;
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::command::Slots;
+    use crate::store::Store;
+    use crate::values::Runner;
+
+    /// Loads a value under this epoch, while something else happens. Returns whether it is stored.
+    fn is_stored(store: &mut Store, epoch: u64, meanwhile: impl Fn(&mut Store)) -> bool {
+        let get = Part {
+            transaction: 0,
+            slots: Slots::One(5),
+            words: vec!["get".into(), "k".into()],
+        };
+        store.renew(5, u64::MAX, epoch);
+        let fill = fill(&get, store.version(5), Some("v".into()), u64::MAX);
+        meanwhile(store);
+        let mut runner = Runner { store, now: 1 };
+        runner.run(&fill, 5);
+        runner.run(&get, 5) != Reply::Null
+    }
+
+    /// Epochs begin at a number that rises with the day on which the lock cluster was created.
+    #[test]
+    fn loaded_value_is_stored_on_every_day_of_a_century() {
+        let mut store = Store::new(1 << 20, 0);
+        for day in 0..100 * 366 {
+            let epoch = day * 24 * 3_600 * NUMBERS_PER_SECOND;
+            assert!(is_stored(&mut store, epoch, |_| ()), "day {day}");
+        }
+    }
+
+    #[test]
+    fn loaded_value_is_not_stored_after_a_change_or_a_move() {
+        let mut store = Store::new(1 << 20, 0);
+        let delete = |store: &mut Store| drop(store.remove(5, b"k", 1));
+        assert!(!is_stored(&mut store, 7, delete));
+        assert!(!is_stored(&mut store, 8, |store| store.renew(5, 8, 9)));
+    }
 
     #[tokio::test]
     async fn url_is_parsed() {

@@ -18,6 +18,7 @@ use lockring_core::SLOTS;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
+use serde::{Deserialize, Serialize};
 
 /// The expiry of a value that does not expire.
 pub(crate) const NEVER: u64 = u64::MAX;
@@ -82,6 +83,14 @@ pub(crate) enum Absence {
     Unknown(Option<Bytes>),
 }
 
+/// Changes whenever a key of a slot is changed. Only one node serves a slot under an epoch, so no
+/// other node has the same version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct SlotVersion {
+    pub(crate) epoch: u64,
+    pub(crate) changes: u64,
+}
+
 /// See the documentation of this module.
 #[derive(Debug)]
 pub(crate) struct Store {
@@ -139,9 +148,11 @@ impl Store {
         }
     }
 
-    /// How often the keys of a slot were changed.
-    pub(crate) fn changes(&self, slot: u16) -> u64 {
-        self.changes[usize::from(slot)]
+    pub(crate) fn version(&self, slot: u16) -> SlotVersion {
+        SlotVersion {
+            epoch: self.epoch(slot),
+            changes: self.changes[usize::from(slot)],
+        }
     }
 
     /// Stores a value, and replaces the previous one. After an error, the previous one remains.
@@ -165,7 +176,7 @@ impl Store {
         Ok(())
     }
 
-    /// Stores what the origin has for a key. `changes` is from before it was asked: if the keys of
+    /// Stores what the origin has for a key. `version` is from before it was asked: if the keys of
     /// the slot were changed since, the value may be outdated, and is not stored.
     pub(crate) fn fill(
         &mut self,
@@ -173,10 +184,10 @@ impl Store {
         key: &[u8],
         value: Option<Bytes>,
         expires: u64,
-        changes: u64,
+        version: SlotVersion,
     ) {
         let length = (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-        if self.changes(slot) == changes && length <= self.length_max() {
+        if self.version(slot) == version && length <= self.length_max() {
             self.insert(slot, key, value, expires);
         }
     }
@@ -263,8 +274,6 @@ impl Store {
             self.clear(slot);
         }
         self.epochs[usize::from(slot)] = epoch;
-        // So a number of changes never means those under another epoch, or at another node.
-        self.changes[usize::from(slot)] = epoch << 24;
     }
 
     /// Removes the expired keys of some slots from this one on. Returns where to continue.

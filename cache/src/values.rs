@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::command::Part;
 use crate::glob;
 use crate::resp::{Reply, integer};
-use crate::store::{NEVER, Store};
+use crate::store::{NEVER, SlotVersion, Store};
 
 pub(crate) const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const SYNTAX: &str = "ERR syntax error";
@@ -264,14 +264,16 @@ impl Runner<'_> {
         }
     }
 
-    /// `fill KEY CHANGES LIVES_FOR_MS [VALUE]`
+    /// `fill KEY EPOCH CHANGES LIVES_FOR_MS [VALUE]`
     fn fill(&mut self, slot: u16, key: &[u8], words: &[Bytes]) -> Reply {
-        let number =
-            |nth: usize| integer(&words[nth]).and_then(|number| u64::try_from(number).ok());
-        let expires = number(3).map_or(NEVER, |lives_for| self.now.saturating_add(lives_for));
-        let changes = number(2).unwrap_or(u64::MAX);
-        let value = words.get(4).cloned();
-        self.store.fill(slot, key, value, expires, changes);
+        let number = |word: &Bytes| std::str::from_utf8(word).ok()?.parse::<u64>().ok();
+        let numbers = [2, 3, 4].map(|nth| words.get(nth).and_then(number));
+        let [Some(epoch), Some(changes), Some(lives_for)] = numbers else {
+            return Reply::Error(NO_INTEGER.into());
+        };
+        let (value, expires) = (words.get(5).cloned(), self.now.saturating_add(lives_for));
+        let version = SlotVersion { epoch, changes };
+        self.store.fill(slot, key, value, expires, version);
         Reply::OK
     }
 }

@@ -230,7 +230,8 @@ async fn sharded_service_loses_no_count_when_members_join_and_drain() {
     for key in 0..100 {
         // The epoch and the count, as if they had been saved with an earlier cluster whose epochs
         // were higher.
-        std::fs::write(saved.path().join(format!("key{key}")), "1000000 0").unwrap();
+        let text = format!("{} 0", 1_u64 << 53);
+        std::fs::write(saved.path().join(format!("key{key}")), text).unwrap();
     }
     let first = Member::start(&cluster, saved.path()).await;
     let second = Member::start(&cluster, saved.path()).await;
