@@ -1,8 +1,39 @@
 //! Patterns for keys, as in Redis: `*`, `?`, `[a-c]`, `[^a]`, and `\` before a literal character.
 
-/// Whether the text matches the pattern. The time is bounded by the product of their lengths,
-/// because only the last `*` is tried again with more bytes.
-pub fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
+/// Maximum length of a pattern. The time of a match can be proportional to the product of the
+/// lengths of pattern and text.
+const BYTES_MAX: usize = 1024;
+
+/// A pattern of at most 1,024 bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Glob<'a>(&'a [u8]);
+
+impl<'a> Glob<'a> {
+    /// The pattern `*`.
+    pub const ALL: Self = Self(b"*");
+
+    /// Checks the length of a pattern.
+    ///
+    /// # Errors
+    /// If it is too long. The error is the text of a reply.
+    pub fn parse(pattern: &'a [u8]) -> Result<Self, String> {
+        match pattern.len() {
+            ..=BYTES_MAX => Ok(Self(pattern)),
+            length => Err(format!(
+                "ERR a pattern has at most {BYTES_MAX} bytes, got {length}"
+            )),
+        }
+    }
+
+    /// Whether the text matches.
+    #[must_use]
+    pub fn matches(self, text: &[u8]) -> bool {
+        matches(self.0, text)
+    }
+}
+
+/// Only the last `*` is tried again with more bytes, so the time is not exponential.
+fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     // The pattern after the last `*`, and the text that it was tried with.
     let mut star: Option<(&[u8], &[u8])> = None;
     loop {

@@ -7,7 +7,7 @@ use subtle::ConstantTimeEq;
 
 use crate::command::{self, Part, Plan, wrong_number};
 use crate::connection::REQUEST_BYTES_MAX;
-use crate::glob;
+use crate::glob::Glob;
 use crate::node::Node;
 use crate::resp::{BULK_BYTES_MAX, Proto, Reply, integer};
 use crate::values::{NO_INTEGER, Refusal};
@@ -335,8 +335,8 @@ fn settings(node: &Node, patterns: &[Bytes]) -> Reply {
         ("timeout", "0".to_owned()),
     ];
     let is_wanted = |name: &str| {
-        let mut patterns = patterns.iter();
-        patterns.any(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
+        let mut patterns = patterns.iter().map(|pattern| pattern.to_ascii_lowercase());
+        patterns.any(|pattern| Glob::parse(&pattern).is_ok_and(|it| it.matches(name.as_bytes())))
     };
     let wanted = settings.iter().filter(|(name, _)| is_wanted(name));
     let wanted = wanted.map(|(name, value)| (Reply::text(name), Reply::text(value)));

@@ -5,16 +5,13 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use crate::command::Part;
-use crate::glob;
+use crate::glob::Glob;
 use crate::resp::{Reply, integer};
 use crate::store::{NEVER, SlotVersion, Store};
 
 pub(crate) const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const SYNTAX: &str = "ERR syntax error";
 pub(crate) const INVALID_CURSOR: &str = "ERR invalid cursor";
-/// Maximum length of the pattern of `KEYS` and `SCAN`. The time to match a key can be proportional
-/// to the product of both lengths, and blocks other commands.
-const PATTERN_BYTES_MAX: usize = 1024;
 
 /// The text of an error reply.
 pub(crate) type Refusal = Cow<'static, str>;
@@ -233,14 +230,12 @@ impl Runner<'_> {
     }
 
     fn keys(&self, slot: u16, pattern: Option<&Bytes>) -> Result<Reply, Refusal> {
-        if pattern.is_some_and(|pattern| pattern.len() > PATTERN_BYTES_MAX) {
-            return Err(format!("ERR pattern longer than {PATTERN_BYTES_MAX} bytes").into());
-        }
+        let pattern = pattern.map_or(Ok(Glob::ALL), |pattern| Glob::parse(pattern))?;
         let keys = self
             .store
             .entries(slot, None, self.now)
             .map(|(key, ..)| key);
-        let keys = keys.filter(|key| pattern.is_none_or(|pattern| glob::matches(pattern, key)));
+        let keys = keys.filter(|key| pattern.matches(key));
         let keys = keys.map(|key| Reply::Bulk(Bytes::copy_from_slice(key)));
         Ok(Reply::Array(keys.collect()))
     }

@@ -3,8 +3,9 @@
 //! A cursor is a number, but a node continues after a name. So it remembers the names of the newest
 //! cursors.
 
-use lockring_cache::glob;
-use lockring_core::{LockName, Machine};
+use lockring_cache::glob::Glob;
+use lockring_core::Machine;
+use tokio::task::yield_now;
 
 use super::connection::Connection;
 use super::keys::{SYNTAX, number, wrong_words};
@@ -24,11 +25,11 @@ impl Connection {
         let [_, cursor, options @ ..] = words else {
             return Err(wrong_words("scan"));
         };
-        let (mut pattern, mut count) = (&b"*"[..], 10);
+        let (mut pattern, mut count) = (Glob::ALL, 10);
         let (pairs, rest) = options.as_chunks::<2>();
         for [name, value] in pairs {
             match name.to_ascii_lowercase().as_slice() {
-                b"match" => pattern = value,
+                b"match" => pattern = Glob::parse(value)?,
                 b"count" => count = usize::try_from(number(value)?).unwrap_or_default(),
                 _ => return Err(SYNTAX.into()),
             }
@@ -59,14 +60,21 @@ impl Connection {
             }
             _ => 0,
         };
-        let may_read = |lock: &&LockName| {
-            let on = AccessScope::Lock(lock.as_str());
-            caller.tenant.check(Permission::Read, on).is_ok()
-        };
-        let keys = locks.iter().filter(may_read);
-        let keys = keys.map(|lock| &lock.as_str().as_bytes()[prefix.len()..]);
-        let keys = keys.filter(|key| glob::matches(pattern, key));
-        let keys = Value::List(keys.map(Value::text).collect());
-        Ok(Value::List(vec![Value::text(next.to_string()), keys]))
+        let mut keys = Vec::new();
+        for lock in &locks {
+            let may_read = caller
+                .tenant
+                .check(Permission::Read, AccessScope::Lock(lock.as_str()));
+            let key = &lock.as_str().as_bytes()[prefix.len()..];
+            if may_read.is_ok() && pattern.matches(key) {
+                keys.push(Value::text(key));
+            }
+            // A long pattern can take half a millisecond for a long key.
+            yield_now().await;
+        }
+        Ok(Value::List(vec![
+            Value::text(next.to_string()),
+            Value::List(keys),
+        ]))
     }
 }

@@ -278,3 +278,20 @@ async fn all_keys_are_listed_in_parts() {
     assert_eq!(found.len(), 25, "{found:?}");
     assert!(send(&mut client, "SCAN 99").await.is_err());
 }
+
+/// Regression test: one request with a pattern of 1 MB stopped a node for minutes.
+#[tokio::test]
+async fn long_pattern_is_refused() {
+    let nodes = Nodes::start().await;
+    let mut client = nodes.connect(1).await;
+    send(&mut client, "SET a t").await.unwrap();
+    let mut scan = async |bytes: usize| -> redis::RedisResult<(String, Vec<String>)> {
+        let pattern = format!("*[{}]", "a".repeat(bytes - 3));
+        let mut scan = redis::cmd("SCAN");
+        scan.arg(&["0", "MATCH", &pattern]);
+        scan.query_async(&mut client).await
+    };
+    assert_eq!(scan(1024).await.unwrap().1, ["a"]);
+    let error = scan(1025).await.unwrap_err();
+    assert!(error.to_string().contains("at most 1024 bytes"), "{error}");
+}
