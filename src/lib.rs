@@ -7,6 +7,7 @@ pub mod planted;
 pub mod random;
 pub mod trace;
 mod duration;
+mod program;
 pub mod clock;
 pub mod config;
 pub mod consensus;

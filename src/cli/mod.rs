@@ -35,12 +35,11 @@ mod watch;
 #[cfg(target_os = "linux")]
 mod witness;
 
-use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::duration;
+use crate::{duration, redis};
 use options::block_on;
 
 const AFTER_HELP: &str = "\
@@ -91,6 +90,9 @@ enum Command {
     Ring(ring::Ring),
     Bench(bench::Bench),
     Completions(completions::Completions),
+    /// Compiles a script of a Redis client for a node (internal)
+    #[command(name = redis::COMPILE_COMMAND, hide = true)]
+    CompileScript,
 }
 
 /// Commands that supervise other processes. Only Linux has what they need for that.
@@ -193,6 +195,7 @@ pub fn main() -> ExitCode {
         Command::Ring(command) => block_on(command.run()),
         Command::Bench(command) => command.run(),
         Command::Completions(command) => command.run(),
+        Command::CompileScript => redis::compile_for_parent().map_err(Into::into),
     };
     exit::report(result, endpoints.as_ref())
 }
@@ -221,19 +224,6 @@ pub fn command() -> clap::Command {
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n\
          {groups}{header}Options:{header:#}\n{{options}}{{after-help}}"
     ))
-}
-
-/// The command that starts this program again, in the same version, even if an upgrade has replaced
-/// its file.
-fn this_program() -> std::process::Command {
-    #[cfg(target_os = "linux")]
-    let path = "/proc/self/exe";
-    #[cfg(not(target_os = "linux"))]
-    let path = std::env::current_exe().expect("the program has a path");
-    let mut program = std::process::Command::new(path);
-    // The first word of its command line, which `ps -f` shows.
-    program.arg0("lockring");
-    program
 }
 
 #[cfg(test)]

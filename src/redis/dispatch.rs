@@ -24,9 +24,6 @@ const DATABASES: u8 = 16;
 
 const NO_AUTH: &str = "NOAUTH Authentication required: send AUTH with an access token of lockring";
 const WRONG_TOKEN: &str = "WRONGPASS unknown access token";
-/// Longer scripts take more than 0.1 ms to compile.
-const LARGE_SCRIPT_BYTES: usize = 2 * 1024;
-
 const AWAY: &str = "CLUSTERDOWN this node stops or has lost the others: connect to another one";
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
@@ -287,11 +284,7 @@ impl Connection {
 
     async fn load(&self, caller: &Caller, text: &[u8]) -> Result<Arc<Script>, Error> {
         let token_id = caller.tenant.token_id().unwrap_or_default();
-        // It takes long to compile a large script.
-        let turn = caller.turn(text.len() > LARGE_SCRIPT_BYTES).await;
-        let script = self.server.scripts.load(token_id, text);
-        turn.end().await;
-        script
+        self.server.scripts.load(token_id, text).await
     }
 
     async fn script_command(&self, words: &[&[u8]]) -> Result<Value, Error> {

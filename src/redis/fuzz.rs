@@ -1,8 +1,7 @@
 //! The target of the fuzzer for scripts; see `tests/fuzz`.
 
-use lockring_core::TokenId;
-
-use super::script::Scripts;
+use super::compile::compile_here;
+use super::script::Script;
 use super::value::Value;
 
 /// Runs `input` as a script whose commands return their own words. Then checks that the next script
@@ -14,9 +13,8 @@ pub fn script(input: &[u8]) {
             words.iter().map(|word| Value::text(*word)).collect(),
         )),
     };
-    let scripts = Scripts::default();
     let mut run = |text: &[u8]| {
-        let script = scripts.load(TokenId::default(), text)?;
+        let script = Script::new(text, compile_here(text)?);
         script.run(&[b"key"], &[b"1", b"two"], true, &mut echo)
     };
     let _ = run(input);

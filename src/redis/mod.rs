@@ -25,6 +25,7 @@ mod keys;
 mod collections;
 mod sorted;
 mod commands;
+mod compile;
 mod script;
 mod multi;
 mod subscriptions;
@@ -37,5 +38,6 @@ mod listen;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 
+pub(crate) use compile::{COMPILE_COMMAND, compile_for_parent};
 pub(crate) use connection::Server;
 pub(crate) use listen::serve;

@@ -16,12 +16,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lockring_core::TokenId;
-use mlua::chunk::{ChunkMode, Compiler};
+use mlua::chunk::ChunkMode;
 use mlua::{Lua, LuaOptions, StdLib, Table, VmState};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use sha1::{Digest, Sha1};
 
+use super::compile::compile;
 use super::transaction::TAKES_LONG;
 use super::value::{Error, Value};
 
@@ -86,7 +87,20 @@ thread_local! {
 /// The scripts that clients have sent to this node. Each access token has its own, so that no
 /// client can delete the scripts of another.
 #[derive(Debug, Default)]
-pub(super) struct Scripts(Mutex<HashMap<TokenId, VecDeque<Arc<Script>>>>);
+pub(super) struct Scripts {
+    by_token: Mutex<HashMap<TokenId, OwnScripts>>,
+    /// Locked while a script is compiled.
+    compiler: tokio::sync::Mutex<()>,
+}
+
+/// The scripts of one access token.
+#[derive(Debug, Default)]
+struct OwnScripts {
+    /// The newest one first.
+    known: VecDeque<Arc<Script>>,
+    /// Only one request of each token waits for the compiler, so that tokens take turns.
+    queue: Arc<tokio::sync::Mutex<()>>,
+}
 
 /// A script.
 #[derive(Debug)]
@@ -124,7 +138,7 @@ struct Timer {
 
 impl Scripts {
     /// Remembers a script for the clients with this access token.
-    pub(super) fn load(&self, token_id: TokenId, text: &[u8]) -> Result<Arc<Script>, Error> {
+    pub(super) async fn load(&self, token_id: TokenId, text: &[u8]) -> Result<Arc<Script>, Error> {
         if text.len() > SCRIPT_BYTES_MAX {
             return Err(format!("ERR a script has at most {SCRIPT_BYTES_MAX} bytes"));
         }
@@ -132,32 +146,25 @@ impl Scripts {
         if let Some(script) = self.get(token_id, digest.as_bytes()) {
             return Ok(script);
         }
-        // The first line may be a header, such as `#!lua flags=no-writes`.
-        let header = match text.starts_with(b"#!") {
-            true => text.iter().take_while(|byte| **byte != b'\n').count(),
-            false => 0,
-        };
-        let bytecode = Compiler::new().compile(&text[header..]).map_err(|error| {
-            let why = first_line(&error);
-            format!("ERR Error compiling script: {why}")
-        })?;
-        let text = text.to_vec();
-        let script = Arc::new(Script {
-            digest,
-            text,
-            bytecode,
-        });
-        let mut all = self.0.lock();
-        let own = all.entry(token_id).or_default();
-        own.truncate(SCRIPTS_MAX - 1);
-        own.push_front(Arc::clone(&script));
+        let queue = Arc::clone(&self.by_token.lock().entry(token_id).or_default().queue);
+        let _first = queue.lock().await;
+        // Many connections can send a new script at the same time.
+        if let Some(script) = self.get(token_id, digest.as_bytes()) {
+            return Ok(script);
+        }
+        let _compiler = self.compiler.lock().await;
+        let script = Arc::new(Script::new(text, compile(text).await?));
+        let mut all = self.by_token.lock();
+        let known = &mut all.entry(token_id).or_default().known;
+        known.truncate(SCRIPTS_MAX - 1);
+        known.push_front(Arc::clone(&script));
         Ok(script)
     }
 
     /// The script with this digest.
     pub(super) fn get(&self, token_id: TokenId, digest: &[u8]) -> Option<Arc<Script>> {
-        let all = self.0.lock();
-        let mut own = all.get(&token_id)?.iter();
+        let all = self.by_token.lock();
+        let mut own = all.get(&token_id)?.known.iter();
         own.find(|script| script.digest.as_bytes().eq_ignore_ascii_case(digest))
             .cloned()
     }
@@ -172,6 +179,14 @@ fn digest_of(text: &[u8]) -> String {
 }
 
 impl Script {
+    pub(super) fn new(text: &[u8], bytecode: Vec<u8>) -> Self {
+        Self {
+            digest: digest_of(text),
+            text: text.to_vec(),
+            bytecode,
+        }
+    }
+
     /// Runs the script with its keys and other arguments. `may_be_long` means that the client has
     /// waited for its turn.
     pub(super) fn run(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use jepsen_lite::{Cluster, Options};
 use redis::{Script, Value};
 use tokio::time::sleep;
 
@@ -311,6 +312,32 @@ async fn script_cannot_crash_a_node() {
         let returned = Script::new(&text).invoke_async(&mut client).await;
         assert_eq!(returned, Ok(result), "{text}");
     }
+}
+
+/// Regression test: the first script overflowed the stack of a worker thread, which aborted the
+/// node, and the second one stopped it for minutes.
+#[tokio::test]
+async fn script_that_is_too_complex_for_the_compiler_is_refused() {
+    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    options.environment = vec![("LOCKRING_WORKERS".into(), "2".into())];
+    let cluster = Cluster::start(options).await.unwrap();
+    let nodes = Nodes { cluster };
+    let mut client = nodes.connect(1).await;
+    let sums = (0..9).fold("x".to_owned(), |x, _| format!("({x}{})", "+x".repeat(900)));
+    // Each function calls the one before it eight times, and the calls are inlined.
+    let mut calls = "--!optimize 2\nlocal function f0() end\n".to_owned();
+    for nth in 1..=5 {
+        let body = format!("f{}()", nth - 1).repeat(8);
+        calls += &format!("local function f{nth}() {body} end\n");
+    }
+    calls += &"f5()".repeat(3_000);
+    for text in [format!("local x = ... return {sums}"), calls] {
+        let loaded = Script::new(&text).load_async(&mut client).await;
+        let error = loaded.unwrap_err().to_string();
+        assert!(error.contains("too complex"), "{error}");
+    }
+    let usual = Script::new("return 7");
+    assert_eq!(usual.invoke_async(&mut client).await, Ok(7));
 }
 
 #[tokio::test]

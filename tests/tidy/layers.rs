@@ -11,6 +11,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("random", &[]),
     ("trace", &[]),
     ("duration", &[]),
+    ("program", &[]),
     ("clock", &["core", "planted"]),
     ("storage", &["core", "planted", "random"]),
     ("config", &["core"]),
@@ -38,7 +39,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("clients", &["access"]),
     (
         "redis",
-        &["core", "access", "clients", "config", "network", "service"],
+        &[
+            "core", "access", "clients", "config", "network", "program", "service",
+        ],
     ),
     (
         "http",
@@ -74,7 +77,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
-            "core", "planted", "clock", "duration", "server", "config", "client",
+            "core", "planted", "clock", "duration", "program", "redis", "server", "config",
+            "client",
         ],
     ),
     ("main", &["server", "config", "client", "cli"]),

@@ -11,7 +11,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::timeout;
 
 use super::layout::Layout;
-use crate::cli::this_program;
+use crate::program::this_program;
 
 /// A node that takes longer to shut down is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::channel::{self, Channel, FromGuardian, Inherited, Start, ToGuardian};
 use crate::cli::options::Endpoints;
-use crate::cli::this_program;
+use crate::program::this_program;
 
 /// The guardian, which runs the command, and the channel to it.
 pub(super) struct GuardedCommand {

@@ -31,7 +31,7 @@ use super::descendants;
 use super::margins::{Margins, Step};
 use super::signals::Signals;
 use crate::cli::options::block_on;
-use crate::cli::this_program;
+use crate::program::this_program;
 
 /// Runs a command and kills it before its lease ends (internal)
 #[derive(Debug, Args)]
