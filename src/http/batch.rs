@@ -27,7 +27,7 @@ use tower::Service;
 
 use super::error::{Failure, bug};
 use super::error_sets;
-use super::extract::Json;
+use super::extract::KeptJson;
 use super::peer::Peer;
 use super::success::{JSON, REVISION, Success, to_json};
 
@@ -56,7 +56,7 @@ pub(super) async fn batch(
     Extension(router): Extension<Router>,
     peer: Option<Extension<Arc<Peer>>>,
     headers: HeaderMap,
-    Json(body): Json<wire::Batch>,
+    KeptJson(body, _permit): KeptJson<wire::Batch>,
 ) -> Result<Success, Failure> {
     let most = limits::REQUESTS_PER_BATCH_MAX;
     let count = body.requests.len();

@@ -1,38 +1,71 @@
 //! Parses JSON bodies.
 
-use std::error::Error;
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody, to_bytes};
-use bytes::Bytes;
-use http_body_util::LengthLimitError;
+use axum::body::{Body, HttpBody};
+use http_body_util::BodyExt;
 use lockring_client::wire::ErrorCode;
 use lockring_core::limits;
 use serde::de::DeserializeOwned;
 use serde_json::error::Category;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::error::{Failure, too_large};
 use super::fields::Fields;
+use crate::access::Tenant;
 
-/// Reads a body. Checks the limit also while reading, because the `content-length` can be missing.
-pub(super) async fn read(body: Body, within: Duration) -> Result<Bytes, Failure> {
+/// A longer body counts towards [`Tenant::large_request`], and takes more than 0.1 ms to parse.
+pub(super) const LARGE_BYTES: usize = 16 * 1024;
+
+/// Reads a body. If it turns out to be large, waits for a permit of the tenant first, and returns
+/// that, too. The length in the head does not decide, because a chunked body has none.
+pub(super) async fn read(
+    mut body: Body,
+    tenant: Option<&Tenant>,
+    within: Duration,
+) -> Result<(Vec<u8>, Option<OwnedSemaphorePermit>), Failure> {
     if body.size_hint().lower() > limits::BODY_BYTES_MAX as u64 {
         return Err(too_large());
     }
-    let malformed = |why: String| Failure::new(ErrorCode::Malformed, why);
-    match timeout(within, to_bytes(body, limits::BODY_BYTES_MAX)).await {
-        Ok(Ok(body)) => Ok(body),
-        Ok(Err(error)) => match error.source() {
-            Some(cause) if cause.is::<LengthLimitError>() => Err(too_large()),
-            _ => Err(malformed(error.to_string())),
-        },
-        Err(_) => {
-            let within_ms = within.as_millis();
-            let late = format!("the body was not complete within {within_ms} ms");
-            Err(malformed(late))
-        }
+    let mut bytes = Vec::new();
+    read_up_to(LARGE_BYTES, &mut body, &mut bytes, within).await?;
+    if bytes.len() <= LARGE_BYTES {
+        return Ok((bytes, None));
     }
+    let permit = match tenant {
+        Some(tenant) => Some(tenant.large_request().await),
+        None => None,
+    };
+    read_up_to(limits::BODY_BYTES_MAX, &mut body, &mut bytes, within).await?;
+    match bytes.len() <= limits::BODY_BYTES_MAX {
+        true => Ok((bytes, permit)),
+        false => Err(too_large()),
+    }
+}
+
+/// Reads until the body ends, or until there are more than `most` bytes.
+async fn read_up_to(
+    most: usize,
+    body: &mut Body,
+    bytes: &mut Vec<u8>,
+    within: Duration,
+) -> Result<(), Failure> {
+    let malformed = |why: String| Failure::new(ErrorCode::Malformed, why);
+    let read = async {
+        while bytes.len() <= most
+            && let Some(frame) = body.frame().await
+        {
+            let frame = frame.map_err(|error| malformed(error.to_string()))?;
+            bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+        }
+        Ok(())
+    };
+    timeout(within, read).await.unwrap_or_else(|_| {
+        let within_ms = within.as_millis();
+        let late = format!("the body was not complete within {within_ms} ms");
+        Err(malformed(late))
+    })
 }
 
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {

@@ -16,17 +16,15 @@ use lockring_core::{
     Invalid, LockName, MemberName, NodeId, RequestId, RingName, SessionId, limits,
 };
 use serde::de::DeserializeOwned;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::api::Api;
-use super::body::{parse, read};
+use super::body::{LARGE_BYTES, parse, read};
 use super::check::{integer, named};
 use super::error::Failure;
 use super::fields::Fields;
 use crate::access::{Caller, Tenant};
 use crate::service::{self, Freshness, Key};
-
-/// It takes more than 0.1 ms to parse a longer body.
-const LONG_BODY_BYTES: usize = 16 * 1024;
 
 impl FromRequestParts<Api> for Caller {
     type Rejection = Failure;
@@ -49,6 +47,10 @@ pub(super) struct Query<T>(pub(super) T);
 
 /// The body as JSON. A missing body is read as `{}`.
 pub(super) struct Json<T>(pub(super) T);
+
+/// The same for a request that keeps its whole body, and never waits for a lock. A large one counts
+/// towards [`Tenant::large_request`] until the permit is dropped.
+pub(super) struct KeptJson<T>(pub(super) T, pub(super) Option<OwnedSemaphorePermit>);
 
 /// No fields: for requests without a body or without parameters.
 #[derive(serde::Deserialize)]
@@ -121,10 +123,23 @@ impl<T: DeserializeOwned + Send> FromRequest<Api> for Json<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
+        let KeptJson(body, _) = KeptJson::from_request(request, api).await?;
+        Ok(Self(body))
+    }
+}
+
+impl<T: DeserializeOwned + Send> FromRequest<Api> for KeptJson<T> {
+    type Rejection = Failure;
+
+    async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
         let (parts, body) = request.into_parts();
-        let body = read(body, api.timeouts.body).await?;
+        let tenant = parts.extensions.get::<Tenant>();
+        let tenant = tenant.expect("the router adds it to each request");
+        // The body of a request in a batch is a part of that of the batch.
+        let counted_for = Some(tenant).filter(|_| !api.in_batch);
+        let (body, permit) = read(body, counted_for, api.timeouts.body).await?;
         if body.is_empty() {
-            return parse(b"{}").map(Self);
+            return Ok(Self(parse(b"{}")?, permit));
         }
         let content_type = parts.headers.get(header::CONTENT_TYPE);
         let content_type = content_type.and_then(|value| value.to_str().ok());
@@ -132,14 +147,10 @@ impl<T: DeserializeOwned + Send> FromRequest<Api> for Json<T> {
         if !essence.is_some_and(|json| json.trim().eq_ignore_ascii_case("application/json")) {
             return Err(Failure::not_json());
         }
-        let tenant = parts.extensions.get::<Tenant>();
-        let tenant = tenant.expect("the router adds it to each request");
-        let turn = tenant
-            .turn(&api.service, body.len() > LONG_BODY_BYTES)
-            .await;
-        let parsed = parse(&body).map(Self);
+        let turn = tenant.turn(&api.service, body.len() > LARGE_BYTES).await;
+        let parsed = parse(&body);
         turn.end().await;
-        parsed
+        Ok(Self(parsed?, permit))
     }
 }
 

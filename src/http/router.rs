@@ -107,8 +107,6 @@ fn other_method(method: &Method, allow: String) -> Response {
     Failure::from(error).into_response()
 }
 
-/// A request with a larger body counts towards [`Tenant::large_request`].
-const LARGE_BODY_BYTES: u64 = 16 * 1024;
 /// A longer response counts towards [`Tenant::large_response`].
 const LARGE_RESPONSE_BYTES: u64 = 64 * 1024;
 const PIECE_BYTES: usize = 16 * 1024;
@@ -130,9 +128,6 @@ fn serve(
     let span = tracing::trace_span!(target: "trace", "request", call = served.operation.name);
     let context = request.headers().get(trace::TRACEPARENT);
     trace::continue_from(&span, context.and_then(|context| context.to_str().ok()));
-    let length = request.body().size_hint().upper();
-    // The body of a request in a batch is a part of that of the batch.
-    let is_large = !served.api.in_batch && length.is_none_or(|bytes| bytes > LARGE_BODY_BYTES);
     let is_read = request.method() == Method::GET;
     let handled = admitted.map(|tenant| {
         request.extensions_mut().insert(tenant);
@@ -142,10 +137,6 @@ fn serve(
     async move {
         // A stale read waits for nothing, so nothing else would use the budget.
         spend_budget(u64::from(is_read)).await;
-        let large_request = match &audited.tenant {
-            Some(tenant) if is_large => Some(tenant.large_request().await),
-            _ => None,
-        };
         let response = match handled {
             Ok(handled) => handled.await.unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<&str>().copied();
@@ -154,7 +145,6 @@ fn serve(
             })?,
             Err(failure) => failure.into_response(),
         };
-        drop(large_request);
         spend_budget(response.body().size_hint().lower() / BYTES_PER_UNIT).await;
         let tenant = audited.tenant.as_ref().filter(|_| !served.api.in_batch);
         let response = limit_large(response, tenant).await;

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use lockring::http::Timeouts;
 use lockring_core::limits;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::node::{Node, Options, POLL_WINDOW};
-use super::raw::{Response, TIMEOUT, read};
+use super::raw::{Response, TIMEOUT, raw, read};
 
 fn short_timeouts() -> Options {
     Options {
@@ -112,6 +112,43 @@ async fn waiting_request_is_not_idle() {
     let late = node.post("/v1/locks/p/acquire", wait).await;
     late.problem(408, "wait_timeout");
     node.release("p", &session, fence).await.success(200);
+    node.stop().await;
+}
+
+/// A request with a chunked body, which has no `content-length`.
+fn chunked(path: &str, body: &str) -> Vec<u8> {
+    let length = body.len();
+    format!(
+        "POST {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
+         content-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n\
+         {length:x}\r\n{body}\r\n0\r\n\r\n"
+    )
+    .into_bytes()
+}
+
+/// Regression test: 16 waiters had all permits for large requests, and the holder could not release.
+#[tokio::test]
+async fn waiters_with_chunked_or_large_bodies_do_not_block_a_release() {
+    const WAITERS: usize = 17;
+    let node = Node::with(Options::default(), Duration::from_secs(600)).await;
+    for (lock, spaces) in [("small", 0), ("large", 20_000)] {
+        let send = |verb: &str, body: Value| {
+            let body = format!("{body}{}", " ".repeat(spaces));
+            chunked(&format!("/v1/locks/{lock}/{verb}"), &body)
+        };
+        let acquire = send("acquire", json!({ "ttl_ms": 600_000, "wait_ms": 600_000 }));
+        let held = raw(node.at, &acquire).await.success(200);
+        let mut waiters = Vec::new();
+        for _ in 0..WAITERS {
+            let mut waiter = TcpStream::connect(node.at).await.unwrap();
+            waiter.write_all(&acquire).await.unwrap();
+            waiters.push(waiter);
+        }
+        node.lock_until(lock, |lock| lock["queue_total"] == WAITERS)
+            .await;
+        let lease = json!({ "session": held["session"], "fence": held["fence"] });
+        raw(node.at, &send("release", lease)).await.success(200);
+    }
     node.stop().await;
 }
 
