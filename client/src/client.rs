@@ -280,18 +280,21 @@ impl Client {
         let mut untrusted = 0;
         let endpoints = &self.inner.endpoints;
         let mut attempts = 0;
+        let mut earlier = None;
         loop {
             attempts += 1;
             let server = endpoints.pick();
             let until = deadline.min(Instant::now() + request.attempt_timeout);
             let attempt = self.attempt_while_alive(&server, request, decode, &mut certainty);
-            let error = match timeout_at(until, attempt).await {
+            let attempt = timeout_at(until, attempt).await;
+            // If the end of the call has cut the attempt short, the one before says what is wrong.
+            let cause = earlier.filter(|_| attempt.is_err() && until == deadline);
+            let error = match attempt {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => error,
                 Err(_) => no_answer(&server, request.timeout, "timed out", Certainty::Unknown),
             };
             certainty = certainty_after(certainty, &error);
-            let error = error.with_certainty(certainty);
             let may_retry = match &error {
                 Error::Refused { problem, .. } => {
                     self.prepare_retry(&server, problem, request, certainty)
@@ -321,9 +324,10 @@ impl Client {
             let requested = Duration::from_millis(requested.unwrap_or(0));
             let pause = self.inner.keys.jittered(backoff.next()).max(requested);
             if !may_retry || Instant::now() + pause >= deadline {
-                return Err(error);
+                return Err(cause.unwrap_or(error).with_certainty(certainty));
             }
             tracing::debug!(server = server.endpoint.url(), %error, ?pause, "retrying");
+            earlier = Some(error);
             tokio::time::sleep(pause).await;
         }
     }

@@ -1,5 +1,6 @@
 """Tests of locks in threads."""
 
+import asyncio
 import multiprocessing
 import os
 import pathlib
@@ -413,6 +414,19 @@ class ClientTest(unittest.TestCase):
                 self.assertTrue(lock.is_valid())
         with self.assertRaisesRegex(Unavailable, "CERTIFICATE_VERIFY_FAILED"):
             Client(proxy.url, timeout=1).holders("encrypted")
+
+    def test_timeout_does_not_hide_the_failure_before_it(self) -> None:
+        client = Client(ENDPOINTS, timeout=2)
+        failures = [ConnectionError("the real cause")]
+
+        async def fail_once_and_hang(*_: object) -> None:
+            if failures:
+                raise failures.pop()
+            await asyncio.Event().wait()
+
+        with mock.patch.object(client._cluster, "_send", fail_once_and_hang):
+            with self.assertRaisesRegex(Unavailable, "the real cause"):
+                client.holders("hidden")
 
     def test_invalid_token_is_rejected_at_once_and_not_shown(self) -> None:
         # A token that was read from a file can end with a line break.

@@ -54,6 +54,18 @@ async fn temporary_failures_are_retried_with_the_same_key() {
 }
 
 #[tokio::test]
+async fn timeout_does_not_hide_the_failure_before_it() {
+    let unready = Problem::new(ErrorCode::Unready, "the real cause");
+    let fake = Fake::script([Act::problem(&unready), Act::Hang]).await;
+    let client = Client::builder().endpoint(&*fake.url);
+    let client = client.timeout(Duration::from_secs(3)).build().unwrap();
+    let error = client.open_session(&OpenSession::default()).await;
+    let error = error.unwrap_err();
+    assert_eq!(error.to_string(), "the real cause [unready]");
+    assert_eq!(error.certainty(), Certainty::Unknown);
+}
+
+#[tokio::test]
 async fn final_rejection_is_returned_immediately() {
     let mut held = Problem::new(ErrorCode::Held, "held by billing-7");
     held.queue = Some(4);
@@ -367,8 +379,7 @@ async fn error_says_whether_the_request_may_have_had_an_effect() {
     );
 
     let fake = Fake::script([Act::Cut, Act::code(ErrorCode::Unready)]).await;
-    // On a busy machine, the last attempt can time out if it starts late.
-    let error = with_timeout(4, &fake.url)
+    let error = with_timeout(2, &fake.url)
         .release_lock("db", &release)
         .await
         .unwrap_err();

@@ -10,7 +10,7 @@ import http from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { LockringError, RefusedError, UnavailableError } from "./errors.js";
-import { Node, type Request, type Response } from "./node.js";
+import { Node, type Request, type Response, Timeout } from "./node.js";
 
 /** How long a request is repeated, and how long one node can take to answer. */
 export const TIMEOUT_MS = 10_000;
@@ -78,6 +78,8 @@ export class Cluster {
     let request = this.#compose(call);
     let node = this.#preferred;
     let pauseMs = PAUSE_MS_MIN;
+    // A timeout does not say what is wrong, so it does not replace the failure before it.
+    let failure: { text: string; cause: unknown } | undefined;
     for (;;) {
       if (this.#isClosed && method !== "DELETE") throw new LockringError("the client is closed");
       try {
@@ -97,12 +99,15 @@ export class Cluster {
           else if (![502, 503, 504].includes(error.status)) throw error;
         }
         const { message, code } = error as NodeJS.ErrnoException;
-        const last = `${node.url}: ${message || code}`;
+        let last = { text: `${node.url}: ${message || code}`, cause: error };
+        if (!(error instanceof Timeout)) failure = last;
+        else if (failure) last = { ...failure, text: `${failure.text}; then ${last.text}` };
         // Later calls start at another node, too: most have no time to wait for this one.
         if (this.#preferred === node) this.#preferred = this.#after(node);
         node = this.#preferred;
         if (performance.now() + pauseMs >= endsAt) {
-          throw new UnavailableError(`no node has answered in time: ${last}`, { cause: error });
+          const { text, cause } = last;
+          throw new UnavailableError(`no node has answered in time: ${text}`, { cause });
         }
         await pause(pauseMs * (0.5 + Math.random() / 2));
         pauseMs = Math.min(2 * pauseMs, PAUSE_MS_MAX);

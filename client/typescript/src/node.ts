@@ -42,6 +42,9 @@ export interface Response {
   sentAt: number;
 }
 
+/** A node has not answered, or not accepted a connection. */
+export class Timeout extends Error {}
+
 export class Node {
   readonly url: string;
   readonly #request: typeof http.request;
@@ -71,7 +74,7 @@ export class Node {
         const { statusCode: status = 0, headers } = response;
         text(response).then((content) => resolve({ status, headers, content, sentAt }), reject);
       });
-      const timer = setTimeout(() => sent.destroy(new Error("no answer in time")), timeoutMs);
+      const timer = setTimeout(() => sent.destroy(new Timeout("no answer in time")), timeoutMs);
       timer.unref();
       sent.on("close", () => clearTimeout(timer));
       sent.on("error", reject);
@@ -103,7 +106,7 @@ export class Node {
 }
 
 function limitConnecting(socket: Socket): void {
-  const error = new Error("no connection in time");
+  const error = new Timeout("no connection in time");
   const timer = setTimeout(() => socket.destroy(error), CONNECT_MS_MAX).unref();
   socket.once("connect", () => clearTimeout(timer));
 }

@@ -197,6 +197,12 @@ describe("client", { concurrency: true, timeout: 30_000 }, () => {
     await (await candidate).release();
   });
 
+  it("reports the failure before a timeout", async () => {
+    const answers = [{ status: 503, body: '{"detail": "the real cause"}' }];
+    const node = await startProxy(endpoints[0], () => answers.pop() ?? new Promise(() => {}));
+    await assert.rejects(new Client(node).holders("hidden"), /the real cause; then .* in time/);
+  });
+
   it("rejects invalid settings", async () => {
     await assert.rejects(client.lock("invalid", { ttlMs: 1 }), { code: "invalid" });
     assert.throws(() => new Client("localhost:7420"), /endpoint must be .*, got localhost:7420/);

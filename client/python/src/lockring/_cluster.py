@@ -49,6 +49,10 @@ class Answer(NamedTuple):
     sent: float
 
 
+def _describe(url: str, error: Exception) -> str:
+    return f"{url}: {str(error) or type(error).__name__}"
+
+
 class _Node:
     """The connections of this process to a node."""
 
@@ -124,7 +128,9 @@ class Cluster:
         key = {"idempotency-key": uuid.uuid4().hex} if once else {}
         content = "" if body is None else json.dumps(body)
         end = time.monotonic() + wait + (self.timeout if timeout is None else timeout)
-        url, pause, last = self._preferred, _PAUSE_MIN, "no time was left for an attempt"
+        url, pause = self._preferred, _PAUSE_MIN
+        # A timeout does not say what is wrong, so it does not replace the failure before it.
+        failure = timed_out = ""
         while (left := end - time.monotonic()) > 0.0:
             sent = boot_time()
             try:
@@ -147,16 +153,19 @@ class Cluster:
                 refused = Refused(answer.body)
                 if status not in _RETRIED:
                     raise refused
-                last = f"{url}: {refused}"
+                failure, timed_out = f"{url}: {refused}", ""
+            except TimeoutError as error:
+                timed_out = _describe(url, error)
             except _FAILURES as error:
-                last = f"{url}: {error or type(error).__name__}"
+                failure, timed_out = _describe(url, error), ""
             # Later requests also start at the next node, because most of them have no time to wait
             # for a node that does not respond.
             self._preferred = url = self._after(url)
             left = max(0.0, end - time.monotonic())
             await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), left))
             pause = min(pause * 2, _PAUSE_MAX)
-        raise Unavailable(f"{method} {path}: {last}")
+        why = "; then ".join(filter(None, [failure, timed_out]))
+        raise Unavailable(f"{method} {path}: {why or 'no time was left for an attempt'}")
 
     async def events(self, path: str) -> AsyncIterator[dict[str, Any]]:
         """The data of each event of a stream. Raises `Unavailable` at its end."""
@@ -180,7 +189,7 @@ class Cluster:
             raise ConnectionError("the node has ended the stream")
         except _FAILURES as error:
             self._preferred = self._after(url)
-            raise Unavailable(f"GET {path}: {url}: {error or type(error).__name__}") from error
+            raise Unavailable(f"GET {path}: {_describe(url, error)}") from error
 
     async def begin_life(self, session: str, ttl: float) -> Optional[LifeFile]:
         """Creates the life file of a session.
