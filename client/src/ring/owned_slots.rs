@@ -120,15 +120,14 @@ impl OwnedSlots {
             let (epoch, server) = (table.slot_epoch(number), table.server(number));
             let is_owner = session.is_some() && table.owner(number) == Some(member);
             let is_server = session.is_some() && server == Some(member);
-            let may_serve = is_owner && is_server && slot.released != epoch;
-            let assigned = session.filter(|_| may_serve);
-            let assigned = assigned.map(|session| Ownership { session, epoch });
-            let call = match (slot.phase, assigned) {
+            let taken = session.filter(|_| is_server && slot.released != epoch);
+            let taken = taken.map(|session| Ownership { session, epoch });
+            let call = match (slot.phase, taken) {
+                // Also if the slot is already moving on: its data may have been sent here.
                 (Phase::Absent, Some(ownership)) => (HandlerCall::TakeOver, ownership),
                 (Phase::Absent, None) if !slot.is_requested => {
                     if is_server && !is_owner {
                         slot.is_requested = true;
-                        slot.released = epoch;
                         release.push(number);
                     } else if is_owner && (is_server || server.is_none()) {
                         (slot.is_requested, slot.before) = (true, epoch);
@@ -136,7 +135,7 @@ impl OwnedSlots {
                     }
                     continue;
                 }
-                (Phase::Owned(ownership), Some(assigned)) if ownership == assigned => {
+                (Phase::Owned(ownership), Some(taken)) if ownership == taken && is_owner => {
                     self.gates.open(index, epoch);
                     continue;
                 }

@@ -310,8 +310,10 @@ class Member:
                 self._open = {slot for slot, since in held.items() if ours.get(slot) == since}
                 kept = self._open | self._requests.keys()
                 to_give_up = {slot: since for slot, since in held.items() if slot not in kept}
-                to_take_over = {slot: since for slot, since in ours.items() if slot not in held}
-                to_release = {slot: since for slot, since in leaving.items() if slot not in held}
+                # A slot that is already moving on is taken over, too: its data may be here.
+                absent = {slot: at for slot, at in {**ours, **leaving}.items() if slot not in held}
+                to_take_over = {slot: at for slot, at in absent.items() if released.get(slot) != at}
+                to_release = {slot: at for slot, at in absent.items() if released.get(slot) == at}
                 to_take = [slot for slot in to_take if slot not in held]
                 is_idle = not (to_give_up or to_take_over or to_release or to_take)
                 if is_idle:
@@ -326,7 +328,6 @@ class Member:
                         for slot in to_give_up:
                             del self._held[slot]
             elif to_release:
-                released.update(to_release)
                 self._change_slots("release", to_release, epoch)
             elif to_take:
                 self._change_slots("take", to_take, epoch)
