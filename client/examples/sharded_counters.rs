@@ -30,8 +30,6 @@ use tokio::time::{sleep, timeout};
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 const RING: &str = "sharded_counters";
-/// Service managers kill a process that does not end in time, often after 30 s.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(25);
 /// The pause after the directory could not be read or written.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -151,8 +149,7 @@ pub async fn run(
     };
     tokio::select! {
         failed = accept => failed,
-        drained = async { stop.await; timeout(DRAIN_TIMEOUT, member.drain()).await } => {
-            drained?;
+        () = async { stop.await; member.drain().await } => {
             println!("{address}: drained");
             Ok(())
         }
@@ -226,7 +223,7 @@ async fn main() -> Result<(), Error> {
     }
     let saved = std::env::temp_dir().join(RING);
     fs::create_dir_all(&saved)?;
-    // Service managers send SIGTERM.
+    // Service managers send SIGTERM, and kill the process if its drain takes too long for them.
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = async {
         tokio::select! {

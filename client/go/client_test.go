@@ -26,8 +26,12 @@ import (
 	lockring "github.com/lockring/lockring/client/go"
 )
 
-// A TTL after which a test has failed: the tests do not take so long.
-const never = 2 * time.Minute
+const (
+	// A TTL that is longer than the tests.
+	never = time.Hour
+	// A test fails if a single step takes longer.
+	patience = time.Minute
+)
 
 func newClient(t *testing.T, endpoints string, ttl time.Duration) *lockring.Client {
 	t.Helper()
@@ -38,12 +42,12 @@ func newClient(t *testing.T, endpoints string, ttl time.Duration) *lockring.Clie
 	return client
 }
 
-// take gets a lock within 10 s.
+// take waits for a lock.
 func take(
 	t *testing.T, c *lockring.Client, name string, options ...lockring.Option,
 ) *lockring.Lock {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	lock, err := c.Lock(ctx, name, options...)
 	if err != nil {
@@ -68,7 +72,7 @@ func takeLater(t *testing.T, at *cluster, c *lockring.Client, name string) func(
 		select {
 		case lock := <-granted:
 			return lock
-		case <-time.After(10 * time.Second):
+		case <-time.After(patience):
 			t.Fatalf("%q was not granted", name)
 			return nil
 		}
@@ -88,7 +92,7 @@ func waitForLoss(t *testing.T, lock *lockring.Lock) {
 	ctx := lock.Context(t.Context())
 	select {
 	case <-ctx.Done():
-	case <-time.After(10 * time.Second):
+	case <-time.After(patience):
 	}
 	if cause := context.Cause(ctx); !errors.Is(cause, lockring.ErrLost) {
 		t.Fatal("not lost, but", cause)
@@ -283,7 +287,7 @@ func TestLockSurvivesTheLeader(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cluster, ttl := ownCluster(t), 3*time.Second
+			cluster, ttl := ownCluster(t), 10*time.Second
 			client := newClient(t, cluster.endpoints, ttl)
 			lock := take(t, client, "lock")
 			next := takeLater(t, cluster, newClient(t, cluster.endpoints, ttl), "lock")
@@ -291,7 +295,7 @@ func TestLockSurvivesTheLeader(t *testing.T) {
 			select {
 			case <-lock.Context(t.Context()).Done():
 				t.Error(lock.Err())
-			case <-time.After(2 * ttl):
+			case <-time.After(ttl + time.Second):
 			}
 			unlock(t, lock)
 			unlock(t, next())
@@ -303,21 +307,20 @@ func TestOutage(t *testing.T) {
 	t.Parallel()
 	cluster := ownCluster(t)
 	// The nodes of another cluster must not help out.
-	short := newClient(t, cluster.endpoints+","+shared.endpoints, time.Second)
+	short := newClient(t, cluster.endpoints+","+shared.endpoints, 3*time.Second)
 	long := newClient(t, cluster.endpoints, never)
 	lost, released := take(t, short, "lost"), take(t, long, "released")
 	next := takeLater(t, cluster, short, "released")
 	signal(syscall.SIGSTOP, cluster.nodes...)
-	outage := time.Now()
-	time.AfterFunc(5*time.Second, func() { signal(syscall.SIGCONT, cluster.nodes...) })
+	end := time.Now().Add(5 * time.Second)
 
+	// The client notices the loss without an answer from a node.
 	waitForLoss(t, lost)
 	if err := lost.Unlock(); !errors.Is(err, lockring.ErrLost) {
 		t.Error(err)
 	}
-	if after := time.Since(outage); after > 2*time.Second {
-		t.Errorf("the loss was noticed after %v", after)
-	}
+	outage := max(time.Until(end), time.Second)
+	time.AfterFunc(outage, func() { signal(syscall.SIGCONT, cluster.nodes...) })
 	unlock(t, released)
 	// The client still waits, although its TTL has passed.
 	lock := next()

@@ -130,7 +130,7 @@ func (c *cluster) leader(t *testing.T) node {
 
 // waitForQueue returns when a client waits for the lock.
 func (c *cluster) waitForQueue(t *testing.T, lock string) {
-	for deadline := time.Now().Add(10 * time.Second); ; time.Sleep(5 * time.Millisecond) {
+	for deadline := time.Now().Add(patience); ; time.Sleep(5 * time.Millisecond) {
 		var view struct {
 			Total int `json:"queue_total"`
 		}

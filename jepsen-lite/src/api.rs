@@ -8,8 +8,8 @@ use lockring_client::{Call, Connection, Endpoint, Method, Response, Tls};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::cluster::wait_for;
 use crate::options::TOKEN;
+use crate::wait::wait_for;
 
 /// The HTTP API of one node.
 #[derive(Clone, Debug)]

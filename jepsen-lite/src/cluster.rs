@@ -9,13 +9,13 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
 
 use crate::api::Api;
 use crate::link::Mesh;
 use crate::node::Node;
 use crate::options::{Options, TOKEN, Wiring};
 use crate::ports;
+use crate::wait::wait_for;
 
 /// A running cluster. Dropping it ends its processes and deletes its files. If a test panics, the
 /// last log lines of each node are printed.
@@ -33,31 +33,8 @@ pub struct Cluster {
 
 /// Time limit until a node is ready. Generous, because tests run in parallel and on busy machines.
 const READY_WITHIN: Duration = Duration::from_secs(90);
-/// Pause between two checks of a condition.
-const CHECK_EVERY: Duration = Duration::from_millis(10);
 /// Maximum number of starts, if other processes take the ports.
 const STARTS_MAX: u32 = 5;
-
-/// Waits until `look` returns a value.
-///
-/// # Errors
-/// If it returns no value in time. The error says: waiting for `what` timed out.
-pub async fn wait_for<T>(
-    what: &str,
-    within: Duration,
-    mut look: impl AsyncFnMut() -> Option<T>,
-) -> anyhow::Result<T> {
-    let deadline = Instant::now() + within;
-    loop {
-        if let Some(found) = look().await {
-            return Ok(found);
-        }
-        if Instant::now() > deadline {
-            bail!("waiting for {what} timed out after {within:?}");
-        }
-        sleep(CHECK_EVERY).await;
-    }
-}
 
 impl Cluster {
     /// Starts the nodes and waits until all are ready.

@@ -54,6 +54,8 @@ pub struct Plan {
     pub time: Duration,
     /// Whether one follower has a slow disk. Only the hostile client uses that node.
     pub slow_disk: bool,
+    /// The election timeout of the cluster, if it is not the default.
+    pub election_ms: Option<u64>,
 }
 
 /// What the other client has noticed.
@@ -93,6 +95,9 @@ pub async fn measure(plan: &Plan) -> anyhow::Result<Effect> {
 
     let mut options = Options::new(&plan.binary);
     options.sections = [TOKEN_SECTIONS, TOKEN_SECTION].concat();
+    if let Some(election_ms) = plan.election_ms {
+        options.cluster = format!("election_ms = {election_ms}");
+    }
     let cluster = Cluster::start(options).await?;
     let leader = cluster.leader().await?;
     let mut nodes = cluster.others(leader);

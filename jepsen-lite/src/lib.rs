@@ -28,9 +28,11 @@ mod random;
 mod report;
 mod resource;
 mod run;
+mod wait;
 mod workload;
 
 pub use api::{Api, ApiResponse};
-pub use cluster::{Cluster, wait_for};
+pub use cluster::Cluster;
 pub use options::{Options, Public, TOKEN, Wiring};
 pub use ports::own_ports;
+pub use wait::{Progress, wait_for, wait_with_progress};

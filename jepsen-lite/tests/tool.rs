@@ -16,20 +16,31 @@ use program::{exits_with, lockring, printed, tool};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-fn run(seed: &str, out: &Path, args: &str) -> Output {
-    let mut run = tool();
-    run.args(["run", "--seed", seed, "--out"]).arg(out);
-    run.arg("--binary").arg(lockring()).args(args.split(' '));
-    run.output().unwrap()
+/// Runs the tool until it has seen enough. A run has a fixed time, in which a slow machine does
+/// less. So the next run is three times as long. A violation ends this at once.
+fn run_until(
+    mut command: impl FnMut(u64) -> Command,
+    is_enough: impl Fn(&Output) -> bool,
+) -> Output {
+    let mut slowness = 1;
+    loop {
+        let output = command(slowness).output().unwrap();
+        let is_final = !matches!(output.status.code(), Some(0 | 2)) || slowness == 27;
+        if is_final || is_enough(&output) {
+            return output;
+        }
+        slowness *= 3;
+    }
 }
 
-/// Repeats an inconclusive run (exit code 2) once with another seed, as the machine may have been
-/// too busy.
-fn conclusive_run(out: &Path, args: &str) -> Output {
-    match run("5", out, args) {
-        inconclusive if inconclusive.status.code() == Some(2) => run("6", out, args),
-        output => output,
-    }
+/// A run of 20 s with this TTL, on a machine of the usual speed.
+fn run(out: &Path, args: &str, ttl_ms: u64, slowness: u64) -> Command {
+    let mut run = tool();
+    run.args(["run", "--seed", "5", "--out"]).arg(out);
+    run.args(["--time", &format!("{}s", 20 * slowness)]);
+    run.args(["--ttl", &format!("{}ms", ttl_ms * slowness.min(3))]);
+    run.arg("--binary").arg(lockring()).args(args.split(' '));
+    run
 }
 
 /// With paused holders and killed nodes, fences prevent lost updates, and a store without checks
@@ -37,9 +48,9 @@ fn conclusive_run(out: &Path, args: &str) -> Output {
 #[test]
 fn a_short_run_finds_no_violation_and_shows_why_fences_exist() {
     let dir = tempfile::tempdir().unwrap();
-    let args = "--workload lock,fenced-set,unfenced-set --nemesis holder,kill,partition --time 20s \
-                --ttl 1s";
-    let output = conclusive_run(dir.path(), args);
+    let args = "--workload lock,fenced-set,unfenced-set --nemesis holder,kill,partition";
+    let run = |slowness| run(dir.path(), args, 1_000, slowness);
+    let output = run_until(run, |output| output.status.success());
     exits_with(&output, 0, "no violation found in");
 
     let report = fs::read_to_string(dir.path().join("report.html")).unwrap();
@@ -67,16 +78,16 @@ fn a_short_run_finds_no_violation_and_shows_why_fences_exist() {
 #[test]
 fn shared_locks_streams_rings_and_caches_have_no_violations() {
     let dir = tempfile::tempdir().unwrap();
-    let args = "--workload modes,watch,ring,cache,queue,retry,lease,redis --nemesis holder,kill \
-                --time 20s --ttl 1500ms";
-    let output = conclusive_run(dir.path(), args);
+    let args = "--workload modes,watch,ring,cache,queue,retry,lease,redis --nemesis holder,kill";
+    let has_checked_all = |output: &Output| {
+        let mut rules = ["one-owner-per-slot", "never-older", "told-in-time"].iter();
+        let has_checked = |rule| printed(output).contains(&format!("ok      {rule}"));
+        output.status.success() && rules.all(has_checked)
+    };
+    let run = |slowness| run(dir.path(), args, 1_500, slowness);
+    let output = run_until(run, has_checked_all);
     exits_with(&output, 0, "no violation found in");
-    for rule in ["one-owner-per-slot", "never-older", "told-in-time"] {
-        assert!(
-            printed(&output).contains(&format!("ok      {rule}")),
-            "{rule}"
-        );
-    }
+    assert!(has_checked_all(&output), "{}", printed(&output));
 }
 
 #[test]
@@ -113,12 +124,18 @@ fn an_added_node_that_does_not_start_makes_a_run_inconclusive() {
     );
     fs::write(&node, script).unwrap();
     fs::set_permissions(&node, Permissions::from_mode(0o755)).unwrap();
-    let mut run = tool();
-    run.args(["run", "--seed", "5", "--workload", "lock", "--time", "3s"]);
-    run.args(["--nemesis", "member", "--binary"]).arg(&node);
-    run.arg("--out").arg(dir.path().join("out"));
-    let expected = "member had no effect: the new node has ended";
-    exits_with(&run.output().unwrap(), 2, expected);
+    let run = |slowness| {
+        let mut run = tool();
+        run.args(["run", "--seed", "5", "--workload", "lock"]);
+        run.args(["--time", &format!("{}s", 3 * slowness)]);
+        run.args(["--nemesis", "member", "--binary"]).arg(&node);
+        run.arg("--out").arg(dir.path().join("out"));
+        run
+    };
+    let output = run_until(run, |output| {
+        !printed(output).contains("before the first attempt")
+    });
+    exits_with(&output, 2, "member had no effect: the new node has ended");
 }
 
 #[test]

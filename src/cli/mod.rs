@@ -39,7 +39,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::{duration, redis};
+use crate::duration;
+use crate::redis::{COMPILE_COMMAND, compile_for_parent};
 use options::block_on;
 
 const AFTER_HELP: &str = "\
@@ -91,7 +92,7 @@ enum Command {
     Bench(bench::Bench),
     Completions(completions::Completions),
     /// Compiles a script of a Redis client for a node (internal)
-    #[command(name = redis::COMPILE_COMMAND, hide = true)]
+    #[command(name = COMPILE_COMMAND, hide = true)]
     CompileScript,
 }
 
@@ -195,7 +196,7 @@ pub fn main() -> ExitCode {
         Command::Ring(command) => block_on(command.run()),
         Command::Bench(command) => command.run(),
         Command::Completions(command) => command.run(),
-        Command::CompileScript => redis::compile_for_parent().map_err(Into::into),
+        Command::CompileScript => compile_for_parent().map_err(Into::into),
     };
     exit::report(result, endpoints.as_ref())
 }

@@ -20,7 +20,7 @@ async fn redis_tool(program: &str, address: &str, arguments: &str) -> String {
 
 #[tokio::test]
 async fn redis_cli_and_redis_benchmark_work() {
-    let dev = Dev::start();
+    let dev = Dev::settled().await;
     let nodes = dev.addresses();
     let cli = async |nth: usize, line: &str| redis_tool("redis-cli", &nodes[nth], line).await;
     for n in 0..20 {
@@ -46,13 +46,13 @@ async fn redis_cli_and_redis_benchmark_work() {
 
 #[tokio::test]
 async fn redis_rs_works() {
-    let dev = Dev::start();
+    let dev = Dev::settled().await;
     let nodes = dev.addresses();
     let mut one = connect(&nodes[0]).await.unwrap();
     let mut other = connect(&nodes[1]).await.unwrap();
     let keys: Vec<_> = (0..200).map(|n| format!("rs:{n}")).collect();
     for (n, key) in keys.iter().enumerate() {
-        one.set_ex(key, n, 60).await.unwrap();
+        one.set_ex(key, n, 3_600).await.unwrap();
     }
     let values = other.mget(&keys).await.unwrap();
     assert!(values.into_iter().eq((0..200).map(|n| Some(n.to_string()))));
@@ -67,15 +67,11 @@ async fn redis_rs_works() {
 /// another client reads two keys of the same node.
 #[tokio::test]
 async fn transaction_is_atomic_at_each_node() {
-    let dev = Dev::start();
+    let dev = Dev::settled().await;
     let nodes = dev.addresses();
     let api = dev.ready["nodes"][0]["api"].as_str().unwrap();
     let client = Client::new([api]).unwrap();
-    let view = client.follow_ring("cache").await.unwrap();
-    let mut ring = view.now();
-    while !ring.to_wire().table.moving.is_empty() {
-        ring = view.newer_than(ring.epoch()).await;
-    }
+    let ring = client.follow_ring("cache").await.unwrap().now();
     let keys: Vec<_> = (0..3000).map(|n| format!("all:{n}")).collect();
     let at = |member: &str| {
         let is_there = |key: &&String| ring.locate(key.as_bytes()).unwrap().as_str() == member;
@@ -113,7 +109,7 @@ async fn transaction_is_atomic_at_each_node() {
 
 #[tokio::test]
 async fn libraries_work_unmodified() {
-    let dev = Dev::start();
+    let dev = Dev::settled().await;
     let nodes = dev.addresses().join(",");
     let python = installed("python/bin/python");
     let arguments = ["tests/cache/clients/libraries.py", &nodes];

@@ -4,11 +4,13 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 
-use jepsen_lite::own_ports;
+use jepsen_lite::{Api, own_ports};
 use lockring_client::Client;
 use lockring_client::wire::SessionsQuery;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+
+use crate::node::settled;
 
 /// A cluster of three nodes with three cache nodes. It is stopped on drop.
 pub(crate) struct Dev {
@@ -37,9 +39,9 @@ fn base_port() -> u16 {
 
 impl Dev {
     /// Starts the cluster, with sessions that do not expire on a slow machine.
-    pub(crate) fn start() -> Self {
+    fn start() -> Self {
         let mut process = Command::new(env!("CARGO_BIN_EXE_lockring"))
-            .env("LOCKRING_CACHE_TTL", "20s")
+            .env("LOCKRING_CACHE_TTL", "1h")
             .args([
                 "dev",
                 "--cache",
@@ -57,6 +59,15 @@ impl Dev {
         BufReader::new(stdout).read_line(&mut line).unwrap();
         let ready = serde_json::from_str(&line).unwrap_or_else(|error| panic!("{line:?}: {error}"));
         Self { process, ready }
+    }
+
+    /// Starts the cluster, and waits until no slots are moving. On a slow machine, a command can
+    /// fail while its slot moves.
+    pub(crate) async fn settled() -> Self {
+        let dev = Self::start();
+        let api = Api::new(dev.ready["nodes"][0]["api"].as_str().unwrap());
+        settled(&api, &["cache-1", "cache-2", "cache-3"]).await;
+        dev
     }
 
     /// `HOST:PORT` of each cache node.
@@ -97,5 +108,5 @@ async fn cache_nodes_use_the_ttl_from_the_environment() {
     let (client, all) = (Client::new([api]).unwrap(), SessionsQuery::default());
     let sessions = client.list_sessions(&all).await.unwrap().sessions;
     let ttls: Vec<_> = sessions.iter().map(|session| session.ttl_ms).collect();
-    assert_eq!(ttls, [Some(20_000); 3], "{sessions:?}");
+    assert_eq!(ttls, [Some(3_600_000); 3], "{sessions:?}");
 }

@@ -9,7 +9,7 @@ use redis::{AsyncConnectionConfig, RedisError, RedisResult};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::node::CacheNode;
+use crate::node::{CacheNode, TIMEOUT};
 
 const WORKERS: usize = 4;
 /// The counters of each worker.
@@ -18,8 +18,8 @@ const KEYS: usize = 250;
 /// Connects to a cache node.
 pub(crate) async fn connect(address: &str) -> RedisResult<MultiplexedConnection> {
     let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(Duration::from_secs(5)))
-        .set_response_timeout(Some(Duration::from_secs(10)));
+        .set_connection_timeout(Some(TIMEOUT))
+        .set_response_timeout(Some(TIMEOUT));
     let client = redis::Client::open(format!("redis://{address}"))?;
     client
         .get_multiplexed_async_connection_with_config(&config)
@@ -68,24 +68,22 @@ impl Seen {
 pub(crate) struct Load {
     addresses: Arc<Mutex<Vec<String>>>,
     seen: Arc<Mutex<Seen>>,
-    _workers: JoinSet<()>,
+    workers: JoinSet<()>,
 }
 
 impl Load {
     /// Starts the load, and waits until every counter exists.
     pub(crate) async fn start(nodes: &[CacheNode]) -> Self {
-        let addresses = Arc::new(Mutex::new(Vec::new()));
-        let seen = Arc::<Mutex<Seen>>::default();
-        let mut workers = JoinSet::new();
-        for worker in 0..WORKERS {
-            workers.spawn(count(worker, addresses.clone(), seen.clone()));
-        }
-        let load = Self {
-            addresses,
-            seen,
-            _workers: workers,
+        let mut load = Self {
+            addresses: Arc::default(),
+            seen: Arc::default(),
+            workers: JoinSet::new(),
         };
         load.use_nodes(nodes);
+        for worker in 0..WORKERS {
+            let count = count(worker, load.addresses.clone(), load.seen.clone());
+            load.workers.spawn(count);
+        }
         load.next_round().await;
         load.report("begin");
         load
@@ -124,8 +122,7 @@ async fn count(worker: usize, addresses: Arc<Mutex<Vec<String>>>, seen: Arc<Mute
         let answer = async {
             if connection.is_none() || step % 50 == 0 {
                 let all = addresses.lock().clone();
-                let address = all.get((worker + step / 50) % all.len().max(1));
-                connection = Some(connect(address.map_or("127.0.0.1:1", String::as_str)).await?);
+                connection = Some(connect(&all[(worker + step / 50) % all.len()]).await?);
             }
             let open = connection.as_mut().expect("it was opened");
             redis::cmd("INCR").arg(&key).query_async::<u64>(open).await

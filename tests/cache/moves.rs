@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::load::{Load, connect};
-use crate::node::{CacheNode, TIMEOUT, command, command_at, settled};
+use crate::node::{CacheNode, TIMEOUT, command, command_at, ring, settled};
 
 /// Values that are written once, and read at the end.
 const VALUES: usize = 12_000;
@@ -42,7 +42,7 @@ impl Setup {
     async fn start(&self, members: &[&str], more: &[&str]) -> Vec<CacheNode> {
         let start = |member: &&str| self.start_one(member, more);
         let nodes = members.iter().map(start).collect();
-        settled(&self.cluster, members).await;
+        settled(&self.cluster.api(1), members).await;
         nodes
     }
 
@@ -51,9 +51,8 @@ impl Setup {
     }
 
     async fn has_members(&self, count: usize) {
-        let api = self.cluster.api(1);
         let look = async || {
-            let ring = api.get("/v1/rings/cache").await.ok()?.expect(200).ok()?;
+            let ring = ring(&self.cluster.api(1)).await?;
             (ring["members"].as_array()?.len() == count).then_some(())
         };
         wait_for("the members of the ring", TIMEOUT, look)
@@ -99,9 +98,9 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
         let mut old = nodes.remove(nth);
         load.use_nodes(&nodes);
         old.signal(Signal::TERM);
-        old.ended().await;
+        old.drained(&setup.cluster).await;
         nodes.insert(nth, setup.start_one(member, &[]));
-        settled(&setup.cluster, &["a", "b", "c"]).await;
+        settled(&setup.cluster.api(1), &["a", "b", "c"]).await;
         load.use_nodes(&nodes);
     }
     load.next_round().await;
@@ -110,7 +109,7 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
 
     nodes.push(setup.start_one("d", &[]));
     nodes.push(setup.start_one("e", &[]));
-    settled(&setup.cluster, &["a", "b", "c", "d", "e"]).await;
+    settled(&setup.cluster.api(1), &["a", "b", "c", "d", "e"]).await;
     load.next_round().await;
     let seen = load.report("growth");
     assert!(seen.lost <= LOST_MAX, "{seen:?}");
@@ -139,7 +138,7 @@ async fn nodes_serve_clients_while_they_join() {
         drop(free);
         let mut command = Command::from(command_at(&setup.cluster, member, &address));
         // On a busy machine, no node counts as dead.
-        command.args(["--ttl", "60s"]).kill_on_drop(true);
+        command.args(["--ttl", "1h"]).kill_on_drop(true);
         joining.push(command.spawn().unwrap());
         clients.spawn(write_from_the_start(address));
     }
@@ -175,7 +174,7 @@ async fn dead_node_costs_only_its_own_values() {
     let setup = Setup::new().await;
     let mut nodes = setup.start(&["a", "b"], &[]).await;
     nodes.push(setup.start_one("c", &["--ttl", "3s"]));
-    settled(&setup.cluster, &["a", "b", "c"]).await;
+    settled(&setup.cluster.api(1), &["a", "b", "c"]).await;
     let mut connection = connect(&nodes[0].address).await.unwrap();
     write_all(&mut connection).await;
 
@@ -250,7 +249,7 @@ async fn node_that_others_cannot_reach_gets_no_keys() {
     assert!(!output.status.success());
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("a cannot connect to 127.0.0.1:1"), "{error}");
-    settled(&setup.cluster, &["a"]).await;
+    settled(&setup.cluster.api(1), &["a"]).await;
 }
 
 /// Regression test: the second node waited without a message.

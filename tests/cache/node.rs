@@ -5,11 +5,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, wait_for};
+use jepsen_lite::{Api, Cluster, Progress, wait_with_progress};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// How long tests wait for something before they fail.
+/// Tests fail if nothing has progressed for this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running cache node. It is killed on drop.
@@ -44,7 +44,7 @@ impl CacheNode {
             .open(dir.join(format!("{member}.log")));
         let mut command = command(cluster, member);
         if !more.contains(&"--ttl") {
-            command.args(["--ttl", "20s"]);
+            command.args(["--ttl", "1h"]);
         }
         let mut process = command
             .args(more)
@@ -68,11 +68,16 @@ impl CacheNode {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
-    /// Waits until the process exits, and checks that it succeeded.
-    pub(crate) async fn ended(&mut self) {
-        let exited = async || self.process.try_wait().unwrap();
-        let status = wait_for(&format!("the end of {}", self.member), TIMEOUT, exited).await;
-        let status = status.unwrap();
+    /// Waits until the node has handed over its slots, and checks that it has exited with success.
+    pub(crate) async fn drained(&mut self, cluster: &Cluster) {
+        let exited = async || match self.process.try_wait().unwrap() {
+            Some(status) => Some(Progress::Done(status)),
+            None => Some(Progress::At(
+                ring(&cluster.api(1)).await?["table"]["epoch"].as_u64(),
+            )),
+        };
+        let what = format!("the end of {}", self.member);
+        let status = wait_with_progress(&what, TIMEOUT, exited).await.unwrap();
         assert!(status.success(), "{}: {status}", self.member);
     }
 }
@@ -85,17 +90,27 @@ impl Drop for CacheNode {
     }
 }
 
+/// The members and the table of the ring.
+pub(crate) async fn ring(api: &Api) -> Option<Value> {
+    let ring = api.get("/v1/rings/cache").await;
+    ring.ok()?.expect(200).ok()
+}
+
 /// Waits until exactly these members are on the ring, and no slots are moving.
-pub(crate) async fn settled(cluster: &Cluster, members: &[&str]) {
-    let api = cluster.api(1);
+pub(crate) async fn settled(api: &Api, members: &[&str]) {
     let look = async || {
-        let ring = api.get("/v1/rings/cache").await.ok()?.expect(200).ok()?;
+        let ring = ring(api).await?;
         let list = ring["members"].as_array()?;
         let active = list.iter().filter(|member| member["state"] == "active");
         let names = active.filter_map(|member| member["member"].as_str());
         let is_still = ring["table"]["moving"].as_array()?.is_empty();
-        (is_still && list.len() == members.len() && names.eq(members.iter().copied())).then_some(())
+        Some(
+            match is_still && list.len() == members.len() && names.eq(members.iter().copied()) {
+                true => Progress::Done(()),
+                false => Progress::At(ring["table"]["epoch"].as_u64()),
+            },
+        )
     };
     let what = format!("{members:?} to share the ring");
-    wait_for(&what, TIMEOUT, look).await.unwrap();
+    wait_with_progress(&what, TIMEOUT, look).await.unwrap();
 }

@@ -69,7 +69,7 @@ async fn a_thousand_concurrent_gets_of_a_missing_key_load_it_about_once() {
     let more = ["--origin", origin.url.as_str()];
     let start = |member: &str| CacheNode::start(&cluster, dir.path(), member, &more);
     let nodes = ["a", "b", "c"].map(start);
-    settled(&cluster, &["a", "b", "c"]).await;
+    settled(&cluster.api(1), &["a", "b", "c"]).await;
 
     // Several keys, so that they probably have different owners.
     for key in ["cold-1", "cold-2", "cold-3"] {

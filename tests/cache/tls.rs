@@ -25,7 +25,7 @@ async fn redis_cli_connects_with_tls() {
     let options = options.each_ref().map(String::as_str);
     let start = |member| CacheNode::start(&cluster, dir.path(), member, &options);
     let (a, b) = (start("a"), start("b"));
-    settled(&cluster, &["a", "b"]).await;
+    settled(&cluster.api(1), &["a", "b"]).await;
 
     let redis_cli = async |port: &str, words: &[&str]| {
         let tls = ["--tls", "--cacert", &ca, "-p", port];

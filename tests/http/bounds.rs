@@ -126,7 +126,7 @@ fn chunked(path: &str, body: &str) -> Vec<u8> {
     .into_bytes()
 }
 
-/// Regression test: 16 waiters had all permits for large requests, and the holder could not release.
+/// Regression test: 16 waiters took all permits for large requests, so the release had to wait.
 #[tokio::test]
 async fn waiters_with_chunked_or_large_bodies_do_not_block_a_release() {
     const WAITERS: usize = 17;

@@ -129,7 +129,7 @@ async fn lock_is_acquired_read_checked_and_released() {
     assert_eq!(lease["session"], *session);
     assert_eq!(lease["mode"], "exclusive");
     assert_eq!(lease["replayed"], false);
-    assert!(lease["expires_in_ms"].as_u64().unwrap() <= 10_000);
+    assert!(lease["expires_in_ms"].as_u64().unwrap() <= super::node::TTL_MS);
     assert_eq!(answer.header("lockring-fence"), Some(&*fence.to_string()));
 
     // Acquiring it again returns the same lease.

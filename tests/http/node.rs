@@ -28,6 +28,8 @@ use super::raw::{Response, raw, request};
 
 /// The default time until a node answers a waiting request with status 202.
 pub(crate) const POLL_WINDOW: Duration = Duration::from_secs(25);
+/// The default TTL in these tests, which is longer than any of them.
+pub(crate) const TTL_MS: u64 = 3_600_000;
 /// Maximum number of streams of a node in these tests.
 pub(crate) const STREAMS_MAX: usize = 20;
 
@@ -147,7 +149,7 @@ impl Node {
             founders,
             ttl_min: Ttl::parse(500).unwrap(),
             ttl_max: Ttl::parse(limits::TTL_MS_MAX).unwrap(),
-            ttl_default: Ttl::parse(10_000).unwrap(),
+            ttl_default: Ttl::parse(TTL_MS).unwrap(),
             poll_window,
             history: Some(history),
             streams_max: STREAMS_MAX,

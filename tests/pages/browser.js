@@ -11,7 +11,7 @@ const WIDE = 1280;
 const NARROW = 400;
 const HEIGHT = 900;
 /** Long, because compilers can run at the same time. */
-const TIMEOUT_MS = 20_000;
+const TIMEOUT_MS = 60_000;
 
 /**
  * Opens `url` and calls `check(page)`. The process fails if `check` throws, if the page calls

@@ -23,6 +23,9 @@ pub(crate) struct Granted {
 
 /// The time limit, which allows for an election on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// A TTL or a wait that is longer than any test.
+pub(crate) const LONG: Duration = Duration::from_secs(3_600);
+pub(crate) const LONG_MS: u64 = LONG.as_secs() * 1_000;
 
 /// The number of a grant since the cluster was created: its fences begin at a multiple of this.
 pub(crate) fn nth_grant(fence: u64) -> u64 {
@@ -49,7 +52,7 @@ impl Caller {
     /// Sends a POST request until the result is definite. Repeats it after status 202, 503 or 504,
     /// or if the connection fails.
     pub(crate) async fn post(&self, path: &str, key: &str, body: Value) -> ApiResponse {
-        let deadline = Instant::now() + TIMEOUT;
+        let mut deadline = Instant::now() + TIMEOUT;
         let mut last = String::new();
         for api in self.apis.iter().cycle() {
             assert!(
@@ -57,7 +60,9 @@ impl Caller {
                 "POST {path} has no definite result: {last}"
             );
             match api.post_once(path, key, body.clone()).await {
-                Ok(answer) if matches!(answer.status, 202 | 503 | 504) => {
+                // The request waits in a queue, for as long as its body says.
+                Ok(answer) if answer.status == 202 => deadline = Instant::now() + TIMEOUT,
+                Ok(answer) if matches!(answer.status, 503 | 504) => {
                     last = answer.body.to_string();
                 }
                 Ok(answer) => return answer,
@@ -83,9 +88,9 @@ impl Caller {
         unreachable!("a cycle does not end")
     }
 
-    /// Opens a session and returns its id.
-    pub(crate) async fn open(&self, owner: &str, ttl_ms: u64) -> String {
-        let body = json!({"owner": owner, "ttl_ms": ttl_ms});
+    /// Opens a session that does not expire during the test, and returns its id.
+    pub(crate) async fn open(&self, owner: &str) -> String {
+        let body = json!({"owner": owner, "ttl_ms": LONG_MS});
         let answer = self.post("/v1/sessions", &fresh_key(), body).await;
         let body = answer.expect(201).unwrap();
         body["session"].as_str().unwrap().to_owned()

@@ -7,13 +7,19 @@ use lockring_client::wire::{EventKind, Reason, Revoke, SessionEndCause};
 use lockring_client::{Client, LostCause, Mode, Notice, Session, blocking};
 use tokio::time::timeout;
 
+use crate::calls::{LONG, LONG_MS};
 use crate::three_nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn open(client: &Client, owner: &str) -> Session {
-    let ttl = Duration::from_secs(60);
-    client.session().ttl(ttl).owner(owner).open().await.unwrap()
+    client
+        .session()
+        .ttl(LONG)
+        .owner(owner)
+        .open()
+        .await
+        .unwrap()
 }
 
 fn client(cluster: &Cluster) -> Client {
@@ -79,7 +85,7 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
 
     let revoke = Revoke {
         reason: Reason::parse("maintenance").unwrap(),
-        deadline_ms: 60_000,
+        deadline_ms: LONG_MS,
     };
     client.revoke_lock("two", &revoke).await.unwrap();
     let revocation = timeout(TIMEOUT, revoked.revoke_requested()).await.unwrap();
@@ -151,7 +157,7 @@ async fn blocking_client_works_in_an_async_runtime() {
     assert!(guard.is_valid());
     let other = client.session(|session| session.owner("other")).unwrap();
     assert!(other.try_acquire("db").unwrap_err().is_held());
-    let wait = Duration::from_secs(5);
+    let wait = TIMEOUT;
     let shared = other.acquire_with("s", wait, |lock| lock.shared()).unwrap();
     assert_eq!(shared.mode(), Mode::Shared);
     assert_eq!(guard.lost_within(Duration::from_millis(10)), None);

@@ -224,7 +224,7 @@ async fn command_is_stopped_when_its_lock_is_revoked() {
         wait_for("the command", TIMEOUT, read).await.unwrap()
     };
     let caller = Caller::of(&cluster);
-    let next = caller.open("next", 60_000).await;
+    let next = caller.open("next").await;
 
     let polite = "trap 'exit 0' TERM; echo $$ > \"$0\"; while :; do sleep 0.05; done";
     let mut process = exec("polite", polite);

@@ -43,7 +43,7 @@ async fn thousands_of_idle_connections_do_not_block_requests() {
         connections.push(connection);
     }
     let caller = Caller::of_nodes(&cluster, [leader]);
-    let session = caller.open("holder", 60_000).await;
+    let session = caller.open("holder").await;
     let lease = caller.acquire(&session, "held", 0).await;
     caller.release(&lease).await;
 }

@@ -13,12 +13,12 @@ use lockring_client::{Client, LockGuard, Notice, Session};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::calls::Caller;
+use crate::calls::{Caller, LONG};
 use crate::three_nodes;
 
-/// When the cluster has confirmed a change to any client, all others must learn of it in 5 s, and
-/// in this time on a busy machine. The simulation checks the exact limit.
-const TOLD_WITHIN: Duration = Duration::from_secs(10);
+/// A client that does not notice the fault waits for at least the 25 s after which a node answers a
+/// waiting request. The simulation checks that clients learn of a change in 5 s.
+const TOLD_WITHIN: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LOCKS: [&str; 4] = ["acquired", "executed", "elected", "called"];
 
@@ -39,8 +39,7 @@ fn urls(cluster: &Cluster, ids: &[u64]) -> Vec<String> {
 }
 
 async fn open(client: &Client) -> Session {
-    let ttl = Duration::from_secs(60);
-    client.session().ttl(ttl).open().await.unwrap()
+    client.session().ttl(LONG).open().await.unwrap()
 }
 
 /// Starts a subcommand that writes to `file` when it has the lock.
@@ -219,7 +218,7 @@ async fn clients_of_a_paused_node_continue_elsewhere() {
 async fn exec_still_waits_after_a_long_outage() {
     let mut cluster = three_nodes().await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("holder", 60_000).await;
+    let session = caller.open("holder").await;
     let held = caller.acquire(&session, "job", 0).await;
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("job");

@@ -10,7 +10,7 @@ use crate::guardian::{Exec, acquire_after_end, pid_in};
 use crate::three_nodes;
 
 /// Longer than [`acquire_after_end`] waits for the lock.
-const TTL: &str = "60s";
+const TTL: &str = "10m";
 
 /// A command that ends with its guardian, and writes its id to a file.
 const COMMAND: &str = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 600";

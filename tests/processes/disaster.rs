@@ -48,7 +48,7 @@ async fn add_other_nodes(cluster: &mut Cluster, survivor: u64) {
 async fn remaining_node_continues_after_recover() {
     let mut cluster = three_nodes().await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     let held = caller.acquire(&session, "held", 0).await;
     cluster.kill(2).unwrap();
     cluster.kill(3).unwrap();
@@ -136,7 +136,7 @@ async fn cluster_is_restored_from_a_backup() {
     for keep_sessions in [false, true] {
         let mut cluster = three_nodes().await;
         let caller = Caller::of(&cluster);
-        let session = caller.open("holder", 600_000).await;
+        let session = caller.open("holder").await;
         let held = caller.acquire(&session, "held", 0).await;
         let backup = cluster.dir().join("backup").display().to_string();
         let url = cluster.endpoints().join(",");
@@ -170,7 +170,7 @@ async fn cluster_is_restored_from_a_backup() {
             let events = history.expect(200).unwrap()["events"].to_string();
             assert!(events.contains("restored from the backup"), "{events}");
         }
-        let session = caller.open("next", 600_000).await;
+        let session = caller.open("next").await;
         let next = caller.acquire(&session, "next", 0).await;
         assert!(next.fence > later.fence, "{next:?}");
     }
@@ -180,7 +180,7 @@ async fn cluster_is_restored_from_a_backup() {
 async fn backup_is_not_replaced_after_the_cluster_has_lost_its_data() {
     let mut cluster = three_nodes().await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     caller.acquire(&session, "held", 0).await;
     let path = cluster.dir().join("backup").display().to_string();
     let url = cluster.endpoints().join(",");

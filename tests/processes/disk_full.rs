@@ -10,7 +10,7 @@ async fn leader_with_a_full_disk_stops_and_the_others_continue() {
     let mut cluster = three_nodes().await;
     let leader = cluster.leader().await.unwrap();
     let survivors = Caller::of_nodes(&cluster, cluster.others(leader));
-    let session = survivors.open("holder", 600_000).await;
+    let session = survivors.open("holder").await;
     let before = survivors.acquire(&session, "before", 0).await;
 
     cluster.fill_disk(leader).unwrap();

@@ -1,16 +1,17 @@
-//! A thousand open event streams do not slow down the locks of other clients.
+//! A thousand open event streams get their events, and do not slow down the locks of other clients.
 
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, wait_for};
+use jepsen_lite::{Cluster, Progress, wait_with_progress};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
+use crate::calls::Caller;
 use crate::three_nodes;
 
 const STREAMS: usize = 1_000;
@@ -45,6 +46,18 @@ impl Streams {
             delivering,
         }
     }
+
+    /// Waits until so many streams have delivered an event, and checks that none has ended.
+    async fn deliver(&mut self, count: usize) {
+        let look = async || match self.delivering.load(Ordering::Relaxed) {
+            now if now == count => Some(Progress::Done(())),
+            now => Some(Progress::At(now)),
+        };
+        let delivered = wait_with_progress("events", Duration::from_secs(60), look);
+        delivered.await.unwrap();
+        let closed = self.readers.try_join_next();
+        assert!(closed.is_none(), "a stream has ended: {closed:?}");
+    }
 }
 
 /// Reads until the text has arrived.
@@ -56,8 +69,7 @@ async fn read_until(connection: &mut TcpStream, text: &str) {
     }
 }
 
-/// The processor time of the leader for 1000 operations of `lockring bench`, in seconds. Unlike
-/// latencies, it hardly depends on other processes on this machine.
+/// The processor time of the leader for 1000 operations of `lockring bench`, in seconds.
 async fn cost(cluster: &Cluster, leader: u64) -> f64 {
     let endpoints = cluster.endpoints().join(",");
     let pid = cluster.pid(leader).unwrap().to_string();
@@ -78,7 +90,24 @@ async fn cost(cluster: &Cluster, leader: u64) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_do_not_slow_down_other_clients() {
+async fn thousand_streams_deliver_while_locks_are_granted() {
+    let cluster = three_nodes().await;
+    let leader = cluster.leader().await.unwrap();
+    let mut streams = Streams::open(&cluster, leader, "").await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("holder").await;
+    for _ in 0..20 {
+        caller
+            .release(&caller.acquire(&session, "a", 0).await)
+            .await;
+    }
+    streams.deliver(STREAMS).await;
+}
+
+/// A stream costs CPU time for each second, not only for each event. So on a busy machine, its
+/// share of the time for an operation is higher.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latency_of_other_clients_hardly_depends_on_streams() {
     let cluster = three_nodes().await;
     let leader = cluster.leader().await.unwrap();
     let without_streams = cost(&cluster, leader).await;
@@ -99,11 +128,6 @@ async fn streams_do_not_slow_down_other_clients() {
             "{STREAMS} streams of /v1/events{query}: {with_streams}, without them \
              {without_streams}"
         );
-        let delivered = wait_for("events", Duration::from_secs(60), async || {
-            (streams.delivering.load(Ordering::Relaxed) == delivering).then_some(())
-        });
-        delivered.await.unwrap();
-        let closed = streams.readers.try_join_next();
-        assert!(closed.is_none(), "a stream has ended: {closed:?}");
+        streams.deliver(delivering).await;
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use jepsen_lite::Cluster;
+use jepsen_lite::{Cluster, Progress, wait_with_progress};
 use lockring_client::testing::TestCluster;
 use lockring_client::{Client, MultiGuard};
 use tokio::net::{TcpListener, TcpStream};
@@ -130,6 +130,10 @@ async fn permits_limit_concurrent_workers() {
                     working.fetch_add(1, Ordering::Relaxed) + 1,
                     Ordering::Relaxed,
                 );
+                // The first task waits for a second one, however long the grant takes.
+                while most.load(Ordering::Relaxed) < 2 {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 working.fetch_sub(1, Ordering::Relaxed);
             }
@@ -250,21 +254,29 @@ async fn sharded_service_loses_no_count_when_members_join_and_drain() {
             rounds.send_replace(round);
         }
     });
+    // Each count has a timeout, so a round ends or fails.
     let mut wait_for_rounds = async |more: u64| {
         let until = *counted.borrow() + more;
-        let reached = counted.wait_for(|round| *round >= until);
-        timeout(TIMEOUT, reached).await.unwrap().unwrap();
+        counted.wait_for(|round| *round >= until).await.unwrap();
     };
     wait_for_rounds(2).await;
     let third = Member::start(&cluster, saved.path()).await;
     wait_for_rounds(3).await;
     first.stop.send(()).unwrap();
-    timeout(TIMEOUT, first.running).await.unwrap().unwrap();
+    let client = Client::new(cluster.endpoints()).unwrap();
+    let drained = wait_with_progress("the drain", TIMEOUT, async || {
+        if first.running.is_finished() {
+            return Some(Progress::Done(()));
+        }
+        let ring = client.get_ring("sharded_counters").await.ok()?;
+        Some(Progress::At(ring.table.epoch))
+    });
+    drained.await.unwrap();
+    first.running.await.unwrap();
     wait_for_rounds(2).await;
     drop(counted);
     counting.await.unwrap();
     // Only the other two members are left.
-    let client = Client::new(cluster.endpoints()).unwrap();
     let ring = client.get_ring("sharded_counters").await.unwrap();
     let members: Vec<_> = ring.members.iter().map(|row| row.member.as_str()).collect();
     let mut left = [&*second.address, &*third.address];

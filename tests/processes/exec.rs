@@ -12,14 +12,19 @@ use crate::three_nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `lockring exec job --ttl 5s ARGUMENTS -- sh -c SCRIPT FILE`
+/// `lockring exec job ARGUMENTS -- sh -c SCRIPT FILE`
 ///
+/// Without `--ttl` in the arguments, the lease does not expire during the test.
 /// In the script, `$0` is the file. The exit codes from 120 to 127 are listed in
 /// `lockring exec --help`.
 fn exec(cluster: &Cluster, arguments: &[&str], script: &str, file: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    command.args(["exec", "job"]);
+    if !arguments.contains(&"--ttl") {
+        command.args(["--ttl", "10m"]);
+    }
     command
-        .args(["exec", "job", "--ttl", "5s", "--endpoints"])
+        .arg("--endpoints")
         .arg(cluster.endpoints().join(","))
         .args(arguments)
         .args(["--", "sh", "-c", script])
@@ -94,7 +99,7 @@ async fn errors_of_exec_have_their_own_exit_codes() {
     let caller = Caller::of(&cluster);
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("output");
-    let session = caller.open("holder", 60_000).await;
+    let session = caller.open("holder").await;
     let held = caller.acquire(&session, "job", 0).await;
     let script = "echo ran > \"$0\"";
     assert_eq!(
@@ -153,7 +158,7 @@ async fn exec_ends_with_its_command_if_sigchld_is_blocked() {
 async fn command_runs_after_the_program_file_was_deleted() {
     let cluster = three_nodes().await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("holder", 60_000).await;
+    let session = caller.open("holder").await;
     let held = caller.acquire(&session, "job", 0).await;
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let program = files.path().join("lockring");
@@ -179,6 +184,9 @@ async fn command_is_killed_when_exec_is_killed() {
     process.kill().unwrap();
     process.wait().unwrap();
     wait_ended(command).await;
+    let caller = Caller::of(&cluster);
+    let next = caller.open("next").await;
+    caller.acquire(&next, "job", 30_000).await;
 }
 
 #[tokio::test]
@@ -188,7 +196,8 @@ async fn command_is_killed_before_its_lease_expires_if_all_nodes_are_killed() {
     let file = files.path().join("output");
     // The command ignores SIGTERM.
     let script = "trap '' TERM; echo $$ > \"$0\"; while :; do sleep 0.05; done";
-    let process = exec(&cluster, &[], script, &file).spawn().unwrap();
+    let mut exec = exec(&cluster, &["--ttl", "5s"], script, &file);
+    let process = exec.spawn().unwrap();
     let command = pid(&written(&file).await);
     for id in cluster.ids() {
         cluster.kill(id).unwrap();
@@ -202,7 +211,7 @@ async fn command_is_killed_before_its_lease_expires_if_all_nodes_are_killed() {
     }
     cluster.wait_all_ready().await.unwrap();
     let caller = Caller::of(&cluster);
-    let session = caller.open("next", 60_000).await;
+    let session = caller.open("next").await;
     let next = caller.acquire(&session, "job", 30_000).await;
     assert_eq!(nth_grant(next.fence), 2);
 }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use jepsen_lite::{Progress, wait_with_progress};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::calls::{Caller, Granted};
+use crate::calls::{Caller, Granted, LONG_MS};
 use crate::three_nodes;
 
 /// The longest allowed time without a grant after the leader was killed. Usually, it is less than a
-/// second. This test allows more, because other tests run at the same time, but less than the 5 s
-/// after which a node gives up a request.
+/// second. It must be less than the 5 s after which a node gives up a request.
 const SERVES_AGAIN_WITHIN: Duration = Duration::from_millis(4_500);
 
 /// The responses that a worker has received, in order.
@@ -33,7 +33,7 @@ async fn work(
     stop: Arc<AtomicBool>,
     grants: Arc<AtomicU64>,
 ) -> Worked {
-    let session = caller.open("worker", 60_000).await;
+    let session = caller.open("worker").await;
     let mut worked = Worked::default();
     while !stop.load(Ordering::Relaxed) {
         let lease = caller.acquire(&session, &lock, 0).await;
@@ -60,12 +60,23 @@ fn assert_rising(fences: impl IntoIterator<Item = u64>) {
 
 #[tokio::test]
 async fn acknowledged_grants_survive_a_killed_leader() {
+    kill_leader_under_load().await;
+}
+
+#[tokio::test]
+async fn latency_is_short_after_a_killed_leader() {
+    let gap = kill_leader_under_load().await;
+    assert!(gap < SERVES_AGAIN_WITHIN, "no grant for {gap:?}");
+}
+
+/// Checks that no grant and no waiter is lost. Returns the longest time without a grant.
+async fn kill_leader_under_load() -> Duration {
     let mut cluster = three_nodes().await;
     let leader = cluster.leader().await.unwrap();
     let all_nodes = Caller::of(&cluster);
     let survivors = Caller::of_nodes(&cluster, cluster.others(leader));
 
-    let holder = all_nodes.open("holder", 60_000).await;
+    let holder = all_nodes.open("holder").await;
     let held = all_nodes.acquire(&holder, "held", 0).await;
     let mut waiters = queue_up(&survivors, "held", 3).await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -89,7 +100,6 @@ async fn acknowledged_grants_survive_a_killed_leader() {
 
     let gap = longest_gap(&worked, killed_at);
     println!("node {leader} was killed; node {next} led and granted again after {gap:?}");
-    assert!(gap < SERVES_AGAIN_WITHIN, "no grant for {gap:?}");
     assert_grants_are_kept(&survivors, &worked).await;
 
     let seen = survivors.lock("held").await;
@@ -111,6 +121,7 @@ async fn acknowledged_grants_survive_a_killed_leader() {
         survivors.release(&lease).await;
     }
     assert_rising(fences);
+    gap
 }
 
 /// Adds several sessions to the queue of a lock, one after the other.
@@ -123,8 +134,8 @@ async fn queue_up(
     for nth in 0..waiters {
         let waiter = caller.clone();
         waiting.spawn(async move {
-            let session = waiter.open(&format!("waiter {nth}"), 60_000).await;
-            (nth, waiter.acquire(&session, lock, 60_000).await)
+            let session = waiter.open(&format!("waiter {nth}")).await;
+            (nth, waiter.acquire(&session, lock, LONG_MS).await)
         });
         caller.wait_queued(lock, nth + 1).await;
     }
@@ -161,10 +172,12 @@ fn assert_unchanged(before: &Value, after: &Value, passed: Duration) {
 /// Waits until the workers have received this many more grants.
 async fn wait_for_more(grants: &AtomicU64, more: u64) {
     let wanted = grants.load(Ordering::Relaxed) + more;
-    let reached = async || (grants.load(Ordering::Relaxed) >= wanted).then_some(());
-    jepsen_lite::wait_for("more grants", Duration::from_secs(60), reached)
-        .await
-        .unwrap();
+    let reached = async || match grants.load(Ordering::Relaxed) {
+        now if now < wanted => Some(Progress::At(now)),
+        _ => Some(Progress::Done(())),
+    };
+    let waited = wait_with_progress("more grants", Duration::from_secs(60), reached);
+    waited.await.unwrap();
 }
 
 async fn assert_grants_are_kept(caller: &Caller, worked: &[Worked]) {
@@ -188,7 +201,7 @@ async fn stopped_leader_transfers_leadership_first() {
     let mut cluster = three_nodes().await;
     let leader = cluster.leader().await.unwrap();
     let survivors = Caller::of_nodes(&cluster, cluster.others(leader));
-    let session = survivors.open("holder", 60_000).await;
+    let session = survivors.open("holder").await;
     let held = survivors.acquire(&session, "held", 0).await;
 
     let stopped_at = Instant::now();

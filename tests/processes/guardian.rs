@@ -125,7 +125,7 @@ async fn wait_state(pid: Pid, wanted: fn(Option<char>) -> bool) {
 /// Acquires the lock with another session, and checks at once that none of the processes is
 /// running.
 pub(crate) async fn acquire_after_end(caller: &Caller, pids: &[Pid]) -> Granted {
-    let session = caller.open("next", 60_000).await;
+    let session = caller.open("next").await;
     let next = caller.acquire(&session, "job", 30_000).await;
     let alive: Vec<_> = pids.iter().map(|pid| is_running(*pid)).collect();
     assert!(
@@ -152,7 +152,7 @@ async fn command_of_a_killed_exec_may_clean_up_and_is_killed() {
     let cluster = three_nodes().await;
     let script = "cd \"$0\"; trap 'sleep 1; cat /proc/$PPID/stat > cleaned; exit' TERM; \
                   echo $$ > itself.new; mv itself.new itself; while :; do sleep 0.05; done";
-    let mut cleaning = Exec::start(&cluster, "10s", script);
+    let mut cleaning = Exec::start(&cluster, "10m", script);
     let itself = pid_in(&cleaning.file("itself")).await;
     cleaning.process.kill().unwrap();
     acquire_after_end(&Caller::of(&cluster), &[itself]).await;
@@ -217,7 +217,7 @@ async fn revoked_command_is_killed_before_the_next_grant_if_a_node_is_paused() {
 #[tokio::test]
 async fn command_is_killed_when_the_guardian_is_killed() {
     let cluster = three_nodes().await;
-    let mut exec = Exec::start(&cluster, "10s", STUBBORN);
+    let mut exec = Exec::start(&cluster, "10m", STUBBORN);
     let all = exec.all().await;
     kill_process(exec.guardian().await, Signal::KILL).unwrap();
     assert_eq!(exec.ended().await.code(), Some(GUARDIAN_KILLED));
@@ -251,7 +251,7 @@ async fn background_processes_are_killed_before_the_release() {
         sh -c 'echo $$ > near.new; mv near.new near; exec sleep 600' & \
         setsid sh -c 'echo $$ > far.new; mv far.new far; exec sleep 600' & \
         while ! [ -e near ] || ! [ -e far ]; do sleep 0.05; done; exit 7";
-    let mut exec = Exec::start(&cluster, "10s", script);
+    let mut exec = Exec::start(&cluster, "10m", script);
     let left = [
         pid_in(&exec.file("near")).await,
         pid_in(&exec.file("far")).await,
@@ -266,7 +266,7 @@ async fn terminal_stop_and_continue_apply_to_exec_and_its_command() {
     // The shell replaces itself with `sleep`. If it started a child instead, it could be stopped
     // while it forks, and would show another state than `T`.
     let script = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 5";
-    let mut exec = Exec::start(&cluster, "60s", script);
+    let mut exec = Exec::start(&cluster, "10m", script);
     let itself = pid_in(&exec.file("itself")).await;
     kill_process(exec.pid(), Signal::TSTP).unwrap();
     wait_state(exec.pid(), |state| state == Some('T')).await;
@@ -279,7 +279,7 @@ async fn terminal_stop_and_continue_apply_to_exec_and_its_command() {
 async fn paused_command_can_be_terminated() {
     let cluster = three_nodes().await;
     let script = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; kill -STOP $$";
-    let mut exec = Exec::start(&cluster, "60s", script);
+    let mut exec = Exec::start(&cluster, "10m", script);
     let itself = pid_in(&exec.file("itself")).await;
     wait_state(itself, |state| state == Some('T')).await;
     kill_process(exec.pid(), Signal::TERM).unwrap();
@@ -293,7 +293,7 @@ async fn all_signals_that_can_be_caught_are_forwarded() {
         for s in HUP INT QUIT USR1 USR2; do trap \"echo $s >> received\" $s; done; \
         trap 'exit 33' TERM; echo $$ > itself.new; mv itself.new itself; \
         while :; do sleep 0.05; done";
-    let mut exec = Exec::start(&cluster, "30s", script);
+    let mut exec = Exec::start(&cluster, "10m", script);
     pid_in(&exec.file("itself")).await;
     for (signal, name) in [
         (Signal::HUP, "HUP"),

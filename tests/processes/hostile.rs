@@ -16,6 +16,8 @@ async fn hostile_client_does_not_stop_others() {
             attack,
             time: Duration::from_secs(2),
             slow_disk: false,
+            // A request can fail in an election, which a busy machine alone can cause.
+            election_ms: Some(10_000),
         };
         let effect = measure(&plan).await.unwrap();
         println!("{attack:?}: {effect:?}");

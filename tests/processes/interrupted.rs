@@ -9,11 +9,9 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::calls::Caller;
+use crate::calls::{Caller, LONG_MS};
 use crate::three_nodes;
 
-const TTL_MS: u64 = 60_000;
-const WAIT_MS: u64 = 60_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The events of one kind in the history of a lock, in order. The history must have no gaps.
@@ -51,15 +49,15 @@ async fn queue_is_served_once_and_in_order() {
     const WAITERS: usize = 50;
     let mut cluster = three_nodes().await;
     let caller = Caller::of(&cluster);
-    let holder = caller.open("holder", TTL_MS).await;
+    let holder = caller.open("holder").await;
     let held = caller.acquire(&holder, "db", 0).await;
     let (send, mut received) = mpsc::channel(WAITERS);
     let mut waiting = JoinSet::new();
     for nth in 0..WAITERS {
         let (waiter, send) = (caller.clone(), send.clone());
-        let session = caller.open(&format!("waiter {nth}"), TTL_MS).await;
+        let session = caller.open(&format!("waiter {nth}")).await;
         waiting.spawn(async move {
-            let lease = waiter.acquire(&session, "db", WAIT_MS).await;
+            let lease = waiter.acquire(&session, "db", LONG_MS).await;
             send.send((nth, lease.fence)).await.unwrap();
             waiter.release(&lease).await;
         });
@@ -152,7 +150,7 @@ async fn event_stream_resumes_after_its_last_id() {
     const ROUNDS: usize = 30;
     let mut cluster = three_nodes().await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("worker", TTL_MS).await;
+    let session = caller.open("worker").await;
     let first = caller.acquire(&session, "ev-first", 0).await;
     caller.release(&first).await;
     let started = history(&caller, "ev-first", "granted").await;

@@ -15,6 +15,7 @@ use lockring_client::{Client, Session};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::calls::LONG;
 use crate::three_nodes;
 
 /// A process with this environment variable is a holder. The variable has the endpoints, the lock,
@@ -53,8 +54,9 @@ async fn hold(arguments: &str) {
     let client = Client::new(endpoints.split(',')).unwrap();
     // On a busy machine, the session may expire before it has the lock.
     let guard = loop {
-        let session = client.session().ttl(TTL).owner(lock).open().await.unwrap();
-        if let Ok(guard) = session.acquire(lock).await {
+        if let Ok(session) = client.session().ttl(TTL).owner(lock).open().await
+            && let Ok(guard) = session.acquire(lock).await
+        {
             break guard;
         }
     };
@@ -147,8 +149,7 @@ async fn begin(cluster: &Cluster, directory: &Path, round: usize) -> (Vec<Holder
         holder.wait_held().await;
     }
     let client = Client::new(cluster.endpoints()).unwrap();
-    let ttl = Duration::from_secs(60);
-    let next = client.session().ttl(ttl).owner("next").open().await;
+    let next = client.session().ttl(LONG).owner("next").open().await;
     (holders, next.unwrap())
 }
 

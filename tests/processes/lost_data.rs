@@ -48,7 +48,7 @@ async fn copied_data_directory_is_rejected() {
     cluster.restart(3).unwrap();
     cluster.wait_ready(3).await.unwrap();
     let caller = Caller::of(&cluster);
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     caller.acquire(&session, "held", 0).await;
 
     cluster.kill(3).unwrap();
@@ -114,6 +114,6 @@ async fn node_can_get_another_address() {
     cluster.wait_ready(3).await.unwrap();
     cluster.kill(2).unwrap();
     let caller = Caller::of_nodes(&cluster, [1, 3]);
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     caller.acquire(&session, "held", 0).await;
 }

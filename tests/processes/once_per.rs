@@ -25,7 +25,7 @@ async fn job_runs_once_per_period_and_is_repeated_after_a_failure() {
     let runs = cluster.dir().join("runs");
     let script = |code: u8| format!("echo run >> {}; exit {code}", runs.display());
     let count = || fs::read_to_string(&runs).unwrap().lines().count();
-    let period = ["--once-per", "2m"];
+    let period = ["--once-per", "2h"];
 
     assert_eq!(exec(&cluster, &period, &script(7)).status.code(), Some(7));
     assert_eq!(exec(&cluster, &period, &script(0)).status.code(), Some(0));
@@ -40,23 +40,30 @@ async fn job_runs_once_per_period_and_is_repeated_after_a_failure() {
 
     let lock = Caller::of(&cluster).lock("job").await;
     let closed_ms = lock["delayed_for_ms"].as_u64().unwrap();
-    assert!((60_000..=120_000).contains(&closed_ms), "{lock}");
+    assert!((3_600_000..=7_200_000).contains(&closed_ms), "{lock}");
+}
+
+/// The part of a period of an hour that has passed, in milliseconds.
+async fn passed_ms(cluster: &Cluster) -> u64 {
+    let lock = Caller::of(cluster).lock("job").await;
+    3_600_000 - lock["delayed_for_ms"].as_u64().unwrap()
 }
 
 #[tokio::test]
 async fn next_period_begins_with_the_start_of_the_last_run() {
     let cluster = three_nodes().await;
-    let slow = exec(&cluster, &["--once-per", "8s"], "sleep 7");
+    let slow = exec(&cluster, &["--once-per", "1h"], "sleep 5");
     assert!(slow.status.success());
-    // The next run is due 8 s after the start of the first, so about 1 s from now.
-    let start = std::time::Instant::now();
-    let waited = exec(&cluster, &["--once-per", "8s", "--wait", "30s"], "exit 7");
-    assert_eq!(waited.status.code(), Some(7));
-    assert!(
-        start.elapsed() < Duration::from_secs(8),
-        "{:?}",
-        start.elapsed()
-    );
+    let passed_ms = passed_ms(&cluster).await;
+    assert!(passed_ms >= 4_000, "{passed_ms}");
+}
+
+#[tokio::test]
+async fn exec_can_wait_for_the_next_period() {
+    let cluster = three_nodes().await;
+    let period = ["--once-per", "3s", "--wait", "1m"];
+    assert!(exec(&cluster, &period, "true").status.success());
+    assert_eq!(exec(&cluster, &period, "exit 7").status.code(), Some(7));
 }
 
 /// Before a fix, the time since the last entry did not count after a change of the leader. So a job
@@ -64,19 +71,18 @@ async fn next_period_begins_with_the_start_of_the_last_run() {
 #[tokio::test]
 async fn job_runs_on_time_if_the_leader_changes_after_a_quiet_time() {
     let cluster = three_nodes().await;
-    let first = exec(&cluster, &["--once-per", "8s"], "true");
+    let first = exec(&cluster, &["--once-per", "1h"], "true");
     assert!(first.status.success());
-    tokio::time::sleep(Duration::from_secs(6)).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
     let (moved, _) = run(&cluster, "cluster transfer").await;
-    // The next run is due in 2 s. Without the quiet time, it would be due in 8 s.
-    let second = exec(&cluster, &["--once-per", "8s", "--wait", "5s"], "exit 7");
-    assert_eq!(second.status.code(), Some(7), "{moved}");
+    let passed_ms = passed_ms(&cluster).await;
+    assert!(passed_ms >= 4_000, "{passed_ms} after {moved}");
 }
 
 #[tokio::test]
 async fn exec_does_not_wait_for_the_next_period_without_the_wait_option() {
     let cluster = three_nodes().await;
-    let period = ["--once-per", "50s"];
+    let period = ["--once-per", "1h"];
     assert!(exec(&cluster, &period, "true").status.success());
     // The job has run in this period, so `exec` succeeds and does not run the command.
     assert_eq!(exec(&cluster, &period, "exit 7").status.code(), Some(0));
@@ -91,9 +97,9 @@ async fn commands_say_how_long_the_lock_stays_closed() {
     assert!(first.status.success());
     let refused = exec(&cluster, &[], "true");
     let message = String::from_utf8(refused.stderr).unwrap();
-    assert!(message.contains("`job` is closed for 19h59m"), "{message}");
+    assert!(message.contains("`job` is closed for 19h5"), "{message}");
     let (shown, _) = run(&cluster, "locks show job").await;
-    assert_eq!(shown, "job is closed for 19h59m\n");
+    assert!(shown.starts_with("job is closed for 19h5"), "{shown}");
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ async fn panic_in_apply_stops_the_node_and_is_logged() {
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let caller = Caller::of_nodes(&cluster, [leader]);
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     let lease = caller.acquire(&session, "db", 0).await;
     // Every node panics when it applies the release, so the release gets no response.
     let releasing = tokio::spawn(async move { caller.try_release(&lease).await });

@@ -43,7 +43,7 @@ async fn paused_holder_is_rejected_after_its_lease_has_expired() {
     let pid = Pid::from_raw(holder.id().cast_signed()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
     let paused_at = Instant::now();
-    let other = caller.open("next", 60_000).await;
+    let other = caller.open("next").await;
     let next = caller.acquire(&other, "job", 30_000).await;
     println!(
         "the next grant was {:?} after the holder was paused",

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use jepsen_lite::Cluster;
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -11,36 +10,30 @@ use crate::three_nodes;
 
 /// Less than the 5 s after which a node gives up a request.
 const WRITES_AGAIN_WITHIN: Duration = Duration::from_secs(4);
-/// The test fails if writes continue too late after this many pauses in a row. A single delay can
-/// be due to a busy machine.
-const PAUSES: usize = 3;
 
 #[tokio::test]
-async fn writes_continue_soon_after_the_leader_was_paused() {
-    let mut cluster = three_nodes().await;
-    let mut leader = cluster.leader().await.unwrap();
-    for pause in 1.. {
-        let first = pause_leader(&mut cluster, leader).await;
-        println!("first write {first:?} after the leader was paused");
-        if first < WRITES_AGAIN_WITHIN {
-            break;
-        }
-        assert!(pause < PAUSES, "{first:?}");
-        let others = cluster.others(leader);
-        leader = cluster.leader_among(&others).await.unwrap();
-    }
+async fn writes_continue_after_the_leader_was_paused() {
+    pause_leader().await;
+}
+
+#[tokio::test]
+async fn latency_is_short_after_the_leader_was_paused() {
+    let first = pause_leader().await;
+    assert!(first < WRITES_AGAIN_WITHIN, "{first:?}");
 }
 
 /// Pauses the leader until all writers at the other nodes have written again. Returns the time from
 /// the pause to the first of these writes.
-async fn pause_leader(cluster: &mut Cluster, leader: u64) -> Duration {
+async fn pause_leader() -> Duration {
+    let mut cluster = three_nodes().await;
+    let leader = cluster.leader().await.unwrap();
     let mut writers = JoinSet::new();
     let paused_at = Instant::now() + Duration::from_secs(2);
     for id in cluster.others(leader) {
         for nth in 0..5 {
-            let writer = Caller::of_nodes(cluster, [id]);
+            let writer = Caller::of_nodes(&cluster, [id]);
             writers.spawn(async move {
-                let session = writer.open("writer", 60_000).await;
+                let session = writer.open("writer").await;
                 let lock = format!("{id}-{nth}");
                 loop {
                     let lease = writer.acquire(&session, &lock, 0).await;
@@ -58,7 +51,7 @@ async fn pause_leader(cluster: &mut Cluster, leader: u64) -> Duration {
     cluster.pause(leader).unwrap();
     let first = writers.join_next().await.unwrap().unwrap();
     writers.join_all().await;
-    cluster.resume(leader).unwrap();
+    println!("first write {first:?} after the leader was paused");
     first
 }
 
@@ -68,7 +61,9 @@ async fn leader_without_a_majority_stops_on_sigterm() {
     let leader = cluster.leader().await.unwrap();
     let caller = Caller::of_nodes(&cluster, [leader]);
     // Without a majority, neither the expiry of this session nor the write below can be committed.
-    caller.open("short", 1_000).await;
+    let short = json!({"ttl_ms": 1_000});
+    let opened = caller.post("/v1/sessions", "short", short).await;
+    opened.expect(201).unwrap();
     for id in cluster.others(leader) {
         cluster.kill(id).unwrap();
     }

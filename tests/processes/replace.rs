@@ -18,7 +18,7 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
     let leader = cluster.leader().await.unwrap();
     let lost = cluster.others(leader)[0];
     let caller = Caller::of_nodes(&cluster, cluster.others(lost));
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     let held = caller.acquire(&session, "held", 0).await;
 
     cluster.kill(lost).unwrap();
@@ -69,7 +69,7 @@ async fn cluster_that_began_with_one_node_is_not_created_again() {
         cluster.wait_ready(id).await.unwrap();
     }
     let others = Caller::of_nodes(&cluster, [2, 3]);
-    let session = others.open("holder", 600_000).await;
+    let session = others.open("holder").await;
     let held = others.acquire(&session, "held", 0).await;
 
     // `members` in the configuration of node 1 has only node 1. So nothing there shows that the
@@ -105,7 +105,7 @@ async fn fourth_node_joins_and_another_leaves() {
     let node = json!({"id": fourth, "api": api.url(), "peer": cluster.peer(fourth)});
     join(&cluster.api(leader), node).await;
     cluster.wait_ready(fourth).await.unwrap();
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     let held = caller.acquire(&session, "held", 0).await;
     let seen = api
         .get("/v1/locks/held")

@@ -2,24 +2,24 @@
 
 use serde_json::Value;
 
-use crate::calls::Caller;
+use crate::calls::{Caller, LONG_MS};
 use crate::three_nodes;
 
 #[tokio::test]
 async fn acknowledged_grants_survive_a_crash_of_all_nodes() {
     let mut cluster = three_nodes().await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     let mut leases = Vec::new();
     for nth in 0..20 {
         leases.push(caller.acquire(&session, &format!("lock-{nth}"), 0).await);
     }
     let released = leases.pop().unwrap();
     caller.release(&released).await;
-    let other = caller.open("waiter", 600_000).await;
+    let other = caller.open("waiter").await;
     let waiting = tokio::spawn({
         let caller = caller.clone();
-        async move { caller.acquire(&other, "lock-0", 600_000).await }
+        async move { caller.acquire(&other, "lock-0", LONG_MS).await }
     });
     caller.wait_queued("lock-0", 1).await;
 
@@ -53,7 +53,7 @@ async fn acknowledged_grants_survive_a_crash_of_all_nodes() {
 async fn held_lock_survives_the_restart_of_each_node() {
     let mut cluster = three_nodes().await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     for id in cluster.ids() {
         let lease = caller.acquire(&session, "rolling", 0).await;
         let ended = cluster.terminate(id).await.unwrap();

@@ -10,7 +10,7 @@ async fn node_that_needs_deleted_entries_catches_up_by_snapshot() {
     let leader = cluster.leader().await.unwrap();
     let stopped = cluster.others(leader)[0];
     let caller = Caller::of_nodes(&cluster, cluster.others(stopped));
-    let session = caller.open("holder", 600_000).await;
+    let session = caller.open("holder").await;
     let old = caller.acquire(&session, "old", 0).await;
 
     cluster.kill(stopped).unwrap();

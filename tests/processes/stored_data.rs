@@ -39,7 +39,7 @@ fn run(cluster: &Cluster, folder: &Path, command: &str) {
 async fn write(folder: &Path) {
     let mut cluster = one_node().await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("holder", 3_600_000).await;
+    let session = caller.open("holder").await;
     let first = caller.acquire(&session, "held", 0).await;
     caller.release(&first).await;
     caller.acquire(&session, "held", 0).await;

@@ -1,37 +1,28 @@
 //! Ten thousand leases expire together, while other clients continue.
-//!
-//! Debug builds share the machine with other tests, so the limits are wide. The test checks that
-//! all leases end soon, and that other clients get no errors and no long delays.
 
 use std::process::Command;
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, wait_for};
+use jepsen_lite::{Cluster, Progress, wait_with_progress};
 use lockring_client::wire::{AcquireAll, LocksQuery, OpenSession, Want, Wants};
 use lockring_client::{Client, LockName, Mode};
 use serde_json::Value;
 
+use crate::calls::Caller;
 use crate::three_nodes;
 
 const SESSIONS: usize = 100;
 const LOCKS_PER_SESSION: usize = 100;
 const TTL: Duration = Duration::from_secs(10);
-/// The longest allowed time from the end of the last TTL until all leases have ended. It is high,
-/// because the machine may be busy.
-const GONE_WITHIN: Duration = Duration::from_secs(30);
-/// How many times slower the requests of other clients may become. It is high for the same reason.
+/// The test fails if no lease has ended for this long.
+const STALLED_MAX: Duration = Duration::from_secs(60);
+/// How many times slower the requests of other clients may become, in a debug build.
 const SLOWER: f64 = 20.0;
-/// The additional delay that scheduling alone can cause on a busy machine.
+/// The additional delay that scheduling alone can cause.
 const NOISE_MS: f64 = 1_000.0;
 
-async fn term_of(cluster: &Cluster) -> Value {
-    let seen = cluster.api(1).get("/v1/cluster").await.unwrap();
-    seen.expect(200).unwrap()["term"].clone()
-}
-
-/// The 99th percentile of the latency of other clients, in milliseconds. `None` if one of their
-/// requests has failed.
-async fn latency(cluster: &Cluster, time: Duration) -> Option<f64> {
+/// The 99th percentile of the latency of other clients, in milliseconds. No request may fail.
+async fn latency(cluster: &Cluster, time: Duration) -> f64 {
     let (endpoints, seconds) = (cluster.endpoints().join(","), time.as_secs().to_string());
     let bench = tokio::task::spawn_blocking(move || {
         Command::new(env!("CARGO_BIN_EXE_lockring"))
@@ -41,9 +32,10 @@ async fn latency(cluster: &Cluster, time: Duration) -> Option<f64> {
             .unwrap()
     });
     let output = bench.await.unwrap();
-    println!("{}", String::from_utf8_lossy(&output.stderr));
-    let report = output.status.success().then_some(&output.stdout)?;
-    serde_json::from_slice::<Value>(report).unwrap()["p99_ms"].as_f64()
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    report["p99_ms"].as_f64().unwrap()
 }
 
 /// Opens a session, and acquires locks that it will lose.
@@ -65,29 +57,42 @@ async fn hold(client: &Client, nth: usize) {
     client.acquire_locks(&all).await.unwrap();
 }
 
+async fn hold_all(client: &Client) {
+    let holders = (0..SESSIONS).map(|nth| hold(client, nth));
+    futures_util::future::join_all(holders).await;
+}
+
 #[tokio::test]
 async fn ten_thousand_leases_expire_while_other_clients_continue() {
     let cluster = three_nodes().await;
-    let client = Client::new(cluster.endpoints()).unwrap();
-    let term = term_of(&cluster).await;
-    let before = latency(&cluster, Duration::from_secs(2)).await;
-    let holders = (0..SESSIONS).map(|nth| hold(&client, nth));
-    futures_util::future::join_all(holders).await;
-    let during = latency(&cluster, TTL + Duration::from_secs(2)).await;
-    // On a busy machine, a leader can lose its leadership because it gets no processor time.
-    // Requests may only fail or be slow if that has happened.
-    let leader_has_changed = term_of(&cluster).await != term;
-    let is_fast = |(before, during): (f64, f64)| during <= before * SLOWER + NOISE_MS;
-    assert!(
-        leader_has_changed || before.zip(during).is_some_and(is_fast),
-        "p99 before: {before:?} ms, during: {during:?} ms"
+    let (client, other) = (
+        Client::new(cluster.endpoints()).unwrap(),
+        Caller::of(&cluster),
     );
-    // No lock is left, neither of the expired sessions nor of the others.
+    let session = other.open("other").await;
+    hold_all(&client).await;
     let gone = async || {
+        other
+            .release(&other.acquire(&session, "other", 0).await)
+            .await;
         let locks = client.list_locks(&LocksQuery::default()).await.ok()?.locks;
-        locks.is_empty().then_some(())
+        Some(match locks.into_iter().next() {
+            None => Progress::Done(()),
+            Some(first) => Progress::At(first.lock),
+        })
     };
-    wait_for("the end of all leases", GONE_WITHIN, gone)
-        .await
-        .unwrap();
+    let waited = wait_with_progress("the end of all leases", STALLED_MAX, gone);
+    waited.await.unwrap();
+}
+
+#[tokio::test]
+async fn latency_stays_low_while_ten_thousand_leases_expire() {
+    let cluster = three_nodes().await;
+    let before = latency(&cluster, Duration::from_secs(2)).await;
+    hold_all(&Client::new(cluster.endpoints()).unwrap()).await;
+    let during = latency(&cluster, TTL + Duration::from_secs(2)).await;
+    assert!(
+        during <= before * SLOWER + NOISE_MS,
+        "p99 before: {before} ms, during: {during} ms"
+    );
 }

@@ -12,6 +12,8 @@ use std::time::Duration;
 use jepsen_lite::{Cluster, Options, wait_for};
 use lockring_client::{Call, Client, Connection, Endpoint};
 
+use crate::calls::LONG;
+
 /// The feature level that a node uses.
 async fn level(cluster: &Cluster, id: u64) -> Option<String> {
     let endpoint = Endpoint::parse(cluster.api(id).url()).unwrap();
@@ -48,7 +50,7 @@ async fn clients_do_not_notice_a_rolling_upgrade() {
     let load = (0..8).map(|worker| {
         let (client, stop, done) = (client.clone(), Arc::clone(&stop), Arc::clone(&done));
         tokio::spawn(async move {
-            let session = client.session().open().await.unwrap();
+            let session = client.session().ttl(LONG).open().await.unwrap();
             while !stop.load(Ordering::Relaxed) {
                 let guard = session.acquire(&format!("lock-{worker}")).await.unwrap();
                 guard.release().await.unwrap();
@@ -60,6 +62,12 @@ async fn clients_do_not_notice_a_rolling_upgrade() {
     for id in [1, 2, 3] {
         // As long as there is an old node, the others use its feature level.
         assert_eq!(level(&cluster, id).await.as_deref(), Some("0"));
+        // The load is running.
+        let before = done.load(Ordering::Relaxed);
+        let more = async || (done.load(Ordering::Relaxed) > before + 30).then_some(());
+        wait_for("locks", Duration::from_secs(60), more)
+            .await
+            .unwrap();
         restart_with(&mut cluster, id, NEW, "next-level").await;
         cluster.wait_ready(id).await.unwrap();
     }
@@ -72,11 +80,13 @@ async fn clients_do_not_notice_a_rolling_upgrade() {
     for worker in load {
         worker.await.unwrap();
     }
-    let done = done.load(Ordering::Relaxed);
-    assert!(done > 100, "the clients acquired only {done} locks");
 
-    // The old version cannot read what the new one has written.
-    restart_with(&mut cluster, 3, &old(), "none").await;
+    old_version_is_refused(&mut cluster).await;
+}
+
+/// The old version cannot read what the new one has written, and cannot join again.
+async fn old_version_is_refused(cluster: &mut Cluster) {
+    restart_with(cluster, 3, &old(), "none").await;
     let exit = cluster.wait_exit(3, Duration::from_secs(60)).await.unwrap();
     assert_eq!(exit.code(), Some(1));
     let log = cluster.log_tail(3);

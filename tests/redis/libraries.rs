@@ -3,15 +3,20 @@
 //!
 //! `docs/redis/libraries.md` is made from the results. `UPDATE=1` writes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use jepsen_lite::{Progress, wait_with_progress};
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use crate::Nodes;
+use crate::{Nodes, TIMEOUT};
 
 const PAGE: &str = "docs/redis/libraries.md";
 
@@ -74,11 +79,6 @@ const PACKAGES: [&str; 5] = [
     "symfony-lock 5.4",
 ];
 
-fn ports(nodes: &Nodes) -> Vec<String> {
-    let ids = nodes.cluster.ids();
-    ids.map(|id| nodes.port(id).to_string()).collect()
-}
-
 impl Library {
     fn version(&self) -> &'static str {
         let after = |file: &'static str| Some(file.split_once(self.package)?.1);
@@ -88,9 +88,9 @@ impl Library {
         &text[..end.unwrap_or(text.len())]
     }
 
-    /// Runs the program for this library. `mode` is `check` or a number of seconds. Returns what it
-    /// has printed.
-    async fn run(&self, ports: Vec<String>, mode: String, contenders: usize) -> String {
+    /// The program for this library. With 0 contenders, it checks the features and prints those
+    /// that work. Otherwise, it prints the holds of its contenders until it is killed.
+    fn command(&self, nodes: &Nodes, contenders: usize) -> Command {
         let program: &[&str] = match self.client {
             "Redisson" | "Lettuce" => &[
                 "java",
@@ -106,24 +106,25 @@ impl Library {
             "phpredis" => &["php", "tests/redis/clients/php.php"],
             _ => &["node", "tests/redis/clients/node.cjs"],
         };
-        let output = Command::new(program[0])
+        let mut command = Command::new(program[0]);
+        command
             .args(&program[1..])
-            .args([self.name, &mode, &contenders.to_string()])
-            .args(ports)
+            .args([self.name, &contenders.to_string()])
+            .args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()))
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .stdin(Stdio::null())
-            .kill_on_drop(true)
-            .output()
-            .await
-            .unwrap_or_else(|error| panic!("{}: {error}: run tests/setup", self.name));
-        let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{}: {errors}", self.name);
-        String::from_utf8(output.stdout).unwrap()
+            .kill_on_drop(true);
+        command
     }
 
     /// The row of the table, with all features that work.
     async fn row(&self, nodes: &Nodes) -> String {
-        let features = self.run(ports(nodes), "check".to_owned(), 0).await;
+        let output = self.command(nodes, 0).output().await;
+        let output =
+            output.unwrap_or_else(|error| panic!("{}: {error}: run tests/setup", self.name));
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{}: {errors}", self.name);
+        let features = String::from_utf8(output.stdout).unwrap();
         let features: Vec<&str> = features.lines().collect();
         let (name, version, client) = (self.name, self.version(), self.client);
         format!(
@@ -232,63 +233,94 @@ fn gap_max(library: &str) -> Duration {
     })
 }
 
-/// Runs the libraries against each other for some seconds, or for as many as the environment
-/// variable `LOCKRING_SECONDS` says. Meanwhile, leaders are killed.
-async fn contend(libraries: Vec<&'static Library>, contenders: usize, seconds: u64) {
-    let asked = std::env::var("LOCKRING_SECONDS");
-    let seconds = asked.map_or(seconds, |seconds| seconds.parse().unwrap());
+/// Libraries that compete for locks.
+struct Contest {
+    libraries: usize,
+    programs: JoinSet<()>,
+    holds: Arc<Mutex<Vec<Hold>>>,
+}
+
+impl Contest {
+    fn start(nodes: &Nodes, libraries: &[&'static Library], contenders: usize) -> Self {
+        let (mut programs, holds) = (JoinSet::new(), Arc::<Mutex<Vec<Hold>>>::default());
+        for &library in libraries {
+            let mut command = library.command(nodes, contenders / libraries.len());
+            let mut program = command.stdout(Stdio::piped()).spawn().unwrap();
+            let holds = Arc::clone(&holds);
+            programs.spawn(async move {
+                let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
+                while let Some(line) = lines.next_line().await.unwrap() {
+                    holds.lock().push(Hold::parse(&line));
+                }
+                panic!("{} has ended: {:?}", library.name, program.wait().await);
+            });
+        }
+        Self {
+            libraries: libraries.len(),
+            programs,
+            holds,
+        }
+    }
+
+    /// Waits until each library has a hold of this kind, not counting the first `after` holds.
+    async fn next_holds(&mut self, is_wanted: impl Fn(&Hold) -> bool, after: usize) {
+        let look = async || {
+            assert!(self.programs.try_join_next().is_none());
+            let holds = self.holds.lock();
+            let wanted = holds[after..].iter().filter(|hold| is_wanted(hold));
+            let served: BTreeSet<_> = wanted.map(|hold| hold.library.clone()).collect();
+            Some(match served.len() == self.libraries {
+                true => Progress::Done(()),
+                false => Progress::At(served),
+            })
+        };
+        let waited = wait_with_progress("a lock for each library", 2 * TIMEOUT, look);
+        waited.await.unwrap();
+    }
+}
+
+/// Runs the libraries against each other while leaders are killed, and checks that they exclude
+/// each other. Returns their holds.
+async fn contend(libraries: &[&'static Library], contenders: usize, kills: usize) -> Vec<Hold> {
     let mut nodes = Nodes::start().await;
-    let until = Instant::now() + Duration::from_secs(seconds);
-    let count = libraries.len();
-    let running: Vec<_> = libraries
-        .into_iter()
-        .map(|library| {
-            let (ports, mode) = (ports(&nodes), seconds.to_string());
-            tokio::spawn(library.run(ports, mode, contenders / count))
-        })
-        .collect();
-    let mut kills = 0;
-    while Instant::now() + Duration::from_secs(5) < until {
-        sleep(Duration::from_secs(4)).await;
+    let mut contest = Contest::start(&nodes, libraries, contenders);
+    contest.next_holds(|hold| !hold.is_alone(), 0).await;
+    for _ in 0..kills {
         let leader = nodes.cluster.leader().await.unwrap();
         nodes.cluster.kill(leader).unwrap();
         sleep(Duration::from_millis(500)).await;
         nodes.cluster.restart(leader).unwrap();
         nodes.cluster.wait_ready(leader).await.unwrap();
-        kills += 1;
+        let after = contest.holds.lock().len();
+        sleep(Duration::from_secs(3)).await;
+        contest.next_holds(|_| true, after).await;
     }
-    let mut holds = Vec::new();
-    for client in running {
-        holds.extend(client.await.unwrap().lines().map(Hold::parse));
-    }
+    let mut holds = contest.holds.lock().clone();
     assert_eq!(overlap(&mut holds), None);
     let mut counts = BTreeMap::<&str, usize>::new();
     for hold in holds.iter().filter(|hold| !hold.is_alone()) {
         *counts.entry(&hold.library).or_default() += 1;
     }
-    println!("{kills} leaders killed, certain holds: {counts:?}");
-    assert_eq!(
-        counts.len(),
-        count,
-        "a library never got a lock: {counts:?}"
-    );
-    let gaps = longest_gaps(&holds);
-    println!("longest times without a lock: {gaps:?}");
-    assert_eq!(gaps.len(), count, "{gaps:?}");
-    let is_short = |(library, gap): (&&str, &Duration)| *gap < gap_max(library);
-    assert!(gaps.iter().all(is_short), "{gaps:?}");
+    println!("certain holds: {counts:?}");
+    holds
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn libraries_exclude_each_other_while_leaders_are_killed() {
     let usual = LIBRARIES.iter().filter(|library| library.is_usual);
-    contend(usual.collect(), 20, 14).await;
+    contend(&usual.collect::<Vec<_>>(), 20, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_libraries_exclude_each_other_while_leaders_are_killed() {
-    let working = LIBRARIES
-        .iter()
-        .filter(|library| library.name != "portalocker");
-    contend(working.collect(), 33, 60).await;
+async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
+    let all = LIBRARIES.iter();
+    let working: Vec<_> = all
+        .filter(|library| library.name != "portalocker")
+        .collect();
+    let holds = contend(&working, 33, 12).await;
+    let gaps = longest_gaps(&holds);
+    println!("longest times without a lock: {gaps:?}");
+    assert_eq!(gaps.len(), working.len(), "{gaps:?}");
+    let is_short = |(library, gap): (&&str, &Duration)| *gap < gap_max(library);
+    assert!(gaps.iter().all(is_short), "{gaps:?}");
 }

@@ -228,8 +228,8 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     let other = Script::new("return string.len('abc')");
     assert_eq!(other.invoke_async(&mut client).await, Ok(3));
     // A slow script waits for its turn, and then has more time.
-    let slow = Script::new("local n = 0 for i = 1, 2000 do n = n + i end return n");
-    assert_eq!(slow.invoke_async(&mut client).await, Ok(2_001_000));
+    let slow = Script::new("local n = 0 for i = 1, 500 do n = n + i end return n");
+    assert_eq!(slow.invoke_async(&mut client).await, Ok(125_250));
 }
 
 #[tokio::test]

@@ -5,10 +5,13 @@ LOCKRING_ENDPOINTS has their API addresses, and LOCKRING_PIDS their process ids.
 
 import json
 import os
+import time
 import urllib.request
-from typing import Any, Optional
+from typing import Any, Callable, Optional
 
 ENDPOINTS = os.environ["LOCKRING_ENDPOINTS"].split(",")
+#: A TTL that is longer than the tests.
+LONG = 3600
 
 
 def call(method: str, path: str, body: Optional[dict[str, Any]] = None) -> dict[str, Any]:
@@ -19,3 +22,14 @@ def call(method: str, path: str, body: Optional[dict[str, Any]] = None) -> dict[
     with urllib.request.urlopen(request) as response:
         answer: dict[str, Any] = json.load(response)
         return answer
+
+
+def wait_until(is_true: Callable[[], object], progress: Callable[[], object] = lambda: 0) -> None:
+    """Waits for a condition. Fails if the value of `progress` does not change for a minute."""
+    last, changed = progress(), time.monotonic()
+    while not is_true():
+        time.sleep(0.02)
+        if time.monotonic() > changed + 60:
+            now = progress()
+            assert now != last, f"no progress since {now}"
+            last, changed = now, time.monotonic()

@@ -8,7 +8,7 @@ import threading
 import time
 import unittest
 
-from cluster import ENDPOINTS, call
+from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import FaultyProxy
 
 from lockring import Client, Error, LockLost, LockTimeout
@@ -17,13 +17,13 @@ from lockring import Client, Error, LockLost, LockTimeout
 BLOCKING = """
 import sys
 from lockring import Client
-Client(sys.argv[1]).lock("left", ttl=60).acquire()
+Client(sys.argv[1]).lock("left", ttl=3600).acquire()
 """
 ASYNC = """
 import asyncio, sys
 from lockring import Client
 async def main():
-    async with Client(sys.argv[1]).lock("left", ttl=60):
+    async with Client(sys.argv[1]).lock("left", ttl=3600):
         pass
 asyncio.run(main())
 """
@@ -35,16 +35,15 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
 
     async def wait_until(self, name: str, holders: int, waits: int) -> None:
         """Waits until a lock has so many holders and waits."""
-        deadline = time.monotonic() + 30
-        while True:
-            lock = await asyncio.to_thread(call, "GET", f"/v1/locks/{name}")
-            if (len(lock["holders"]), lock["queue_total"]) == (holders, waits):
-                return
-            self.assertLess(time.monotonic(), deadline, lock)
-            await asyncio.sleep(0.01)
+
+        def count() -> tuple[int, int]:
+            lock = call("GET", f"/v1/locks/{name}")
+            return len(lock["holders"]), lock["queue_total"]
+
+        await asyncio.to_thread(wait_until, lambda: count() == (holders, waits), count)
 
     async def hold(self, name: str, seconds: float = 0.0) -> int:
-        async with self.client.lock(name, ttl=60) as lock:
+        async with self.client.lock(name, ttl=LONG) as lock:
             await asyncio.sleep(seconds)
             return lock.fence
 
@@ -105,7 +104,7 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_release_continues_if_it_is_cancelled(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0])
-        lock = await Client(proxy.url).lock("abandoned", ttl=60).__aenter__()
+        lock = await Client(proxy.url).lock("abandoned", ttl=LONG).__aenter__()
         proxy.is_down = True
         release = asyncio.ensure_future(lock.__aexit__(None, None, None))
         await asyncio.sleep(0.5)

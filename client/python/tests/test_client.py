@@ -20,7 +20,7 @@ from contextlib import closing
 from typing import Callable
 from unittest import mock
 
-from cluster import ENDPOINTS, call
+from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import CUT, NEW_ERROR, QUEUED, FaultyProxy, after_responses
 
 from lockring import Client, LockLost, LockTimeout, Refused, Unavailable
@@ -114,7 +114,7 @@ class ClientTest(unittest.TestCase):
                 self.wait_until_queued("stopped")
                 next_lock.cancel()
                 self.assertIsInstance(waiting.exception(30), CancelledError)
-            self.wait_until(lambda: not call("GET", "/v1/locks/stopped")["queue"])
+            wait_until(lambda: not call("GET", "/v1/locks/stopped")["queue"])
 
     def test_lease_is_renewed_until_its_session_is_ended(self) -> None:
         lock = self.client.lock("renewed", ttl=3)
@@ -222,12 +222,13 @@ class ClientTest(unittest.TestCase):
         self.wait_until_queued("left")
         first.is_silent = True
         lock.release()
-        waiting.join(5)
+        # A client that does not notice the silence waits for at least 25 s.
+        waiting.join(20)
         self.assertTrue(next_lock.is_valid())
         next_lock.release()
 
     def test_client_still_waits_after_a_long_outage(self) -> None:
-        lock, next_lock = self.client.lock("outage", ttl=60), self.client.lock("outage", ttl=1)
+        lock, next_lock = (self.client.lock("outage", ttl=ttl) for ttl in (LONG, 3))
         lock.acquire()
         waiting = threading.Thread(target=next_lock.acquire)
         waiting.start()
@@ -244,14 +245,8 @@ class ClientTest(unittest.TestCase):
         self.assertTrue(next_lock.is_valid())
         next_lock.release()
 
-    def wait_until(self, is_true: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 30
-        while not is_true():
-            self.assertLess(time.monotonic(), deadline)
-            time.sleep(0.01)
-
     def wait_until_queued(self, name: str) -> None:
-        self.wait_until(lambda: call("GET", f"/v1/locks/{name}")["queue"])
+        wait_until(lambda: call("GET", f"/v1/locks/{name}")["queue"])
 
     def test_lock_is_released_at_another_node_if_one_is_silent(self) -> None:
         first, second = FaultyProxy(ENDPOINTS[0]), FaultyProxy(ENDPOINTS[1])
@@ -261,7 +256,7 @@ class ClientTest(unittest.TestCase):
 
     def test_lock_is_free_when_release_returns_after_an_outage(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0])
-        with Client(proxy.url).lock("released", ttl=60):
+        with Client(proxy.url).lock("released", ttl=LONG):
             proxy.is_down = True
             threading.Timer(6, setattr, (proxy, "is_down", False)).start()
         self.assertEqual(self.client.holders("released"), [])
@@ -274,7 +269,7 @@ class ClientTest(unittest.TestCase):
         with self.assertRaises(Unavailable):
             lock.release()
         proxy.is_down, proxy.requests = False, []
-        self.wait_until(lambda: any(b"DELETE " in request for request in proxy.requests))
+        wait_until(lambda: any(b"DELETE " in request for request in proxy.requests))
 
     def test_node_that_accepts_no_connection_is_soon_skipped(self) -> None:
         full = socket.create_server(("127.0.0.1", 0), backlog=0)
@@ -339,7 +334,7 @@ class ClientTest(unittest.TestCase):
             self.assertTrue(self.client.is_current("parent", lock.fence))
 
     def test_lock_without_references_is_released(self) -> None:
-        lock = self.client.lock("forgotten", ttl=60)
+        lock = self.client.lock("forgotten", ttl=LONG)
         lock.acquire()
         with self.assertLogs("lockring", "WARNING") as logs:
             del lock
@@ -347,7 +342,8 @@ class ClientTest(unittest.TestCase):
         self.assertIn("'forgotten' is released", logs.output[0])
 
     def test_program_gets_its_own_lock_after_a_crash(self) -> None:
-        arguments = [sys.executable, "-c", HOLDER.replace("ttl=3", "ttl=60"), ENDPOINTS[0]]
+        program = HOLDER.replace("ttl=3", f"ttl={LONG}")
+        arguments = [sys.executable, "-c", program, ENDPOINTS[0]]
         holder = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         with closing(holder.stdout), closing(holder.stdin):
             holder.stdout.readline()

@@ -4,9 +4,10 @@ import threading
 import time
 import unittest
 import urllib.parse
-from typing import Any
+from functools import partial
+from typing import Any, Callable
 
-from cluster import ENDPOINTS, call
+from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import after_responses
 
 from lockring import Client, Member, NotServed, Slots, Unavailable
@@ -25,6 +26,11 @@ def wait_until_served(member: Member, key: str) -> None:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.01)
+
+
+def wait_for_moves(ring: str, is_true: Callable[[], object]) -> None:
+    """Waits for a condition as long as the ring changes."""
+    wait_until(is_true, lambda: call("GET", f"/v1/rings/{ring}")["table"]["epoch"])
 
 
 class RingTest(unittest.TestCase):
@@ -52,7 +58,7 @@ class RingTest(unittest.TestCase):
 
             addresses = {"name": name}
             members[name] = self.client.join_ring(
-                "counts", name, addresses=addresses, ttl=20, take_over=take_over, give_up=give_up
+                "counts", name, addresses=addresses, ttl=LONG, take_over=take_over, give_up=give_up
             )
 
         def count(key: str) -> int:
@@ -78,7 +84,7 @@ class RingTest(unittest.TestCase):
                 join("b")
                 join("c")
             if expected == 3:
-                self.assertTrue(members.pop("a").drain(timeout=30))
+                wait_for_moves("counts", partial(members.pop("a").drain, timeout=1))
         served_by = {self.client.look_up("counts", key) for key in keys}
         self.assertEqual(served_by, {"b", "c"})
         for member in members.values():
@@ -89,22 +95,46 @@ class RingTest(unittest.TestCase):
         return members
 
     def test_slot_is_released_after_its_last_request(self) -> None:
-        first = self.client.join_ring("patient", "first", ttl=20)
+        first = self.client.join_ring("patient", "first", ttl=LONG)
         wait_until_served(first, "k")
         drained = threading.Thread(target=first.drain)
         with first.serve("k"):
             drained.start()
-            second = self.client.join_ring("patient", "second", ttl=20)
+            second = self.client.join_ring("patient", "second", ttl=LONG)
             # Others move in the meantime.
             while self.members("patient")[0]["slots"] == 16384:
                 time.sleep(0.01)
             with self.assertRaises(NotServed):
                 second.serve("k").__enter__()
             self.assertEqual(self.client.look_up("patient", "k"), "first")
-        drained.join(30)
-        self.assertFalse(drained.is_alive())
+        wait_for_moves("patient", lambda: not drained.is_alive())
         wait_until_served(second, "k")
         second.drain()
+
+    def test_slot_that_moves_on_at_once_is_taken_over_first(self) -> None:
+        sent: set[int] = set()
+        received: set[int] = set()
+        third_has_joined = threading.Event()
+
+        def give_up(slots: Slots) -> None:
+            if not sent:
+                sent.update(slots._epochs)
+                third_has_joined.wait()
+
+        join = partial(self.client.join_ring, "passing", ttl=LONG)
+        first = join("first", weight=16, give_up=give_up)
+        wait_until_served(first, "k")
+        second = join("second", take_over=lambda slots: received.update(slots._epochs))
+        wait_until(lambda: sent)
+        # This member should get half of the slots that are on their way to the second one.
+        session = call("POST", "/v1/sessions", {"ttl_ms": LONG * 1000})["session"]
+        call("PUT", "/v1/rings/passing/members/third", {"session": session, "weight": 16})
+        third_has_joined.set()
+        wait_until(lambda: received)
+        self.assertLessEqual(sent, received)
+        call("DELETE", f"/v1/sessions/{session}")
+        second.drain()
+        first.drain()
 
     def test_member_comes_back_after_its_session_was_ended(self) -> None:
         lost: list[int] = []
@@ -164,15 +194,14 @@ class RingTest(unittest.TestCase):
         with member.serve("k"):
             self.assertFalse(member.drain(timeout=1))
             run(_close(member._session))
-        self.assertTrue(member.drain(timeout=30))
+        wait_for_moves("unsaved", lambda: member.drain(timeout=1))
         self.assertTrue(lost.is_set())
 
     def test_member_can_be_drained_by_an_operator(self) -> None:
         member = self.client.join_ring("maintained", "m")
         wait_until_served(member, "k")
         call("POST", "/v1/rings/maintained/members/m/drain")
-        member._worker.join(30)
-        self.assertFalse(member._worker.is_alive())
+        wait_for_moves("maintained", lambda: not member._worker.is_alive())
 
     def test_callback_that_fails_is_called_again(self) -> None:
         attempts: list[int] = []

@@ -1,6 +1,7 @@
 //! Simulates the members of one ring with the real state machine: random joins, drains, lost
 //! sessions, long requests, and handlers, tables, takes and releases that are late. Two members
-//! must never serve the same slot at the same time.
+//! must never serve the same slot at the same time, and none may release a slot without giving it
+//! up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -41,6 +42,8 @@ struct Member {
     changes: VecDeque<(Change, SlotsOf)>,
     /// Slots with a request in progress, and the sessions under which they have begun.
     requests: Vec<(u16, SessionId)>,
+    /// The epoch under which the handler has given up each slot last.
+    given_up: Vec<u64>,
 }
 
 struct Ring {
@@ -83,6 +86,7 @@ impl Ring {
                 steps: Vec::new(),
                 changes: VecDeque::new(),
                 requests: Vec::new(),
+                given_up: vec![0; SLOTS],
             }
         };
         ring.members = (0..MEMBERS).map(member).collect();
@@ -164,6 +168,19 @@ impl Ring {
                 last <= before,
                 "seed {seed}: slot {slot} had epoch {last}, not {before}"
             );
+        }
+        for step in due
+            .steps
+            .iter()
+            .filter(|step| step.call == HandlerCall::GiveUp)
+        {
+            for (slot, _) in step.slots.iter() {
+                member.given_up[usize::from(slot)] = step.slots.epoch();
+            }
+        }
+        for slot in due.release.iter().flat_map(|range| range.indexes()) {
+            let epoch = member.table.slot_epoch(slot as u16);
+            assert_eq!(member.given_up[slot], epoch, "slot {slot} was not given up");
         }
         member.steps.extend(due.steps);
         let changes: [(Change, _); 2] = [(RingOp::Take, due.take), (RingOp::Release, due.release)];

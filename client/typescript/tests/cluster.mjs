@@ -37,9 +37,12 @@ export async function call(path, body) {
   return await response.json();
 }
 
+/** A TTL that is longer than the tests. */
+export const LONG_MS = 3_600_000;
+
 /** Waits for a condition. */
 export async function until(isTrue) {
-  const signal = AbortSignal.timeout(20_000);
+  const signal = AbortSignal.timeout(60_000);
   while (!(await isTrue())) await sleep(10, undefined, { signal });
 }
 

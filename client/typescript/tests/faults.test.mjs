@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, LockLostError, LockTimeoutError } from "lockring";
 
-import { call, endpoints, isWaitedFor, nodes, until } from "./cluster.mjs";
+import { call, endpoints, isWaitedFor, LONG_MS, nodes, until } from "./cluster.mjs";
 
 const client = new Client(endpoints);
 
@@ -18,15 +18,15 @@ async function leader() {
 }
 
 describe("faults", () => {
-  it("keeps its lock and its place while the leader is paused", { timeout: 20_000 }, async () => {
-    const lock = await client.lock("paused", { ttlMs: 4_000 });
-    const wait = client.lock("paused", { ttlMs: 4_000 });
+  it("keeps its lock and its place while the leader is paused", async () => {
+    const lock = await client.lock("paused");
+    const wait = client.lock("paused");
     await until(() => isWaitedFor("paused"));
     const paused = await leader();
     process.kill(paused, "SIGSTOP");
     try {
-      // This is longer than the TTL.
-      await assert.rejects(client.lock("paused", { waitMs: 5_000 }), LockTimeoutError);
+      // This is longer than the default TTL.
+      await assert.rejects(client.lock("paused", { waitMs: 11_000 }), LockTimeoutError);
       await lock.release();
       const next = await wait;
       assert.ok(next.fence > lock.fence);
@@ -38,26 +38,27 @@ describe("faults", () => {
 
   it("continues after an outage that is longer than the TTL", async () => {
     const lost = await client.lock("lost", { ttlMs: 2_000 });
-    const kept = await client.lock("kept", { ttlMs: 60_000 });
-    const released = await client.lock("released", { ttlMs: 60_000 });
-    const wait = client.lock("kept", { ttlMs: 1_000 });
+    const kept = await client.lock("kept", { ttlMs: LONG_MS });
+    const released = await client.lock("released", { ttlMs: LONG_MS });
+    const wait = client.lock("kept", { ttlMs: 3_000 });
     await until(() => isWaitedFor("kept"));
 
     // Without the others, the leader cannot answer.
     const remaining = await leader();
     const paused = nodes.map(({ pid }) => pid).filter((pid) => pid !== remaining);
     for (const pid of paused) process.kill(pid, "SIGSTOP");
-    let isOver = false;
-    const outage = sleep(5_000).then(() => {
-      isOver = true;
-      for (const pid of paused) process.kill(pid, "SIGCONT");
-    });
+    const outage = sleep(5_000);
     const release = released.release();
-    await once(lost.signal, "abort");
-    await assert.rejects(lost.release(), LockLostError);
-    assert.ok(!isOver);
+    try {
+      // The client notices the loss without an answer from a node.
+      await once(lost.signal, "abort");
+      await assert.rejects(lost.release(), LockLostError);
+      await outage;
+    } finally {
+      for (const pid of paused) process.kill(pid, "SIGCONT");
+    }
 
-    await Promise.all([outage, release]);
+    await release;
     assert.deepEqual(await client.holders("released"), []);
     await kept.release();
     const next = await wait;

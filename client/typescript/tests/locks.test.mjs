@@ -16,6 +16,7 @@ import {
   directory,
   endpoints,
   isWaitedFor,
+  LONG_MS,
   run,
   runNode,
   startProxy,
@@ -24,7 +25,7 @@ import {
 
 const client = new Client(endpoints);
 
-describe("client", { concurrency: true, timeout: 30_000 }, () => {
+describe("client", { concurrency: true }, () => {
   it("excludes other tasks of the same program, and gives each a higher fence", async () => {
     const lock = await client.lock("a/b c", { owner: "one", value: "v" });
     const [holder] = await client.holders("a/b c");
@@ -69,7 +70,7 @@ describe("client", { concurrency: true, timeout: 30_000 }, () => {
     // These are cancelled before, during and after the grant.
     const waits = Array.from({ length: 40 }, async (_, ms) => {
       const signal = AbortSignal.timeout(ms);
-      const granted = await own.lock(`cancelled-${ms}`, { signal, ttlMs: 60_000 });
+      const granted = await own.lock(`cancelled-${ms}`, { signal, ttlMs: LONG_MS });
       await granted.release();
     });
     const results = await Promise.allSettled(waits);
@@ -85,7 +86,7 @@ describe("client", { concurrency: true, timeout: 30_000 }, () => {
 
   it("ends waits and releases locks when the client is closed", async () => {
     const own = new Client(endpoints);
-    const lock = await own.lock("closed", { ttlMs: 60_000 });
+    const lock = await own.lock("closed", { ttlMs: LONG_MS });
     const wait = own.lock("closed");
     await until(() => isWaitedFor("closed"));
     await Promise.all([own.close(), assert.rejects(wait, /the client is closed/)]);
@@ -97,7 +98,7 @@ describe("client", { concurrency: true, timeout: 30_000 }, () => {
     v8.setFlagsFromString("--expose-gc");
     const collectGarbage = vm.runInNewContext("gc");
     const warned = once(process, "warning");
-    await client.lock("forgotten", { ttlMs: 60_000 });
+    await client.lock("forgotten", { ttlMs: LONG_MS });
     await until(async () => {
       collectGarbage();
       return (await client.holders("forgotten")).length === 0;

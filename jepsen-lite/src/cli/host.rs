@@ -20,9 +20,10 @@ use super::{choices, default_binary, duration, interrupted, say, selection};
 use crate::api::Api;
 use crate::checker::Verdict;
 use crate::clock;
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::Cluster;
 use crate::nemesis::{Nemesis, Target, inject, sections};
 use crate::options::{Options, Public, TOKEN, Wiring};
+use crate::wait::wait_for;
 use programs::Programs;
 use recorder::Recorder;
 

@@ -44,6 +44,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
             attack,
             time: args.time,
             slow_disk: args.slow_disk,
+            election_ms: None,
         };
         let effect = measure(&plan).await?;
         let mut sign = "ok";

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use tokio::time::timeout;
 
 use super::Faults;
-use crate::cluster::wait_for;
+use crate::wait::wait_for;
 
 /// How long to check that a damaged node does not become ready.
 const WATCHED: Duration = Duration::from_secs(10);

@@ -12,9 +12,9 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::{Faults, Target};
-use crate::cluster::wait_for;
 use crate::history::Event;
 use crate::hostile::Attack;
+use crate::wait::wait_for;
 
 /// Duration of each fdatasync while the disk is slow.
 const SYNC_DELAY: Duration = Duration::from_millis(400);

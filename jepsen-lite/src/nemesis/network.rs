@@ -14,9 +14,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{Faults, Target};
-use crate::cluster::wait_for;
 use crate::link::{Conditions, Connections, End, Flow};
 use crate::random::ms;
+use crate::wait::wait_for;
 
 /// Added to the duration of some partitions, so that clients would notice what a node does not tell
 /// them.

@@ -10,8 +10,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Faults;
-use crate::cluster::wait_for;
 use crate::random::ms;
+use crate::wait::wait_for;
 
 /// How long a node may take to shut down, or a new one to start.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -15,8 +15,9 @@ use tokio::time::timeout;
 use super::Fault;
 use crate::api::Api;
 use crate::clock;
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::Cluster;
 use crate::history::Event;
+use crate::wait::wait_for;
 
 /// A process that can be paused and resumed, together with its process group.
 #[derive(Clone, Debug)]

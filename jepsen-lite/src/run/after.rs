@@ -17,10 +17,10 @@ use crate::api::Api;
 use crate::checker::answers::wanted;
 use crate::checker::{Findings, Property};
 use crate::clock::MS;
-use crate::cluster::wait_for;
 use crate::history::{Event, History};
 use crate::nemesis::{Fault, Nemesis, Target};
 use crate::node::log_files;
+use crate::wait::wait_for;
 use crate::workload::Workload;
 
 /// Time limit for all nodes to reach the same revision. Sessions still expire meanwhile, and each

@@ -61,7 +61,7 @@ def redis_py():
 
 async def redis_py_asyncio():
     one, other, *_ = [redis.asyncio.from_url(node) for node in nodes]
-    await asyncio.gather(*[one.set(key, n, ex=60) for key, n in numbers.items()])
+    await asyncio.gather(*[one.set(key, n, ex=3600) for key, n in numbers.items()])
     assert await other.mget(list(numbers)) == [b"%d" % n for n in numbers.values()]
     async with other.pipeline() as pipeline:
         assert await pipeline.incr("n").get("n").execute() == [1, b"1"]
@@ -70,13 +70,13 @@ async def redis_py_asyncio():
 
 def django_cache(one, other):
     """What Django documents for every cache backend."""
-    one.set("user", {"name": "Ada"}, timeout=60)
+    one.set("user", {"name": "Ada"}, timeout=3600)
     assert other.get("user") == {"name": "Ada"}
     assert not other.add("user", "Bob") and other.get_or_set("computed", lambda: 7) == 7
     one.set("visits", 1)
     assert other.incr("visits") == 2 and one.decr("visits") == 1
     assert one.touch("user", 100) and not one.touch("missing")
-    one.set_many(numbers, timeout=60)
+    one.set_many(numbers, timeout=3600)
     assert other.get_many(numbers) == numbers
     other.delete_many(numbers)
     assert one.get_many(numbers) == {} and one.get("visits") == 1
@@ -110,9 +110,9 @@ urlpatterns = [path("page", page), path("session", session)]
 def django_redis(one, other):
     """What django-redis adds."""
     one.set_many(numbers)
-    one.set("other", 1, timeout=60)
+    one.set("other", 1, timeout=3600)
     assert len(other.keys("number:*")) == len(set(other.iter_keys("number:*"))) == 100
-    assert 0 < other.ttl("other") <= 60
+    assert 0 < other.ttl("other") <= 3600
     assert other.persist("other") and one.ttl("other") is None
     assert other.delete_pattern("number:*") == 100
     assert one.get("number:1") is None and one.get("other") == 1

@@ -22,7 +22,7 @@ const LEASES: u32 = 100;
 pub(super) async fn page() -> String {
     let cluster = with_sections(SNAPSHOTS).await;
     let caller = Caller::of(&cluster);
-    let session = caller.open("busy", 600_000).await;
+    let session = caller.open("busy").await;
     for _ in 0..LEASES {
         let lease = caller.acquire(&session, "busy", 0).await;
         caller.release(&lease).await;
@@ -55,7 +55,7 @@ struct Cache {
 impl Cache {
     fn start(cluster: &Cluster) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
-        command.args(["cache", "--json", "--member", "a", "--ttl", "20s"]);
+        command.args(["cache", "--json", "--member", "a", "--ttl", "1h"]);
         for option in ["--listen", "--metrics"] {
             command.args([option, "127.0.0.1:0"]);
         }

@@ -18,28 +18,24 @@ import org.springframework.integration.redis.util.RedisLockRegistry.RedisLockTyp
 /**
  * Uses locks with a Java library; see {@code tests/redis/libraries.rs}.
  *
- * <p>Arguments: library, {@code check} or seconds, contenders, ports of all nodes.
+ * <p>Arguments: library, contenders (0 checks the features), ports of all nodes.
  */
 public class Clients {
   static final long TTL_MS = 5000;
   static String[] ports;
 
   public static void main(String[] words) throws Exception {
-    ports = java.util.Arrays.copyOfRange(words, 3, words.length);
+    int contenders = Integer.parseInt(words[1]);
+    ports = java.util.Arrays.copyOfRange(words, 2, words.length);
     var library = words[0].equals("redisson") ? redisson() : spring();
-    if (words[1].equals("check")) {
+    if (contenders == 0) {
       library.check();
-    } else {
-      long end = System.nanoTime() + SECONDS.toNanos(Long.parseLong(words[1]));
-      var threads = Executors.newCachedThreadPool();
-      for (int nth = 0; nth < Integer.parseInt(words[2]); nth++) {
-        String own = nth == 0 ? "own:" + words[0] : null;
-        threads.execute(() -> contend(library, words[0], own, end));
-      }
-      threads.shutdown();
-      threads.awaitTermination(1, java.util.concurrent.TimeUnit.HOURS);
+      System.exit(0);
     }
-    System.exit(0);
+    for (int nth = 0; nth < contenders; nth++) {
+      String own = nth == 0 ? "own:" + words[0] : null;
+      new Thread(() -> contend(library, words[0], own)).start();
+    }
   }
 
   interface Library {
@@ -50,9 +46,9 @@ public class Clients {
   }
 
   /** Takes its own lock, or one that others want, and prints when it held it for certain. */
-  static void contend(Library library, String label, String own, long end) {
+  static void contend(Library library, String label, String own) {
     var random = ThreadLocalRandom.current();
-    for (int turn = 0; System.nanoTime() < end; turn++) {
+    for (int turn = 0; ; turn++) {
       String name = own != null ? own + turn : random.nextBoolean() ? "mutex:lock" : "lock:lock";
       try {
         long asked = System.nanoTime();

@@ -1,11 +1,12 @@
 // Uses locks with a Node.js library; see `tests/redis/libraries.rs`.
 //
-// Arguments: library, `check` or seconds, contenders, ports of all nodes.
+// Arguments: library, contenders (0 checks the features), ports of all nodes.
 const assert = require('node:assert')
 const tools = `${process.cwd()}/target/tools/node_modules`
 
-const [library, mode, contenders, ...ports] = process.argv.slice(2)
-const TTL = 5000
+const [library, contenders, ...ports] = process.argv.slice(2)
+const isCheck = contenders === '0'
+const TTL = isCheck ? 3_600_000 : 5000
 const now = () => process.hrtime.bigint()
 const sleep = (ms) => new Promise((done) => setTimeout(done, ms))
 const nodes = ports.map((port) => ({ host: '127.0.0.1', port: Number(port) }))
@@ -60,8 +61,8 @@ const libraryNames = {
 }
 
 /** Takes its own lock, or one that others want, and prints when it held it for certain. */
-async function contend(take, own, until) {
-  for (let turn = 0; Date.now() < until; turn++) {
+async function contend(take, own) {
+  for (let turn = 0; ; turn++) {
     const names = libraryNames[library]
     const name = own ? `${own}-${turn}` : names[Math.floor(Math.random() * names.length)]
     const asked = now()
@@ -109,7 +110,8 @@ async function check(take) {
   const release = await take('mutex:check')
   await assert.rejects(take('mutex:check'))
   setTimeout(release, 100)
-  const next = await take('mutex:check')
+  let next
+  while (!next) next = await take('mutex:check').catch(() => {})
   await next()
   console.log('lock')
   await features[library]()
@@ -117,10 +119,9 @@ async function check(take) {
 
 async function main() {
   const take = await libraries[library]()
-  if (mode === 'check') return check(take)
-  const until = Date.now() + Number(mode) * 1000
+  if (isCheck) return check(take)
   const all = Array.from({ length: Number(contenders) }, (_, nth) =>
-    contend(take, nth === 0 ? `mutex:own-${library}` : undefined, until))
+    contend(take, nth === 0 ? `mutex:own-${library}` : undefined))
   await Promise.all(all)
 }
 

@@ -1,16 +1,16 @@
 <?php
 // Uses locks with Symfony Lock; see `tests/redis/libraries.rs`.
 //
-// Arguments: library, `check` or seconds, contenders, ports of all nodes. PHP has no threads, so
-// there is one contender, which takes its own lock and those that others want in turn.
+// Arguments: library, contenders (0 checks the features), ports of all nodes. PHP has no threads,
+// so there is one contender, which takes its own lock and those that others want in turn.
 
 use Symfony\Component\Lock\LockFactory;
 use Symfony\Component\Lock\Store\RedisStore;
 
 require 'Symfony/Component/Lock/autoload.php';
 
-const TTL = 5;
-[, , $mode, , $ports] = [...array_slice($argv, 0, 4), array_slice($argv, 4)];
+[$isCheck, $ports] = ['0' === $argv[2], array_slice($argv, 3)];
+define('TTL', $isCheck ? 3600 : 5);
 
 /** Connects to the server that the nodes name. */
 function connect(array $ports): LockFactory
@@ -28,7 +28,7 @@ function connect(array $ports): LockFactory
     throw new RedisException('no node can be reached');
 }
 
-if ('check' === $mode) {
+if ($isCheck) {
     $locks = connect($ports);
     $first = $locks->createLock('symfony', TTL);
     $second = $locks->createLock('symfony', TTL);
@@ -52,9 +52,8 @@ if ('check' === $mode) {
     exit(0);
 }
 
-$until = hrtime(true) + (int) $mode * 1_000_000_000;
 $locks = null;
-for ($turn = 0; hrtime(true) < $until; ++$turn) {
+for ($turn = 0; ; ++$turn) {
     $name = ["own:$turn", 'mutex:lock', 'lock:lock'][$turn % 3];
     try {
         $locks ??= connect($ports);

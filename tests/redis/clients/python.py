@@ -1,8 +1,9 @@
 """Uses locks with a Python library; see `tests/redis/libraries.rs`.
 
-Arguments: library, `check` or seconds, contenders, ports of all nodes.
+Arguments: library, contenders (0 checks the features), ports of all nodes.
 """
 
+import itertools
 import random
 import sys
 import threading
@@ -14,8 +15,9 @@ import redis_lock
 import walrus
 from redis.sentinel import Sentinel
 
-library, mode, contenders, *ports = sys.argv[1:]
-TTL = 5
+library, contenders, *ports = sys.argv[1:]
+is_check = contenders == "0"
+TTL = 3600 if is_check else 5
 nodes = Sentinel([("127.0.0.1", int(port)) for port in ports], socket_timeout=10)
 client = nodes.master_for("lockring", socket_timeout=10)
 
@@ -57,11 +59,9 @@ take, names = {
 }[library]
 
 
-def contend(own, until):
+def contend(own):
     """Takes its own lock, or one that others want, and prints when it held it for certain."""
-    turn = 0
-    while time.monotonic() < until:
-        turn += 1
+    for turn in itertools.count():
         name = f"{own}-{turn}" if own else random.choice(names)
         asked = time.monotonic_ns()
         try:
@@ -89,10 +89,9 @@ def check():
     print("lock")
 
 
-if mode == "check":
+if is_check:
     check()
 else:
-    until = time.monotonic() + float(mode)
     for nth in range(int(contenders)):
         own = f"lock:own-{library}" if nth == 0 else None
-        threading.Thread(target=contend, args=(own, until)).start()
+        threading.Thread(target=contend, args=(own,)).start()

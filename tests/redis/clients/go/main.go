@@ -1,6 +1,6 @@
 // Uses locks with a Go library; see tests/redis/libraries.rs.
 //
-// Arguments: library, "check" or seconds, contenders, ports of all nodes.
+// Arguments: library, contenders (0 checks the features), ports of all nodes.
 package main
 
 import (
@@ -20,7 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-const ttl = 5 * time.Second
+var ttl = 5 * time.Second
 
 // A library takes a lock, and returns the function that releases it.
 type library func(name string) (func(), error)
@@ -52,9 +52,9 @@ func now() int64 {
 }
 
 // contend takes its own lock, or one that others want, and prints when it held it for certain.
-func contend(take library, label, own string, until time.Time) {
+func contend(take library, label, own string) {
 	names := []string{"mutex:lock", "lock:lock"}
-	for turn := 0; time.Now().Before(until); turn++ {
+	for turn := 0; ; turn++ {
 		name := fmt.Sprint(own, turn)
 		if own == "" {
 			name = names[rand.Intn(len(names))]
@@ -84,8 +84,8 @@ func check(take library) error {
 	}
 	time.AfterFunc(100*time.Millisecond, release)
 	next, err := take("check")
-	if err != nil {
-		return err
+	for err != nil {
+		next, err = take("check")
 	}
 	next()
 	fmt.Println("lock")
@@ -93,7 +93,8 @@ func check(take library) error {
 }
 
 func main() {
-	label, mode, ports := os.Args[1], os.Args[2], os.Args[4:]
+	label, ports := os.Args[1], os.Args[3:]
+	contenders, _ := strconv.Atoi(os.Args[2])
 	var nodes []string
 	for _, port := range ports {
 		nodes = append(nodes, "127.0.0.1:"+port)
@@ -102,22 +103,20 @@ func main() {
 		MasterName: "lockring", SentinelAddrs: nodes,
 	})
 	take := libraryOf(label, client)
-	if mode == "check" {
+	if contenders == 0 {
+		ttl = time.Hour
 		if err := check(take); err != nil {
 			panic(err)
 		}
 		return
 	}
-	seconds, _ := strconv.Atoi(mode)
-	contenders, _ := strconv.Atoi(os.Args[3])
-	until := time.Now().Add(time.Duration(seconds) * time.Second)
 	var all sync.WaitGroup
 	for nth := range contenders {
 		own := ""
 		if nth == 0 {
 			own = "own:" + label
 		}
-		all.Go(func() { contend(take, label, own, until) })
+		all.Go(func() { contend(take, label, own) })
 	}
 	all.Wait()
 }

@@ -1,0 +1,89 @@
+//! Waits for conditions.
+//!
+//! Work with many steps can take any time on a slow machine. So a wait for it ends when nothing has
+//! progressed for a while, not after a fixed time.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use anyhow::bail;
+use tokio::time::{Instant, sleep};
+
+/// Bounds of the pause between two checks. Within them, the pause is four times as long as the
+/// check, so that an expensive check leaves the CPU to the work.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The result of a check.
+#[derive(Debug)]
+pub enum Progress<T, P> {
+    /// The work is complete.
+    Done(T),
+    /// How far the work has come, for example a count. Each change is progress.
+    At(P),
+}
+
+/// Waits for a single step: until `look` returns a value.
+///
+/// # Errors
+/// If it returns no value in time.
+pub async fn wait_for<T>(
+    what: &str,
+    within: Duration,
+    mut look: impl AsyncFnMut() -> Option<T>,
+) -> anyhow::Result<T> {
+    let deadline = Instant::now() + within;
+    loop {
+        let begun = Instant::now();
+        if let Some(found) = look().await {
+            return Ok(found);
+        }
+        if Instant::now() > deadline {
+            bail!("waiting for {what} timed out after {within:?}");
+        }
+        sleep((4 * begun.elapsed()).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+    }
+}
+
+/// Waits for work with many steps. `look` returns `None` if it cannot tell how far the work is.
+///
+/// # Errors
+/// If there is no progress for `stalled_max`.
+pub async fn wait_with_progress<T, P: PartialEq + Debug>(
+    what: &str,
+    stalled_max: Duration,
+    mut look: impl AsyncFnMut() -> Option<Progress<T, P>>,
+) -> anyhow::Result<T> {
+    let mut last = None;
+    loop {
+        let what = format!("{what}, without progress since {last:?},");
+        let is_new =
+            |now: &Progress<T, P>| !matches!(now, Progress::At(at) if Some(at) == last.as_ref());
+        match wait_for(&what, stalled_max, async || look().await.filter(is_new)).await? {
+            Progress::Done(done) => return Ok(done),
+            Progress::At(at) => last = Some(at),
+        }
+        sleep(PAUSE_MAX).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_work_is_awaited_until_it_stands_still() {
+        let wait = async |stops_at: u64| {
+            let begun = Instant::now();
+            // A step takes 9 s.
+            let look = async || match stops_at.min(begun.elapsed().as_secs() / 9) {
+                100 => Some(Progress::Done(())),
+                steps => Some(Progress::At(steps)),
+            };
+            wait_with_progress("the work", Duration::from_secs(10), look).await
+        };
+        wait(100).await.unwrap();
+        let error = wait(99).await.unwrap_err().to_string();
+        assert!(error.contains("without progress since Some(99)"), "{error}");
+    }
+}
