@@ -2,9 +2,9 @@ package lockring
 
 import (
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
+	"regexp"
 	"syscall"
 	"time"
 	"unsafe"
@@ -41,7 +41,10 @@ func newLifeFile(cluster, session string) *lifeFile {
 	if err != nil {
 		return nil
 	}
-	_, err = file.WriteString(session)
+	text, err := lifeText(session, file)
+	if err == nil {
+		_, err = file.WriteString(text)
+	}
 	// From the renaming on, others see the file.
 	if err != nil || flock(file) != nil || os.Rename(path+".new", path) != nil {
 		os.Remove(path + ".new")
@@ -68,18 +71,42 @@ func findDead(cluster string, report func(session string) bool) {
 	}
 	paths, _ := filepath.Glob(fmt.Sprintf("%s/%s-????????", directory, cluster))
 	for _, path := range paths {
-		file, err := os.Open(path)
+		// Opening a FIFO would wait for a writer.
+		file, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
 		if err != nil {
 			continue
 		}
-		if flock(file) == nil {
-			session, err := io.ReadAll(file)
-			if err == nil && report(string(session)) {
-				os.Remove(path)
-			}
+		if session := deadSession(file); session != "" && report(session) {
+			os.Remove(path)
 		}
 		file.Close()
 	}
+}
+
+var sessionID = regexp.MustCompile("^[0-9a-f]{32}")
+
+// deadSession locks a life file and returns its session, or "" if the file proves no death.
+func deadSession(file *os.File) string {
+	if info, err := file.Stat(); err != nil || !info.Mode().IsRegular() || flock(file) != nil {
+		return ""
+	}
+	found := make([]byte, 128)
+	length, _ := file.ReadAt(found, 0)
+	session := string(sessionID.Find(found))
+	if text, err := lifeText(session, file); err != nil || text != string(found[:length]) {
+		return ""
+	}
+	return session
+}
+
+// lifeText returns what a life file contains. A copy, which nobody has locked, has another inode.
+func lifeText(session string, file *os.File) (string, error) {
+	found, err := file.Stat()
+	if err != nil {
+		return "", err
+	}
+	inode := found.Sys().(*syscall.Stat_t)
+	return fmt.Sprintf("%s %d %d", session, inode.Dev, inode.Ino), nil
 }
 
 func flock(file *os.File) error {

@@ -12,9 +12,12 @@
 //! The files are in memory, in `/dev/shm/lockring-UID`, where only the user has access. Each name
 //! begins with the number of the cluster. If anything is unusual there, the client works without a
 //! life file, and the TTL decides.
+//!
+//! A copy of a life file is not locked, although its process is alive. So a file also contains its
+//! own device and inode, and proves nothing if they are wrong.
 
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -23,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockring_core::SessionId;
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::process::geteuid;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -69,7 +72,7 @@ impl LifeFile {
             .open(&new)?;
         let mut complete = || {
             flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-            file.write_all(session.to_string().as_bytes())?;
+            file.write_all(text(session, &file.metadata()?).as_bytes())?;
             // From now on, witnesses see the file.
             fs::rename(&new, &path)
         };
@@ -95,11 +98,20 @@ impl LifeFile {
 /// The session of a dead process, and its life file, which stays locked so that no other witness
 /// reports the same death. `None` if the process is alive.
 fn dead(path: &Path) -> Option<(SessionId, File)> {
-    let file = File::open(path).ok()?;
+    // Opening a FIFO would wait for a writer.
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
+    let metadata = file.metadata().ok().filter(Metadata::is_file)?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
-    let mut text = String::new();
-    (&file).take(64).read_to_string(&mut text).ok()?;
-    Some((SessionId::parse(&text).ok()?, file))
+    let mut found = String::new();
+    (&file).take(128).read_to_string(&mut found).ok()?;
+    let session = SessionId::parse(found.split(' ').next()?).ok()?;
+    (found == text(session, &metadata)).then_some((session, file))
+}
+
+/// What the life file of a session contains.
+fn text(session: SessionId, file: &Metadata) -> String {
+    format!("{session} {} {}", file.dev(), file.ino())
 }
 
 /// The beginning of the names of a cluster's life files.
@@ -239,6 +251,21 @@ mod tests {
         let (found, _locked) = dead(&paths[0]).unwrap();
         assert_eq!(found, session);
         assert!(dead(&paths[0]).is_none(), "reported twice");
+    }
+
+    #[test]
+    fn copies_links_and_fifos_prove_no_death() {
+        let directory = tempfile::tempdir().unwrap();
+        let life_file = LifeFile::create(directory.path(), 1, SessionId::from_bits(7)).unwrap();
+        let [copy, link, fifo] = ["copy", "link", "fifo"].map(|name| directory.path().join(name));
+        fs::copy(&life_file.path, &copy).unwrap();
+        std::os::unix::fs::symlink(&life_file.path, &link).unwrap();
+        let made = std::process::Command::new("mkfifo").arg(&fifo).status();
+        assert!(made.unwrap().success());
+        drop(life_file);
+        for path in [copy, link, fifo] {
+            assert!(dead(&path).is_none(), "{path:?}");
+        }
     }
 
     #[test]

@@ -4,6 +4,8 @@ Three guarantees are checked in all of them: fences rise, no two programs have a
 the same time, and at the end, all locks are soon free, see `Lock.granted` and `Cluster.check`.
 """
 
+import os
+import shutil
 import signal
 import time
 
@@ -211,3 +213,19 @@ def holder_dies(cluster):
         holder.process.send_signal(cause)
         holder.process.wait()
         cluster.start_program().lock("a").release()
+
+
+def life_files_are_forged(cluster):
+    """Other files in the folder of life files neither end a session nor stop a program."""
+    lock = cluster.start_program().lock("a", ttl_ms=LONG_TTL)
+    (real,) = (cluster.directory / "life").glob("*-????????")
+    copy, fifo, path = (real.with_name(real.name[:-8] + digit * 8) for digit in "012")
+    shutil.copy(real, copy)
+    os.mkfifo(fifo)
+    path.touch()
+    session = real.read_text().split()[0]
+    path.write_text(f"{session}?x= {path.stat().st_dev} {path.stat().st_ino}")
+    # A new program looks for dead processes.
+    cluster.start_program().lock("b").release()
+    assert cluster.fences("a") == [lock.fence]
+    lock.release()

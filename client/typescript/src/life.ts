@@ -31,7 +31,7 @@ export async function beginLife(cluster: string, session: string): Promise<() =>
   try {
     const own = (spare = spares.pop() ?? (await createSpare()));
     const path = `${directory()}/${cluster}-${session.slice(0, 8)}`;
-    fs.writeSync(own.descriptor, session, 0);
+    fs.writeSync(own.descriptor, text(session, own.descriptor), 0);
     // From now on, witnesses see the file.
     fs.renameSync(own.path, path);
     return () => {
@@ -58,10 +58,17 @@ export async function findDead(
     const isSession = name.startsWith(`${cluster}-`) && !name.includes(".");
     if (!(isSession || SPARE.test(name)) || name.startsWith(OWN_SPARES)) continue;
     const path = `${parent}/${name}`;
-    const file = await fs.promises.open(path).catch(() => undefined);
+    // Opening a FIFO would wait for a writer.
+    const flags = fs.constants.O_RDONLY | fs.constants.O_NOFOLLOW | fs.constants.O_NONBLOCK;
+    const file = await fs.promises.open(path, flags).catch(() => undefined);
     try {
-      if (!file || !(await flock(file.fd))) continue;
-      if (isSession) await report(await file.readFile("utf8"));
+      if (!file || !fs.fstatSync(file.fd).isFile()) continue;
+      // Locking takes milliseconds, so garbage is skipped first.
+      if (isSession && !sessionIn(file.fd)) continue;
+      if (!(await flock(file.fd))) continue;
+      // Until then, its process could use the file for another session.
+      const session = isSession && sessionIn(file.fd);
+      if (session) await report(session);
       fs.rmSync(path, { force: true });
     } catch {
       // The file remains for the next witness.
@@ -69,6 +76,20 @@ export async function findDead(
       await file?.close();
     }
   }
+}
+
+/** What a life file contains. A copy, which nobody has locked, has another inode. */
+function text(session: string, descriptor: number): string {
+  const { dev, ino } = fs.fstatSync(descriptor, { bigint: true });
+  return `${session} ${dev} ${ino}`;
+}
+
+/** The session in a life file, unless the file contains something else. */
+function sessionIn(descriptor: number): string | undefined {
+  const bytes = Buffer.alloc(128);
+  const found = bytes.toString("utf8", 0, fs.readSync(descriptor, bytes, 0, bytes.length, 0));
+  const session = /^[0-9a-f]{32}/.exec(found)?.[0];
+  return session && found === text(session, descriptor) ? session : undefined;
 }
 
 async function createSpare(): Promise<(typeof spares)[number]> {

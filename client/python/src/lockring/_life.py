@@ -4,6 +4,7 @@ See `client/src/life.rs`. Without such a file, for example on macOS, the TTL dec
 """
 
 import os
+import re
 import stat
 from contextlib import suppress
 from pathlib import Path
@@ -36,10 +37,26 @@ def dead(cluster: str) -> Iterator[tuple[Path, str]]:
         # A file with an extension is not complete.
         if path.suffix:
             continue
-        with suppress(OSError), path.open() as file:
+        with suppress(OSError), open(path, "rb", opener=_open_found) as file:
+            found = os.fstat(file.fileno())
+            if not stat.S_ISREG(found.st_mode):
+                continue
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # It remains locked meanwhile, so that no other process reports the same death.
-            yield path, file.read(64)
+            text = file.read(128).decode(errors="replace")
+            session = text[:32]
+            if re.fullmatch("[0-9a-f]{32}", session) and text == _text(session, found):
+                # It remains locked meanwhile, so that no other process reports the same death.
+                yield path, session
+
+
+def _open_found(path: str, flags: int) -> int:
+    # Opening a FIFO would wait for a writer.
+    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
+
+
+def _text(session: str, file: os.stat_result) -> str:
+    """What a life file contains. A copy, which nobody has locked, has another inode."""
+    return f"{session} {file.st_dev} {file.st_ino}"
 
 
 class LifeFile:
@@ -51,7 +68,7 @@ class LifeFile:
         self._file = new.open("x")
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX)
-            self._file.write(session)
+            self._file.write(_text(session, os.fstat(self._file.fileno())))
             self._file.flush()
             # From now on, witnesses see the file.
             new.rename(self._path)
