@@ -125,7 +125,20 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Records that the client has shown its access token, or needs none.
+    ///
+    /// Subscriptions were permitted by the previous token, and would outlive its removal. So a
+    /// subscriber that shows another token gets no more messages, and its connection is closed.
     pub(super) fn identify(&mut self, tenant: Tenant) {
+        if self
+            .tenant
+            .as_ref()
+            .is_some_and(|before| !before.is(&tenant))
+        {
+            self.waiting.permit = None;
+            if !self.waiting.topics.is_empty() {
+                self.waiting.inbox.lose();
+            }
+        }
         self.admitted.identify(&tenant);
         self.tenant = Some(tenant);
     }

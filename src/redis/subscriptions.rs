@@ -130,7 +130,8 @@ impl Inbox {
         unread.bytes = unread.notices.iter().map(Notice::size).sum();
     }
 
-    fn lose(&self) {
+    /// Ends the messages. The connection is then closed.
+    pub(super) fn lose(&self) {
         self.unread.lock().has_gap = true;
         self.arrived.notify_one();
     }

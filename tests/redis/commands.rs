@@ -367,7 +367,7 @@ async fn pipelined_commands_are_answered_in_order() {
 }
 
 /// The configuration section of an access token. The text of the token is the same as its name.
-fn token(name: &str, rights: &str) -> String {
+pub(crate) fn token(name: &str, rights: &str) -> String {
     let hash = Sha256::digest(name);
     let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("[[tokens]]\nname = {name:?}\nsha256 = {hash:?}\n{rights}\n")

@@ -5,7 +5,7 @@ use jepsen_lite::wait_for;
 use redis::{Script, Value};
 use tokio::time::{Duration, Instant, timeout};
 
-use crate::commands::{raw, send};
+use crate::commands::{raw, send, token};
 use crate::{Nodes, TIMEOUT};
 
 async fn subscriber(nodes: &Nodes, id: u64) -> redis::aio::PubSub {
@@ -145,4 +145,15 @@ async fn all_nodes_name_the_leader() {
     for id in others {
         assert_eq!(named(&nodes, id).await[1], new.to_string());
     }
+}
+
+/// Regression test: the subscription remained, even after its token was removed.
+#[tokio::test]
+async fn subscription_ends_when_the_client_shows_another_token() {
+    let rights = r#"permissions = ["read", "lock"]"#;
+    let nodes = Nodes::with_sections(&(token("one", rights) + &token("two", rights))).await;
+    let requests = b"AUTH one\r\nSUBSCRIBE a\r\nAUTH two\r\nPUBLISH a private\r\n";
+    // This returns when the node closes the connection.
+    let replies = raw(nodes.port(1), requests).await;
+    assert!(replies.ends_with("+OK\r\n:0\r\n"), "{replies}");
 }
