@@ -7,7 +7,7 @@ use http_body_util::BodyExt;
 use lockring_client::wire::ErrorCode;
 use lockring_core::limits;
 use serde::de::DeserializeOwned;
-use serde_json::error::Category;
+use serde_json::value::RawValue;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
@@ -74,29 +74,24 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     if is_object && let Ok(value) = serde_json::from_slice(body) {
         return Ok(value);
     }
-    let fields: Fields = serde_json::from_slice(body).map_err(|error| match error.classify() {
-        Category::Data => {
-            let value = String::from_utf8_lossy(body);
-            Failure::invalid("body", value, "a JSON object")
-        }
-        Category::Io | Category::Syntax | Category::Eof => {
-            let why = format!("the body is not JSON: {error}");
-            Failure::new(ErrorCode::Malformed, why)
-        }
-    })?;
+    let malformed = |error| {
+        let why = format!("the body is not JSON: {error}");
+        Failure::new(ErrorCode::Malformed, why)
+    };
+    let invalid = |bound| Failure::invalid("body", String::from_utf8_lossy(body), bound);
+    if !is_object {
+        serde_json::from_slice::<&RawValue>(body).map_err(malformed)?;
+        return Err(invalid("a JSON object"));
+    }
+    let fields: Fields<'_> = serde_json::from_slice(body).map_err(malformed)?;
     fields.read::<T>(false)?;
-    // Only a field of a field is given twice.
-    let bound = "an object in which no field is given twice";
-    Err(Failure::invalid(
-        "body",
-        String::from_utf8_lossy(body),
-        bound,
-    ))
+    Err(invalid("an object whose lists have the documented lengths"))
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use lockring_client::wire::{Acquire, AddNode};
+    use rustix::time::{ClockId, clock_gettime};
 
     use super::*;
 
@@ -131,6 +126,29 @@ pub(super) mod tests {
         for not_an_object in [&b"[]"[..], b"[1]", b"7", b"null", b"\"x\""] {
             let (field, ..) = invalid(parse::<Acquire>(not_an_object));
             assert_eq!(field, "body");
+        }
+    }
+
+    /// Regression test: all values were put into a tree, which took 130 ms for a body of 1 MB.
+    #[test]
+    fn invalid_body_takes_about_as_long_to_explain_as_to_skip() {
+        let cpu_time = |work: &dyn Fn()| {
+            let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+            let times = (0..3).map(|_| {
+                let begun = now();
+                work();
+                now() - begun
+            });
+            times.min().unwrap()
+        };
+        for element in ["0,", r#"{"":0},"#, "[[0]],"] {
+            let body = format!(r#"{{"x":[{}0]}}"#, element.repeat(100_000));
+            let skipped = cpu_time(&|| _ = serde_json::from_str::<&RawValue>(&body).unwrap());
+            let explained = cpu_time(&|| _ = invalid(parse::<Acquire>(body.as_bytes())));
+            assert!(
+                explained < 2 * skipped,
+                "{element} {explained:?} {skipped:?}"
+            );
         }
     }
 

@@ -16,13 +16,14 @@ use lockring_core::{
     Invalid, LockName, MemberName, NodeId, RequestId, RingName, SessionId, limits,
 };
 use serde::de::DeserializeOwned;
+use serde_json::value::to_raw_value;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::api::Api;
 use super::body::{LARGE_BYTES, parse, read};
 use super::check::{integer, named};
 use super::error::Failure;
-use super::fields::Fields;
+use super::fields::{Fields, Name};
 use crate::access::{Caller, Tenant};
 use crate::service::{self, Freshness, Key};
 
@@ -235,8 +236,10 @@ pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Failure> {
     for (_, value) in pairs.0.iter().filter(|(field, _)| field == "limit") {
         integer("limit", value, 1..=limits::PAGE_ROWS_MAX as u64)?;
     }
-    let fields = pairs.0.into_iter();
-    Fields(fields.map(|(name, value)| (name, value.into())).collect()).read(true)
+    let as_json = |(_, value): &(_, String)| to_raw_value(value).expect("a string is JSON");
+    let values: Vec<_> = pairs.0.iter().map(as_json).collect();
+    let names = pairs.0.iter().map(|(name, _)| Name::Field(name.clone()));
+    Fields(names.zip(values.iter().map(AsRef::as_ref)).collect()).read(true)
 }
 
 /// How recent a read must be.

@@ -1,71 +1,93 @@
 //! Reads the fields of a body or a query, and finds out which one is wrong and what it must be.
 //!
 //! The errors of serde are only text. [`Wrong`] has the same facts as data.
+//!
+//! A value stays text until the type of the request asks for it. A tree of all values would take
+//! many times as long to build as the body takes to read, and a client chooses the body.
 
 use std::fmt::{self, Display};
 
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Error, Expected, IntoDeserializer, MapAccess, SeqAccess,
-    Unexpected, Visitor,
+    DeserializeOwned, DeserializeSeed, Error, Expected, IgnoredAny, IntoDeserializer, MapAccess,
+    SeqAccess, Unexpected, Visitor,
 };
 use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
-use super::error::{Failure, invalid};
+use super::error::{Failure, cut, invalid};
 
-/// The fields of a JSON object, or the parameters of a query, in the order in which they were sent.
+/// No valid list or object of a request has more parts. The longest has a range for each slot.
+const PARTS_MAX: usize = lockring_core::SLOTS;
+
+/// The fields of a JSON object or the parameters of a query, or the elements of a list, in the
+/// order in which they were sent.
 #[derive(Debug)]
-pub(super) struct Fields(pub(super) Vec<(String, Value)>);
+pub(super) struct Fields<'a>(pub(super) Vec<(Name, &'a RawValue)>);
 
-impl<'de> Deserialize<'de> for Fields {
+/// The name of a field, or the position of an element.
+#[derive(Debug)]
+pub(super) enum Name {
+    Field(String),
+    Element(usize),
+}
+
+/// Keeps one part more than [`PARTS_MAX`], and skips the rest.
+impl<'de> Deserialize<'de> for Fields<'de> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Object;
-        impl<'de> Visitor<'de> for Object {
-            type Value = Fields;
+        struct Collect;
+        impl<'de> Visitor<'de> for Collect {
+            type Value = Fields<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a JSON object")
+                f.write_str("an object or a list")
             }
 
-            fn visit_map<A: serde::de::MapAccess<'de>>(
-                self,
-                mut map: A,
-            ) -> Result<Fields, A::Error> {
-                let fields = std::iter::from_fn(|| map.next_entry().transpose());
-                fields.collect::<Result<_, _>>().map(Fields)
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+                let mut parts = Vec::new();
+                while parts.len() <= PARTS_MAX {
+                    match map.next_entry()? {
+                        Some((name, value)) => parts.push((Name::Field(name), value)),
+                        None => return Ok(Fields(parts)),
+                    }
+                }
+                IgnoredAny.visit_map(map).map(|_| Fields(parts))
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
+                let mut parts = Vec::new();
+                while parts.len() <= PARTS_MAX {
+                    match list.next_element()? {
+                        Some(value) => parts.push((Name::Element(parts.len()), value)),
+                        None => return Ok(Fields(parts)),
+                    }
+                }
+                IgnoredAny.visit_seq(list).map(|_| Fields(parts))
             }
         }
-        from.deserialize_map(Object)
+        from.deserialize_any(Collect)
     }
 }
 
-impl Fields {
+impl Fields<'_> {
     /// Reads the fields as `T`. In a query, numbers and booleans are text.
     pub(super) fn read<T: DeserializeOwned>(&self, is_query: bool) -> Result<T, Failure> {
-        let fields = self.0.iter().map(|(name, value)| (name.clone(), value));
-        let fields = Parts::new(fields, is_query);
-        let read = T::deserialize(MapAccessDeserializer::new(fields));
+        let read = T::deserialize(MapAccessDeserializer::new(Parts::new(self, is_query)));
         read.map_err(|wrong| self.failure(wrong))
     }
 
-    fn failure(&self, Wrong { field, what }: Wrong) -> Failure {
-        let (name, rest) = field.split_at(field.find(['.', '[']).unwrap_or(field.len()));
-        let found = self.0.iter().find(|(known, _)| known == name);
-        // `[0].lock` is `/0/lock` as a JSON pointer.
-        let rest = rest
-            .replace("].", "/")
-            .replace(['.', '['], "/")
-            .replace(']', "");
-        let value = match found.and_then(|(_, value)| value.pointer(&rest)) {
-            Some(Value::String(text)) => text.clone(),
-            value => value.map(Value::to_string).unwrap_or_default(),
-        };
+    fn failure(&self, Wrong { field, value, what }: Wrong) -> Failure {
         match what {
             What::Missing => Failure::missing(&field),
-            What::Repeated => Failure::invalid(&field, value, "given once"),
+            What::Repeated => {
+                let mut fields = self.0.iter();
+                let first = fields.find(|(name, _)| name.to_string() == field);
+                let value = first.map(|(_, value)| shown(value)).unwrap_or_default();
+                Failure::invalid(&field, value, "given once")
+            }
             What::Unknown(known) => {
-                let detail = format!("unknown field `{field}`");
+                let detail = format!("unknown field `{}`", cut(&field));
                 invalid(&field, &value, one_of(known), detail).into()
             }
             // An invalid element of a list is reported with the name of the list.
@@ -79,10 +101,26 @@ impl Fields {
     }
 }
 
+impl Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Field(name) => f.write_str(name),
+            Self::Element(nth) => write!(f, "[{nth}]"),
+        }
+    }
+}
+
+/// A value in an error: text without its quotes, and everything else as it was sent.
+fn shown(value: &RawValue) -> String {
+    serde_json::from_str(value.get()).unwrap_or_else(|_| cut(value.get()).to_owned())
+}
+
 /// An error about a field, which is named with its path, such as `locks[0].lock`.
 #[derive(Debug)]
 struct Wrong {
     field: String,
+    /// Empty if the field is missing or repeated.
+    value: String,
     what: What,
 }
 
@@ -97,12 +135,15 @@ enum What {
 
 impl Wrong {
     fn new(field: &str, what: What) -> Self {
-        let field = field.to_owned();
-        Self { field, what }
+        let (field, value) = (field.to_owned(), String::new());
+        Self { field, value, what }
     }
 
     /// The same error, seen from the object or list that contains the value.
-    fn inside(mut self, name: &str) -> Self {
+    fn inside(mut self, name: &Name, value: &RawValue) -> Self {
+        if self.field.is_empty() {
+            self.value = shown(value);
+        }
         let dot = match self.field.is_empty() || self.field.starts_with('[') {
             true => "",
             false => ".",
@@ -171,40 +212,40 @@ fn one_of(names: &[&str]) -> String {
 ///
 /// It adds the name of a part to the errors about it. The part itself cannot do that, because some
 /// types check their value only after they have read it.
-struct Parts<'a, I> {
-    rest: I,
-    next: Option<(String, &'a Value)>,
+struct Parts<'a> {
+    rest: &'a [(Name, &'a RawValue)],
     is_query: bool,
 }
 
-impl<'a, I: Iterator<Item = (String, &'a Value)>> Parts<'a, I> {
-    const fn new(rest: I, is_query: bool) -> Self {
-        Self {
-            rest,
-            next: None,
-            is_query,
-        }
+impl<'a> Parts<'a> {
+    fn new(fields: &'a Fields<'a>, is_query: bool) -> Self {
+        let rest = &fields.0;
+        Self { rest, is_query }
     }
 
     fn read<'de, T: DeserializeSeed<'de>>(&mut self, part: T) -> Result<T::Value, Wrong> {
-        let (name, value) = self.next.take().expect("its name was read before");
+        let (name, value) = self.rest.split_off_first().expect("a part is left");
         let is_query = self.is_query;
         let read = part.deserialize(Field { value, is_query });
-        read.map_err(|wrong| wrong.inside(&name))
+        read.map_err(|wrong| wrong.inside(name, value))
     }
 }
 
-impl<'de, 'a, I: Iterator<Item = (String, &'a Value)>> MapAccess<'de> for Parts<'a, I> {
+impl<'de> MapAccess<'de> for Parts<'_> {
     type Error = Wrong;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
         &mut self,
         key: K,
     ) -> Result<Option<K::Value>, Wrong> {
-        self.next = self.rest.next();
-        let name = self.next.as_ref().map(|(name, _)| name.as_str());
-        name.map(|name| key.deserialize(name.into_deserializer()))
-            .transpose()
+        let Some((name, value)) = self.rest.first() else {
+            return Ok(None);
+        };
+        let key = key.deserialize(name.to_string().into_deserializer());
+        key.map(Some).map_err(|wrong| Wrong {
+            value: shown(value),
+            ..wrong
+        })
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, value: V) -> Result<V::Value, Wrong> {
@@ -212,32 +253,42 @@ impl<'de, 'a, I: Iterator<Item = (String, &'a Value)>> MapAccess<'de> for Parts<
     }
 }
 
-impl<'de, 'a, I: Iterator<Item = (String, &'a Value)>> SeqAccess<'de> for Parts<'a, I> {
+impl<'de> SeqAccess<'de> for Parts<'_> {
     type Error = Wrong;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
         &mut self,
         element: T,
     ) -> Result<Option<T::Value>, Wrong> {
-        self.next = self.rest.next();
-        let exists = self.next.is_some();
+        let exists = !self.rest.is_empty();
         exists.then(|| self.read(element)).transpose()
     }
 }
 
 /// The value of a field, or an element of a list.
 struct Field<'a> {
-    value: &'a Value,
+    value: &'a RawValue,
     is_query: bool,
+}
+
+impl<'a> Field<'a> {
+    /// The value is JSON, but a text can have an escape that is no character.
+    fn parse<T: Deserialize<'a>>(&self) -> Result<T, Wrong> {
+        serde_json::from_str(self.value.get()).map_err(|_| Wrong::custom("valid JSON"))
+    }
+
+    fn text(&self) -> Option<String> {
+        self.parse().ok()
+    }
 }
 
 /// The numbers and booleans of a query are text.
 macro_rules! from_text {
     ($($name:ident $visit:ident)+) => {$(
         fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
-            match self.value.as_str().map(str::parse) {
-                Some(Ok(value)) if self.is_query => visitor.$visit(value),
-                _ => self.deserialize_any(visitor),
+            match self.is_query.then(|| self.text()?.parse().ok()).flatten() {
+                Some(value) => visitor.$visit(value),
+                None => self.deserialize_any(visitor),
             }
         }
     )+};
@@ -260,30 +311,22 @@ impl<'de> Deserializer<'de> for Field<'_> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
-        let is_query = self.is_query;
-        match self.value {
-            Value::Null => visitor.visit_unit(),
-            Value::Bool(value) => visitor.visit_bool(*value),
-            Value::String(text) => visitor.visit_str(text),
-            Value::Number(number) => match number.as_u64() {
-                Some(number) => visitor.visit_u64(number),
-                None => visitor.visit_f64(number.as_f64().unwrap_or(f64::NAN)),
+        match self.value.get().as_bytes().first() {
+            Some(b'[') => visitor.visit_seq(Parts::new(&self.parse()?, self.is_query)),
+            Some(b'{') => visitor.visit_map(Parts::new(&self.parse()?, self.is_query)),
+            Some(b'-' | b'0'..=b'9') => match self.parse() {
+                Ok(number) => visitor.visit_u64(number),
+                Err(_) => visitor.visit_f64(self.parse().unwrap_or(f64::NAN)),
             },
-            Value::Array(values) => {
-                let values = values.iter().enumerate();
-                let values = values.map(|(nth, value)| (format!("[{nth}]"), value));
-                visitor.visit_seq(Parts::new(values, is_query))
-            }
-            Value::Object(fields) => {
-                let fields = fields.iter().map(|(name, value)| (name.clone(), value));
-                visitor.visit_map(Parts::new(fields, is_query))
-            }
+            Some(b'"') => visitor.visit_str(&self.parse::<String>()?),
+            Some(b'n') => visitor.visit_unit(),
+            _ => visitor.visit_bool(self.parse()?),
         }
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
-        match self.value {
-            Value::Null => visitor.visit_none(),
+        match self.value.get() {
+            "null" => visitor.visit_none(),
             _ => visitor.visit_some(self),
         }
     }
@@ -293,11 +336,11 @@ impl<'de> Deserializer<'de> for Field<'_> {
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Wrong> {
-        // Only serde_json itself can create a `RawValue`.
+        // Only serde_json itself can create a `RawValue`. Every value is valid as one, and only
+        // errors are of interest here, so null takes its place.
         match name.starts_with("$serde_json") {
             true => {
-                let value = self.value.clone();
-                let read = value.deserialize_newtype_struct(name, visitor);
+                let read = Value::Null.deserialize_newtype_struct(name, visitor);
                 read.map_err(Wrong::custom)
             }
             false => visitor.visit_newtype_struct(self),
@@ -310,7 +353,6 @@ impl<'de> Deserializer<'de> for Field<'_> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Wrong> {
-        let text = self.value.as_str().unwrap_or_default();
-        visitor.visit_enum(StrDeserializer::new(text))
+        visitor.visit_enum(StrDeserializer::new(&self.text().unwrap_or_default()))
     }
 }
