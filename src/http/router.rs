@@ -129,8 +129,10 @@ fn serve(
     let context = request.headers().get(trace::TRACEPARENT);
     trace::continue_from(&span, context.and_then(|context| context.to_str().ok()));
     let is_read = request.method() == Method::GET;
-    let handled = admitted.map(|tenant| {
-        request.extensions_mut().insert(tenant);
+    let handled = admitted.map(|()| {
+        if let Some(tenant) = audited.tenant.clone() {
+            request.extensions_mut().insert(tenant);
+        }
         // A panic becomes an error response, except in builds where it ends the process.
         AssertUnwindSafe(handler.call(request).instrument(span)).catch_unwind()
     });
@@ -195,8 +197,7 @@ async fn limit_large(response: Response, tenant: Option<&Tenant>) -> Response {
 impl Served {
     /// Checks the origin of the request, its token, the permission and the rate of requests. Also
     /// rejects query parameters if the API defines none for this request.
-    fn admit(&self, request: &Request, audited: &mut Audited) -> Result<Tenant, Failure> {
-        let mut tenant = Tenant::default();
+    fn admit(&self, request: &Request, audited: &mut Audited) -> Result<(), Failure> {
         if let Some(mut permission) = self.operation.permission {
             let mut scope = self.operation.scope;
             browser::check(request, &self.api)?;
@@ -213,7 +214,7 @@ impl Served {
             let certificate = peer.and_then(|peer| peer.certificate.as_ref());
             let tokens = self.api.access.tokens();
             let known = tokens.authenticate(authorization, certificate);
-            tenant = known.ok_or_else(|| unauthenticated(permission))?;
+            let tenant = known.ok_or_else(|| unauthenticated(permission))?;
             audited.tenant = Some(tenant.clone());
             if let Some(peer) = peer {
                 peer.admitted.identify(&tenant);
@@ -230,7 +231,7 @@ impl Served {
         if !self.has_query && request.uri().query().is_some() {
             query::<Nothing>(request.uri())?;
         }
-        Ok(tenant)
+        Ok(())
     }
 }
 
