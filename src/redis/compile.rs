@@ -1,21 +1,23 @@
 //! Compiles scripts, in a child process.
 //!
-//! The interpreter of Luau is made for code that is not trusted, but its compiler has no limits. A
-//! script of a few kilobytes can overflow its stack, or keep it busy for minutes. A thread cannot
-//! be stopped, and its overflow aborts the node. So the node starts its own program again, which
-//! sets limits for itself, reads the script from its standard input, and writes the result.
+//! The compiler of Luau has no limits for its stack, its time or its memory. A script of a few
+//! kilobytes can overflow the stack. A thread cannot be stopped, and its overflow aborts the node.
+//! So the node starts its own program again, which sets limits for itself, reads the script from
+//! its standard input, and writes the result.
 
 use std::io::{self, Read, Write};
+use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
 use mlua::chunk::Compiler;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::AsyncWriteExt;
+use rustix::process::{Resource, Signal, getrlimit, setrlimit};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use super::meter::with_steps;
 use super::value::Error;
 use crate::program::this_program;
 
@@ -28,8 +30,6 @@ const MEMORY_BYTES_MAX: u64 = 64 << 20;
 const STACK_BYTES_MAX: usize = 2 << 20;
 /// A child that is paused uses no CPU time, and is killed after this time.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
-/// A script can ask for its functions to be inlined, which multiplies its size.
-const BYTECODE_BYTES_MAX: usize = 256 * 1024;
 
 const TOO_COMPLEX: &str = "ERR Error compiling script: it is too complex, make it simpler";
 
@@ -54,12 +54,20 @@ async fn ask_child(source: &[u8]) -> io::Result<Result<Vec<u8>, Error>> {
     let mut input = child.stdin.take().expect("it is a pipe");
     input.write_all(source).await?;
     drop(input);
-    let output = child.wait_with_output().await?;
-    match output.status.code() {
-        Some(0) => postcard::from_bytes(&output.stdout).map_err(io::Error::other),
-        Some(code) => Err(io::Error::other(format!("exit code {code}"))),
-        // Each of the limits ends the process with a signal.
-        None => Ok(Err(TOO_COMPLEX.into())),
+    let (mut output, mut pipe) = (Vec::new(), child.stdout.take().expect("it is a pipe"));
+    pipe.read_to_end(&mut output).await?;
+    // There is no status if the node was started with SIGCHLD ignored.
+    let status = child.wait().await;
+    if let Ok(compiled) = postcard::from_bytes(&output) {
+        return Ok(compiled);
+    }
+    let status = status?;
+    match status.signal().and_then(Signal::from_named_raw) {
+        // The limits of time, memory and stack.
+        Some(Signal::XCPU | Signal::ABORT | Signal::SEGV | Signal::BUS) => {
+            Ok(Err(TOO_COMPLEX.into()))
+        }
+        _ => Err(io::Error::other(status.to_string())),
     }
 }
 
@@ -84,15 +92,8 @@ pub(crate) fn compile_for_parent() -> io::Result<()> {
 
 /// Lowers a limit of this process.
 fn limit(resource: Resource, most: u64) -> io::Result<()> {
-    let most = Some(
-        getrlimit(resource)
-            .maximum
-            .map_or(most, |old| old.min(most)),
-    );
-    let limit = Rlimit {
-        current: most,
-        maximum: most,
-    };
+    let mut limit = getrlimit(resource);
+    limit.current = Some(limit.current.map_or(most, |old| old.min(most)));
     Ok(setrlimit(resource, limit)?)
 }
 
@@ -103,13 +104,10 @@ pub(super) fn compile_here(source: &[u8]) -> Result<Vec<u8>, Error> {
         true => source.iter().take_while(|byte| **byte != b'\n').count(),
         false => 0,
     };
-    match Compiler::new().compile(&source[header..]) {
-        Ok(bytecode) if bytecode.len() <= BYTECODE_BYTES_MAX => Ok(bytecode),
-        Ok(_) => Err(TOO_COMPLEX.into()),
-        Err(error) => {
-            let why = error.to_string();
-            let why = why.lines().next().unwrap_or_default();
-            Err(format!("ERR Error compiling script: {why}"))
-        }
-    }
+    let source = with_steps(&source[header..])?;
+    Compiler::new().compile(source).map_err(|error| {
+        let why = error.to_string();
+        let why = why.lines().next().unwrap_or_default();
+        format!("ERR Error compiling script: {why}")
+    })
 }

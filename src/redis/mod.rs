@@ -9,7 +9,8 @@
 //! connection itself. [`commands`] lists those that read and change keys. [`script`] runs the
 //! scripts of clients, in Lua as Redis does, and [`multi`] runs several commands together. Each of
 //! them runs in a [`transaction`], which is then committed as one operation. If one of its keys has
-//! changed in the meantime, it runs again.
+//! changed in the meantime, it runs again. Scripts are not trusted: a child process compiles them
+//! ([`compile`]), and [`meter`] and [`timer`] stop one that runs for too long.
 //!
 //! Some libraries keep more than a token: the count of a reentrant lock, a queue, or the holders of
 //! a semaphore. So a key can also contain a small collection, see [`data`]. Waiting clients get
@@ -25,7 +26,9 @@ mod keys;
 mod collections;
 mod sorted;
 mod commands;
+mod meter;
 mod compile;
+mod timer;
 mod script;
 mod multi;
 mod subscriptions;

@@ -17,13 +17,13 @@ use std::sync::Arc;
 
 use lockring_core::TokenId;
 use mlua::chunk::ChunkMode;
-use mlua::{Lua, LuaOptions, StdLib, Table, VmState};
+use mlua::{Lua, LuaOptions, StdLib, Table};
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use sha1::{Digest, Sha1};
 
 use super::compile::compile;
-use super::transaction::TAKES_LONG;
+use super::meter::STEP;
+use super::timer::Timer;
 use super::value::{Error, Value};
 
 /// Scripts that a node remembers for each access token. Clients send a forgotten one again. Lock
@@ -35,14 +35,6 @@ const SCRIPT_BYTES_MAX: usize = 16 * 1024;
 const MEMORY_BYTES_MAX: usize = 512 * 1024;
 /// The memory that a script may leave behind before it is collected at once.
 const GARBAGE_BYTES_MAX: usize = 128 * 1024;
-/// The CPU time of a run, in nanoseconds. Scripts of lock clients take a few microseconds. Others
-/// have to wait for their turn, and then have more time.
-const RUN_NANOS_MAX: i64 = 50_000;
-const LONG_RUN_NANOS_MAX: i64 = 2_000_000;
-/// What a long run has in addition for each key that the request names.
-const KEY_NANOS: i64 = 50_000;
-/// The time is checked at every nth call and jump of a script.
-const CHECK_EVERY: u32 = 16;
 
 /// Maximum size of all values that a script returns, or passes to a command. In Lua, a list that
 /// contains the same text many times needs little memory, but here each element is a copy.
@@ -52,10 +44,12 @@ const VALUE_BYTES: usize = 16;
 
 /// Lua code that returns the global variables, and the read-only view of them that a script gets.
 ///
-/// The time is only checked at calls and jumps of a script, so no built-in function may take long.
-/// So there are no patterns, `string.rep` and `table.sort`. There are no `pcall` and coroutines
-/// either, with which a script could catch the error that ends it.
+/// The time is only checked at the [steps](Timer) of a script, so no built-in function may take
+/// long. So there are no patterns, `string.rep` and `table.sort`, and the functions that read any
+/// number of texts as numbers have a limit. There are no `pcall` and coroutines either, with which
+/// a script could catch the error that ends it.
 const LIBRARY: &str = r"
+    local commands, step, bytes_max = ...
     local function choose(from, names)
         local chosen = {}
         for name in string.gmatch(names, '%S+') do chosen[name] = from[name] end
@@ -72,11 +66,24 @@ const LIBRARY: &str = r"
         local meta = { __index = original, __newindex = refuse }
         return table.freeze(setmetatable({}, meta))
     end
+    local function limited(original)
+        return function(...)
+            local bytes = 0
+            for _, value in {...} do
+                if type(value) == 'string' then bytes += #value end
+            end
+            if bytes > bytes_max then error('ERR the values are too large', 0) end
+            return original(...)
+        end
+    end
+    text.char, text.format = limited(text.char), limited(text.format)
+    math.max, math.min = limited(math.max), limited(math.min)
+    variables[step] = setmetatable({}, { __pow = function(_, value) return value end })
     getmetatable('').__index = text
     variables.string = table.freeze(text)
     variables.table = table.freeze(choose(table, 'concat getn insert maxn remove unpack'))
     variables.math = table.freeze(math)
-    variables.redis = view(...)
+    variables.redis = view(commands)
     return variables, view(variables)";
 
 thread_local! {
@@ -124,16 +131,6 @@ struct Interpreter {
     /// What a script can call as `redis`.
     commands: Table,
     timer: Rc<Timer>,
-}
-
-/// Limits the CPU time of a run.
-#[derive(Default)]
-struct Timer {
-    nanos_max: Cell<i64>,
-    /// When the run must end. `None` until the time is first checked.
-    end: Cell<Option<i64>>,
-    /// Calls and jumps since the last check.
-    steps: Cell<u32>,
 }
 
 impl Scripts {
@@ -211,41 +208,16 @@ impl Script {
     }
 }
 
-impl Timer {
-    fn start(&self, may_be_long: bool, keys: usize) {
-        self.nanos_max.set(match may_be_long {
-            // The commands check that there are at most 128 keys.
-            true => LONG_RUN_NANOS_MAX + KEY_NANOS * i64::try_from(keys).unwrap_or_default(),
-            false => RUN_NANOS_MAX,
-        });
-        self.end.set(None);
-    }
-
-    fn check(&self) -> mlua::Result<VmState> {
-        self.steps.set(self.steps.get() + 1);
-        if self.steps.get() >= CHECK_EVERY {
-            self.steps.set(0);
-            let now = cpu_nanos();
-            let end = self.end.get().unwrap_or(now + self.nanos_max.get());
-            self.end.set(Some(end));
-            if now >= end {
-                return Err(mlua::Error::runtime(TAKES_LONG));
-            }
-        }
-        Ok(VmState::Continue)
-    }
-}
-
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let commands = helpers(&lua)?;
         let library = lua.load(LIBRARY).set_name("=library");
-        let (variables, view) = library.call(&commands)?;
-        let timer = Rc::new(Timer::default());
+        let (variables, view) = library.call((&commands, STEP, VALUES_BYTES_MAX))?;
+        let timer = Rc::new(Timer::new());
         let checked = Rc::clone(&timer);
-        lua.set_interrupt(move |_| checked.check());
+        lua.set_interrupt(move |_| checked.step());
         Ok(Self {
             lua,
             variables,
@@ -320,12 +292,6 @@ fn helpers(lua: &Lua) -> mlua::Result<Table> {
     let replicate = |_: &Lua, ()| Ok(true);
     helpers.raw_set("replicate_commands", lua.create_function(replicate)?)?;
     Ok(helpers)
-}
-
-/// The CPU time of this thread.
-fn cpu_nanos() -> i64 {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    time.tv_sec * 1_000_000_000 + time.tv_nsec
 }
 
 /// Subtracts the size of a value from what is left of the limit.

@@ -317,27 +317,43 @@ async fn script_cannot_crash_a_node() {
 /// Regression test: the first script overflowed the stack of a worker thread, which aborted the
 /// node, and the second one stopped it for minutes.
 #[tokio::test]
-async fn script_that_is_too_complex_for_the_compiler_is_refused() {
+async fn compiler_cannot_stop_a_node() {
     let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
     options.environment = vec![("LOCKRING_WORKERS".into(), "2".into())];
     let cluster = Cluster::start(options).await.unwrap();
     let nodes = Nodes { cluster };
     let mut client = nodes.connect(1).await;
     let sums = (0..9).fold("x".to_owned(), |x, _| format!("({x}{})", "+x".repeat(900)));
-    // Each function calls the one before it eight times, and the calls are inlined.
+    // Each function calls the one before it eight times. The first line asks to inline them all.
     let mut calls = "--!optimize 2\nlocal function f0() end\n".to_owned();
     for nth in 1..=5 {
         let body = format!("f{}()", nth - 1).repeat(8);
         calls += &format!("local function f{nth}() {body} end\n");
     }
     calls += &"f5()".repeat(3_000);
-    for text in [format!("local x = ... return {sums}"), calls] {
-        let loaded = Script::new(&text).load_async(&mut client).await;
-        let error = loaded.unwrap_err().to_string();
-        assert!(error.contains("too complex"), "{error}");
+    let sums = Script::new(&format!("local x = ... return {sums}"));
+    let error = sums.load_async(&mut client).await.unwrap_err().to_string();
+    assert!(error.contains("too complex"), "{error}");
+    Script::new(&calls).load_async(&mut client).await.unwrap();
+}
+
+/// Regression test: the time was only checked at calls and loops, and these ran for seconds.
+#[tokio::test]
+async fn operators_on_long_texts_count_for_the_time_of_a_script() {
+    let nodes = Nodes::start().await;
+    let mut client = nodes.connect(1).await;
+    for (text, why) in [
+        ("x=s+s ".repeat(2_000), "takes too long"),
+        ("x=s<u ".repeat(2_000), "takes too long"),
+        ("for i=s,0 do end ".repeat(900), "takes too long"),
+        (format!("math.max({}s)", "s,".repeat(200)), "too large"),
+    ] {
+        let script = Script::new(&format!("local s, u, x = ARGV[1], ARGV[2] {text}"));
+        let call = script.arg(["1", "2"].map(|last| "0".repeat(200_000) + last).to_vec());
+        let result: Result<Value, _> = call.invoke_async(&mut client).await;
+        let error = result.expect_err(&text[..20]).to_string();
+        assert!(error.contains(why), "{}: {error}", &text[..20]);
     }
-    let usual = Script::new("return 7");
-    assert_eq!(usual.invoke_async(&mut client).await, Ok(7));
 }
 
 #[tokio::test]

@@ -1,0 +1,141 @@
+//! Rewrites a script, so that it cannot run for long without a check of its time.
+//!
+//! Luau lets the node check the time only at calls and at the end of a loop. But an operator can
+//! take a millisecond: `s + s` reads two numbers from a text of any length. A script has room for
+//! 8,000 operators without a call between them.
+//!
+//! So each such operator gets a call. `a + b` becomes `a + __step^b`, and `__step` is a table whose
+//! metamethod for `^` returns `b`. No operator binds more tightly than `^`, so the result is the
+//! same, and nothing has to be parsed. This only needs to find the operators, which it does as the
+//! lexer of Luau does. Lines keep their numbers.
+
+use super::value::Error;
+
+/// The global variable with the table.
+pub(super) const STEP: &str = "__step";
+
+/// The operators whose time depends on the length of a text, longest first.
+const OPERATORS: [&str; 20] = [
+    "//=", "..=", "//", "..", "<=", ">=", "+=", "-=", "*=", "/=", "%=", "^=", "+", "-", "*", "/",
+    "%", "^", "<", ">",
+];
+
+/// Returns the script with a step after each operator.
+pub(super) fn with_steps(mut rest: &[u8]) -> Result<Vec<u8>, Error> {
+    // After this statement, `--!optimize 2` is a plain comment, as in Redis.
+    let mut script = format!("local {STEP} = {STEP};").into_bytes();
+    while !rest.is_empty() {
+        let token;
+        (token, rest) = rest.split_at(token_length(rest));
+        if token == b"`" || token == STEP.as_bytes() {
+            let token = String::from_utf8_lossy(token);
+            return Err(format!("ERR Error compiling script: unexpected {token}"));
+        }
+        // A loop also reads its bounds as numbers, even if it has no iteration.
+        if token == b"for" {
+            script.extend(format!("do local _ = {STEP}^0 end ").as_bytes());
+        }
+        script.extend(token);
+        if OPERATORS.iter().any(|it| it.as_bytes() == token) {
+            script.extend(format!(" {STEP}^").as_bytes());
+        }
+    }
+    Ok(script)
+}
+
+/// The length of the first token or comment. Luau refuses one that is not closed.
+fn token_length(text: &[u8]) -> usize {
+    let end_of = |from: usize, is_part: fn(&u8) -> bool| {
+        from + text[from..].iter().take_while(|byte| is_part(byte)).count()
+    };
+    let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    match text {
+        [b'-', b'-', comment @ ..] => match long_text_length(comment) {
+            Some(length) => 2 + length,
+            None => end_of(2, |byte| !b"\r\n".contains(byte)),
+        },
+        [b'[', ..] => long_text_length(text).unwrap_or(1),
+        [quote @ (b'"' | b'\''), ..] => {
+            let mut at = 1;
+            while let Some(byte) = text.get(at).filter(|byte| *byte != quote) {
+                at += if *byte == b'\\' { 2 } else { 1 };
+            }
+            text.len().min(at + 1)
+        }
+        [b'0'..=b'9', ..] => {
+            let digits = end_of(0, |byte| byte.is_ascii_digit() || b"._".contains(byte));
+            match text[digits..] {
+                [b'e' | b'E', b'+' | b'-', ..] => end_of(digits + 2, is_in_name),
+                _ => end_of(digits, is_in_name),
+            }
+        }
+        [b'.', b'.', b'.', ..] => 3,
+        _ => match OPERATORS.iter().find(|it| text.starts_with(it.as_bytes())) {
+            Some(operator) => operator.len(),
+            None => end_of(0, is_in_name).max(1),
+        },
+    }
+}
+
+/// The length of a text in long brackets, such as `[==[text]==]`, if one begins here.
+fn long_text_length(text: &[u8]) -> Option<usize> {
+    let inside = text.strip_prefix(b"[")?;
+    let level = inside.iter().take_while(|byte| **byte == b'=').count();
+    let inside = inside[level..].strip_prefix(b"[")?;
+    let end = format!("]{}]", "=".repeat(level)).into_bytes();
+    let length = inside.windows(end.len()).position(|part| part == end);
+    Some(length.map_or(text.len(), |length| length + 2 * end.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use mlua::Lua;
+
+    use super::*;
+
+    /// The result of a script, and the number of its steps.
+    fn run(script: &[u8]) -> (String, u32) {
+        let lua = Lua::new();
+        let count = "steps = 0 \
+            __step = setmetatable({}, {__pow = function(_, value) steps += 1 return value end})";
+        lua.load(count).exec().unwrap();
+        let result = lua.load(script).eval().unwrap();
+        (result, lua.globals().get("steps").unwrap())
+    }
+
+    #[test]
+    fn each_operator_is_a_step_and_has_the_same_result() {
+        for (script, steps) in [
+            ("return 1 + 2 * 3 - 4 / 8 % 3 // 1", 6),
+            ("return -2^2 .. 2^-1 .. 2^3^2 .. 1 - -#'ab'", 11),
+            (
+                "return tostring(not (1<2) == (2>=3) and 'b'<='a' or 1>2)",
+                4,
+            ),
+            ("local x = 2 x += 1 x ^= 2 x //= 2 x ..= '1' return x", 4),
+            ("return 1e-2 + .5E+1 + 0x1e-5 + '3'", 4),
+            ("local n = 0 for i = 2, 1 do n = i end return n", 1),
+            (
+                "local function f(...) return ... end return 'a' .. f('b', 'c')",
+                1,
+            ),
+            (r#"return 'a-\'+' .. "<\\" .. [==[ ]] * ]=] ]==]"#, 2),
+            ("--!optimize 2 '\nreturn 1 --[[ \" + ]] + --[= ' \r 2", 1),
+            (
+                "local before, t = 1, {[ [[a]] ] = 2} return t.a + before",
+                1,
+            ),
+        ] {
+            let (expected, _) = run(script.as_bytes());
+            let rewritten = with_steps(script.as_bytes()).unwrap();
+            assert_eq!(run(&rewritten), (expected, steps), "{script}");
+        }
+    }
+
+    #[test]
+    fn script_cannot_avoid_the_steps() {
+        for script in ["local __step = 1", "return `{1 + 1}`"] {
+            assert!(with_steps(script.as_bytes()).is_err(), "{script}");
+        }
+    }
+}
