@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -158,6 +159,18 @@ func TestWrongEndpointIsReported(t *testing.T) {
 	}
 	if _, err := lockring.New(lockring.Config{Endpoints: "127.0.0.1:7420"}); err == nil {
 		t.Error("an endpoint without http:// was accepted")
+	}
+}
+
+func TestOtherNodesDoNotHideAFailure(t *testing.T) {
+	t.Parallel()
+	untrusted, closed := httptest.NewTLSServer(nil), httptest.NewServer(nil)
+	defer untrusted.Close()
+	closed.Close()
+	_, err := newClient(t, untrusted.URL+","+closed.URL, never).Holders(t.Context(), "x")
+	var refused *tls.CertificateVerificationError
+	if !errors.As(err, &refused) || !errors.Is(err, syscall.ECONNREFUSED) {
+		t.Error(err)
 	}
 }
 

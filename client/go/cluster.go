@@ -35,6 +35,7 @@ const (
 
 var (
 	errUnavailable = errors.New("the cluster is unavailable")
+	errNoAnswer    = errors.New("no answer in time")
 	errQueued      = errors.New("the request still waits for the lock")
 )
 
@@ -117,7 +118,7 @@ func (c *cluster) call(ctx context.Context, method, path string, body, answer an
 	if body != nil {
 		r.body, _ = json.Marshal(body) // cannot fail for the types that this package uses
 	}
-	var last error
+	failures := map[*node]error{} // the last one of each node
 	for pause := pauseMin; ; pause = min(2*pause, pauseMax) {
 		c.mu.Lock()
 		n := c.next
@@ -134,14 +135,20 @@ func (c *cluster) call(ctx context.Context, method, path string, body, answer an
 			c.skip(n)
 		case ctx.Err() == nil:
 			c.skip(n)
-			last = fmt.Errorf("%s: %w", n.url, err)
+			// A timeout does not say what is wrong.
+			if failures[n] == nil || err != errNoAnswer {
+				failures[n] = err
+			}
 		}
 		select {
 		case <-ctx.Done():
-			if last == nil {
-				return context.Cause(ctx)
+			err := context.Cause(ctx)
+			for _, n := range c.nodes {
+				if failures[n] != nil {
+					err = fmt.Errorf("%w; %s: %w", err, n.url, failures[n])
+				}
 			}
-			return fmt.Errorf("%w: %w", context.Cause(ctx), last)
+			return err
 		case <-time.After(pause/2 + random.N(pause/2)):
 		}
 	}
@@ -157,7 +164,7 @@ func (c *cluster) attempt(ctx context.Context, n *node, r request) error {
 		within = 30 * time.Second
 		go c.watch(ctx, n, end)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, within, fmt.Errorf("no answer within %v", within))
+	ctx, cancel := context.WithTimeoutCause(ctx, within, errNoAnswer)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, r.method, n.url+r.path, bytes.NewReader(r.body))
 	if err != nil {

@@ -411,16 +411,16 @@ class ClientTest(unittest.TestCase):
         with self.assertRaisesRegex(Unavailable, "CERTIFICATE_VERIFY_FAILED"):
             Client(proxy.url, timeout=1).holders("encrypted")
 
-    def test_timeout_does_not_hide_the_failure_before_it(self) -> None:
-        client = Client(ENDPOINTS, timeout=2)
-        failures = [ConnectionError("the real cause")]
+    def test_timeouts_and_other_nodes_do_not_hide_a_failure(self) -> None:
+        client = Client(ENDPOINTS[:2], timeout=2)
+        failures = [ConnectionError("another node"), ConnectionError("the real cause")]
 
-        async def fail_once_and_hang(*_: object) -> None:
+        async def fail_and_hang(*_: object) -> None:
             if failures:
                 raise failures.pop()
             await asyncio.Event().wait()
 
-        with mock.patch.object(client._cluster, "_send", fail_once_and_hang):
+        with mock.patch.object(client._cluster, "_send", fail_and_hang):
             with self.assertRaisesRegex(Unavailable, "the real cause"):
                 client.holders("hidden")
 

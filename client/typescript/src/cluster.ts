@@ -78,8 +78,8 @@ export class Cluster {
     let request = this.#compose(call);
     let node = this.#preferred;
     let pauseMs = PAUSE_MS_MIN;
-    // A timeout does not say what is wrong, so it does not replace the failure before it.
-    let failure: { text: string; cause: unknown } | undefined;
+    // The last failure of each node.
+    const failures = new Map<Node, NodeJS.ErrnoException>();
     for (;;) {
       if (this.#isClosed && method !== "DELETE") throw new LockringError("the client is closed");
       try {
@@ -98,16 +98,16 @@ export class Cluster {
           if (error.code === "stale_request" || error.status === 429) request = this.#compose(call);
           else if (![502, 503, 504].includes(error.status)) throw error;
         }
-        const { message, code } = error as NodeJS.ErrnoException;
-        let last = { text: `${node.url}: ${message || code}`, cause: error };
-        if (!(error instanceof Timeout)) failure = last;
-        else if (failure) last = { ...failure, text: `${failure.text}; then ${last.text}` };
+        // A timeout does not say what is wrong, and the last attempt has almost no time.
+        if (!(error instanceof Timeout && failures.has(node))) failures.set(node, error as Error);
         // Later calls start at another node, too: most have no time to wait for this one.
         if (this.#preferred === node) this.#preferred = this.#after(node);
         node = this.#preferred;
         if (performance.now() + pauseMs >= endsAt) {
-          const { text, cause } = last;
-          throw new UnavailableError(`no node has answered in time: ${text}`, { cause });
+          const texts = [...failures].map(([{ url }, it]) => `${url}: ${it.message || it.code}`);
+          const [cause] = failures.values();
+          const message = `no node has answered in time: ${texts.join("; ")}`;
+          throw new UnavailableError(message, { cause });
         }
         await pause(pauseMs * (0.5 + Math.random() / 2));
         pauseMs = Math.min(2 * pauseMs, PAUSE_MS_MAX);

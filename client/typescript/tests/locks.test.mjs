@@ -198,10 +198,11 @@ describe("client", { concurrency: true }, () => {
     await (await candidate).release();
   });
 
-  it("reports the failure before a timeout", async () => {
+  it("reports a failure, although timeouts and other nodes follow", async () => {
     const answers = [{ status: 503, body: '{"detail": "the real cause"}' }];
     const node = await startProxy(endpoints[0], () => answers.pop() ?? new Promise(() => {}));
-    await assert.rejects(new Client(node).holders("hidden"), /the real cause; then .* in time/);
+    const own = new Client([node, await startProxy(endpoints[0], () => null)]);
+    await assert.rejects(own.holders("hidden"), /the real cause/);
   });
 
   it("rejects invalid settings", async () => {

@@ -129,8 +129,8 @@ class Cluster:
         content = "" if body is None else json.dumps(body)
         end = time.monotonic() + wait + (self.timeout if timeout is None else timeout)
         url, pause = self._preferred, _PAUSE_MIN
-        # A timeout does not say what is wrong, so it does not replace the failure before it.
-        failure = timed_out = ""
+        # The last failure of each node.
+        failures: dict[str, str] = {}
         while (left := end - time.monotonic()) > 0.0:
             sent = boot_time()
             try:
@@ -153,19 +153,20 @@ class Cluster:
                 refused = Refused(answer.body)
                 if status not in _RETRIED:
                     raise refused
-                failure, timed_out = f"{url}: {refused}", ""
+                failures[url] = _describe(url, refused)
             except TimeoutError as error:
-                timed_out = _describe(url, error)
+                # This does not say what is wrong, and the last attempt has almost no time.
+                failures.setdefault(url, _describe(url, error))
             except _FAILURES as error:
-                failure, timed_out = _describe(url, error), ""
+                failures[url] = _describe(url, error)
             # Later requests also start at the next node, because most of them have no time to wait
             # for a node that does not respond.
             self._preferred = url = self._after(url)
             left = max(0.0, end - time.monotonic())
             await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), left))
             pause = min(pause * 2, _PAUSE_MAX)
-        why = "; then ".join(filter(None, [failure, timed_out]))
-        raise Unavailable(f"{method} {path}: {why or 'no time was left for an attempt'}")
+        why = "; ".join(failures.values()) or "no time was left for an attempt"
+        raise Unavailable(f"{method} {path}: {why}")
 
     async def events(self, path: str) -> AsyncIterator[dict[str, Any]]:
         """The data of each event of a stream. Raises `Unavailable` at its end."""
