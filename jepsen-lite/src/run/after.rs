@@ -87,15 +87,20 @@ pub(super) async fn service_histories(target: &Target, history: &History) -> Vec
         .filter_map(|call| Some((call.fence?, call.session())))
         .collect();
     let mut rows = Vec::new();
-    let mut t = target.now();
+    let mut t = 0;
     for lock in locks {
         let mut combined = vec![json!({"event": "gap", "from": 0, "to": u64::MAX})];
+        let mut read_at = None;
         for api in apis(target) {
             let Ok(of_node) = lock_history(&api, lock).await else {
                 return rows;
             };
             combined = fill_gaps(combined, &of_node);
+            // Sessions go on expiring while the histories are read. The newest events are those
+            // of the first node, and they had happened when it answered.
+            read_at = read_at.or(Some(target.now()));
         }
+        t = t.max(read_at.unwrap_or(0));
         for mut value in combined {
             let fence = value["fence"].as_u64();
             if let Some(token) = fence.and_then(|fence| tokens.get(&fence)) {
