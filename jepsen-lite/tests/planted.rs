@@ -3,23 +3,21 @@
 
 mod program;
 
-use program::{exits_with, lockring, tool};
+use program::{exits_with, lockring, run_until, tool};
 
 #[test]
 fn releases_without_a_fence_check_are_found() {
     let dir = tempfile::tempdir().unwrap();
-    let mut run = tool();
-    run.args([
-        "run",
-        "--workload",
-        "lock",
-        "--nemesis",
-        "none",
-        "--time",
-        "5s",
-    ]);
-    run.args(["--plant", "no-fence-check", "--binary"])
-        .arg(lockring());
-    run.arg("--out").arg(dir.path());
-    exits_with(&run.output().unwrap(), 1, "BROKEN  answers-match-log");
+    let run = |slowness| {
+        let mut run = tool();
+        run.args(["run", "--workload", "lock", "--nemesis", "none"]);
+        run.args(["--time", &format!("{}s", 5 * slowness)]);
+        run.args(["--plant", "no-fence-check", "--binary"])
+            .arg(lockring());
+        run.arg("--out").arg(dir.path());
+        run
+    };
+    // Only one of eight holders tries a wrong fence, so a short run may have none.
+    let output = run_until(run, |_| false);
+    exits_with(&output, 1, "BROKEN  answers-match-log");
 }

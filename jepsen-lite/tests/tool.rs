@@ -12,26 +12,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use jepsen_lite::history::{Event, History};
-use program::{exits_with, lockring, printed, tool};
+use program::{exits_with, lockring, printed, run_until, tool};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-
-/// Runs the tool until it has seen enough. A run has a fixed time, in which a slow machine does
-/// less. So the next run is three times as long. A violation ends this at once.
-fn run_until(
-    mut command: impl FnMut(u64) -> Command,
-    is_enough: impl Fn(&Output) -> bool,
-) -> Output {
-    let mut slowness = 1;
-    loop {
-        let output = command(slowness).output().unwrap();
-        let is_final = !matches!(output.status.code(), Some(0 | 2)) || slowness == 27;
-        if is_final || is_enough(&output) {
-            return output;
-        }
-        slowness *= 3;
-    }
-}
 
 /// A run of 20 s with this TTL, on a machine of the usual speed.
 fn run(out: &Path, args: &str, ttl_ms: u64, slowness: u64) -> Command {

@@ -36,6 +36,23 @@ pub(crate) fn lockring() -> PathBuf {
     built.clone()
 }
 
+/// Runs the tool until it has seen enough. A run has a fixed time, in which a slow machine does
+/// less. So the next run is three times as long. A violation ends this at once.
+pub(crate) fn run_until(
+    mut command: impl FnMut(u64) -> Command,
+    is_enough: impl Fn(&Output) -> bool,
+) -> Output {
+    let mut slowness = 1;
+    loop {
+        let output = command(slowness).output().unwrap();
+        let is_final = !matches!(output.status.code(), Some(0 | 2)) || slowness == 27;
+        if is_final || is_enough(&output) {
+            return output;
+        }
+        slowness *= 3;
+    }
+}
+
 /// What a program has printed to stdout and stderr.
 pub(crate) fn printed(output: &Output) -> String {
     let out = String::from_utf8_lossy(&output.stdout);
