@@ -1,5 +1,6 @@
 //! Tests of `lockring dev`.
 
+use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -60,7 +61,10 @@ fn command(base_port: u16, arguments: &[&str]) -> Command {
 
 impl Dev {
     fn start(base_port: u16, arguments: &[&str]) -> Self {
-        let mut process = command(base_port, arguments).spawn().unwrap();
+        Self::when_ready(command(base_port, arguments).spawn().unwrap())
+    }
+
+    fn when_ready(mut process: Child) -> Self {
         let mut line = String::new();
         let out = process.stdout.take().unwrap();
         BufReader::new(out).read_line(&mut line).unwrap();
@@ -195,6 +199,33 @@ async fn killed_node_is_restarted_only_with_the_restart_option() {
         .unwrap();
     assert!(dev.api(0).get("/healthz").await.is_err());
     dev.end(Signal::INT).await;
+}
+
+/// Regression test: `dev` failed if a port was taken after it had found it free.
+#[tokio::test]
+async fn other_ports_are_chosen_if_one_is_taken_during_the_start() {
+    // If the node gets its port before this test, the test begins again.
+    loop {
+        let temporary = tempfile::tempdir().unwrap();
+        let mut dev = command(0, &["--ephemeral"]);
+        let mut process = dev.env("TMPDIR", temporary.path()).spawn().unwrap();
+        let port_of_a_node = || {
+            let directory = fs::read_dir(temporary.path()).ok()?.next()?.ok()?.path();
+            let config = fs::read_to_string(directory.join("node-3.toml")).ok()?;
+            let (_, rest) = config.split_once("127.0.0.1:")?;
+            rest.split_once('"')?.0.parse::<u16>().ok()
+        };
+        let taken = loop {
+            assert_eq!(process.try_wait().unwrap(), None);
+            if let Some(port) = port_of_a_node() {
+                break TcpListener::bind(("127.0.0.1", port));
+            }
+        };
+        assert_eq!(Dev::when_ready(process).end(Signal::INT).await, Some(0));
+        if taken.is_ok() {
+            return;
+        }
+    }
 }
 
 #[tokio::test]

@@ -12,10 +12,12 @@ mod nodes;
 
 use std::env;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
 use lockring_client::wire::InitCluster;
+use rustix::io::Errno;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -78,6 +80,8 @@ const BASE_PORT: u16 = 7420;
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the answer to one attempt to create the cluster.
 const INIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often other ports are chosen if one of them is taken during the start.
+const RETRIES_MAX: u32 = 4;
 /// Pause before a node is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 
@@ -110,6 +114,24 @@ impl Dev {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
+        runtime.block_on(async {
+            let mut shutdown = pin!(Shutdown::new(self.exit_with_parent).requested());
+            // Another process can take a free port before a node listens on it. A cluster that
+            // keeps its data has stored its addresses by then, but a temporary one can start again.
+            let mut retries = match (self.base_port, self.ephemeral) {
+                (0, true) => RETRIES_MAX,
+                _ => 0,
+            };
+            loop {
+                match self.run_cluster(shutdown.as_mut()).await {
+                    Err(error) if retries > 0 && is_port_taken(&error) => retries -= 1,
+                    result => return result,
+                }
+            }
+        })
+    }
+
+    async fn run_cluster(&self, shutdown: impl Future) -> anyhow::Result<()> {
         let create = || tempfile::Builder::new().prefix("lockring-dev-").tempdir();
         // Dropped after the nodes have exited, so that none of them writes to a deleted directory.
         let temporary = self.ephemeral.then(create).transpose()?;
@@ -124,11 +146,10 @@ impl Dev {
         };
         layout.check_ports()?;
         layout.write_configs()?;
-        runtime.block_on(self.supervise(&layout))
+        self.supervise(&layout, shutdown).await
     }
 
-    async fn supervise(&self, layout: &Layout) -> anyhow::Result<()> {
-        let shutdown = Shutdown::new(self.exit_with_parent);
+    async fn supervise(&self, layout: &Layout, shutdown: impl Future) -> anyhow::Result<()> {
         let mut nodes = Nodes::start(layout)?;
         let running = async {
             self.wait_ready(&mut nodes, layout).await?;
@@ -137,7 +158,7 @@ impl Dev {
         };
         let result = tokio::select! {
             result = running => result,
-            _ = shutdown.requested() => Ok(()),
+            _ = shutdown => Ok(()),
         };
         nodes.stop().await;
         result
@@ -251,6 +272,11 @@ impl Dev {
             }
         }
     }
+}
+
+/// Whether a start has failed because a port is in use. A node reports this only in its log.
+fn is_port_taken(error: &anyhow::Error) -> bool {
+    format!("{error:#}").contains(&Errno::ADDRINUSE.to_string())
 }
 
 /// Waits until the processes that were just started are ready.
