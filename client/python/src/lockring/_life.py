@@ -55,7 +55,7 @@ def _open_found(path: str, flags: int) -> int:
 
 
 def _text(session: str, file: os.stat_result) -> str:
-    """What a life file contains. A copy, which nobody has locked, has another inode."""
+    """What a life file contains. A copy is not locked, but it has a different inode."""
     return f"{session} {file.st_dev} {file.st_ino}"
 
 
