@@ -42,12 +42,24 @@ groups:
         annotations:
           summary: More than five elections in ten minutes
           action: Check the network between the nodes and the load of their disks.
-      - alert: LockringTokenAtLimit
-        expr: lockring_token_waiting_operations{job="lockring"} > 0
+      - alert: LockringStateAlmostFull
+        expr: lockring_stored_bytes{job="lockring"} > 0.8 * lockring_stored_limit_bytes{job="lockring"}
         for: 5m
         annotations:
-          summary: "{{ $labels.instance }} has delayed requests with the token `{{ $labels.token }}` for 5 minutes: there are too many at once"
-          action: Find out which program sends them. Its requests wait for each other; clients with other tokens hardly notice it.
+          summary: "Sessions, locks and rings take over 80 % of their limit at {{ $labels.instance }}"
+          action: At the limit, no lock is granted. Find the largest token in lockring_token_stored_bytes, or raise stored_mib_max in [limits] and the memory of the nodes.
+      - alert: LockringTokenStateAlmostFull
+        expr: lockring_token_stored_bytes{job="lockring"} > 0.8 * lockring_token_stored_limit_bytes{job="lockring"}
+        for: 5m
+        annotations:
+          summary: "The token `{{ $labels.token }}` has used over 80 % of its stored_mib_max"
+          action: At the limit, its acquires are refused. Look for locks that never expire, or raise its quota and send SIGHUP.
+      - alert: LockringTokenAtLimit
+        expr: rate(lockring_token_refusals_total{job="lockring"}[1m]) + rate(lockring_token_closed_connections_total{job="lockring"}[1m]) > 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} has refused requests or closed connections with the token `{{ $labels.token }}` for 5 minutes"
+          action: Find out which program sends them. Its errors name the limit; clients with other tokens hardly notice it.
       - alert: LockringCertificateExpires
         expr: lockring_certificate_seconds_left{job="lockring"} < 14 * 86400
         annotations:

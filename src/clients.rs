@@ -5,17 +5,22 @@
 //! a few attackers cannot block other clients.
 
 use std::fmt::Display;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::access::{self, Access, Admitted};
+use crate::access::{Access, Admitted};
+use crate::step;
+
+/// Pause after an accept failed because file descriptors or memory ran out.
+const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
 
 /// Creates the response to a client above a limit, from the name of the limit.
 pub(crate) type LimitResponse = fn(&str) -> Vec<u8>;
@@ -37,26 +42,25 @@ pub(crate) async fn serve<C, E>(
     let mut connections = JoinSet::new();
     loop {
         let (stream, from) = tokio::select! {
-            accepted = access::accept(&listener) => accepted,
+            accepted = accept(&listener) => accepted,
             Some(ended) = connections.join_next() => {
-                access::log_panic(ended);
+                log_panic(ended);
                 continue;
             }
             () = stop.cancelled() => break,
         };
         let (address, needs_no_token) = (from.ip(), access.tokens().is_empty());
-        match (access.connections().admit(address, needs_no_token), refusal) {
+        match (access.connections.admit(address, needs_no_token), refusal) {
             (Ok(admitted), _) => {
-                let closing = admitted.closing.clone();
-                let schedule = Arc::clone(&admitted.schedule);
+                let budget = Arc::clone(&admitted.budget);
                 let served = connect(stream, address, admitted);
-                connections.spawn(async move {
+                connections.spawn(step::measured(async move {
                     let served = pin!(served);
-                    let served = schedule.run(served);
-                    if let Some(Err(error)) = closing.run_until_cancelled(served).await {
+                    let served = budget.closing.run_until_cancelled(budget.run(served));
+                    if let Some(Err(error)) = served.await {
                         tracing::debug!(%error, %address, "connection of a client failed");
                     }
-                });
+                }));
             }
             // This does not wait for the client, so that a flood of connections needs no tasks.
             (Err(limit), Some(refusal)) => drop(stream.try_write(&refusal(limit))),
@@ -66,12 +70,44 @@ pub(crate) async fn serve<C, E>(
     drop(listener);
     let drained = async {
         while let Some(ended) = connections.join_next().await {
-            access::log_panic(ended);
+            log_panic(ended);
         }
     };
     if timeout(drain, drained).await.is_err() {
         let connections_left = connections.len();
         tracing::info!(connections_left, "closing open connections");
         connections.shutdown().await;
+    }
+}
+
+/// Accepts the next connection of a client. Retries after an error.
+async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept connections, retrying");
+                sleep(ACCEPT_AGAIN).await;
+            }
+        }
+    }
+}
+
+/// Whether an accept failed because of the connection, not the listener.
+fn is_of_one_connection(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionAborted
+            | io::ErrorKind::ConnectionReset
+            | io::ErrorKind::ConnectionRefused
+            | io::ErrorKind::Interrupted
+    )
+}
+
+/// Logs the error of a connection's task that has panicked.
+fn log_panic(ended: Result<(), JoinError>) {
+    if let Err(error) = ended {
+        tracing::error!(%error, "connection panicked");
     }
 }

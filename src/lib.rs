@@ -8,6 +8,7 @@ pub mod random;
 pub mod trace;
 mod duration;
 mod program;
+mod step;
 pub mod clock;
 pub mod config;
 pub mod consensus;

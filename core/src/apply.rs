@@ -21,7 +21,8 @@
 //! ends at most [`limits::ENDED_PER_ENTRY_MAX`] of them before its commands, and as many again
 //! while they run. The rest is due immediately ([`Machine::next_deadline`]), and follows in the
 //! next entries. Until then these leases count as held. A command for such a lock first ends the
-//! leases of this lock.
+//! leases of this lock. In the same way, a lock with thousands of shared waiters is granted in
+//! parts.
 //!
 //! *One revision.* First the command runs, or the expired thing ends. This may free locks. It may
 //! also end the lease or the wait for which a session was opened; such a session ends next. Then
@@ -66,9 +67,12 @@ impl Machine {
         self.clock = self.clock.max(entry.stamp.at);
         self.replays.keep(entry.outcomes_max as usize);
         self.effects.wall_ms = entry.stamp.wall_ms;
+        self.effects.allowed.stored_bytes_max = entry.stored_bytes_max;
         self.effects.ends_left = self.bounds.ended_per_entry;
+        self.effects.grants_left = limits::GRANTED_PER_ENTRY_MAX;
         self.expire_due();
         self.effects.ends_left = self.bounds.ended_per_entry;
+        self.effects.grants_left = limits::GRANTED_PER_ENTRY_MAX;
         let replies = entry.commands.iter().map(|command| self.run(command));
         let replies = replies.collect();
         self.effects.checked.clear();
@@ -98,10 +102,7 @@ impl Machine {
         }
         let session = rules.sender.session();
         let allowed = session.map_or(Ok(()), |session| self.check_alive(session));
-        let allowed = allowed.and_then(|()| match quotas {
-            Some(quotas) if !planted::is(Plant::NoQuotaCheck) => rules.check_quotas(self, quotas),
-            _ => Ok(()),
-        });
+        self.effects.allowed.quotas = quotas.filter(|_| !planted::is(Plant::NoQuotaCheck));
         let outcome = allowed.and_then(|()| op.kind().run(self));
         let outcome = outcome.unwrap_or_else(Outcome::Refused);
         if let Some(call) = call {

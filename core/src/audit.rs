@@ -20,6 +20,7 @@ use crate::mode::Mode;
 use crate::name::SessionId;
 use crate::ring::Ring;
 use crate::session::{self, Session, State};
+use crate::usage::Room;
 
 impl Machine {
     /// Checks the rows and the indexes. This is slow, and meant for tests.
@@ -53,6 +54,8 @@ fn audit_indexes(machine: &Machine) -> Result<(), String> {
     check(same, "an index of the sessions is wrong")?;
     let same = machine.rings.is_indexed();
     check(same, "the index of ring members is wrong")?;
+    let same = machine.derive_usage() == machine.usage;
+    check(same, "the usage of an access token is miscounted")?;
     match machine.derive_deadlines().difference(&machine.deadlines) {
         Some(due) => Err(format!("a deadline is missing or left over: {due:?}")),
         None => Ok(()),
@@ -62,9 +65,10 @@ fn audit_indexes(machine: &Machine) -> Result<(), String> {
 /// The first violation in the rows.
 pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
     let (sessions, locks) = (&machine.sessions, &machine.locks);
-    let fits = sessions.rows.len() <= machine.bounds.sessions;
+    let fit = |rows: usize, most: usize| rows as u64 <= Room::Reserve.max(most as u64);
+    let fits = fit(sessions.rows.len(), machine.bounds.sessions);
     check(fits, "there are too many sessions")?;
-    let fits = locks.rows.len() <= machine.bounds.locks;
+    let fits = fit(locks.rows.len(), machine.bounds.locks);
     check(fits, "there are too many locks")?;
     let mut fences = Vec::with_capacity(locks.rows.len());
     for (name, lock) in locks.rows.iter() {
@@ -104,6 +108,8 @@ fn audit_replays(machine: &Machine) -> Result<(), String> {
     }
     let waiters = locks.rows.iter().flat_map(|(_, lock)| lock.waiters());
     let tickets: BTreeSet<u64> = waiters.map(|waiter| waiter.ticket).collect();
+    let distinct = tickets.len() == locks.waits_len();
+    check(distinct, "two waits have one ticket")?;
     let known = replays.tickets().all(|ticket| tickets.contains(&ticket));
     check(known, "a waiting call is in no queue")?;
     let mut rows = replays.waiting.iter();

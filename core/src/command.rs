@@ -1,7 +1,7 @@
 //! The input of the machine: log entries, commands and operations.
 //!
 //! Each kind of operation has a file of its own, which has everything about it: its data, who may
-//! send it, what it costs in quotas, how its repetitions are recognized, and what it does. What
+//! send it, what it costs, how its repetitions are recognized, and what it does. What
 //! several operations share is in [`crate::machine`].
 
 mod abandon;
@@ -30,14 +30,15 @@ use serde::{Deserialize, Serialize};
 use crate::event::LeaseEnd;
 use crate::fence::Fence;
 use crate::limits;
-use crate::lock::{Lease, Lock, as_count};
+use crate::lock::{Delay, Lease, Lock, as_count};
 use crate::machine::{Machine, spec_of, value_of};
 use crate::mode::Mode;
 use crate::name::{LockName, Reason, RequestId, SessionId};
 use crate::outcome::{Limit, Outcome, Refusal, SessionEndCause, within};
 use crate::planted::{self, Plant};
-use crate::session::{NewSession, State, Usage};
+use crate::session::{NewSession, State};
 use crate::time::{ClusterTime, Deadline, Stamp, Ttl};
+use crate::usage::Usage;
 pub use abandon::Abandon;
 pub use acquire::{Acquire, Acquirer};
 pub use acquire_all::{AcquireAll, Want, Wants};
@@ -69,6 +70,9 @@ pub struct Entry {
     /// decides which calls are refused as [`crate::Refusal::StaleRequest`]: a changed setting must
     /// take effect at the same entry on every replica, also when the log is applied again.
     pub outcomes_max: u32,
+    /// The commands of this entry may let the [stored bytes](Usage::bytes) of all clients together
+    /// grow up to this number. The leader copies it from its configuration.
+    pub stored_bytes_max: u64,
     /// The commands, which are applied in this order.
     pub commands: Vec<Command>,
 }
@@ -149,6 +153,7 @@ impl Entry {
             stamp: Stamp { term, at, wall_ms },
             level: 0,
             outcomes_max: limits::OUTCOMES_MAX_DEFAULT,
+            stored_bytes_max: limits::STORED_MIB_DEFAULT << 20,
             commands: Vec::new(),
         }
     }
@@ -160,7 +165,8 @@ pub(crate) trait Operation {
     /// Who may send it, what it is about, what it costs, and how its repetitions are recognized.
     fn rules(&self) -> Rules<'_>;
 
-    /// Changes the machine. A refusal means that nothing has changed.
+    /// Changes the machine. A refusal means that nothing has changed. Before it adds anything to
+    /// the state, it calls [`Machine::check_room`].
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal>;
 }
 
@@ -181,6 +187,13 @@ impl Op {
             Self::Ring(op) => op,
             Self::Keys(op) => op,
         }
+    }
+
+    /// Its size in the log, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let size = postcard::serialize_with_flavor(self, postcard::ser_flavors::Size::default());
+        size.expect("counting bytes cannot fail")
     }
 
     /// What is known about the operation before it runs.

@@ -95,8 +95,8 @@
 //!
 //! 1. `name`, `time`, `fence`, `mode` and [`limits`]: the vocabulary.
 //! 2. `outcome`, `event` and `view`: what comes out.
-//! 3. `session`, `lock`, `replay`, `ring` and `deadlines`: the tables, and `paged`, the map that
-//!    most of them use.
+//! 3. `session`, `lock`, `replay`, `ring`, `deadlines` and `usage`: the tables, and `paged`, the
+//!    map that most of them use.
 //! 4. `machine`: the state, and the steps that several operations share.
 //! 5. `command`: what goes in, and what each operation does.
 //! 6. `apply`: applies a log entry.
@@ -134,6 +134,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod time;
+mod usage;
 mod view;
 
 pub use apply::Applied;
@@ -144,7 +145,7 @@ pub use machine::Machine;
 pub use mode::Mode;
 pub use name::{
     Addresses, Invalid, LockName, MemberName, NodeId, Owner, Reason, RequestId, RingName,
-    SessionId, Weight,
+    SessionId, TokenId, Weight,
 };
 pub use outcome::{
     Abandoned, Grant, GrantedAll, Holder, LeaseRow, Limit, Outcome, Queued, Refusal, Renewal,
@@ -153,8 +154,9 @@ pub use outcome::{
 pub use ring::{
     MemberState, MemberView, Moving, RingState, RingTable, RingView, SlotsOf, TableParts,
 };
-pub use session::{NewSession, TokenId, Usage};
+pub use session::NewSession;
 pub use slot::{SLOTS, SlotRange, slot_of};
 pub use snapshot::{Frozen, SnapshotError};
 pub use time::{ClusterTime, Deadline, Stamp, Ttl};
+pub use usage::Usage;
 pub use view::{Counts, LockView, RevokedLease, SessionView, WaitRow, WaiterView};

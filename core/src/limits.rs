@@ -12,8 +12,8 @@ pub const REQUEST_KEY_BYTES_MAX: usize = 64;
 pub const OWNER_BYTES_MAX: usize = 128;
 /// The value shown with a lease, in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024;
-/// The value of a key of a Redis client, in bytes.
-pub const KEY_VALUE_BYTES_MAX: usize = 8 * 1024;
+/// A collection in a key of a Redis client, in bytes. A text has at most 8 KiB.
+pub const KEY_VALUE_BYTES_MAX: usize = 128 * 1024;
 /// An operator's reason for ending a session, or for revoking or breaking a lock, in bytes.
 pub const REASON_BYTES_MAX: usize = 512;
 /// A request's body, in bytes.
@@ -43,6 +43,11 @@ pub const REVOKE_MS_MAX: u64 = 24 * 3_600_000;
 /// With this limit, all deadlines fit into 64 bits.
 pub const CLOCK_MS_MAX: u64 = 1 << 60;
 
+/// The default of the setting `limits.stored_mib_max`: the memory that the sessions, locks and
+/// rings of a cluster may take on each node, in MiB.
+pub const STORED_MIB_DEFAULT: u64 = 512;
+/// The default of the quota `stored_mib_max` of an access token.
+pub const TOKEN_STORED_MIB_DEFAULT: u32 = 128;
 /// Live sessions in a cluster.
 pub const SESSIONS_MAX: usize = 1_000_000;
 /// Locks in use in a cluster. A lock is in use if it has holders or waiters, or if it cannot be
@@ -60,6 +65,8 @@ pub const HOLDERS_PER_LOCK_MAX: usize = 10_000;
 pub const PERMITS_MAX: u32 = 1_000_000;
 /// Locks that one call can acquire together.
 pub const LOCKS_PER_ACQUIRE_MAX: usize = 128;
+/// Keys in one request of a Redis client.
+pub const KEYS_PER_REQUEST_MAX: usize = 2_048;
 /// Leases and waits of one session at a time.
 pub const LEASES_PER_SESSION_MAX: usize = 1_000_000;
 /// The default of the setting `cluster.outcomes_max`: how many outcomes the cluster remembers, so
@@ -88,8 +95,8 @@ pub const ADDRESSES_PER_MEMBER_MAX: usize = 8;
 pub const ADDRESS_BYTES_MAX: usize = 256;
 /// Rings in a cluster.
 pub const RINGS_MAX: usize = 64;
-/// Rings whose names have the same text before the first `/`, as those of a team often have.
-pub const RINGS_PER_GROUP_MAX: usize = 16;
+/// The default of the quota `rings_max` of an access token.
+pub const TOKEN_RINGS_DEFAULT: u32 = 16;
 /// Members of one ring.
 pub const MEMBERS_PER_RING_MAX: usize = 256;
 /// The weight of one member.
@@ -114,10 +121,6 @@ pub const NUMBERS_SINCE_S: u64 = 1_735_689_600;
 /// distance depends on the clock, so that a second restore of the same backup uses other numbers.
 pub const NUMBERS_SKIPPED_BY_RESTORE: u64 = 1 << 36;
 
-/// Commands in one log entry.
-pub const COMMANDS_PER_ENTRY_MAX: usize = 4096;
-/// Sessions in one command that renews sessions for several requests.
-pub const SESSIONS_PER_RENEWAL_MAX: usize = 16_384;
 /// Sessions in one request that renews sessions.
 pub const SESSIONS_PER_REQUEST_MAX: usize = 8_192;
 /// Requests in one `POST /v1/batch`.
@@ -129,6 +132,9 @@ pub const EXPIRED_PER_ENTRY: usize = 512;
 /// Leases and waits of ended sessions that one log entry ends before its commands run. While the
 /// commands run, the entry can end the same number again. The next entries end the rest.
 pub const ENDED_PER_ENTRY_MAX: usize = 512;
+/// Waiters that one log entry grants a lock to after the first one of that lock, before its
+/// commands run, and again while they run. The next entries grant it to the rest.
+pub const GRANTED_PER_ENTRY_MAX: usize = 512;
 /// The size of the list of holders in a refusal, in bytes. At least one holder is listed.
 pub const HOLDERS_BYTES_MAX: usize = 1_024;
 /// Holders and waiters that the response about one lock lists, leases and waits that the response

@@ -10,6 +10,7 @@
 //! - `due`: everything that expires, in its order.
 //! - `replay`: repeated calls.
 //! - `rings`: the rings of ended sessions, and the deadlines of rings.
+//! - `usage`: what each access token uses, and whether it has room for more.
 //! - `view`: what readers see.
 //!
 //! The tables for sessions, locks and deadlines do not use each other. Only the machine and the
@@ -21,6 +22,7 @@ mod refusals;
 mod replay;
 mod rings;
 mod sessions;
+mod usage;
 mod view;
 mod waits;
 
@@ -38,6 +40,7 @@ use crate::replay::Replays;
 use crate::ring;
 use crate::session;
 use crate::time::{ClusterTime, Deadline};
+use crate::usage::{Allowed, Table as UsageTable};
 pub(crate) use grants::{spec_of, value_of};
 
 /// The replicated state. The documentation of the crate lists its invariants.
@@ -53,6 +56,7 @@ pub struct Machine {
     pub(crate) locks: lock::Table,
     pub(crate) rings: ring::Table,
     pub(crate) deadlines: Deadlines,
+    pub(crate) usage: UsageTable,
     pub(crate) bounds: Bounds,
     /// Its lists are empty between applies.
     pub(crate) effects: Effects,
@@ -96,6 +100,8 @@ impl Default for Bounds {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Effects {
     pub(crate) wall_ms: u64,
+    /// The limits for the command that runs.
+    pub(crate) allowed: Allowed,
     pub(crate) events: Vec<Event>,
     pub(crate) messages: Vec<Message>,
     /// Locks that lost a lease, a waiter or their delay. They are granted to their next waiters
@@ -105,6 +111,8 @@ pub(crate) struct Effects {
     pub(crate) ending: VecDeque<(SessionId, SessionEndCause)>,
     /// How many expired things, and leases and waits of ended sessions, this apply may still end.
     pub(crate) ends_left: usize,
+    /// See [`limits::GRANTED_PER_ENTRY_MAX`].
+    pub(crate) grants_left: usize,
     /// Locks whose leases were all checked before a command, and have not expired.
     pub(crate) checked: BTreeSet<LockName>,
 }

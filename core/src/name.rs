@@ -4,6 +4,7 @@
 //! name of the field.
 
 mod ring;
+mod token;
 
 use alloc::borrow::Cow;
 use alloc::format;
@@ -19,6 +20,7 @@ use sha1::{Digest, Sha1};
 
 use crate::limits;
 pub use ring::{Addresses, Weight};
+pub use token::TokenId;
 
 /// Why a value from outside is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -300,18 +300,22 @@ pub enum Limit {
     KeyValueBytes,
     /// [`crate::limits::RINGS_MAX`].
     Rings,
-    /// [`crate::limits::RINGS_PER_GROUP_MAX`].
-    RingsPerGroup,
     /// [`crate::limits::MEMBERS_PER_RING_MAX`].
     MembersPerRing,
     /// [`crate::limits::CALLS_PER_WAIT_MAX`].
     CallsPerWait,
+    /// [`crate::Entry::stored_bytes_max`].
+    StoredBytes(u64),
     /// The sessions of an access token, see [`crate::Command::quotas`].
     TokenSessions(u32),
     /// Its leases.
     TokenLeases(u32),
     /// Its waits.
     TokenWaits(u32),
+    /// Its rings.
+    TokenRings(u32),
+    /// Its stored bytes.
+    TokenStoredBytes(u64),
 }
 
 impl Limit {
@@ -320,7 +324,11 @@ impl Limit {
     pub const fn is_quota(self) -> bool {
         matches!(
             self,
-            Self::TokenSessions(_) | Self::TokenLeases(_) | Self::TokenWaits(_)
+            Self::TokenSessions(_)
+                | Self::TokenLeases(_)
+                | Self::TokenWaits(_)
+                | Self::TokenRings(_)
+                | Self::TokenStoredBytes(_)
         )
     }
 
@@ -337,12 +345,15 @@ impl Limit {
             Self::ValueBytes => ("value_bytes", limits::VALUE_BYTES_MAX),
             Self::KeyValueBytes => ("key_value_bytes", limits::KEY_VALUE_BYTES_MAX),
             Self::Rings => ("rings", limits::RINGS_MAX),
-            Self::RingsPerGroup => ("rings_per_group", limits::RINGS_PER_GROUP_MAX),
             Self::MembersPerRing => ("members_per_ring", limits::MEMBERS_PER_RING_MAX),
             Self::CallsPerWait => ("calls_per_wait", limits::CALLS_PER_WAIT_MAX),
             Self::TokenSessions(most) => ("sessions", most as usize),
             Self::TokenLeases(most) => ("leases", most as usize),
             Self::TokenWaits(most) => ("waits", most as usize),
+            Self::TokenRings(most) => ("rings", most as usize),
+            Self::StoredBytes(most) | Self::TokenStoredBytes(most) => {
+                ("stored_mib", (most >> 20) as usize)
+            }
         }
     }
 }

@@ -338,6 +338,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
         return Err(error("the tables contradict each other"));
     }
     machine.deadlines = machine.derive_deadlines();
+    machine.usage = machine.derive_usage();
     Ok(machine)
 }
 

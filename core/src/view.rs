@@ -126,4 +126,6 @@ pub struct Counts {
     pub leases: usize,
     /// Waiters in all queues.
     pub waiters: usize,
+    /// See [`crate::Usage::bytes`].
+    pub stored_bytes: u64,
 }

@@ -64,14 +64,22 @@ pub enum Attack {
     Rings,
     /// 900 connections do not finish bodies of 1 MB
     UnfinishedBodies,
-    /// 24 connections send deeply nested JSON
-    Nested,
+    /// 24 connections send invalid JSON of 1 MB
+    InvalidJson,
     /// 1,200 connections without a token send nothing
     Idle,
-    /// 24 connections run endless and random scripts, and delete all scripts
+    /// 24 connections run endless, random and complex scripts, and scan with long patterns
     Scripts,
     /// 24 connections publish messages, or subscribe to them and read nothing
     Messages,
+    /// 1,000 connections subscribe to 32 patterns each, and get messages for all
+    Patterns,
+    /// 400 Redis connections leave large requests unfinished, replies unread, or pops waiting
+    RedisBuffers,
+    /// 24 connections store keys of 8 KiB that never expire
+    Storage,
+    /// 40 connections renew 8,192 sessions in each request
+    Renewals,
 }
 
 impl Attack {
@@ -107,28 +115,28 @@ impl Attack {
 
     const fn connections(self) -> usize {
         match self {
-            Self::Nested | Self::Scripts | Self::Messages => 24,
-            Self::Batches | Self::Releases => 40,
+            Self::InvalidJson | Self::Scripts | Self::Messages | Self::Storage => 24,
+            Self::Batches | Self::Releases | Self::Renewals => 40,
             Self::ManyLocks | Self::Rings => 64,
             Self::Pipeline | Self::SharedLock => 100,
             Self::UnreadLists => 120,
             Self::LongNames => 200,
+            Self::RedisBuffers => 400,
             Self::UnfinishedBodies => 900,
             Self::Idle => 1_200,
             Self::History => 2_000,
+            Self::Patterns => 1_000,
         }
     }
 
     async fn run(self, api: &Api, redis: &str, nth: usize) -> io::Result<()> {
         let (address, first, repeated) = match self {
-            Self::Scripts => (redis, command(&["AUTH", TOKEN]), scripts(nth)),
-            Self::Messages if nth.is_multiple_of(2) => {
-                let subscribe = command(&["AUTH", TOKEN]) + &command(&["SUBSCRIBE", "hostile/x"]);
-                return send_unread(redis, &subscribe).await;
-            }
-            Self::Messages => {
-                let publish = command(&["PUBLISH", "hostile/x", &"x".repeat(1_000)]);
-                (redis, command(&["AUTH", TOKEN]), publish.repeat(100))
+            Self::Scripts
+            | Self::Messages
+            | Self::Patterns
+            | Self::RedisBuffers
+            | Self::Storage => {
+                return self.run_on_redis(redis, nth).await;
             }
             Self::ManyLocks => return many_locks(api, nth, "").await,
             Self::LongNames => return many_locks(api, nth, &"x".repeat(480)).await,
@@ -160,6 +168,14 @@ impl Attack {
                 let release = json!({"path": "/v1/locks/hostile%2Fx/release", "body": body});
                 (api.address(), String::new(), batch(TOKEN, release))
             }
+            Self::Renewals => {
+                let sessions = json!({"sessions": vec![open(api).await?; 8_192]});
+                (
+                    api.address(),
+                    String::new(),
+                    post("/v1/sessions/renew", &sessions),
+                )
+            }
             Self::Rings => {
                 let ring = format!("/v1/rings/hostile%2F{nth}");
                 let member = json!({"session": open(api).await?, "weight": 16}).to_string();
@@ -171,12 +187,39 @@ impl Attack {
                 let begun = head("POST", "/v1/sessions", TOKEN, 1_000_000) + &" ".repeat(900_000);
                 return send_unread(api.address(), &begun).await;
             }
-            Self::Nested => {
-                let body = format!("{{\"owner\":{}", "[".repeat(1_000_000));
+            Self::InvalidJson => {
+                let body = invalid_json(nth);
                 let request = head("POST", "/v1/sessions", TOKEN, body.len()) + &body;
                 (api.address(), String::new(), request)
             }
             Self::Idle => return send_unread(api.address(), "").await,
+        };
+        flood(address, &first, &repeated).await
+    }
+
+    async fn run_on_redis(self, address: &str, nth: usize) -> io::Result<()> {
+        let (auth, channel) = (command(&["AUTH", TOKEN]), format!("hostile/{:032}", 0));
+        let publish = |text: &str| command(&["PUBLISH", &channel, text]).repeat(100);
+        let (first, repeated) = match self {
+            Self::Messages if nth.is_multiple_of(2) => {
+                return send_unread(address, &(auth + &command(&["SUBSCRIBE", &channel]))).await;
+            }
+            Self::Patterns if nth > 0 => {
+                let patterns = (8..40).map(|end| format!("{}*", &channel[..end]));
+                let patterns = patterns.collect::<Vec<_>>().join(" ");
+                (auth + &format!("PSUBSCRIBE {patterns}\r\n"), String::new())
+            }
+            Self::Messages => (auth, publish(&"x".repeat(1_000))),
+            // With long messages, reading them would take the CPU that the nodes need.
+            Self::Patterns => (auth, publish("x")),
+            Self::RedisBuffers => return send_unread(address, &(auth + &buffers(nth))).await,
+            Self::Storage => {
+                let script = "local at = table.concat(redis.call('time')) \
+                    for i = 1, 60 do redis.call('set', ARGV[1] .. at .. i, ARGV[2]) end";
+                let (prefix, value) = (format!("hostile/{nth}/"), "x".repeat(8_192));
+                (auth, command(&["EVAL", script, "0", &prefix, &value]))
+            }
+            _ => (auth, scripts(nth)),
         };
         flood(address, &first, &repeated).await
     }
@@ -219,6 +262,27 @@ fn batch(token: &str, request: Value) -> String {
     head("POST", "/v1/batch", token, body.len()) + &body
 }
 
+fn invalid_json(nth: usize) -> String {
+    let values = [("", "[", ""), ("[", "0,", "0]"), ("\"", "\u{10ffff}", "\"")];
+    let (first, piece, last) = values[nth / 3 % values.len()];
+    let pieces = piece.repeat(1_000_000 / piece.len());
+    format!("{{\"ttl_ms\":{first}{pieces}{last}}}")
+}
+
+/// Redis requests that make a node keep many bytes.
+fn buffers(nth: usize) -> String {
+    let large = "x".repeat(1_000_000);
+    match nth / 3 % 3 {
+        0 => format!("*1\r\n$1000001\r\n{large}"),
+        1 => command(&["BLPOP", "hostile/empty", "0"]) + &large,
+        _ => {
+            let reads = format!("HMGET hostile/h{}\r\n", " f".repeat(200));
+            let transaction = format!("MULTI\r\n{reads}EXEC\r\n");
+            command(&["HSET", "hostile/h", "f", &large[..8_000]]) + &transaction.repeat(10)
+        }
+    }
+}
+
 /// Scripts that never end, and random ones that are made of the expensive parts of Lua.
 fn scripts(nth: usize) -> String {
     let functions = "unpack string.rep string.find string.gsub string.format table.concat \
@@ -228,7 +292,10 @@ fn scripts(nth: usize) -> String {
     let values: Vec<_> = values.split(' ').collect();
     let mut rng = random::numbers(nth as u64, "scripts");
     let mut pick = |words: &[&'static str]| words.choose(&mut rng).copied().unwrap_or_default();
-    let mut requests = command(&["SCRIPT", "FLUSH"]);
+    let sums = (0..9).fold("x".to_owned(), |x, _| format!("({x}{})", "+x".repeat(880)));
+    let mut requests = command(&["SCRIPT", "FLUSH"])
+        + &command(&["SCRIPT", "LOAD", &format!("return {sums}")])
+        + &command(&["SCAN", "0", "MATCH", &format!("*[{}]y", "a".repeat(1_000))]);
     for _ in 0..100 {
         let random = format!(
             "local t = {{1, 2}} t[3] = t local function f() return f() + 1 end \

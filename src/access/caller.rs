@@ -4,25 +4,29 @@
 //! token's quotas. These are part of the command, because only the state machine knows what other
 //! requests at the same time use.
 
+use std::sync::Arc;
+
 use lockring_core::{
-    About, Acquire, Machine, Op, Outcome, Refusal, RingOp, Rules, Sender, SessionId, TokenId,
+    About, Acquire, Machine, Op, Outcome, Refusal, Rules, Sender, SessionId, TokenId,
 };
-use postcard::ser_flavors::Size;
 
-use super::{AccessError, AccessScope, Tenant, Turn};
+use super::budget::WORK_BYTES_MAX;
+use super::{AccessError, AccessScope, Budget, Charge, Tenant};
 use crate::config::Permission;
-use crate::service::{Acquired, Allowance, Answer, Freshness, Key, Service, ServiceError};
+use crate::service::{
+    Acquired, Allowance, Answer, Freshness, Key, RenewedSession, Service, ServiceError,
+};
 
-/// An operation on more locks keeps the state machine busy for more than 0.1 ms, like a change of
-/// a ring.
-const MANY_LOCKS: usize = 64;
-/// So many bytes of an operation take about as long as another lock.
-const BYTES_PER_LOCK: usize = 256;
+/// So many copies of an operation exist until it is committed, for retries and in the queue.
+const COPIES: usize = 3;
 
 /// A client that was authenticated.
+#[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) service: Service,
     pub(crate) tenant: Tenant,
+    /// That of its connection.
+    pub(crate) budget: Arc<Budget>,
     /// Whether an acquire may wait for its lock before it responds.
     pub(crate) may_wait: bool,
 }
@@ -35,16 +39,8 @@ impl Caller {
         op: Op,
         take: impl FnOnce(Outcome) -> Result<T, Outcome>,
     ) -> Result<Answer<T>, AccessError> {
-        let is_heavy = matches!(op, Op::Ring(_)) || op.rules().about.locks().len() > MANY_LOCKS;
-        let commit = async {
-            let allowance = self.admit(&op).await?;
-            self.note(self.service.commit_within(&allowance, key, op, take).await)
-        };
-        // Without tokens, there is no other client for which to leave time.
-        match is_heavy && self.tenant.token_id().is_some() {
-            true => Box::pin(self.tenant.pace(commit)).await,
-            false => commit.await,
-        }
+        let (allowance, _charge) = self.admit(&op).await?;
+        self.note(self.service.commit(&allowance, key, op, take).await)
     }
 
     /// As [`Service::acquire`], after checking that the client may do this.
@@ -53,9 +49,20 @@ impl Caller {
         key: Key,
         acquire: Acquire,
     ) -> Result<Answer<Acquired>, AccessError> {
-        let allowance = self.admit(&Op::Acquire(acquire.clone())).await?;
+        let (allowance, _charge) = self.admit(&Op::Acquire(acquire.clone())).await?;
         let acquired = self.service.acquire(allowance, key, acquire, self.may_wait);
         self.note(acquired.await)
+    }
+
+    /// As [`Service::renew`], after checking that the client may use the sessions.
+    pub(crate) async fn renew(
+        &self,
+        sessions: &[SessionId],
+    ) -> Result<Answer<Vec<RenewedSession>>, AccessError> {
+        let _charge = self.budget.charge(2 * COPIES * size_of_val(sessions));
+        self.check_sessions(sessions).await?;
+        let token_id = self.tenant.token_id().unwrap_or_default();
+        Ok(self.service.renew(token_id, sessions).await?)
     }
 
     /// Counts the refusal of an operation, if it exceeds a quota.
@@ -66,11 +73,6 @@ impl Caller {
             self.tenant.count_refusal();
         }
         Ok(done?)
-    }
-
-    /// See [`Tenant::turn`].
-    pub(crate) async fn turn(&self, is_long: bool) -> Turn {
-        self.tenant.turn(&self.service, is_long).await
     }
 
     /// Checks that the client may use these sessions.
@@ -91,31 +93,27 @@ impl Caller {
         // `None`: there is no such session, so the operation will be refused when it is applied.
         // Default: the session was opened before tokens were configured, so any token can use it.
         let allowed = [None, Some(TokenId::default()), Some(token_id)];
-        let foreign = found
-            .iter()
-            .position(|token_id| !allowed.contains(token_id));
-        match foreign {
-            None => Ok(()),
-            Some(at) => Err(AccessError::ForeignSession(sessions[at])),
-        }
+        let foreign = found.iter().position(|it| !allowed.contains(it));
+        foreign.map_or(Ok(()), |at| Err(AccessError::ForeignSession(sessions[at])))
     }
 
-    /// Checks that the client may send this operation, and waits until it can be committed.
-    async fn admit(&self, op: &Op) -> Result<Allowance, AccessError> {
-        let rules = op.rules();
+    /// Checks that the client may send this operation now.
+    async fn admit(&self, op: &Op) -> Result<(Allowance, Charge), AccessError> {
+        let charge = self.budget.charge(COPIES * op.size());
+        let (rules, tenant) = (op.rules(), &self.tenant);
+        if !rules.is_upkeep {
+            tenant.count_request()?;
+            if !self.budget.has_room() {
+                return Err(tenant.over_quota("bytes_in_flight", WORK_BYTES_MAX as u32));
+            }
+        }
         self.check_rights(&rules).await?;
-        let only_releases = match op {
-            Op::Release(_) | Op::Close(_) | Op::Ring(RingOp::Release(_)) => true,
-            Op::Keys(keys) => keys.only_releases(),
-            _ => false,
+        let allowance = Allowance {
+            token_id: tenant.token_id().unwrap_or_default(),
+            quotas: tenant.quotas(),
+            budget: Some(Arc::clone(&self.budget) as _),
         };
-        let window = match only_releases {
-            true => &self.tenant.load().releases,
-            false => &self.tenant.load().changes,
-        };
-        let room = Some(self.tenant.room(window, size_of(op, &rules)).await?);
-        let quotas = self.tenant.quotas();
-        Ok(Allowance { quotas, room })
+        Ok((allowance, charge))
     }
 
     /// Checks that the client may send an operation with these rules.
@@ -124,7 +122,7 @@ impl Caller {
             Sender::Session(session) => (Permission::Lock, Some(session)),
             Sender::NewSession(_) => (Permission::Lock, None),
             Sender::Operator => (Permission::Operate, None),
-            Sender::Anyone(_) => return Ok(()),
+            Sender::Anyone => return Ok(()),
         };
         let check = |on| self.tenant.check(permission, on);
         match &rules.about {
@@ -141,12 +139,4 @@ impl Caller {
             None => Ok(()),
         }
     }
-}
-
-/// How much room an operation takes: 1 for each lock, and more for long names and values, because
-/// they take time on the disks and in the network.
-fn size_of(op: &Op, rules: &Rules<'_>) -> usize {
-    let bytes = postcard::serialize_with_flavor(op, Size::default());
-    let bytes: usize = bytes.expect("counting bytes cannot fail");
-    rules.about.locks().len().max(1) + bytes / BYTES_PER_LOCK
 }

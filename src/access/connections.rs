@@ -1,20 +1,14 @@
 //! How many connections clients may have.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinError;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::Tenant;
-use super::slice::{Schedule, Scheduler};
+use super::budget::{Budget, Resources};
 use crate::config::Limits;
 
 /// For connections without an access token, the limit per address is divided by this.
@@ -23,47 +17,12 @@ const UNKNOWN_SHARE: usize = 8;
 /// How many connections may exceed the total limit while those that they replace are being closed.
 const REPLACED_MAX: usize = 64;
 
-/// Pause after an accept failed because file descriptors or memory ran out.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
-
-/// Accepts the next connection of a client. Retries after an error.
-pub(crate) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
-    loop {
-        match listener.accept().await {
-            Ok(accepted) => return accepted,
-            Err(error) if is_of_one_connection(&error) => {}
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept connections, retrying");
-                sleep(ACCEPT_AGAIN).await;
-            }
-        }
-    }
-}
-
-/// Whether an accept failed because of the connection, not the listener.
-fn is_of_one_connection(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionAborted
-            | io::ErrorKind::ConnectionReset
-            | io::ErrorKind::ConnectionRefused
-            | io::ErrorKind::Interrupted
-    )
-}
-
-/// Logs the error of a connection's task that has panicked.
-pub(crate) fn log_panic(ended: Result<(), JoinError>) {
-    if let Err(error) = ended {
-        tracing::error!(%error, "connection panicked");
-    }
-}
-
 /// Counts open connections, in total and by address.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    limits: Limits,
+    pub(crate) limits: Limits,
     counts: Mutex<Counts>,
-    scheduler: Arc<Scheduler>,
+    resources: Arc<Resources>,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +40,7 @@ struct Counts {
 struct AddressCounts {
     open: usize,
     /// Those of clients that have not sent an access token yet, oldest first, with
-    /// [`Admitted::closing`].
+    /// [`Budget::closing`].
     unknown: BTreeMap<u64, CancellationToken>,
 }
 
@@ -99,10 +58,7 @@ pub(crate) struct Admitted {
     connections: Arc<Connections>,
     address: IpAddr,
     number: u64,
-    is_known: AtomicBool,
-    /// Cancelled when the connection must be closed, because a new one takes its place.
-    pub(crate) closing: CancellationToken,
-    pub(crate) schedule: Arc<Schedule>,
+    pub(crate) budget: Arc<Budget>,
 }
 
 impl Connections {
@@ -110,7 +66,7 @@ impl Connections {
         Self {
             limits,
             counts: Mutex::default(),
-            scheduler: Arc::default(),
+            resources: Arc::default(),
         }
     }
 
@@ -158,11 +114,11 @@ impl Connections {
         }
         counts.total += 1;
         counts.newest += 1;
-        let (number, closing) = (counts.newest, CancellationToken::new());
+        let (number, budget) = (counts.newest, Budget::new(&self.resources));
         let here = counts.by_address.entry(address).or_default();
         here.open += 1;
         if !is_known {
-            here.unknown.insert(number, closing.clone());
+            here.unknown.insert(number, budget.closing.clone());
             counts.unknown.insert(number, address);
         }
         drop(counts);
@@ -170,9 +126,7 @@ impl Connections {
             connections: Arc::clone(self),
             address,
             number,
-            is_known: AtomicBool::new(is_known),
-            closing,
-            schedule: Schedule::new(&self.scheduler),
+            budget,
         })
     }
 }
@@ -180,24 +134,17 @@ impl Connections {
 impl Admitted {
     /// Records that the client has sent an access token.
     pub(crate) fn identify(&self, tenant: &Tenant) {
-        self.schedule.assign(&tenant.load().slices);
-        self.count_as_known();
-    }
-
-    fn count_as_known(&self) {
-        // Each request calls this. Only the first request writes to the flag.
-        if self.is_known.load(Ordering::Relaxed) || self.is_known.swap(true, Ordering::Relaxed) {
-            return;
+        // Each request calls this, but few change the account.
+        if self.budget.assign(tenant.account()) {
+            self.connections.counts.lock().forget_unknown(self.number);
         }
-        self.connections.counts.lock().forget_unknown(self.number);
     }
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        // Otherwise, a client that has never sent a token would still count as unknown.
-        self.count_as_known();
         let mut counts = self.connections.counts.lock();
+        counts.forget_unknown(self.number);
         counts.total -= 1;
         if let Some(here) = counts.by_address.get_mut(&self.address) {
             here.open -= 1;
@@ -212,26 +159,28 @@ impl Drop for Admitted {
 mod tests {
     use super::*;
 
+    fn with_limits(connections_max: usize, connections_per_address_max: usize) -> Arc<Connections> {
+        Arc::new(Connections::new(Limits {
+            connections_max,
+            connections_per_address_max,
+            stored_bytes_max: 0,
+        }))
+    }
+
     #[test]
     fn connections_are_counted_by_address_until_dropped() {
-        let limits = Limits {
-            connections_max: 3,
-            connections_per_address_max: 2,
-        };
-        let connections = Arc::new(Connections::new(limits.clone()));
+        let connections = with_limits(3, 2);
         let [one, two] = ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse::<IpAddr>().unwrap());
         let mapped = "::ffff:10.0.0.1".parse().unwrap();
         let first = connections.admit(one, true).unwrap();
         let _second = connections.admit(mapped, true).unwrap();
-        assert_eq!(
-            connections.admit(one, true).unwrap_err(),
-            "connections_per_address"
-        );
+        let limit = connections.admit(one, true).unwrap_err();
+        assert_eq!(limit, "connections_per_address");
         let _third = connections.admit(two, true).unwrap();
         assert_eq!(connections.admit(two, true).unwrap_err(), "connections");
         let subnet = ["2001:db8::1", "2001:db8::2", "2001:db8::3"];
         let addresses = subnet.map(|ip| ip.parse::<IpAddr>().unwrap());
-        let other = Arc::new(Connections::new(limits));
+        let other = with_limits(3, 2);
         let kept = addresses.map(|address| other.admit(address, true));
         assert!(kept[1].is_ok() && kept[2].is_err(), "{kept:?}");
         drop(first);
@@ -242,37 +191,31 @@ mod tests {
 
     #[test]
     fn connections_without_a_token_cannot_block_others_from_their_address() {
-        let connections = Arc::new(Connections::new(Limits {
-            connections_max: 100,
-            connections_per_address_max: 16,
-        }));
+        let connections = with_limits(100, 16);
         let address = "10.0.0.1".parse().unwrap();
         let admit = || connections.admit(address, false).unwrap();
         let first = admit();
-        first.count_as_known();
+        first.identify(&Tenant::default());
         let idle = [admit(), admit()];
         let _elsewhere = connections.admit("10.0.0.2".parse().unwrap(), false);
         let new = [admit(), admit()];
-        assert!(idle.iter().all(|it| it.closing.is_cancelled()));
+        assert!(idle.iter().all(|it| it.budget.closing.is_cancelled()));
         let kept = new.iter().chain([&first]);
-        assert!(kept.into_iter().all(|it| !it.closing.is_cancelled()));
+        assert!(kept.into_iter().all(|it| !it.budget.closing.is_cancelled()));
     }
 
     #[test]
     fn new_connection_replaces_the_oldest_without_a_token() {
-        let connections = Arc::new(Connections::new(Limits {
-            connections_max: 3,
-            connections_per_address_max: 8,
-        }));
+        let connections = with_limits(3, 8);
         let admit = |from: u8| connections.admit([10, 0, 0, from].into(), false);
         let (first, second, third) = (admit(1).unwrap(), admit(2).unwrap(), admit(3).unwrap());
-        first.count_as_known();
+        first.identify(&Tenant::default());
         let fourth = admit(4).unwrap();
-        let closing = [&first, &second, &third, &fourth].map(|it| it.closing.is_cancelled());
+        let closing = [&first, &second, &third, &fourth].map(|it| it.budget.closing.is_cancelled());
         assert_eq!(closing, [false, true, false, false]);
         drop(second);
-        third.count_as_known();
-        fourth.count_as_known();
+        third.identify(&Tenant::default());
+        fourth.identify(&Tenant::default());
         assert_eq!(admit(5).unwrap_err(), "connections");
         assert_eq!(connections.counts.lock().by_address.len(), 3);
     }

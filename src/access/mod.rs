@@ -1,15 +1,17 @@
-//! Access control: which clients may connect, and what they may do.
-//!
-//! All protocols share it, so a client cannot get around a limit by using another protocol.
+//! Access control: which clients may connect, and what they may do. All protocols share it.
+//! Each of the [`connections`] has a [`budget`], and a [`caller`] checks its operations.
 
+mod budget;
 mod caller;
 mod tenant;
 mod connections;
-mod denied;
 mod error;
-mod load;
+mod memory;
+mod rate;
 mod slice;
 mod tokens;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
@@ -17,11 +19,12 @@ use arc_swap::{ArcSwap, Guard};
 
 use crate::config::Limits;
 
+pub(crate) use budget::{Account, Budget, Charge, Lane};
 pub(crate) use caller::Caller;
-pub(crate) use connections::{Admitted, Connections, accept, log_panic};
-pub(crate) use denied::Denied;
+pub(crate) use connections::{Admitted, Connections};
 pub(crate) use error::AccessError;
-pub(crate) use load::{LoadNow, Turn};
+pub(crate) use memory::Phase;
+use rate::Denied;
 pub(crate) use tenant::{AccessScope, Tenant};
 pub use tokens::Tokens;
 
@@ -29,8 +32,8 @@ pub use tokens::Tokens;
 #[derive(Clone, Debug)]
 pub struct Access {
     tokens: Arc<ArcSwap<Tokens>>,
-    connections: Arc<Connections>,
-    denied: Arc<Denied>,
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) denied: Arc<Denied>,
 }
 
 impl Access {
@@ -52,13 +55,5 @@ impl Access {
     pub(crate) fn set_tokens(&self, mut tokens: Tokens) {
         tokens.keep_unchanged(&self.tokens());
         self.tokens.store(Arc::new(tokens));
-    }
-
-    pub(crate) const fn connections(&self) -> &Arc<Connections> {
-        &self.connections
-    }
-
-    pub(crate) fn denied(&self) -> &Denied {
-        &self.denied
     }
 }

@@ -1,30 +1,22 @@
 //! A tenant: all clients with the same access token, what they may do, and what they use.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use lockring_core::{Reason, TokenId, Usage, limits};
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
 
 use super::AccessError;
-use super::load::{Load, WINDOW, WINDOW_WITHOUT_TOKENS};
-use crate::config::{Pattern, Permission, Quotas, Token};
-
-/// Event streams that a tenant can have open at one node: half of those that the node
-/// serves, so that others can read, too.
-pub(super) const STREAMS_MAX: usize = 4096;
+use super::budget::Account;
+use super::rate::Rate;
+use crate::config::{Pattern, Permission, Token};
 
 #[derive(Debug)]
 struct Shared {
     token: Token,
     /// `None` if no tokens are configured.
     token_id: Option<TokenId>,
-    /// The requests that are left, and when that was computed.
-    requests: Mutex<(f64, Instant)>,
-    /// Event streams that can still be opened.
-    streams: Arc<Semaphore>,
-    load: Load,
+    requests: Rate,
+    account: Arc<Account>,
 }
 
 /// All clients with the same access token, or all clients if no tokens are configured.
@@ -38,7 +30,7 @@ impl Default for Tenant {
             permissions: vec![Permission::Read, Permission::Lock, Permission::Operate],
             ..Token::default()
         };
-        Self::new(all, None, Semaphore::MAX_PERMITS, WINDOW_WITHOUT_TOKENS)
+        Self::new(all, None)
     }
 }
 
@@ -57,17 +49,15 @@ impl Tenant {
     /// The clients with this token.
     pub(super) fn of(token: Token) -> Self {
         let token_id = TokenId::named(&token.name);
-        Self::new(token, Some(token_id), STREAMS_MAX, WINDOW)
+        Self::new(token, Some(token_id))
     }
 
-    fn new(token: Token, token_id: Option<TokenId>, streams_max: usize, window: u32) -> Self {
-        let burst = f64::from(token.quotas.requests_per_second);
+    fn new(token: Token, token_id: Option<TokenId>) -> Self {
         Self(Arc::new(Shared {
             token,
             token_id,
-            requests: Mutex::new((burst, Instant::now())),
-            streams: Arc::new(Semaphore::new(streams_max)),
-            load: Load::new(window),
+            requests: Rate::default(),
+            account: Arc::default(),
         }))
     }
 
@@ -92,12 +82,7 @@ impl Tenant {
 
     /// The most that all clients with this token together may use in the cluster.
     pub(crate) fn quotas(&self) -> Option<Usage> {
-        let quotas = self.0.token.quotas;
-        (quotas != Quotas::default()).then_some(Usage {
-            sessions: quotas.sessions,
-            leases: quotas.leases,
-            waits: quotas.waits,
-        })
+        self.0.token_id.map(|_| self.0.token.quotas.usage)
     }
 
     /// Checks that the client may do something.
@@ -149,34 +134,24 @@ impl Tenant {
 
     /// Counts a request. Fails if the token has no requests left in this second.
     pub(crate) fn count_request(&self) -> Result<(), AccessError> {
-        let shared = &self.0;
-        let rate = shared.token.quotas.requests_per_second;
-        if rate == u32::MAX {
-            return Ok(());
+        let rate = self.0.token.quotas.requests_per_second;
+        match rate == u32::MAX || self.0.requests.take(rate) {
+            true => Ok(()),
+            false => Err(self.over_quota("requests_per_second", rate)),
         }
-        let mut requests = shared.requests.lock();
-        let (left, since) = *requests;
-        let now = Instant::now();
-        let earned = (now - since).as_secs_f64() * f64::from(rate);
-        let left = (left + earned).min(f64::from(rate));
-        if left < 1.0 {
-            return Err(self.over_quota("requests_per_second", rate));
-        }
-        *requests = (left - 1.0, now);
-        Ok(())
     }
 
-    /// Counts an event stream, until the permit is dropped.
-    pub(crate) fn open_stream(&self) -> Result<OwnedSemaphorePermit, AccessError> {
-        let permit = Arc::clone(&self.0.streams).try_acquire_owned();
-        permit.map_err(|_| self.over_quota("event_streams", STREAMS_MAX as u32))
+    /// What its connections share at this node.
+    pub(crate) fn account(&self) -> &Arc<Account> {
+        &self.0.account
     }
 
-    pub(crate) fn load(&self) -> &Load {
-        &self.0.load
+    /// Counts a request that was refused because of a limit or a quota.
+    pub(super) fn count_refusal(&self) {
+        self.0.account.refused.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn over_quota(&self, quota: &'static str, most: u32) -> AccessError {
+    pub(super) fn over_quota(&self, quota: &'static str, most: u32) -> AccessError {
         self.count_refusal();
         AccessError::OverQuota {
             token: self.0.token.name.clone(),

@@ -123,7 +123,6 @@ mod tests {
 
     use super::*;
     use crate::access::AccessScope;
-    use crate::access::tenant::STREAMS_MAX;
     use crate::config::{Pattern, Permission, Quotas, Rule};
 
     fn token(text: &str, permissions: &[Permission]) -> Token {
@@ -140,11 +139,8 @@ mod tests {
         let open = Tokens::default();
         for header in [None, Some(&b"Basic x"[..])] {
             let tenant = open.authenticate(header, None).unwrap();
-            assert!(
-                tenant
-                    .check(Permission::Operate, AccessScope::Everything)
-                    .is_ok()
-            );
+            let checked = tenant.check(Permission::Operate, AccessScope::Everything);
+            assert!(checked.is_ok());
         }
     }
 
@@ -179,11 +175,8 @@ mod tests {
         };
         let may_lock = |tenant: Tenant| {
             let tenant = new.renew(tenant)?;
-            Some(
-                tenant
-                    .check(Permission::Lock, AccessScope::Everything)
-                    .is_ok(),
-            )
+            let checked = tenant.check(Permission::Lock, AccessScope::Everything);
+            Some(checked.is_ok())
         };
         assert_eq!(may_lock(tenant("same")), Some(false));
         assert_eq!(may_lock(tenant("changed")), Some(true));
@@ -269,17 +262,6 @@ mod tests {
         assert_eq!(allowed(), 10);
         tokio::time::advance(std::time::Duration::from_millis(500)).await;
         assert_eq!(allowed(), 5);
-    }
-
-    #[test]
-    fn one_token_cannot_open_all_event_streams() {
-        let known = Tokens::new(vec![token("reader", &[Permission::Read])]);
-        let tenant = known.authenticate(Some(b"Bearer reader"), None).unwrap();
-        let open = || tenant.open_stream();
-        let mut streams: Vec<_> = (0..STREAMS_MAX).map(|_| open().unwrap()).collect();
-        assert!(open().is_err());
-        streams.pop();
-        assert!(open().is_ok());
     }
 
     #[test]

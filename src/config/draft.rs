@@ -115,6 +115,8 @@ pub struct TokenDraft {
     pub sessions_max: Option<u32>,
     pub leases_max: Option<u32>,
     pub waits_max: Option<u32>,
+    pub rings_max: Option<u32>,
+    pub stored_mib_max: Option<u32>,
     pub requests_per_second_max: Option<u32>,
 }
 
@@ -123,6 +125,7 @@ pub struct TokenDraft {
 pub struct LimitsDraft {
     pub connections_max: Option<Setting<u64>>,
     pub connections_per_address_max: Option<Setting<u64>>,
+    pub stored_mib_max: Option<Setting<u64>>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use lockring_core::NodeId;
+use lockring_core::{NodeId, Usage, limits};
 use serde::Deserialize;
 
 use super::cluster::is_host_and_port;
@@ -36,7 +36,7 @@ pub struct NodeConfig {
     pub tls: Option<TlsFiles>,
     /// Access tokens. Without any, every client has all permissions.
     pub tokens: Vec<Token>,
-    /// Limits for client connections.
+    /// Limits for all clients together.
     pub limits: Limits,
     /// When snapshots are taken.
     pub snapshots: Snapshots,
@@ -72,26 +72,24 @@ pub struct Token {
     pub quotas: Quotas,
 }
 
-/// Limits for one user. The cluster counts sessions, leases and waits, for all tokens with the same
-/// name together. Each node counts requests, separately for each token.
+/// Limits for one user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quotas {
-    /// Open sessions.
-    pub sessions: u32,
-    /// Leases.
-    pub leases: u32,
-    /// Waits for a lock.
-    pub waits: u32,
-    /// Requests per second.
+    /// The cluster counts this for all tokens with the same name together.
+    pub usage: Usage,
+    /// Each node counts requests, separately for each token.
     pub requests_per_second: u32,
 }
 
 impl Default for Quotas {
     fn default() -> Self {
+        let usage = Usage {
+            rings: limits::TOKEN_RINGS_DEFAULT,
+            bytes: u64::from(limits::TOKEN_STORED_MIB_DEFAULT) << 20,
+            ..Usage::UNLIMITED
+        };
         Self {
-            sessions: u32::MAX,
-            leases: u32::MAX,
-            waits: u32::MAX,
+            usage,
             requests_per_second: u32::MAX,
         }
     }
@@ -161,13 +159,15 @@ impl Permission {
     }
 }
 
-/// Limits for client connections.
+/// Limits for all clients together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of open connections.
     pub connections_max: usize,
     /// Maximum number of open connections from one address.
     pub connections_per_address_max: usize,
+    /// See [`lockring_core::Entry::stored_bytes_max`].
+    pub stored_bytes_max: u64,
 }
 
 /// When snapshots are taken.
@@ -364,15 +364,20 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
             "each rule of token {name:?} needs `allow`, and `locks` or `rings`"
         ));
     }
+    let (usual, stored_mib) = (Quotas::default().usage, token.stored_mib_max.map(u64::from));
     Ok(Token {
         sha256,
         certificate: token.certificate,
         permissions: token.permissions,
         rules: token.rules,
         quotas: Quotas {
-            sessions: token.sessions_max.unwrap_or(u32::MAX),
-            leases: token.leases_max.unwrap_or(u32::MAX),
-            waits: token.waits_max.unwrap_or(u32::MAX),
+            usage: Usage {
+                sessions: token.sessions_max.unwrap_or(usual.sessions),
+                leases: token.leases_max.unwrap_or(usual.leases),
+                waits: token.waits_max.unwrap_or(usual.waits),
+                rings: token.rings_max.unwrap_or(usual.rings),
+                bytes: stored_mib.map_or(usual.bytes, |mib| mib << 20),
+            },
             requests_per_second: token.requests_per_second_max.unwrap_or(u32::MAX),
         },
         name: token.name,
@@ -398,7 +403,14 @@ fn limits(draft: &Draft) -> Result<Limits, ConfigError> {
         16_384,
         1..=1_000_000,
     )?;
+    let stored_mib_max: u64 = source.number(
+        "limits.stored_mib_max",
+        settings.stored_mib_max.as_ref(),
+        limits::STORED_MIB_DEFAULT,
+        1..=1 << 20,
+    )?;
     Ok(Limits {
+        stored_bytes_max: stored_mib_max << 20,
         connections_max,
         connections_per_address_max: source.number(
             "limits.connections_per_address_max",

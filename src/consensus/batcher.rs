@@ -1,9 +1,9 @@
 //! Puts commands into log entries, on the leader.
 //!
-//! An entry contains all commands that are queued when it is written, up to a limit. So one disk
-//! sync and one message to each node serve many callers. Only two entries are in flight at a time;
-//! meanwhile, further commands are queued for the next one. So entries grow with the load, and a
-//! single caller does not wait for others.
+//! An entry contains all commands that are queued when it is written, as far as
+//! [`super::queue`] allows. So one disk sync and one message to each node serve many callers. Only
+//! two entries are in flight at a time; meanwhile, further commands are queued for the next one. So
+//! entries grow with the load, and a single caller does not wait for others.
 //!
 //! The batcher also writes entries without commands while a lease or another deadline of the state
 //! machine is pending: when it is due, because the state machine has no clock, and regularly before
@@ -16,22 +16,24 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use lockring_core::{ClusterTime, Command, Deadline, Entry, NodeId, Op, Renew, Reply};
+use lockring_core::{ClusterTime, Command, Deadline, Entry, NodeId, Op, Renew, Reply, TokenId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
-use postcard::ser_flavors::Size;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::yield_now;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::applier::{AppliedState, Raft};
+use super::queue::{CREDIT_EVERY, Claim, FairQueue, Place};
 use super::raft::{EncodedEntry, check_majority, is_alive};
+use super::settings::RaftSettings;
 use super::status::Role;
 use crate::clock::{self, now};
 use crate::planted::{self, Plant};
@@ -39,19 +41,6 @@ use crate::planted::{self, Plant};
 /// One entry is made durable while the next is being sent. More entries in flight would only be
 /// smaller.
 const ENTRIES_IN_FLIGHT: usize = 2;
-
-/// A command on several locks counts as that many.
-const COMMANDS_PER_ENTRY: usize = 512;
-
-/// A change of a ring counts as this many commands: it takes up to a few milliseconds, and applying
-/// an entry delays heartbeats.
-const COMMANDS_PER_RING_CHANGE: usize = 64;
-
-/// An entry is longer only if a single command is.
-const BYTES_PER_ENTRY: usize = 128 << 10;
-
-/// The memory limit of queued commands. Commands beyond it are rejected.
-const QUEUED_KIB_MAX: usize = 64 << 10;
 
 /// How often the leader checks for due deadlines.
 const DUE_EVERY: Duration = Duration::from_millis(20);
@@ -79,39 +68,47 @@ pub(super) enum Failure {
 /// Queues commands for the log of this node while it leads.
 #[derive(Debug)]
 pub(super) struct Batcher {
-    queue: mpsc::UnboundedSender<Pending>,
+    pub(super) queue: Arc<Queue>,
     role: watch::Receiver<Role>,
-    /// Limits the memory of the queue, in KiB.
-    memory: Arc<Semaphore>,
 }
 
-/// A queued command.
+/// The commands that are not in an entry yet, and where their replies go.
 #[derive(Debug)]
-struct Pending {
-    command: Command,
-    bytes: usize,
-    /// Set by the writer when it takes the command, or by the caller when it gives up. Whichever
-    /// is first decides whether the command can have an effect.
-    claimed: Arc<AtomicBool>,
-    reply: oneshot::Sender<Result<Reply, Failure>>,
-    /// The command's share of [`Batcher::memory`]. The caller does not keep it, because it can give
-    /// up long before the command is dropped.
-    _memory: OwnedSemaphorePermit,
+pub(super) struct Queue {
+    commands: Mutex<FairQueue<(Command, Caller)>>,
+    arrived: Notify,
+}
+
+type Caller = oneshot::Sender<Result<Reply, Failure>>;
+
+/// A command that was queued. It is withdrawn when this is dropped.
+struct Queued<'a> {
+    queue: &'a Queue,
+    token_id: TokenId,
+    place: Option<Place>,
+}
+
+impl Queued<'_> {
+    /// Returns `false` if it is too late, because the command is in an entry.
+    fn withdraw(&mut self) -> bool {
+        let remove = |place| self.queue.commands.lock().remove(self.token_id, place);
+        self.place.take().and_then(remove).is_some()
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
 }
 
 impl Batcher {
-    pub(super) fn new(role: watch::Receiver<Role>) -> (Self, Queue) {
-        let (queue, pending) = mpsc::unbounded_channel();
-        let batcher = Self {
-            queue,
-            role,
-            memory: Arc::new(Semaphore::new(QUEUED_KIB_MAX)),
-        };
-        let queue = Queue {
-            pending,
-            next: None,
-        };
-        (batcher, queue)
+    pub(super) fn new(role: watch::Receiver<Role>) -> Self {
+        let queue = Arc::new(Queue {
+            commands: Mutex::new(FairQueue::new()),
+            arrived: Notify::new(),
+        });
+        Self { queue, role }
     }
 
     /// Commits a command if this node is the leader.
@@ -119,6 +116,7 @@ impl Batcher {
     /// If the future is dropped, the command has no effect, unless it is already in an entry.
     pub(super) async fn commit(
         &self,
+        claim: Claim,
         command: Command,
         deadline: Instant,
     ) -> Result<Reply, Failure> {
@@ -127,37 +125,30 @@ impl Batcher {
             role if role.leads && role.in_touch => role.term,
             _ => return Err(Failure::NoEffect),
         };
-        let bytes = size(&command);
-        let kib = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
-        let Ok(memory) = Arc::clone(&self.memory).try_acquire_many_owned(kib) else {
-            return Err(Failure::NoEffect);
+        let (caller, replied) = oneshot::channel();
+        let queue = &*self.queue;
+        let place = Some(queue.commands.lock().push(claim, (command, caller), now()));
+        let mut queued = Queued {
+            queue,
+            token_id: claim.token_id,
+            place,
         };
-        let claimed = Arc::new(AtomicBool::new(false));
-        let (reply, replied) = oneshot::channel();
-        let pending = Pending {
-            command,
-            bytes,
-            claimed: Arc::clone(&claimed),
-            reply,
-            _memory: memory,
-        };
-        if self.queue.send(pending).is_err() {
-            return Err(Failure::NoEffect);
-        }
+        queue.arrived.notify_one();
         // openraft may not reply to the callers of a deposed leader until its log is corrected. A
         // leader that is out of touch may have been deposed.
         let deposed = role.wait_for(|role| !role.leads || !role.in_touch || role.term != term);
         tokio::select! {
             biased;
             replied = replied => if let Ok(result) = replied {
+                queued.place = None;
                 return result;
             },
             _ = deposed => {}
             () = sleep_until(deadline) => {}
         }
-        match claimed.swap(true, Ordering::AcqRel) {
-            true => Err(Failure::Unknown),
-            false => Err(Failure::NoEffect),
+        match queued.withdraw() {
+            true => Err(Failure::NoEffect),
+            false => Err(Failure::Unknown),
         }
     }
 
@@ -169,86 +160,19 @@ impl Batcher {
         }
         // A renewal of no session changes nothing, but its entry has the time.
         let sessions = Vec::new();
-        let command = Command {
-            request: None,
-            quotas: None,
-            op: Op::Renew(Renew { sessions }),
-        };
-        let _ = self.commit(command, now() + COMMIT_TIME_WITHIN).await;
-    }
-}
-
-/// The size of a command in the log.
-fn size(command: &Command) -> usize {
-    postcard::serialize_with_flavor(command, Size::default()).expect("counting bytes cannot fail")
-}
-
-/// The receiving end of [`Batcher`].
-#[derive(Debug)]
-pub(super) struct Queue {
-    pending: mpsc::UnboundedReceiver<Pending>,
-    /// The next command, if it was already received from the channel. For example, it did not fit
-    /// into the last entry.
-    next: Option<Pending>,
-}
-
-type Callers = Vec<oneshot::Sender<Result<Reply, Failure>>>;
-
-impl Queue {
-    fn try_next(&mut self) -> Option<Pending> {
-        self.next.take().or_else(|| self.pending.try_recv().ok())
-    }
-
-    /// Waits for a command. Returns `false` if the batcher was dropped.
-    async fn wait(&mut self) -> bool {
-        self.next = self.pending.recv().await;
-        self.next.is_some()
-    }
-
-    /// Drops the oldest commands if their callers have given up. A leader without a majority takes
-    /// no commands, so they would stay in memory.
-    fn drop_abandoned(&mut self) {
-        while let Some(pending) = self.try_next() {
-            if !pending.reply.is_closed() {
-                self.next = Some(pending);
-                return;
-            }
-        }
-    }
-
-    /// Takes the commands for one entry, and the senders for their replies.
-    fn take(&mut self) -> (Vec<Command>, Callers) {
-        let (mut commands, mut callers) = (Vec::new(), Vec::new());
-        let (mut count, mut bytes) = (0, 0);
-        while count < COMMANDS_PER_ENTRY
-            && let Some(pending) = self.try_next()
-        {
-            if !commands.is_empty() && bytes + pending.bytes > BYTES_PER_ENTRY {
-                self.next = Some(pending);
-                break;
-            }
-            if pending.reply.is_closed() || pending.claimed.swap(true, Ordering::AcqRel) {
-                continue;
-            }
-            count += match &pending.command.op {
-                Op::Ring(_) => COMMANDS_PER_RING_CHANGE,
-                op => op.rules().about.locks().len().max(1),
-            };
-            bytes += pending.bytes;
-            commands.push(pending.command);
-            callers.push(pending.reply);
-        }
-        (commands, callers)
+        let command = Op::Renew(Renew { sessions }).into();
+        let deadline = now() + COMMIT_TIME_WITHIN;
+        let _ = self.commit(Claim::default(), command, deadline).await;
     }
 }
 
 /// The task that writes the entries.
 pub(super) struct Writer {
-    pub(super) queue: Queue,
+    pub(super) queue: Arc<Queue>,
     pub(super) role: watch::Receiver<Role>,
     pub(super) raft: Raft,
     pub(super) applied: Arc<AppliedState>,
-    pub(super) outcomes_max: u32,
+    pub(super) settings: RaftSettings,
     /// Whether to check for due deadlines before the next entry. This is set regularly, and after
     /// each applied entry, because more deadlines may be due than one entry handles. It is not set
     /// after a rejected entry, because that would cause a busy loop.
@@ -281,32 +205,24 @@ impl Writer {
                 }
                 in_flight.push(written);
             }
-            if !role.leads {
-                while let Some(pending) = self.queue.try_next() {
-                    // The caller may have timed out.
-                    let _ = pending.reply.send(Err(Failure::NoEffect));
-                }
-            }
-            let needs_next = self.queue.next.is_none();
+            let can_write = role.leads && in_flight.len() < ENTRIES_IN_FLIGHT;
+            let needs_credit = can_write && !self.queue.commands.lock().is_empty();
             tokio::select! {
                 biased;
                 Some(applied) = in_flight.next() => {
                     stuck_at = now() + STUCK_AFTER;
                     self.check_deadlines |= applied;
                 }
-                more = self.queue.wait(), if needs_next => {
-                    if !more {
-                        return;
-                    }
+                () = self.queue.arrived.notified(), if can_write => {
                     // The replies of an entry wake many callers at once. Let them queue their next
                     // commands first, so that these share an entry.
                     yield_now().await;
                 }
+                () = sleep(CREDIT_EVERY), if needs_credit => {}
                 changed = self.role.changed() => if changed.is_err() { return },
                 _ = timer.tick(), if role.leads => {
                     // An entry in flight causes a check when it is applied.
                     self.check_deadlines = in_flight.is_empty();
-                    self.queue.drop_abandoned();
                 }
                 () = sleep_until(stuck_at), if role.leads && !in_flight.is_empty() => {
                     self.give_up_leadership(term).await;
@@ -319,7 +235,8 @@ impl Writer {
     /// Writes an entry if there is anything to write. Returns a future that waits until the entry
     /// is applied, and resolves to `false` if it failed.
     async fn write(&mut self, term: u64) -> Option<impl Future<Output = bool> + use<>> {
-        let (commands, callers) = self.queue.take();
+        let taken = self.queue.commands.lock().take(now());
+        let (commands, callers): (Vec<_>, Vec<_>) = taken.into_iter().unzip();
         let check_deadlines = std::mem::take(&mut self.check_deadlines);
         if commands.is_empty() && !(check_deadlines && self.needs_entry(term)) {
             return None;
@@ -333,7 +250,8 @@ impl Writer {
         let proposal = EncodedEntry::new(Entry {
             stamp,
             level: self.applied.level.load(Ordering::Relaxed),
-            outcomes_max: self.outcomes_max,
+            outcomes_max: self.settings.outcomes_max,
+            stored_bytes_max: self.settings.stored_bytes_max,
             commands,
         });
         // Awaited here, so that entries enter the log in the order of their stamps. If the term has
@@ -404,7 +322,7 @@ fn is_time_needed(now: ClusterTime, applied: ClusterTime, deadline: Deadline) ->
     left_ms == 0 || is_old
 }
 
-fn fail_all(callers: Callers, failure: Failure) {
+fn fail_all(callers: Vec<Caller>, failure: Failure) {
     for caller in callers {
         let _ = caller.send(Err(failure));
     }
@@ -413,18 +331,8 @@ fn fail_all(callers: Callers, failure: Failure) {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use futures_util::future::join_all;
-    use lockring_core::{MemberName, RingName, RingOp, SessionId};
 
     use super::*;
-
-    fn ring_change() -> Command {
-        Command::from(Op::Ring(RingOp::Drain {
-            ring: RingName::parse("r").unwrap(),
-            member: MemberName::parse("m").unwrap(),
-            session: None,
-        }))
-    }
 
     fn leader() -> watch::Sender<Role> {
         watch::Sender::new(Role {
@@ -457,36 +365,18 @@ mod tests {
         assert_eq!(entries_until(Deadline::NEVER), 0);
     }
 
-    #[tokio::test]
-    async fn entry_contains_few_changes_of_rings() {
-        let role = leader();
-        let (batcher, mut queue) = Batcher::new(role.subscribe());
-        let deadline = now() + STUCK_AFTER;
-        let calls = (0..20).map(|_| batcher.commit(ring_change(), deadline));
-        let mut calls = std::pin::pin!(join_all(calls));
-        assert!(calls.as_mut().now_or_never().is_none());
-        // A change counts as 64 commands, and an entry contains at most 512.
-        for expected in [8, 8, 4] {
-            assert_eq!(queue.take().0.len(), expected);
-        }
-    }
-
     #[tokio::test(start_paused = true)]
-    async fn commands_of_callers_that_timed_out_use_bounded_memory() {
+    async fn command_of_a_caller_that_has_given_up_takes_no_memory() {
         let role = leader();
-        let (batcher, mut queue) = Batcher::new(role.subscribe());
-        // A command of about 1 MiB.
-        let sessions = vec![SessionId::from_bits(u128::MAX); 55_000];
-        let command = Command::from(Op::Renew(Renew { sessions }));
-        // A leader without a majority takes no commands.
-        for _ in 0..100 {
-            let timed_out = batcher.commit(command.clone(), now()).await;
-            assert_eq!(timed_out, Err(Failure::NoEffect));
-        }
-        let queued = queue.pending.len();
-        assert!((32..=64).contains(&queued), "{queued} MiB");
-        queue.drop_abandoned();
-        assert!(queue.pending.is_empty());
-        assert_eq!(batcher.memory.available_permits(), QUEUED_KIB_MAX);
+        let batcher = Batcher::new(role.subscribe());
+        let commit = |deadline| {
+            let sessions = Vec::new();
+            let command = Op::Renew(Renew { sessions }).into();
+            batcher.commit(Claim::default(), command, deadline)
+        };
+        // No writer takes the commands, as on a leader without a majority.
+        assert_eq!(commit(now()).await, Err(Failure::NoEffect));
+        assert_eq!(commit(now() + STUCK_AFTER).now_or_never(), None);
+        assert!(batcher.queue.commands.lock().is_empty());
     }
 }

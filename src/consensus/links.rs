@@ -11,6 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::admission::Claims;
@@ -243,9 +244,22 @@ impl Links {
         question: &impl Serialize,
         within: Duration,
     ) -> Result<T, CallError> {
+        self.ask_holding(id, kind, question, within, None).await
+    }
+
+    /// As [`Self::ask`], with [`Calls::call_holding`].
+    pub(super) async fn ask_holding<T: DeserializeOwned>(
+        &self,
+        id: NodeId,
+        kind: u8,
+        question: &impl Serialize,
+        within: Duration,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<T, CallError> {
         let calls = self.work(id);
         let calls = calls.ok_or(CallError::Refused(Rejection::NotAMember(id)))?;
-        let answer = calls.call(kind, wire::encode(question), within).await?;
+        let body = wire::encode(question);
+        let answer = calls.call_holding(kind, body, within, permit).await?;
         wire::decode(&answer).map_err(CallError::Remote)
     }
 

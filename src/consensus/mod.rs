@@ -2,10 +2,10 @@
 //! machine.
 //!
 //! **The path of a command:** [`Replica::propose`] passes it to the `batcher` of the leader. A
-//! follower sends it to the leader over a connection of `links`. The batcher puts all queued
-//! commands into one log entry. openraft stores the entry through `journal` and sends it to the
-//! other nodes through `peers`. When a majority has it on disk, `applier` applies it, and the reply
-//! returns to the caller.
+//! follower sends it to the leader over a connection of `links`. The batcher takes commands
+//! from its fair `queue`, and puts them into one log entry. openraft stores the entry through
+//! `journal` and sends it to the other nodes through `peers`. When a majority has it on disk,
+//! `applier` applies it, and the reply returns to the caller.
 //!
 //! **Errors** say whether the command had no effect, or whether that is unknown.
 //!
@@ -24,6 +24,7 @@ mod journal;
 mod snapshot;
 mod applier;
 mod rebuild;
+mod queue;
 mod batcher;
 mod pace;
 mod admission;

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::applier::{AppliedState, Applier, Raft};
-use super::batcher::{Batcher, Queue, Writer};
+use super::batcher::{Batcher, Writer};
 use super::compaction::snapshot_when_needed;
 use super::journal::Journal;
 use super::links::Links;
@@ -121,7 +121,6 @@ impl Replica {
             return Err(OpenError::RefusedData(refusal));
         }
         let (role_sender, role) = watch::channel(Role::default());
-        let (batcher, queue) = Batcher::new(role.clone());
         let parts = Arc::new(Parts {
             id,
             settings,
@@ -130,7 +129,8 @@ impl Replica {
             snapshots,
             applied,
             links,
-            batcher,
+            batcher: Batcher::new(role.clone()),
+            windows: Mutex::default(),
             role,
             join_status: watch::Sender::new(JoinStatus::Outside("starting".into())),
             stopped: watch::Sender::new(None),
@@ -142,7 +142,7 @@ impl Replica {
             stalled_ms: 0.into(),
             current_until: Mutex::default(),
         });
-        let tasks = start(&parts, &options, role_sender, queue, states).await?;
+        let tasks = start(&parts, &options, role_sender, states).await?;
         Ok(Self {
             parts,
             tasks: Arc::new(Mutex::new(Some(tasks))),
@@ -155,7 +155,6 @@ async fn start(
     parts: &Arc<Parts>,
     options: &Options,
     role: watch::Sender<Role>,
-    queue: Queue,
     states: mpsc::Receiver<Frozen>,
 ) -> Result<Tasks, OpenError> {
     let listener = Listener::start(
@@ -173,9 +172,9 @@ async fn start(
     let raft = parts.raft.clone();
     let bytes = parts.applied.bytes_since_snapshot.subscribe();
     let writer = Writer {
-        queue,
+        queue: Arc::clone(&parts.batcher.queue),
         role: parts.role.clone(),
-        outcomes_max: parts.settings.outcomes_max,
+        settings: parts.settings,
         check_deadlines: true,
         raft: raft.clone(),
         applied: Arc::clone(&parts.applied),

@@ -4,29 +4,46 @@
 //! the reply. If the leader changes or the connection breaks, the outcome is unknown. A command
 //! with a request id is then sent to the next leader, because the state machine returns the first
 //! outcome for a known id. A command without one fails as indeterminate.
+//!
+//! All forwarded commands share one connection. So a follower sends only as many of one access
+//! token as the log can take until their replies arrive. More would only wait at the leader, and
+//! delay the commands of other tokens on their way there.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use lockring_core::{Command, NodeId, Outcome, Refusal, Reply};
+use lockring_core::{Command, NodeId, Outcome, Refusal, Reply, TokenId};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
 use super::applier::Progress;
 use super::batcher::Failure;
+use super::queue::{Claim, ENTRY_COST};
 use super::replica::{Parts, Replica};
 use super::role::{PAUSE_MIN, wait_for_new_leader};
 use super::status::{ProposeError, Role};
 use super::wire;
 use crate::{clock, trace};
 
+/// The cost of the commands of one token that can be on their way: two entries in flight, for the
+/// round trip of the commit and for that of the call.
+const WINDOW: u32 = 4 * ENTRY_COST;
+
 impl Replica {
-    /// Commits a command, and returns its reply after this node has applied the command.
+    /// Commits a command for a client with this access token. Returns its reply after this node has
+    /// applied the command.
     ///
     /// If the future is dropped, the command has no effect, unless it is already being written to
     /// the log, or was sent to the leader.
     ///
     /// # Errors
     /// [`ProposeError`] says whether the command had no effect, or whether that is unknown.
-    pub async fn propose(&self, command: Command, within: Duration) -> Result<Reply, ProposeError> {
+    pub async fn propose(
+        &self,
+        token_id: TokenId,
+        command: Command,
+        within: Duration,
+    ) -> Result<Reply, ProposeError> {
         let parts = &self.parts;
         let deadline = clock::now() + within;
         let mut role = self.role();
@@ -34,7 +51,7 @@ impl Replica {
         let mut pause = PAUSE_MIN;
         loop {
             let known = role.borrow_and_update().clone();
-            match parts.attempt(&known, command.clone(), deadline).await {
+            match parts.attempt(&known, token_id, &command, deadline).await {
                 // An earlier attempt may have had an effect whose outcome the state machine no
                 // longer has.
                 Ok(reply) if in_doubt && is_stale(&reply) => {
@@ -70,21 +87,33 @@ impl Parts {
     async fn attempt(
         &self,
         role: &Role,
-        command: Command,
+        token_id: TokenId,
+        command: &Command,
         deadline: Instant,
     ) -> Result<Reply, Failure> {
+        let claim = Claim::of(token_id, command, &self.applied.machine);
         match role.leader {
             _ if !role.in_touch => Err(Failure::NoEffect),
             None => Err(Failure::NoEffect),
-            Some(leader) if leader == self.id => self.batcher.commit(command, deadline).await,
+            Some(leader) if leader == self.id => {
+                self.batcher.commit(claim, command.clone(), deadline).await
+            }
             Some(leader) => {
-                let within = deadline - clock::now();
                 let mut roles = self.role.clone();
-                let changed = roles.wait_for(|now| now != role);
+                let mut changed = std::pin::pin!(async {
+                    drop(roles.wait_for(|now| now != role).await);
+                });
+                let room = tokio::select! {
+                    biased;
+                    room = self.room(leader, claim) => room,
+                    () = &mut changed => return Err(Failure::NoEffect),
+                    () = sleep_until(deadline) => return Err(Failure::NoEffect),
+                };
+                let within = deadline - clock::now();
                 let reply = tokio::select! {
                     biased;
-                    reply = self.forward(leader, &command, within) => reply?,
-                    _ = changed => return Err(Failure::Unknown),
+                    reply = self.forward(leader, token_id, command, room, within) => reply?,
+                    () = changed => return Err(Failure::Unknown),
                 };
                 // The caller may read from this node next, and must see its own write.
                 let revision = reply.revision;
@@ -96,15 +125,33 @@ impl Parts {
         }
     }
 
+    /// Waits until a command can be forwarded.
+    async fn room(&self, leader: NodeId, claim: Claim) -> OwnedSemaphorePermit {
+        let (key, new) = ((leader, claim.token_id, claim.is_upkeep), || {
+            Arc::new(Semaphore::new(WINDOW as usize))
+        });
+        let window = Arc::clone(self.windows.lock().entry(key).or_insert_with(new));
+        let cost = claim.cost.min(WINDOW);
+        // `acquire` can yield although there is room, and a later command could then go first.
+        if let Ok(room) = Arc::clone(&window).try_acquire_many_owned(cost) {
+            return room;
+        }
+        let room = window.acquire_many_owned(cost).await;
+        room.expect("the semaphore is never closed")
+    }
+
     /// Sends a command to the leader, and waits until it is committed.
     async fn forward(
         &self,
         leader: NodeId,
+        token_id: TokenId,
         command: &Command,
+        room: OwnedSemaphorePermit,
         within: Duration,
     ) -> Result<Reply, Failure> {
-        let proposal = (trace::current(), command);
-        let reply = self.links.ask(leader, wire::PROPOSE, &proposal, within);
+        let proposal = (trace::current(), token_id, command);
+        let links = &self.links;
+        let reply = links.ask_holding(leader, wire::PROPOSE, &proposal, within, Some(room));
         reply
             .await
             .unwrap_or_else(|error| match error.may_have_been_served() {

@@ -3,12 +3,12 @@
 //! [`Parts`] is the state that all tasks of the replica share. Each of the files after this one
 //! adds one ability to it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lockring_core::{ClusterTime, Machine, NodeId};
+use lockring_core::{ClusterTime, Machine, NodeId, TokenId};
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -50,6 +50,9 @@ pub(super) struct Parts {
     pub(super) applied: Arc<AppliedState>,
     pub(super) links: Arc<Links>,
     pub(super) batcher: Batcher,
+    /// How much more this node may forward to each leader for each access token, see `propose`.
+    /// Upkeep has a window of its own.
+    pub(super) windows: Mutex<BTreeMap<(NodeId, TokenId, bool), Arc<Semaphore>>>,
     /// Its sender is dropped when openraft has stopped.
     pub(super) role: watch::Receiver<Role>,
     pub(super) join_status: watch::Sender<JoinStatus>,

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::queue::Claim;
 use super::raft::{Member, Runtime, Types};
 use super::replica::Parts;
 use super::{admission, snapshot_stream, wire};
@@ -180,11 +181,12 @@ impl PeerHandler for Parts {
                 self.links.commit_interest(from.id).need_all();
                 // The call is also dropped at the caller's deadline, which may be earlier.
                 let deadline = clock::now() + COMMIT_WITHIN;
-                let (context, command): (Option<&str>, Command) = wire::decode(&body)?;
+                let (context, token_id, command): (Option<&str>, _, Command) = wire::decode(&body)?;
                 let span = tracing::trace_span!(target: "trace", "commit", from = from.id);
                 trace::continue_from(&span, context);
-                let committed = self.batcher.commit(command, deadline).instrument(span);
-                Ok(wire::encode(&committed.await))
+                let claim = Claim::of(token_id, &command, &self.applied.machine);
+                let committed = self.batcher.commit(claim, command, deadline);
+                Ok(wire::encode(&committed.instrument(span).await))
             }
             wire::READ_POINT => {
                 let leads = self.role.borrow().leads;
@@ -212,10 +214,7 @@ impl PeerHandler for Parts {
                 let leader = wire::decode(&body)?;
                 Ok(wire::encode(&self.links.notices_end(leader).await))
             }
-            wire::CHECKSUM => {
-                let revision: u64 = wire::decode(&body)?;
-                Ok(wire::encode(&self.checksum_at(revision)))
-            }
+            wire::CHECKSUM => Ok(wire::encode(&self.checksum_at(wire::decode(&body)?))),
             wire::OTHER => self.answer(&body),
             unknown => Err(format!("unknown kind of call: {unknown}")),
         }

@@ -1,7 +1,7 @@
 //! The settings of Raft.
 
-/// The settings of Raft. They are equal on all nodes, except for those that begin with `snapshot_`
-/// or `kept_`.
+/// The settings of Raft. They are equal on all nodes, except for those that begin with
+/// `snapshot_`, `kept_` or `stored_`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftSettings {
     /// How often the leader sends heartbeats.
@@ -22,6 +22,8 @@ pub struct RaftSettings {
     pub kept_bytes: u64,
     /// How many outcomes the cluster remembers for repeated requests.
     pub outcomes_max: u32,
+    /// See [`lockring_core::Entry::stored_bytes_max`].
+    pub stored_bytes_max: u64,
     /// How often the replicas compare their states, in milliseconds of cluster time.
     pub compare_every_ms: u64,
     /// A node stops if its disk does not finish a write for this long, while others go on.
@@ -39,6 +41,7 @@ impl Default for RaftSettings {
             kept_entries: 5_000,
             kept_bytes: 64 << 20,
             outcomes_max: lockring_core::limits::OUTCOMES_MAX_DEFAULT,
+            stored_bytes_max: lockring_core::limits::STORED_MIB_DEFAULT << 20,
             compare_every_ms: 60_000,
             stall_ms_max: 20_000,
         }

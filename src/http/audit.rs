@@ -34,7 +34,7 @@ pub(super) struct Audited {
     served: Arc<Served>,
     /// A copy, because a reference would prevent the reuse of the connection's buffer.
     path: String,
-    peer: Option<Arc<Peer>>,
+    pub(super) peer: Option<Arc<Peer>>,
     /// The required permission.
     pub(super) permission: Option<Permission>,
     /// `None` if the client was not authenticated.
@@ -81,7 +81,7 @@ impl Drop for Audited {
         let address = address.as_ref().map(tracing::field::display);
         let status = self.status.map(|status| status.as_u16());
         if matches!(status, Some(401 | 403)) {
-            let denied = self.served.api.access.denied();
+            let denied = &self.served.api.access.denied;
             // Without the limit, an attacker could fill the disk with long paths.
             let path = cut(path);
             if let Some(left_out) = denied.count() {

@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::response::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use axum::{Extension, Router};
-use futures_util::future::join_all;
+use bytes::Bytes;
 use http_body_util::BodyExt;
 use lockring_client::wire::{self, ErrorCode, Problem, header, route};
 use lockring_core::limits;
@@ -27,14 +28,18 @@ use tower::Service;
 
 use super::error::{Failure, bug};
 use super::error_sets;
-use super::extract::KeptJson;
+use super::extract::Json;
 use super::peer::Peer;
 use super::success::{JSON, REVISION, Success, to_json};
+use crate::access::Lane;
 
 /// A response with more bytes is large. The responses to most changes are much smaller.
 const LARGE_BYTES: u64 = 64 * 1024;
 /// Maximum size of all large responses of a batch together.
 const LARGE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// Responses with more bytes together take more than a step to copy into that of the batch.
+const RENDERED_BYTES_MAX: usize = 512 * 1024;
 
 /// Send several requests at once
 ///
@@ -54,9 +59,9 @@ const LARGE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 )]
 pub(super) async fn batch(
     Extension(router): Extension<Router>,
-    peer: Option<Extension<Arc<Peer>>>,
+    Extension(peer): Extension<Arc<Peer>>,
     headers: HeaderMap,
-    KeptJson(body, _permit): KeptJson<wire::Batch>,
+    Json(body): Json<wire::Batch>,
 ) -> Result<Success, Failure> {
     let most = limits::REQUESTS_PER_BATCH_MAX;
     let count = body.requests.len();
@@ -66,34 +71,36 @@ pub(super) async fn batch(
     }
     let sender = Sender {
         authorization: headers.get(AUTHORIZATION),
-        peer: peer.as_deref(),
+        peer: &peer,
     };
-    let requests = body.requests.into_iter().enumerate();
-    let requests = requests.map(|(at, request)| sender.request(at, request));
-    let requests = requests.collect::<Result<Vec<_>, _>>()?;
-    let large_bytes = &AtomicU64::new(0);
-    let responses = requests.into_iter().map(|request| {
-        let mut router = router.clone();
-        async move {
-            let Ok(response) = router.call(request).await;
-            read(fit(response, large_bytes)).await
-        }
-    });
-    let responses = join_all(responses)
-        .await
-        .into_iter()
-        .collect::<Result<Vec<_>, _>>()?;
-    let newest = responses.iter().map(|response| response.revision).max();
-    Ok(Success::json(
-        newest.unwrap_or_default(),
-        &wire::BatchResponses { responses },
-    ))
+    let (budget, large_bytes) = (&peer.admitted.budget, &AtomicU64::new(0));
+    let mut requests = Vec::with_capacity(count);
+    for (at, request) in body.requests.into_iter().enumerate() {
+        let length = request.body.as_ref().map_or(0, |body| body.get().len());
+        let charge = budget.charge(request.path.len() + length);
+        let (request, mut router) = (sender.request(at, request)?, router.clone());
+        requests.push(async move {
+            let (Ok(response), mut charge) = (router.call(request).await, charge);
+            let response = fit(response, large_bytes);
+            charge.set(response.body().size_hint().lower() as usize);
+            let (parts, body) = response.into_parts();
+            let body = body.collect().await.unwrap_or_default().to_bytes();
+            ((parts, body), charge)
+        });
+    }
+    let (responses, _charges): (Vec<_>, Vec<_>) =
+        budget.requests(requests).await.into_iter().unzip();
+    let bytes: usize = responses.iter().map(|(_, body)| body.len()).sum();
+    match bytes > RENDERED_BYTES_MAX {
+        true => budget.compute(Lane::Reads, move || render(responses)).await,
+        false => render(responses),
+    }
 }
 
 /// The client that has sent the batch.
 struct Sender<'a> {
     authorization: Option<&'a HeaderValue>,
-    peer: Option<&'a Arc<Peer>>,
+    peer: &'a Arc<Peer>,
 }
 
 impl Sender<'_> {
@@ -129,9 +136,7 @@ impl Sender<'_> {
             headers.insert(CONTENT_TYPE, JSON);
             *request.body_mut() = String::from(Box::<str>::from(body)).into();
         }
-        if let Some(peer) = self.peer {
-            request.extensions_mut().insert(Arc::clone(peer));
-        }
+        request.extensions_mut().insert(Arc::clone(self.peer));
         Ok(request)
     }
 }
@@ -151,8 +156,17 @@ fn fit(mut response: Response, large_bytes: &AtomicU64) -> Response {
     response
 }
 
-async fn read(response: Response) -> Result<wire::BatchResponse, Failure> {
-    let (parts, body) = response.into_parts();
+fn render(responses: Vec<(Parts, Bytes)>) -> Result<Success, Failure> {
+    let responses = responses
+        .into_iter()
+        .map(|(parts, body)| read(&parts, body));
+    let responses = responses.collect::<Result<Vec<_>, _>>()?;
+    let newest = responses.iter().map(|response| response.revision).max();
+    let responses = wire::BatchResponses { responses };
+    Ok(Success::json(newest.unwrap_or_default(), &responses))
+}
+
+fn read(parts: &Parts, body: Bytes) -> Result<wire::BatchResponse, Failure> {
     let key = HeaderName::from_static(header::IDEMPOTENCY_KEY);
     let text = |name| {
         parts
@@ -161,11 +175,10 @@ async fn read(response: Response) -> Result<wire::BatchResponse, Failure> {
             .and_then(|value| value.to_str().ok())
     };
     let revision = text(REVISION).and_then(|revision| revision.parse().ok());
-    let body = body.collect().await.map(|body| body.to_bytes().to_vec());
-    let body = match body {
+    let body = match body.is_empty() {
         // Some responses have no body, for example those to `OPTIONS`.
-        Ok(body) if body.is_empty() => Some("null".to_owned()),
-        body => body.ok().and_then(|body| String::from_utf8(body).ok()),
+        true => Some("null".to_owned()),
+        false => String::from_utf8(body.into()).ok(),
     };
     let body = body.and_then(|body| RawValue::from_string(body).ok());
     Ok(wire::BatchResponse {

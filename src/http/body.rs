@@ -1,5 +1,6 @@
 //! Parses JSON bodies.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
@@ -8,92 +9,80 @@ use lockring_client::wire::ErrorCode;
 use lockring_core::limits;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::error::{Failure, too_large};
+use super::error::{Failure, cut, too_large};
 use super::fields::Fields;
-use crate::access::Tenant;
+use crate::access::{Budget, Charge, Phase};
 
-/// A longer body counts towards [`Tenant::large_request`], and takes more than 0.1 ms to parse.
-pub(super) const LARGE_BYTES: usize = 16 * 1024;
+/// A longer body can take more than a step to parse.
+pub(super) const LARGE_BYTES: usize = 32 * 1024;
 
-/// Reads a body. If it turns out to be large, waits for a permit of the tenant first, and returns
-/// that, too. The length in the head does not decide, because a chunked body has none.
+/// Reads a body, which counts for its connection until the charge is dropped.
 pub(super) async fn read(
     mut body: Body,
-    tenant: Option<&Tenant>,
+    budget: &Arc<Budget>,
     within: Duration,
-) -> Result<(Vec<u8>, Option<OwnedSemaphorePermit>), Failure> {
+) -> Result<(Vec<u8>, Charge), Failure> {
     if body.size_hint().lower() > limits::BODY_BYTES_MAX as u64 {
         return Err(too_large());
     }
-    let mut bytes = Vec::new();
-    read_up_to(LARGE_BYTES, &mut body, &mut bytes, within).await?;
-    if bytes.len() <= LARGE_BYTES {
-        return Ok((bytes, None));
-    }
-    let permit = match tenant {
-        Some(tenant) => Some(tenant.large_request().await),
-        None => None,
-    };
-    read_up_to(limits::BODY_BYTES_MAX, &mut body, &mut bytes, within).await?;
-    match bytes.len() <= limits::BODY_BYTES_MAX {
-        true => Ok((bytes, permit)),
-        false => Err(too_large()),
-    }
-}
-
-/// Reads until the body ends, or until there are more than `most` bytes.
-async fn read_up_to(
-    most: usize,
-    body: &mut Body,
-    bytes: &mut Vec<u8>,
-    within: Duration,
-) -> Result<(), Failure> {
     let malformed = |why: String| Failure::new(ErrorCode::Malformed, why);
+    let (mut bytes, mut charge) = (Vec::new(), budget.charge(0));
     let read = async {
-        while bytes.len() <= most
-            && let Some(frame) = body.frame().await
-        {
+        while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| malformed(error.to_string()))?;
             bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+            if bytes.len() > limits::BODY_BYTES_MAX {
+                return Err(too_large());
+            }
+            charge.set(bytes.capacity());
         }
         Ok(())
     };
-    timeout(within, read).await.unwrap_or_else(|_| {
+    *budget.phase.lock() = Phase::Receiving;
+    let read = timeout(within, read).await;
+    *budget.phase.lock() = Phase::Working;
+    read.unwrap_or_else(|_| {
         let within_ms = within.as_millis();
         let late = format!("the body was not complete within {within_ms} ms");
         Err(malformed(late))
-    })
+    })?;
+    Ok((bytes, charge))
 }
 
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     // serde would also read a struct from an array of its fields.
     let is_object = body.trim_ascii_start().first() == Some(&b'{');
-    if is_object && let Ok(value) = serde_json::from_slice(body) {
+    let parse = || serde_json::from_slice(body).ok();
+    // The errors of serde_json quote a wrong value in full, which is slow for a long one. So a
+    // large body is checked first.
+    if is_object
+        && body.len() <= LARGE_BYTES
+        && let Some(value) = parse()
+    {
         return Ok(value);
     }
     let malformed = |error| {
         let why = format!("the body is not JSON: {error}");
         Failure::new(ErrorCode::Malformed, why)
     };
-    let invalid = |bound| Failure::invalid("body", String::from_utf8_lossy(body), bound);
+    let invalid = |bound| Failure::invalid("body", cut(&String::from_utf8_lossy(body)), bound);
     if !is_object {
         serde_json::from_slice::<&RawValue>(body).map_err(malformed)?;
         return Err(invalid("a JSON object"));
     }
     let fields: Fields<'_> = serde_json::from_slice(body).map_err(malformed)?;
     fields.read::<T>(false)?;
-    Err(invalid("an object whose lists have the documented lengths"))
+    parse().ok_or_else(|| invalid("an object whose lists have the documented lengths"))
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use lockring_client::wire::{Acquire, AddNode};
-    use rustix::time::{ClockId, clock_gettime};
 
     use super::*;
+    use crate::step::cpu_time;
 
     /// The field, value and bound of an `invalid` error.
     pub(in crate::http) fn invalid<T>(parsed: Result<T, Failure>) -> (String, String, String) {
@@ -133,11 +122,10 @@ pub(super) mod tests {
     #[test]
     fn invalid_body_takes_about_as_long_to_explain_as_to_skip() {
         let cpu_time = |work: &dyn Fn()| {
-            let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
             let times = (0..3).map(|_| {
-                let begun = now();
+                let begun = cpu_time();
                 work();
-                now() - begun
+                cpu_time() - begun
             });
             times.min().unwrap()
         };

@@ -27,7 +27,7 @@ use super::error_sets;
 use super::event_views::{owner_view, public_view};
 use super::extract::{LastEventId, Path, Query, fresh, rows};
 use super::success::{REVISION, Success};
-use crate::access::{self, Caller, Tenant};
+use crate::access::{self, Caller, Lane, Tenant};
 use crate::config::Permission;
 use crate::service::{EventId, Gap, Notice, Subject};
 
@@ -59,23 +59,22 @@ pub(super) async fn lock_history(
 ) -> Result<Success, Failure> {
     let fresh = fresh(query.consistency, query.min_revision);
     let (after, rows) = (query.after.unwrap_or(0), rows(query.limit));
-    let turn = caller.tenant.own_turn().await;
-    let answer = caller.service.history(lock, after, rows, fresh).await?;
-    let gap = |gap: Gap| wire::Gap {
-        from: gap.after + 1,
-        to: gap.up_to,
+    let history = caller.service.history(fresh).await?;
+    let read = move || {
+        let page = history.body.of_lock(&lock, after, rows)?;
+        let gap = |gap: Gap| wire::Gap {
+            from: gap.after + 1,
+            to: gap.up_to,
+        };
+        let last = page.events.last().filter(|_| page.more);
+        let page = wire::HistoryPage {
+            next: last.map(|event| event.revision),
+            events: page.events.iter().filter_map(public_view).collect(),
+            gaps: page.missing.into_iter().map(gap).collect(),
+        };
+        Ok(Success::json(history.revision, &page))
     };
-    let page = Success::answer(answer, |page, _| wire::HistoryPage {
-        next: page
-            .events
-            .last()
-            .filter(|_| page.more)
-            .map(|event| event.revision),
-        events: page.events.iter().filter_map(public_view).collect(),
-        gaps: page.missing.into_iter().map(gap).collect(),
-    });
-    turn.end().await;
-    Ok(page)
+    caller.budget.compute(Lane::Reads, read).await
 }
 
 /// Watch all locks
@@ -114,7 +113,7 @@ pub(super) async fn events(
     let events = stream::unfold(answer.body, |mut watch| async {
         Some((watch.next().await?.text(render), watch))
     });
-    event_stream(&api, caller.tenant, answer.revision, events)
+    Ok(event_stream(&api, caller.tenant, answer.revision, events))
 }
 
 /// Watch a session
@@ -155,11 +154,10 @@ pub(super) async fn session_events(
         }
         Some((text.into(), (service, watch)))
     });
-    event_stream(&api, tenant, answer.revision, events)
+    Ok(event_stream(&api, tenant, answer.revision, events))
 }
 
-/// A successful reply whose body is this stream, with comments while it is idle. Until the body is
-/// dropped, it counts towards the client's limit of event streams.
+/// A successful reply whose body is this stream, with comments while it is idle.
 ///
 /// The stream ends if the client's access token is changed or removed. The client then resumes it,
 /// and is authenticated again.
@@ -168,8 +166,7 @@ pub(super) fn event_stream(
     tenant: Tenant,
     revision: u64,
     events: impl Stream<Item = Bytes> + Send + 'static,
-) -> Result<Success, Failure> {
-    let permit = tenant.open_stream()?;
+) -> Success {
     let access = api.access.clone();
     let service = api.service.clone();
     let events = stream::unfold((Box::pin(events), service), |(mut events, service)| async {
@@ -184,11 +181,8 @@ pub(super) fn event_stream(
     });
     let events = events.take_while(move |_| ready(access.tokens().has(&tenant)));
     let events = stream::once(ready(RETRY)).chain(events);
-    let body = Body::from_stream(events.map(move |bytes| {
-        let _open = &permit;
-        Ok::<_, Infallible>(bytes)
-    }));
-    Ok(Success::of(EVENT_STREAM, body).header(REVISION, revision))
+    let body = Body::from_stream(events.map(Ok::<_, Infallible>));
+    Success::of(EVENT_STREAM, body).header(REVISION, revision)
 }
 
 /// Renders notices as text. All clients that watch the same subject get the same text, so it is

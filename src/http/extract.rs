@@ -7,24 +7,25 @@
 //! web page can make a browser post a form to any address, but not JSON.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::{HeaderMap, Uri, header, request::Parts};
 use lockring_client::wire::header::{IDEMPOTENCY_KEY, LAST_EVENT_ID, SEEN};
-use lockring_client::wire::{Consistency, ErrorCode};
+use lockring_client::wire::{Consistency, ErrorCode, route};
 use lockring_core::{
     Invalid, LockName, MemberName, NodeId, RequestId, RingName, SessionId, limits,
 };
 use serde::de::DeserializeOwned;
 use serde_json::value::to_raw_value;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::api::Api;
 use super::body::{LARGE_BYTES, parse, read};
 use super::check::{integer, named};
 use super::error::Failure;
 use super::fields::{Fields, Name};
-use crate::access::{Caller, Tenant};
+use super::peer::Peer;
+use crate::access::{Budget, Caller, Lane};
 use crate::service::{self, Freshness, Key};
 
 impl FromRequestParts<Api> for Caller {
@@ -35,9 +36,15 @@ impl FromRequestParts<Api> for Caller {
         Ok(Self {
             service: api.service.clone(),
             tenant: tenant.expect("the router adds it to each request"),
+            budget: Arc::clone(budget_of(parts)),
             may_wait: !api.in_batch,
         })
     }
+}
+
+fn budget_of(parts: &Parts) -> &Arc<Budget> {
+    let peer = parts.extensions.get::<Arc<Peer>>();
+    &peer.expect("each request has one").admitted.budget
 }
 
 /// A value in the path.
@@ -48,10 +55,6 @@ pub(super) struct Query<T>(pub(super) T);
 
 /// The body as JSON. A missing body is read as `{}`.
 pub(super) struct Json<T>(pub(super) T);
-
-/// The same for a request that keeps its whole body, and never waits for a lock. A large one counts
-/// towards [`Tenant::large_request`] until the permit is dropped.
-pub(super) struct KeptJson<T>(pub(super) T, pub(super) Option<OwnedSemaphorePermit>);
 
 /// No fields: for requests without a body or without parameters.
 #[derive(serde::Deserialize)]
@@ -120,27 +123,15 @@ impl<T: DeserializeOwned> FromRequestParts<Api> for Query<T> {
     }
 }
 
-impl<T: DeserializeOwned + Send> FromRequest<Api> for Json<T> {
-    type Rejection = Failure;
-
-    async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
-        let KeptJson(body, _) = KeptJson::from_request(request, api).await?;
-        Ok(Self(body))
-    }
-}
-
-impl<T: DeserializeOwned + Send> FromRequest<Api> for KeptJson<T> {
+impl<T: DeserializeOwned + Send + 'static> FromRequest<Api> for Json<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
         let (parts, body) = request.into_parts();
-        let tenant = parts.extensions.get::<Tenant>();
-        let tenant = tenant.expect("the router adds it to each request");
-        // The body of a request in a batch is a part of that of the batch.
-        let counted_for = Some(tenant).filter(|_| !api.in_batch);
-        let (body, permit) = read(body, counted_for, api.timeouts.body).await?;
+        let budget = budget_of(&parts);
+        let (body, _charge) = read(body, budget, api.timeouts.body).await?;
         if body.is_empty() {
-            return Ok(Self(parse(b"{}")?, permit));
+            return parse(b"{}").map(Self);
         }
         let content_type = parts.headers.get(header::CONTENT_TYPE);
         let content_type = content_type.and_then(|value| value.to_str().ok());
@@ -148,10 +139,15 @@ impl<T: DeserializeOwned + Send> FromRequest<Api> for KeptJson<T> {
         if !essence.is_some_and(|json| json.trim().eq_ignore_ascii_case("application/json")) {
             return Err(Failure::not_json());
         }
-        let turn = tenant.turn(&api.service, body.len() > LARGE_BYTES).await;
-        let parsed = parse(&body);
-        turn.end().await;
-        Ok(Self(parsed?, permit))
+        let lane = match parts.uri.path() {
+            route::SESSIONS_RENEW => Lane::Upkeep,
+            _ => Lane::Bodies,
+        };
+        let parsed = match body.len() > LARGE_BYTES {
+            true => Box::pin(budget.compute(lane, move || parse(&body))).await,
+            false => parse(&body),
+        };
+        parsed.map(Self)
     }
 }
 

@@ -277,6 +277,16 @@ impl<'a> Field<'a> {
         serde_json::from_str(self.value.get()).map_err(|_| Wrong::custom("valid JSON"))
     }
 
+    fn parts(&self) -> Result<Fields<'a>, Wrong> {
+        let parts: Fields<'a> = self.parse()?;
+        match parts.0.len() <= PARTS_MAX {
+            true => Ok(parts),
+            false => Err(Wrong::custom(format!(
+                "no longer than {PARTS_MAX} elements"
+            ))),
+        }
+    }
+
     fn text(&self) -> Option<String> {
         self.parse().ok()
     }
@@ -312,8 +322,8 @@ impl<'de> Deserializer<'de> for Field<'_> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
         match self.value.get().as_bytes().first() {
-            Some(b'[') => visitor.visit_seq(Parts::new(&self.parse()?, self.is_query)),
-            Some(b'{') => visitor.visit_map(Parts::new(&self.parse()?, self.is_query)),
+            Some(b'[') => visitor.visit_seq(Parts::new(&self.parts()?, self.is_query)),
+            Some(b'{') => visitor.visit_map(Parts::new(&self.parts()?, self.is_query)),
             Some(b'-' | b'0'..=b'9') => match self.parse() {
                 Ok(number) => visitor.visit_u64(number),
                 Err(_) => visitor.visit_f64(self.parse().unwrap_or(f64::NAN)),

@@ -10,19 +10,24 @@
 //!   read its response.
 //! - The head of a request has at most [`HEAD_BYTES_MAX`] bytes and 100 headers. The body is
 //!   limited where it is read.
+//! - Each request and each response goes through the [`Budget`] of its connection.
 //! - When the node stops, open requests are completed. Connections that are still open after
 //!   [`Timeouts::drain`] are closed.
 //!
 //! The rate of requests is only limited by the quotas of access tokens.
 
+use std::convert::Infallible;
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use futures_util::TryFutureExt as _;
+use bytes::Bytes;
 use hyper::Request;
-use hyper::body::Incoming;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::CONTENT_TYPE;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -37,13 +42,16 @@ use super::api::Api;
 use super::error::refusal_of_connection;
 use super::peer::Peer;
 use super::timeouts::Timeouts;
-use crate::access::Admitted;
+use crate::access::{Admitted, Budget, Charge, Phase};
 use crate::clients;
 use crate::network::{Certificate, TlsSettings};
 
 /// Maximum size of the request line and the headers. A lock name of 512 bytes can take 1536 bytes
 /// in the path, because it is percent-encoded.
 const HEAD_BYTES_MAX: usize = 32 * 1024;
+
+/// Shorter pieces of a response are not counted.
+const PIECE_BYTES: usize = 1024;
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
@@ -133,16 +141,24 @@ where
     let router = server.router.clone();
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&peer));
-        let schedule = Arc::clone(&peer.admitted.schedule);
-        router.clone().call(request).inspect_ok(move |response| {
+        let budget = Arc::clone(&peer.admitted.budget);
+        let response = router.clone().call(request);
+        async move {
+            *budget.phase.lock() = Phase::Working;
+            let Ok(response) = budget.request(response).await;
             let content_type = response.headers().get(CONTENT_TYPE);
-            schedule.set_stream(content_type.is_some_and(|text| text == wire::EVENT_STREAM));
-        })
+            let is_stream = content_type.is_some_and(|text| text == wire::EVENT_STREAM);
+            budget.is_stream.store(is_stream, Ordering::Relaxed);
+            *budget.phase.lock() = Phase::Sending;
+            Ok::<_, Infallible>(response.map(|body| Counted { body, budget }))
+        }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(server.timeouts.head)
         .max_buf_size(HEAD_BYTES_MAX)
+        // Otherwise hyper could copy the data of `Counted`, and drop it before it is sent.
+        .writev(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
@@ -150,6 +166,53 @@ where
         () = server.stop.cancelled() => connection.as_mut().graceful_shutdown(),
     }
     connection.await
+}
+
+/// The body of a response. Its data counts for the connection until it is sent.
+struct Counted {
+    body: axum::body::Body,
+    budget: Arc<Budget>,
+}
+
+struct Unsent(
+    Bytes,
+    #[expect(dead_code, reason = "it is only dropped")] Charge,
+);
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Body for Counted {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        // A stream produces its data now.
+        if self.body.size_hint().exact().is_none() {
+            ready!(self.budget.poll_step(cx));
+        }
+        let count = |budget: &Arc<Budget>, data: Bytes| match data.len() {
+            // hyper takes only a few pieces before it has sent them.
+            ..=PIECE_BYTES => data,
+            length => Bytes::from_owner(Unsent(data, budget.charge(length))),
+        };
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        frame.map_ok(|frame| frame.map_data(|data| count(&self.budget, data)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }
 
 #[cfg(test)]

@@ -2,15 +2,15 @@
 
 use axum::extract::State;
 use lockring_client::wire::{self, route};
-use lockring_core::{LockName, LockView, limits};
+use lockring_core::{LockName, LockView};
 
 use super::error::Failure;
 use super::error_sets;
 use super::extract::{Path, Query, fresh, rows};
 use super::success::Success;
 use super::views::lock_view;
-use crate::access::Caller;
-use crate::service::{Consistency, Freshness, Service};
+use crate::access::{Caller, Lane};
+use crate::service::Service;
 
 /// Maximum number of holders and waiters of all locks on a page. Each lock lists up to 100 holders,
 /// each with a value of up to 1 KiB, and up to 100 waiters.
@@ -50,30 +50,30 @@ pub(super) async fn list_locks(
     Query(query): Query<wire::LocksQuery>,
 ) -> Result<Success, Failure> {
     let (rows, prefix) = (rows(query.limit), query.prefix.unwrap_or_default());
-    let after = query.after.as_ref();
     let fresh = fresh(query.consistency, query.min_revision);
     let readable = caller.tenant.readable_locks(&prefix);
-    // The turn does not include the wait for a leader or for a revision.
-    caller.service.read(fresh, |_, _| ()).await?;
-    let turn = caller.turn(rows > limits::PAGE_ROWS_DEFAULT).await;
-    let applied = Freshness {
-        consistency: Consistency::Stale,
-        min_revision: None,
-    };
-    let look = caller.service.read(applied, |machine, now| {
-        let found = readable.iter().flat_map(|pattern| {
-            let found = machine.locks(pattern.first_name(), after);
-            // A pattern without `*` matches only the first of these names.
-            found.take_while(|view| pattern.matches(view.lock.as_str()))
+    let now = caller.service.read(fresh, |_, now| now).await?.body;
+    let (service, after) = (caller.service, query.after);
+    let list = move || {
+        let (revision, now, (views, more)) = service.view(|machine| {
+            let found = readable.iter().flat_map(|pattern| {
+                let found = machine.locks(pattern.first_name(), after.as_ref());
+                // A pattern without `*` matches only the first of these names.
+                found.take_while(|view| pattern.matches(view.lock.as_str()))
+            });
+            (
+                machine.revision(),
+                now.max(machine.clock()),
+                page(found, rows),
+            )
         });
-        (page(found, rows), now)
-    });
-    let success = Success::answer(look.await?, |((views, more), now), _| wire::LockPage {
-        next: views.last().filter(|_| more).map(|view| view.lock.clone()),
-        locks: views.into_iter().map(|view| lock_view(view, now)).collect(),
-    });
-    turn.end().await;
-    Ok(success)
+        let page = wire::LockPage {
+            next: views.last().filter(|_| more).map(|view| view.lock.clone()),
+            locks: views.into_iter().map(|view| lock_view(view, now)).collect(),
+        };
+        Success::json(revision, &page)
+    };
+    Ok(caller.budget.compute(Lane::Reads, list).await)
 }
 
 /// The first page of these locks, and whether there are more. It has at most `rows`, and fewer if
@@ -115,7 +115,7 @@ pub(super) async fn check_fence(
 
 #[cfg(test)]
 mod tests {
-    use lockring_core::{ClusterTime, Fence, Holder, Mode, Owner, SessionId};
+    use lockring_core::{ClusterTime, Fence, Holder, Mode, Owner, SessionId, limits};
 
     use super::*;
 

@@ -5,7 +5,7 @@
 //! requested.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -18,8 +18,9 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::access::{Access, LoadNow};
+use crate::access::{Access, Account, Tenant};
 use crate::service::Service;
+use crate::step::LONG_STEPS;
 
 /// The bounds of the histogram's buckets: from 100 µs, a fast commit, to 30 s, a request that waits
 /// for a lock.
@@ -80,6 +81,11 @@ impl Metrics {
             "lockring_http_problems",
             "Error responses by code",
             problems.clone(),
+        );
+        registry.register(
+            "lockring_long_step_seconds",
+            "CPU time for which work for a client kept a thread busy, if that took over 1 ms",
+            LONG_STEPS.clone(),
         );
         registry.register_collector(Box::new(NodeCollector { service, access }));
         Self {
@@ -143,10 +149,13 @@ impl Collector for NodeCollector {
                 counts.delayed_locks as u64;
             leases: "Current leases", counts.leases as u64;
             waiters: "Requests waiting for a lock in the whole cluster", counts.waiters as u64;
+            stored_bytes: "Estimated memory for all sessions, locks and rings", counts.stored_bytes;
+            stored_limit_bytes: "Its limit, at which acquires are refused while this node leads",
+                self.access.connections.limits.stored_bytes_max;
             disk_free_bytes: "Free space on the disk of the data directory", now.disk_free;
             resident_memory_bytes: "Memory that the process uses", resident_memory();
             parked_calls: "Requests waiting for a lock at this node", now.parked as u64;
-            connections: "Open client connections", self.access.connections().count() as u64;
+            connections: "Open client connections", self.access.connections.count() as u64;
             term: "Current Raft term", replica.term;
             leader: "1 if this node is the leader and reaches a majority", u64::from(replica.leads);
             revision: "Revision of the newest command applied", replica.revision;
@@ -170,46 +179,72 @@ impl Collector for NodeCollector {
             proposals.metric_type(),
         )?;
         proposals.encode(proposed)?;
-        self.encode_loads(&mut to)
+        self.encode_tokens(&mut to)
     }
 }
 
 impl NodeCollector {
     /// Encodes what each access token uses.
-    fn encode_loads(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+    fn encode_tokens(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         // While a token is replaced, two have the same name.
-        let mut loads: BTreeMap<ByToken, LoadNow> = BTreeMap::new();
-        for tenant in self.access.tokens().all() {
+        let (tokens, mut by_name) = (self.access.tokens(), BTreeMap::<_, Vec<_>>::new());
+        for tenant in tokens.all() {
             let token = tenant.name().unwrap_or_default().to_owned();
-            *loads.entry(ByToken { token }).or_default() += tenant.load_now();
+            by_name.entry(ByToken { token }).or_default().push(tenant);
         }
-        type Read = fn(&LoadNow) -> usize;
-        let gauges: [(&str, &str, Read); 2] = [
-            (
-                "lockring_token_locks_in_progress",
-                "Locks in operations that are not committed yet. At the limit, further ones wait",
-                |load| load.locks,
-            ),
-            (
-                "lockring_token_waiting_operations",
-                "Operations that wait until others with the same token are committed",
-                |load| load.waiting,
-            ),
-        ];
-        for (name, help, read) in gauges {
-            let mut gauge = to.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for (token, load) in &loads {
-                ConstGauge::new(read(load) as u64).encode(gauge.encode_family(token)?)?;
-            }
-        }
-        let (name, help) = (
+        let mut encode = |name, help, kind, read: &dyn Fn(&[&Tenant]) -> Option<u64>| {
+            let mut metric = to.encode_descriptor(name, help, None, kind)?;
+            let values = by_name
+                .iter()
+                .filter_map(|(token, all)| Some((token, read(all)?)));
+            values
+                .into_iter()
+                .try_for_each(|(token, value)| match kind {
+                    MetricType::Counter => {
+                        ConstCounter::new(value).encode(metric.encode_family(token)?)
+                    }
+                    _ => ConstGauge::new(value).encode(metric.encode_family(token)?),
+                })
+        };
+        let sum = |all: &[&Tenant], read: fn(&Account) -> u64| {
+            Some(all.iter().map(|tenant| read(tenant.account())).sum())
+        };
+        encode(
+            "lockring_token_stored_bytes",
+            "The part of `lockring_stored_bytes` that belongs to the token",
+            MetricType::Gauge,
+            &|all| {
+                let token_id = all[0].token_id().unwrap_or_default();
+                Some(self.service.view(|machine| machine.usage(token_id).bytes))
+            },
+        )?;
+        encode(
+            "lockring_token_stored_limit_bytes",
+            "Its quota, at which acquires with the token are refused",
+            MetricType::Gauge,
+            &|all| Some(all[0].quotas()?.bytes),
+        )?;
+        encode(
+            "lockring_token_in_flight_bytes",
+            "Memory for requests and unsent replies, on connections that hold over 16 KiB",
+            MetricType::Gauge,
+            &|all| {
+                sum(all, |account| {
+                    account.bytes.iter().map(|it| it.load(Relaxed) as u64).sum()
+                })
+            },
+        )?;
+        encode(
+            "lockring_token_closed_connections",
+            "Connections that were closed because there were too many bytes in flight",
+            MetricType::Counter,
+            &|all| sum(all, |account| account.closed.load(Relaxed)),
+        )?;
+        encode(
             "lockring_token_refusals",
             "Requests that were refused because of a limit or a quota of the token",
-        );
-        let mut refused = to.encode_descriptor(name, help, None, MetricType::Counter)?;
-        for (token, load) in &loads {
-            ConstCounter::new(load.refused).encode(refused.encode_family(token)?)?;
-        }
-        Ok(())
+            MetricType::Counter,
+            &|all| sum(all, |account| account.refused.load(Relaxed)),
+        )
     }
 }

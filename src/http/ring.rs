@@ -13,8 +13,8 @@ use super::error::Failure;
 use super::error_sets;
 use super::events::{event_stream, write_event};
 use super::extract::{Json, LastEventId, Path, Query, RequestKey, fresh};
-use super::success::Success;
-use crate::access::{AccessScope, Caller};
+use super::success::{JSON, REVISION, Success, to_json};
+use crate::access::{AccessScope, Budget, Caller, Lane};
 use crate::config::Permission;
 use crate::service::{Key, Service, outcome};
 
@@ -54,13 +54,16 @@ pub(super) async fn list_rings(
     responses((status = 200, body = wire::Ring, description = "The ring."), error_sets::Reads),
 )]
 pub(super) async fn get_ring(
-    State(service): State<Service>,
+    caller: Caller,
     Path(ring): Path<RingName>,
     Query(query): Query<wire::ReadQuery>,
 ) -> Result<Success, Failure> {
     let fresh = fresh(query.consistency, query.min_revision);
-    let answer = service.ring(&ring, fresh).await?;
-    Ok(Success::json(answer.revision, &body(&answer.body, None)))
+    let answer = caller.service.ring(&ring, fresh).await?;
+    let body = render(&caller.budget, answer.body, |view| {
+        to_json(&body(view, None, None))
+    });
+    Ok(Success::of(JSON, body.await).header(REVISION, answer.revision))
 }
 
 /// Look up a key
@@ -109,26 +112,41 @@ pub(super) async fn watch_ring(
     let after = query.after.map(|epoch| epoch.to_string());
     let known = last.or(after, "the epoch of a table")?;
     let answer = caller.service.watch_ring(&ring, known).await?;
-    let sent: Option<Arc<RingView>> = None;
     // Each event has the difference between the table that was sent last and the newest one, so a
     // slow client skips the tables in between.
-    let events = stream::unfold((answer.body, sent), |(mut watch, sent)| async move {
+    let watching = (answer.body, caller.budget, None, None::<Arc<RingView>>);
+    let events = stream::unfold(watching, |(mut watch, budget, since, sent)| async move {
         let view = watch.next().await?;
-        let kind = if sent.is_some() { "change" } else { "table" };
-        let mut text = String::new();
-        write_event(
-            &mut text,
-            Some(view.epoch),
-            kind,
-            &body(&view, sent.as_deref()),
-        );
-        Some((text.into(), (watch, Some(view))))
+        // Only the views of rings with members are shared, so only these are cheap to keep.
+        let (epoch, kept) = (view.epoch, Some(Arc::clone(&view)));
+        let kept = kept.filter(|view| !view.members.is_empty());
+        let text = render(&budget, view, move |view| {
+            let kind = if since.is_some() { "change" } else { "table" };
+            let (mut text, body) = (String::new(), body(view, since, sent.as_deref()));
+            write_event(&mut text, Some(epoch), kind, &body);
+            text
+        });
+        Some((text.await.into(), (watch, budget, Some(epoch), kept)))
     });
-    event_stream(&api, caller.tenant, answer.revision, events)
+    Ok(event_stream(&api, caller.tenant, answer.revision, events))
 }
 
-/// The members, and the changes of the table since it was sent last.
-fn body(view: &RingView, sent: Option<&RingView>) -> wire::Ring {
+/// Renders a ring on a separate thread, because that can take megabytes. A ring without members is
+/// short, and its view would take uncounted memory while it waits.
+async fn render<T: Send + 'static>(
+    budget: &Budget,
+    view: Arc<RingView>,
+    render: impl FnOnce(&RingView) -> T + Send + 'static,
+) -> T {
+    match view.members.is_empty() {
+        true => render(&view),
+        false => budget.compute(Lane::Reads, move || render(&view)).await,
+    }
+}
+
+/// The ring, or its changes `since` an epoch. Without the view that was `sent` then, all slots
+/// count as changed.
+fn body(view: &RingView, since: Option<u64>, sent: Option<&RingView>) -> wire::Ring {
     let members = view.members.iter().map(|member| wire::RingMember {
         member: member.member.clone(),
         state: member.state,
@@ -138,7 +156,7 @@ fn body(view: &RingView, sent: Option<&RingView>) -> wire::Ring {
         slots: member.slots,
     });
     wire::Ring {
-        since: sent.map(|sent| sent.epoch),
+        since,
         members: members.collect(),
         table: view.table.parts(sent.map(|sent| &sent.table)),
     }

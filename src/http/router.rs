@@ -5,16 +5,14 @@ use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::header::{ALLOW, AUTHORIZATION, CONNECTION, CONTENT_LENGTH};
+use axum::http::header::{ALLOW, AUTHORIZATION, CONNECTION};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, Route};
 use axum::{Extension, Router};
-use futures_util::{FutureExt, stream};
+use futures_util::FutureExt;
 use lockring_client::wire::{ErrorCode, route};
-use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 use tower::{Service as _, layer::layer_fn, service_fn};
 use tracing::Instrument;
@@ -27,7 +25,7 @@ use super::operation::{Operation, Scope};
 use super::peer::Peer;
 use super::routes::operations;
 use super::{browser, ui};
-use crate::access::{AccessScope, Tenant};
+use crate::access::AccessScope;
 use crate::config::Permission;
 use crate::trace;
 
@@ -107,12 +105,6 @@ fn other_method(method: &Method, allow: String) -> Response {
     Failure::from(error).into_response()
 }
 
-/// A longer response counts towards [`Tenant::large_response`].
-const LARGE_RESPONSE_BYTES: u64 = 64 * 1024;
-const PIECE_BYTES: usize = 16 * 1024;
-/// So many bytes of a response cost one unit, see [`spend_budget`].
-const BYTES_PER_UNIT: u64 = 256;
-
 /// Does what all requests have in common, and calls the handler.
 ///
 /// This is a plain service instead of a middleware of axum, which would copy the handler for each
@@ -128,7 +120,6 @@ fn serve(
     let span = tracing::trace_span!(target: "trace", "request", call = served.operation.name);
     let context = request.headers().get(trace::TRACEPARENT);
     trace::continue_from(&span, context.and_then(|context| context.to_str().ok()));
-    let is_read = request.method() == Method::GET;
     let handled = admitted.map(|()| {
         if let Some(tenant) = audited.tenant.clone() {
             request.extensions_mut().insert(tenant);
@@ -137,8 +128,10 @@ fn serve(
         AssertUnwindSafe(handler.call(request).instrument(span)).catch_unwind()
     });
     async move {
-        // A stale read waits for nothing, so nothing else would use the budget.
-        spend_budget(u64::from(is_read)).await;
+        // A batch begins its requests in their order, and has checked this.
+        if let Some(peer) = audited.peer.as_ref().filter(|_| !served.api.in_batch) {
+            peer.admitted.budget.step().await;
+        }
         let response = match handled {
             Ok(handled) => handled.await.unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<&str>().copied();
@@ -147,9 +140,6 @@ fn serve(
             })?,
             Err(failure) => failure.into_response(),
         };
-        spend_budget(response.body().size_hint().lower() / BYTES_PER_UNIT).await;
-        let tenant = audited.tenant.as_ref().filter(|_| !served.api.in_batch);
-        let response = limit_large(response, tenant).await;
         let mut response = served.api.respond(response);
         audited.end(response.status());
         if response.status() == StatusCode::UNAUTHORIZED {
@@ -162,40 +152,8 @@ fn serve(
     }
 }
 
-/// Uses units of the task's budget, of which tokio gives it 128 before it must yield. Otherwise, a
-/// connection with a batch or a pipeline of long responses would far exceed its time slice.
-async fn spend_budget(units: u64) {
-    for _ in 0..units.min(128) {
-        consume_budget().await;
-    }
-}
-
-/// Counts a large response until the client has read it. The client may have too many already.
-async fn limit_large(response: Response, tenant: Option<&Tenant>) -> Response {
-    let length = response.body().size_hint().lower();
-    let Some(tenant) = tenant.filter(|_| length > LARGE_RESPONSE_BYTES) else {
-        return response;
-    };
-    let Ok(permit) = tenant.large_response() else {
-        // The request may have had an effect, so this is not the error of a quota.
-        let detail = "this client still has to read other large responses: repeat the request";
-        return Failure::new(ErrorCode::Indeterminate, detail).into_response();
-    };
-    let (mut parts, body) = response.into_parts();
-    parts.headers.insert(CONTENT_LENGTH, length.into());
-    let bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
-    // In small pieces, because hyper drops the body with its last piece, before that is sent.
-    let pieces = stream::unfold((bytes, Some(permit)), |(mut rest, permit)| async {
-        let piece = rest.split_to(rest.len().min(PIECE_BYTES));
-        // hyper keeps the body until the next request.
-        let permit = permit.filter(|_| !rest.is_empty());
-        (!piece.is_empty()).then(|| (Ok::<_, Infallible>(piece), (rest, permit)))
-    });
-    Response::from_parts(parts, Body::from_stream(pieces))
-}
-
 impl Served {
-    /// Checks the origin of the request, its token, the permission and the rate of requests. Also
+    /// Checks the origin of the request, its token, the permission and the rate of reads. Also
     /// rejects query parameters if the API defines none for this request.
     fn admit(&self, request: &Request, audited: &mut Audited) -> Result<(), Failure> {
         if let Some(mut permission) = self.operation.permission {
@@ -226,7 +184,10 @@ impl Served {
                 Scope::Lock => tenant.check(permission, AccessScope::Lock(&name("name")?)),
                 Scope::Ring => tenant.check(permission, AccessScope::Ring(&name("ring")?)),
             }?;
-            tenant.count_request()?;
+            // `Caller` counts the changes, because it knows which ones must not be refused.
+            if request.method().is_safe() {
+                tenant.count_request()?;
+            }
         }
         if !self.has_query && request.uri().query().is_some() {
             query::<Nothing>(request.uri())?;

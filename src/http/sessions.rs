@@ -85,8 +85,7 @@ pub(super) async fn renew_session(
     Path(session): Path<SessionId>,
     _: Json<Nothing>,
 ) -> Result<Success, Failure> {
-    caller.check_sessions(&[session]).await?;
-    let answer = caller.service.renew(vec![session]).await?;
+    let answer = caller.renew(&[session]).await?;
     let renewed = answer.map(|mut renewals| {
         let RenewedSession { renewal, revoked } = renewals.remove(0);
         match renewal {
@@ -138,8 +137,7 @@ pub(super) async fn renew_sessions(
         let (value, bound) = (format!("{count} sessions"), format!("1 to {most} sessions"));
         return Err(Failure::invalid("sessions", value, bound));
     }
-    caller.check_sessions(&body.sessions).await?;
-    let answer = caller.service.renew(body.sessions.clone()).await?;
+    let answer = caller.renew(&body.sessions).await?;
     let now = caller.service.now();
     let row = |(session, renewed): (_, RenewedSession)| {
         let (expires_in_ms, cause) = match renewed.renewal {

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -79,6 +79,7 @@ struct PendingCall {
     within: Duration,
     body: Bytes,
     reply: oneshot::Sender<Result<Bytes, CallError>>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Dialer {
@@ -114,6 +115,18 @@ impl Calls {
     /// peer may still serve the call. Calls are sent in the order in which they are first polled,
     /// unless the queue is full.
     pub async fn call(&self, kind: u8, body: Bytes, within: Duration) -> Result<Bytes, CallError> {
+        self.call_holding(kind, body, within, None).await
+    }
+
+    /// As [`Self::call`]. The permit is kept for as long as the call is in progress on the
+    /// connection, also if this future is dropped.
+    pub async fn call_holding(
+        &self,
+        kind: u8,
+        body: Bytes,
+        within: Duration,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Bytes, CallError> {
         if body.len() > self.body_bytes_max {
             let (bytes, bytes_max) = (body.len(), self.body_bytes_max);
             return Err(CallError::TooLong { bytes, bytes_max });
@@ -127,6 +140,7 @@ impl Calls {
             within,
             body,
             reply,
+            permit,
         };
         let why = || "the task of this connection has stopped".into();
         let stopped = || CallError::Unreachable { why: why() };
@@ -266,6 +280,7 @@ struct Connection {
 
 struct Unanswered {
     reply: oneshot::Sender<Result<Bytes, CallError>>,
+    _permit: Option<OwnedSemaphorePermit>,
     /// The tick after which the call has timed out.
     deadline: u64,
     /// The number of received frames when the call was sent.
@@ -367,6 +382,7 @@ impl Connection {
         let deadline = self.ticks + u64::from(within_ms).div_ceil(TICK_MS) + SLACK_TICKS;
         let unanswered = Unanswered {
             reply: call.reply,
+            _permit: call.permit,
             deadline,
             frames_received: self.frames_received,
         };

@@ -25,7 +25,8 @@ pub struct PeerLimits {
     pub body_bytes_max: usize,
     /// No more frames are buffered for writing when this many bytes are unwritten.
     pub unwritten_bytes_max: usize,
-    /// Calls in progress on one connection, on each side.
+    /// Calls in progress on one connection, on each side. The commands that a follower forwards for
+    /// a few busy access tokens must not use them all.
     pub in_flight_max: usize,
     /// Calls that are queued for one connection.
     pub queued_max: usize,
@@ -49,7 +50,7 @@ impl Default for PeerLimits {
         Self {
             body_bytes_max: 16 << 20,
             unwritten_bytes_max: 256 << 10,
-            in_flight_max: 1024,
+            in_flight_max: 65_536,
             queued_max: 1024,
             connections_max: 512,
             handshakes_max: 64,

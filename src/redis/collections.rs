@@ -3,48 +3,50 @@
 //! Libraries use different data for the same lock. If a command finds a lock in another form than
 //! its own, it sees a lock that is held by others, and not an error: the library then waits.
 
-use super::data::{Collection, Hash, List, Set};
+use super::data::{Collection, Data, Hash, List, Set};
 use super::keys::{Reply, count, number, range_of, text, wrong_words};
 use super::transaction::Transaction;
 use super::value::{Error, Value};
+use super::work::ITEMS_PER_STEP;
 
 /// The size of a collection that is not what the command expects: larger than any limit that a
 /// library may compare it with.
 pub(super) const FULL: i64 = i32::MAX as i64;
 
-/// The most items of a collection. Commands look at all of them.
-const ITEMS_MAX: usize = 1024;
-
-/// The collection in a key, which is empty if there is none. `None` if the lock is held in another
-/// form.
-pub(super) fn look<C: Collection>(
-    keys: &mut Transaction<'_>,
-    key: &[u8],
-) -> Result<Option<C>, Error> {
-    Ok(match keys.get(key)? {
-        Some(data) => C::of(data).cloned(),
-        None => Some(C::default()),
-    })
+/// The collection in the key of a command, which is empty if there is none. `None` if the lock is
+/// held in another form. Counts the work of comparing each item with the other words.
+pub(super) fn look<'a, C: Collection>(
+    keys: &'a mut Transaction<'_>,
+    words: &[&[u8]],
+) -> Result<Option<&'a C>, Error> {
+    let items = keys.get(words[1])?.map_or(0, Data::items) + words.len();
+    keys.work
+        .spend(items * (words.len() - 2) / ITEMS_PER_STEP, 0)?;
+    Ok(keys.get(words[1])?.map_or(Some(C::EMPTY), C::of))
 }
 
-/// Changes the collection in a key. A key whose collection gets empty is deleted.
-pub(super) fn change<C: Collection, T>(
+/// As [`look`], but a lock in another form is an empty collection.
+pub(super) fn items<'a, C: Collection>(
+    keys: &'a mut Transaction<'_>,
+    words: &[&[u8]],
+) -> Result<&'a C, Error> {
+    Ok(look(keys, words)?.unwrap_or(C::EMPTY))
+}
+
+/// Changes the collection in the key of a command. A key whose collection gets empty is deleted. If
+/// `change` fails, it must have changed nothing.
+pub(super) fn change<C: Collection>(
     keys: &mut Transaction<'_>,
-    key: &[u8],
-    change: impl FnOnce(&mut C) -> Result<T, Error>,
-) -> Result<T, Error> {
-    let old: C = look(keys, key)?.ok_or("WRONGTYPE the lock is held in another form")?;
-    let mut new = old.clone();
-    let result = change(&mut new)?;
-    if new.len() > ITEMS_MAX {
-        return Err(format!("ERR a key can have at most {ITEMS_MAX} items"));
-    }
-    if new.len() == 0 {
-        keys.delete(key)?;
-    } else if new != old {
-        keys.set(key, new.into_data())?;
-    }
-    Ok(result)
+    words: &[&[u8]],
+    change: impl FnOnce(&mut C) -> Reply,
+) -> Reply {
+    look::<C>(keys, words)?.ok_or("WRONGTYPE the lock is held in another form")?;
+    keys.change(words[1], |data| {
+        let mut collection = data.take().and_then(C::from_data).unwrap_or_default();
+        let reply = change(&mut collection);
+        *data = (collection.len() > 0).then(|| collection.into_data());
+        reply
+    })?
 }
 
 fn texts<'a>(all: impl IntoIterator<Item = &'a Vec<u8>>) -> Value {
@@ -78,7 +80,7 @@ pub(super) fn hset(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     if !rest.is_empty() {
         return Err(wrong_words("hset"));
     }
-    change(keys, words[1], |hash: &mut Hash| {
+    change(keys, words, |hash: &mut Hash| {
         let new = pairs.iter().filter(|[field, value]| hash.set(field, value));
         Ok(count(new.count()))
     })
@@ -89,7 +91,7 @@ pub(super) fn hmset(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn hsetnx(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |hash: &mut Hash| {
+    change(keys, words, |hash: &mut Hash| {
         let is_free = hash.get(words[2]).is_none();
         Ok(Value::flag(is_free && hash.set(words[2], words[3])))
     })
@@ -97,7 +99,7 @@ pub(super) fn hsetnx(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 
 pub(super) fn hincrby(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let difference = number(words[3])?;
-    change(keys, words[1], |hash: &mut Hash| {
+    change(keys, words, |hash: &mut Hash| {
         let old = hash.get(words[2]).map_or(Ok(0), |value| number(value))?;
         let new = old.checked_add(difference);
         let new = new.ok_or("ERR increment or decrement would overflow")?;
@@ -107,7 +109,7 @@ pub(super) fn hincrby(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn hget(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    Ok(match look::<Hash>(keys, words[1])? {
+    Ok(match look::<Hash>(keys, words)? {
         Some(hash) => text(hash.get(words[2]).cloned()),
         None => text(keys.token(words[1])?),
     })
@@ -115,38 +117,42 @@ pub(super) fn hget(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 
 pub(super) fn hmget(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let fields = words[2..].iter();
-    let values = fields.map(|field| hget(keys, &[b"hget", words[1], field]));
+    let values = fields.map(|field| {
+        let value = hget(keys, &[b"hget", words[1], field])?;
+        // The same long value can be requested many times.
+        keys.work.spend(0, value.size()).map(|()| value)
+    });
     Ok(Value::List(values.collect::<Result<_, _>>()?))
 }
 
 pub(super) fn hgetall(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let hash: Hash = look(keys, words[1])?.unwrap_or_default();
-    let pairs = hash.0.into_iter();
-    let pairs = pairs.map(|(field, value)| (Value::Text(field), Value::Text(value)));
+    let hash: &Hash = items(keys, words)?;
+    let pairs = hash.0.iter();
+    let pairs = pairs.map(|(field, value)| (Value::text(field), Value::text(value)));
     Ok(Value::Map(pairs.collect()))
 }
 
 pub(super) fn hkeys(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let hash: Hash = look(keys, words[1])?.unwrap_or_default();
+    let hash: &Hash = items(keys, words)?;
     Ok(texts(hash.0.iter().map(|(field, _)| field)))
 }
 
 pub(super) fn hvals(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let hash: Hash = look(keys, words[1])?.unwrap_or_default();
+    let hash: &Hash = items(keys, words)?;
     Ok(texts(hash.0.iter().map(|(_, value)| value)))
 }
 
 pub(super) fn hlen(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    Ok(size(look(keys, words[1])?.map(|hash: Hash| hash.0.len())))
+    Ok(size(look(keys, words)?.map(|hash: &Hash| hash.0.len())))
 }
 
 pub(super) fn hexists(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let hash: Hash = look(keys, words[1])?.unwrap_or_default();
+    let hash: &Hash = items(keys, words)?;
     Ok(Value::flag(hash.get(words[2]).is_some()))
 }
 
 pub(super) fn hdel(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |hash: &mut Hash| {
+    change(keys, words, |hash: &mut Hash| {
         let before = hash.0.len();
         hash.0.retain(|(field, _)| !words[2..].contains(&&**field));
         Ok(count(before - hash.0.len()))
@@ -154,7 +160,7 @@ pub(super) fn hdel(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn lpush(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |list: &mut List| {
+    change(keys, words, |list: &mut List| {
         let new = words[2..].iter().rev().map(|item| item.to_vec());
         list.0.splice(..0, new);
         Ok(count(list.0.len()))
@@ -162,14 +168,14 @@ pub(super) fn lpush(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn rpush(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |list: &mut List| {
+    change(keys, words, |list: &mut List| {
         list.0.extend(words[2..].iter().map(|item| item.to_vec()));
         Ok(count(list.0.len()))
     })
 }
 
 pub(super) fn lpop(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |list: &mut List| {
+    change(keys, words, |list: &mut List| {
         Ok(match list.0.is_empty() {
             true => Value::Nil,
             false => Value::Text(list.0.remove(0)),
@@ -178,17 +184,17 @@ pub(super) fn lpop(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn rpop(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |list: &mut List| Ok(text(list.0.pop())))
+    change(keys, words, |list: &mut List| Ok(text(list.0.pop())))
 }
 
 pub(super) fn lrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let list: List = look(keys, words[1])?.unwrap_or_default();
+    let list: &List = items(keys, words)?;
     let range = range_of(words[2], words[3], list.0.len())?;
     Ok(texts(&list.0[range]))
 }
 
 pub(super) fn ltrim(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |list: &mut List| {
+    change(keys, words, |list: &mut List| {
         let range = range_of(words[2], words[3], list.0.len())?;
         list.0 = list.0.drain(range).collect();
         Ok(Value::OK)
@@ -196,7 +202,7 @@ pub(super) fn ltrim(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn lindex(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let list: List = look(keys, words[1])?.unwrap_or_default();
+    let list: &List = items(keys, words)?;
     let at = number(words[2])?;
     let index = usize::try_from(at.unsigned_abs()).unwrap_or(usize::MAX);
     let index = match at {
@@ -207,14 +213,14 @@ pub(super) fn lindex(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn llen(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    Ok(size(look(keys, words[1])?.map(|list: List| list.0.len())))
+    Ok(size(look(keys, words)?.map(|list: &List| list.0.len())))
 }
 
 /// Removes items that are equal to a text: all, or so many from the left, or from the right if the
 /// number is negative.
 pub(super) fn lrem(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let most = number(words[2])?;
-    change(keys, words[1], |list: &mut List| {
+    change(keys, words, |list: &mut List| {
         let mut left = match most {
             0 => u64::MAX,
             _ => most.unsigned_abs(),
@@ -237,7 +243,7 @@ pub(super) fn lrem(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn sadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |set: &mut Set| {
+    change(keys, words, |set: &mut Set| {
         let before = set.0.len();
         for member in &words[2..] {
             if !set.0.iter().any(|old| old == member) {
@@ -249,7 +255,7 @@ pub(super) fn sadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn srem(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |set: &mut Set| {
+    change(keys, words, |set: &mut Set| {
         let before = set.0.len();
         set.0.retain(|member| !words[2..].contains(&&**member));
         Ok(count(before - set.0.len()))
@@ -257,15 +263,15 @@ pub(super) fn srem(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn scard(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    Ok(size(look(keys, words[1])?.map(|set: Set| set.0.len())))
+    Ok(size(look(keys, words)?.map(|set: &Set| set.0.len())))
 }
 
 pub(super) fn sismember(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let set: Set = look(keys, words[1])?.unwrap_or_default();
+    let set: &Set = items(keys, words)?;
     Ok(Value::flag(set.0.iter().any(|member| member == words[2])))
 }
 
 pub(super) fn smembers(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let set: Set = look(keys, words[1])?.unwrap_or_default();
-    Ok(Value::Set(set.0))
+    let set: &Set = items(keys, words)?;
+    Ok(Value::Set(set.0.clone()))
 }

@@ -5,8 +5,9 @@ use std::collections::HashSet;
 use lockring_core::limits;
 
 use super::keys::{self, Reply, number, shown, wrong_words};
-use super::transaction::Transaction;
+use super::transaction::{Transaction, too_many_keys};
 use super::value::{Error, Value};
+use super::work::COMMAND_STEPS;
 use super::{collections, sorted};
 
 const NOT_A_STORE: &str = "lockring is a lock service, not a store for data";
@@ -21,8 +22,8 @@ struct Command {
     run: Run,
 }
 
-/// The most keys of a request: as many locks as can change together.
-const KEYS_MAX: usize = limits::LOCKS_PER_ACQUIRE_MAX;
+/// The most keys of a request.
+const KEYS_MAX: usize = limits::KEYS_PER_REQUEST_MAX;
 /// The most words of a request with several keys.
 const KEY_WORDS_MAX: usize = 1 + KEYS_MAX;
 /// The most words of a request with several keys and their values.
@@ -128,7 +129,6 @@ pub(super) struct ScriptCall<'a> {
     pub(super) is_digest: bool,
     /// The keys that it names.
     pub(super) names: &'a [&'a [u8]],
-    pub(super) arguments: &'a [&'a [u8]],
 }
 
 /// Reads a request to run a script. `None` if it is a request for another command.
@@ -148,11 +148,10 @@ pub(super) fn script<'a>(words: &'a [&'a [u8]]) -> Option<Result<ScriptCall<'a>,
         return Some(Err(too_many_keys()));
     }
     let parts = count.and_then(|count| words.split_at_checked(count));
-    let call = parts.map(|(names, arguments)| ScriptCall {
+    let call = parts.map(|(names, _)| ScriptCall {
         text,
         is_digest,
         names,
-        arguments,
     });
     Some(call.ok_or_else(|| {
         "ERR the number of keys must be an integer from 0 to the number of arguments".into()
@@ -195,8 +194,11 @@ fn names_in<'a>(words: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
 
 /// Runs a command. `words` starts with its name.
 pub(super) fn run(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Result<Value, Error> {
-    let run = check(words)?;
-    run(keys, words)
+    let bytes = words.iter().map(|word| word.len()).sum();
+    keys.work.spend(COMMAND_STEPS + words.len(), bytes)?;
+    let reply = check(words)?(keys, words)?;
+    keys.work.spend(0, reply.size())?;
+    Ok(reply)
 }
 
 /// Finds the function of a command, and checks the number of its words.
@@ -215,10 +217,6 @@ pub(super) fn check(words: &[&[u8]]) -> Result<Run, Error> {
 pub(super) fn unknown(name: &[u8]) -> Error {
     let name = shown(name);
     format!("ERR unknown command '{name}': {NOT_A_STORE}")
-}
-
-fn too_many_keys() -> Error {
-    format!("ERR a request can have at most {KEYS_MAX} keys")
 }
 
 #[test]

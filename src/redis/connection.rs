@@ -129,23 +129,11 @@ impl Connection {
     /// Subscriptions were permitted by the previous token, and would outlive its removal. So a
     /// subscriber that shows another token gets no more messages, and its connection is closed.
     pub(super) fn identify(&mut self, tenant: Tenant) {
-        if self
-            .tenant
-            .as_ref()
-            .is_some_and(|before| !before.is(&tenant))
-        {
-            self.waiting.permit = None;
-            if !self.waiting.topics.is_empty() {
-                self.waiting.inbox.lose();
-            }
+        let is_other = self.tenant.as_ref().is_some_and(|it| !it.is(&tenant));
+        if is_other && !self.waiting.is_empty() {
+            self.waiting.inbox.lose();
         }
         self.admitted.identify(&tenant);
         self.tenant = Some(tenant);
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.server.subscriptions.remove_all(&mut self.waiting);
     }
 }

@@ -16,6 +16,11 @@ const HEX: &str = "hex:";
 /// Prefix of a stored collection.
 const COLLECTION: &str = "redis:";
 
+/// The longest stored text.
+const TEXT_BYTES_MAX: usize = 8 * 1024;
+/// The most items of a collection. Commands look at all of them.
+const ITEMS_MAX: usize = 1024;
+
 /// What a key contains.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Data {
@@ -52,8 +57,11 @@ enum Stored {
 }
 
 /// One of the kinds of collections.
-pub(super) trait Collection: Clone + Default + PartialEq {
+pub(super) trait Collection: Default + 'static {
+    const EMPTY: &Self;
+
     fn of(data: &Data) -> Option<&Self>;
+    fn from_data(data: Data) -> Option<Self>;
     fn into_data(self) -> Data;
     fn len(&self) -> usize;
 }
@@ -61,7 +69,16 @@ pub(super) trait Collection: Clone + Default + PartialEq {
 macro_rules! collections {
     ($($kind:ident)*) => {$(
         impl Collection for $kind {
+            const EMPTY: &Self = &Self(Vec::new());
+
             fn of(data: &Data) -> Option<&Self> {
+                match data {
+                    Data::$kind(collection) => Some(collection),
+                    _ => None,
+                }
+            }
+
+            fn from_data(data: Data) -> Option<Self> {
                 match data {
                     Data::$kind(collection) => Some(collection),
                     _ => None,
@@ -89,6 +106,17 @@ impl Data {
             Self::List(_) => "list",
             Self::Set(_) => "set",
             Self::Sorted(_) => "zset",
+        }
+    }
+
+    /// The number of its items.
+    pub(super) fn items(&self) -> usize {
+        match self {
+            Self::Text(_) => 1,
+            Self::Hash(hash) => hash.len(),
+            Self::List(list) => list.len(),
+            Self::Set(set) => set.len(),
+            Self::Sorted(set) => set.len(),
         }
     }
 
@@ -126,9 +154,12 @@ impl Data {
 
     /// The value of the lease.
     pub(super) fn encode(&self) -> Result<String, Error> {
+        if self.items() > ITEMS_MAX {
+            return Err(format!("ERR a key can have at most {ITEMS_MAX} items"));
+        }
         let texts = |all: &[Vec<u8>]| all.iter().map(|text| text_of(text)).collect();
         let stored = match self {
-            Self::Text(token) => return short(text_of(token)),
+            Self::Text(token) => return short(text_of(token), TEXT_BYTES_MAX),
             Self::Hash(Hash(fields)) => {
                 let fields = fields.iter();
                 Stored::Hash(fields.map(|(a, b)| (text_of(a), text_of(b))).collect())
@@ -141,7 +172,7 @@ impl Data {
             }
         };
         let json = serde_json::to_string(&stored).expect("these types are valid JSON");
-        short(format!("{COLLECTION}{json}"))
+        short(format!("{COLLECTION}{json}"), limits::KEY_VALUE_BYTES_MAX)
     }
 
     pub(super) fn decode(value: &str) -> Self {
@@ -165,8 +196,8 @@ impl Data {
     }
 }
 
-fn short(value: String) -> Result<String, Error> {
-    match value.len() <= limits::KEY_VALUE_BYTES_MAX {
+fn short(value: String, bytes_max: usize) -> Result<String, Error> {
+    match value.len() <= bytes_max {
         true => Ok(value),
         false => Err("ERR the value is too long: lockring is not a store for data".into()),
     }
@@ -177,8 +208,11 @@ pub(super) fn text_of(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.starts_with(HEX) && !text.starts_with(COLLECTION) => text.to_owned(),
         _ => {
-            let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
-            format!("{HEX}{}", digits.collect::<String>())
+            let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+            let digits = bytes
+                .iter()
+                .flat_map(|byte| [byte >> 4, byte & 15].map(digit));
+            HEX.chars().chain(digits).collect()
         }
     }
 }

@@ -2,6 +2,7 @@
 //! [`commands`], those for transactions in [`super::multi`], and those of clients that wait in
 //! [`super::pubsub`].
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use lockring_cache::resp::{Proto, Replies};
@@ -13,7 +14,7 @@ use super::connection::Connection;
 use super::keys::{self, number, shown};
 use super::multi::Multi;
 use super::script::Script;
-use super::transaction::{Transaction, error_text};
+use super::transaction::Transaction;
 use super::value::{Error, Value};
 use crate::access::{Caller, Tenant};
 
@@ -21,6 +22,9 @@ use crate::access::{Caller, Tenant};
 const REDIS_VERSION: &str = "7.2.0";
 /// The number of databases, which is the default of Redis.
 const DATABASES: u8 = 16;
+
+/// The length of a SHA-1 digest in hexadecimal digits.
+const DIGEST_BYTES: usize = 40;
 
 const NO_AUTH: &str = "NOAUTH Authentication required: send AUTH with an access token of lockring";
 const WRONG_TOKEN: &str = "WRONGPASS unknown access token";
@@ -57,8 +61,7 @@ impl Connection {
             b"watch" | b"unwatch" | b"multi" | b"exec" | b"discard" => {
                 self.multi_command(words).await
             }
-            // Queued commands count for the rate limit, too.
-            _ if self.multi.is_open() => self.caller().and_then(|_| self.multi.queue(words)),
+            _ if self.multi.is_open() => self.multi.queue(words),
             // Load balancers check nodes with it.
             b"ping" if self.server.service.sends_clients_away() => Err(AWAY.into()),
             b"ping" => Ok(self.pong(words.get(1).copied())),
@@ -133,7 +136,7 @@ impl Connection {
         if !["NOAUTH", "WRONGPASS", "NOPERM"].contains(&code) {
             return;
         }
-        if let Some(left_out) = self.server.access.denied().count() {
+        if let Some(left_out) = self.server.access.denied.count() {
             let call = shown(name);
             let token = self.tenant.as_ref().and_then(Tenant::name);
             tracing::info!(
@@ -145,13 +148,11 @@ impl Connection {
         }
     }
 
-    /// Counts a request on keys or scripts for the rate limit of its token. Returns its caller.
     pub(super) fn caller(&self) -> Result<Caller, Error> {
-        let tenant = self.tenant.clone().ok_or(NO_AUTH)?;
-        tenant.count_request().map_err(error_text)?;
         Ok(Caller {
             service: self.server.service.clone(),
-            tenant,
+            tenant: self.tenant.clone().ok_or(NO_AUTH)?,
+            budget: Arc::clone(&self.admitted.budget),
             may_wait: false,
         })
     }
@@ -161,8 +162,15 @@ impl Connection {
         let caller = self.caller()?;
         let script = match commands::script(words) {
             None => {
-                let run = |keys: &mut Transaction<'_>| commands::run(keys, words);
-                return commit::run(&caller, &self.client, &words[1..], run).await;
+                let reads_watched = matches!(words, [name, key]
+                    if name.eq_ignore_ascii_case(b"get") && self.multi.watches(key));
+                let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
+                    if reads_watched {
+                        keys.watch(words[1])?;
+                    }
+                    commands::run(keys, words)
+                };
+                return commit::run(&caller, &self.client, words, run).await;
             }
             Some(call) => call?,
         };
@@ -170,10 +178,13 @@ impl Connection {
             true => self.find_script(&caller, script.text).await?,
             false => self.load(&caller, script.text).await?,
         };
-        let run = |transaction: &mut Transaction<'_>| {
-            let may_be_long = transaction.has_turn;
-            let mut commands = |words: &[&[u8]]| commands::run(transaction, words);
-            code.run(script.names, script.arguments, may_be_long, &mut commands)
+        let count = script.names.len();
+        let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
+            keys.is_script = true;
+            let ((names, arguments), work) = (words.split_at(count), Rc::clone(&keys.work));
+            code.run(names, arguments, &work, &mut |words| {
+                commands::run(keys, words)
+            })
         };
         commit::run(&caller, &self.client, &words[3..], run).await
     }
@@ -275,10 +286,12 @@ impl Connection {
             return Ok(script);
         }
         let token_id = caller.tenant.token_id().unwrap_or_default();
-        // A client can ask for many scripts that do not exist.
-        let turn = caller.tenant.own_turn().await;
+        if digest.len() != DIGEST_BYTES {
+            return Err(NO_SCRIPT.into());
+        }
+        let turn = self.server.scripts.turn(token_id).await;
         let text = self.server.ask_for_script(token_id, digest).await;
-        turn.end().await;
+        drop(turn);
         self.load(caller, &text.ok_or(NO_SCRIPT)?).await
     }
 
@@ -298,6 +311,7 @@ impl Connection {
             (Some(b"exists"), digests) => {
                 let mut known = Vec::with_capacity(digests.len());
                 for digest in digests {
+                    caller.budget.step().await;
                     known.push(Value::flag(self.find_script(&caller, digest).await.is_ok()));
                 }
                 Ok(Value::List(known))

@@ -1,8 +1,11 @@
 //! The target of the fuzzer for scripts; see `tests/fuzz`.
 
+use std::rc::Rc;
+
 use super::compile::compile_here;
 use super::script::Script;
 use super::value::Value;
+use super::work::Work;
 
 /// Runs `input` as a script whose commands return their own words. Then checks that the next script
 /// on this thread runs as if nothing had happened.
@@ -15,7 +18,13 @@ pub fn script(input: &[u8]) {
     };
     let mut run = |text: &[u8]| {
         let script = Script::new(text, compile_here(text)?);
-        script.run(&[b"key"], &[b"1", b"two"], true, &mut echo)
+        let mut run = |work| {
+            let work = Rc::new(work);
+            let result = script.run(&[b"key"], &[b"1", b"two"], &work, &mut echo);
+            (!work.must_move.get()).then_some(result)
+        };
+        let result = run(Work::on_serving_thread()).or_else(|| run(Work::on_separate_thread()));
+        result.expect("it moves only once")
     };
     let _ = run(input);
     let usual = b"if redis.call('get', KEYS[1])[2] == ('KEY'):lower() and tonumber(ARGV[1]) == 1 \

@@ -85,9 +85,8 @@ pub(super) fn strlen(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 pub(super) fn exists(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let mut found = 0;
     for key in &words[1..] {
-        let data = keys.get(key)?.cloned();
-        found += usize::from(data.is_some());
-        warn_of_second_request(keys, data.as_ref());
+        found += usize::from(keys.get(key)?.is_some());
+        warn_of_second_request(keys, key)?;
     }
     Ok(count(found))
 }
@@ -116,6 +115,8 @@ pub(super) fn pttl(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 /// The fencing token of the lock, for clients that want to protect their writes. With `IFEQ token`,
 /// a client that has lost the lock does not get the fence of the next holder.
 pub(super) fn fence(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
+    let items = keys.get(words[1])?.map_or(0, Data::items);
+    keys.work.spend(items, 0)?;
     let is_met = match (condition(&words[2..])?, keys.get(words[1])?) {
         (Condition::Equal(holder), Some(data)) => data.is_held_with(&[holder].into()),
         (condition, _) => condition.holds(keys.token(words[1])?.as_deref()),
@@ -190,8 +191,7 @@ pub(super) fn set(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
             keys.set_expiry(key, expires_in_ms)?;
         }
     } else if condition == Condition::Absent {
-        let held = keys.get(key)?.cloned();
-        warn_of_second_request(keys, held.as_ref());
+        warn_of_second_request(keys, key)?;
     }
     Ok(match (returns_old, is_met) {
         (true, _) => text(held),
@@ -204,14 +204,14 @@ pub(super) fn set(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 /// several nodes does that: it requests the lock from each of them. They are one cluster, so only
 /// the first request succeeds, and the client gives up. The scripts of some clients call `EXISTS`
 /// before `SET`, so both commands warn.
-fn warn_of_second_request(keys: &Transaction<'_>, held: Option<&Data>) {
+fn warn_of_second_request(keys: &mut Transaction<'_>, key: &[u8]) -> Result<(), Error> {
     static WARNED: Once = Once::new();
+    let words = keys.words;
     // Short tokens are often the same for all clients. Other data can be held by many.
-    let is_own = |data: &Data| match data {
-        Data::Text(token) => token.len() >= 16 && keys.is_holder(data),
-        _ => false,
-    };
-    if held.is_some_and(is_own) {
+    if let Some(Data::Text(token)) = keys.get(key)?
+        && (16..=256).contains(&token.len())
+        && words.contains(token.as_slice())
+    {
         WARNED.call_once(|| {
             tracing::warn!(
                 "a Redis client requested a lock again that it holds; if it uses Redlock, give it \
@@ -219,6 +219,7 @@ fn warn_of_second_request(keys: &Transaction<'_>, held: Option<&Data>) {
             );
         });
     }
+    Ok(())
 }
 
 /// The expiry in milliseconds from now, for an option such as `PX`.
@@ -357,12 +358,16 @@ pub(super) fn pexpire(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 
 pub(super) fn expireat(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let at_ms = number(words[2])?.checked_mul(1000);
-    expire_in(keys, words, at_ms.map(|ms| ms - time_of_day_us() / 1000))
+    expire_in(
+        keys,
+        words,
+        at_ms.and_then(|ms| ms.checked_sub(time_of_day_us() / 1000)),
+    )
 }
 
 pub(super) fn pexpireat(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let at_ms = number(words[2])?;
-    expire_in(keys, words, Some(at_ms - time_of_day_us() / 1000))
+    expire_in(keys, words, at_ms.checked_sub(time_of_day_us() / 1000))
 }
 
 /// Sets the expiry of a key, if the condition after it is met.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use bytes::BufMut;
 use lockring_cache::resp::{Parser, Proto, ProtocolError, Replies, Step};
 use lockring_core::Owner;
 use rustix::net::sockopt;
@@ -22,20 +22,28 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection::{Connection, Server};
 use super::multi::Multi;
-use super::subscriptions::Waiting;
+use super::subscriptions::{UNREAD_BYTES_MAX, Waiting};
 use super::transaction::Client;
-use crate::access::Admitted;
+use crate::access::{Admitted, Charge, Phase};
 use crate::clients;
 use crate::network::{Certificate, TlsSettings};
+use crate::step::measured;
 
 /// Maximum length of a request.
 const REQUEST_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of a request before the client has shown its access token.
 const FIRST_REQUEST_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of words in a request.
+const WORDS_MAX: usize = 8 * 1024;
+/// The memory for a word while its request runs, apart from its text.
+const WORD_BYTES: usize = 48;
 /// Space for each read. Most requests have about 100 bytes.
 const READ_BYTES: usize = 4 * 1024;
+/// At most this much is read at a time. When a connection has so many bytes of requests or of
+/// replies, it begins no further requests until it has sent the replies.
+const ROUND_BYTES: usize = 64 * 1024;
 /// Capacity that each buffer of an idle connection keeps for the next requests.
-const KEPT_BYTES: usize = 16 * 1024;
+const KEPT_BYTES: usize = 8 * 1024;
 /// The most requests of a connection that run at the same time.
 const CONCURRENT_MAX: usize = 32;
 /// Time to show an access token, and for the TLS handshake.
@@ -81,7 +89,7 @@ pub(crate) async fn serve(
     };
     tokio::select! {
         () = accepted => {}
-        () = following => {}
+        () = measured(following) => {}
     }
 }
 
@@ -99,8 +107,7 @@ async fn serve_connection(
     let mut connection = Connection {
         id: server.newest_connection_id.fetch_add(1, Ordering::Relaxed) + 1,
         proto: Proto::default(),
-        // Without access tokens, every client is authenticated.
-        tenant: server.access.tokens().authenticate(None, None),
+        tenant: None,
         address: address.ip(),
         client: Client {
             owner: Owner::parse(&address.to_string()).unwrap_or_default(),
@@ -112,19 +119,22 @@ async fn serve_connection(
         server,
         admitted,
     };
+    // Without access tokens, every client is authenticated.
+    connection.authenticate(None);
     let Some(tls) = tls else {
         return connection.run(stream, stop).await;
     };
     let stream = timeout(AUTHENTICATE_WITHIN, tls.for_clients().accept(stream)).await??;
-    if connection.tenant.is_none() {
-        let certificate = Certificate::of(&stream);
-        let tokens = connection.server.access.tokens();
-        let tenant = tokens.authenticate(None, certificate.as_ref());
-        if let Some(tenant) = tenant {
-            connection.identify(tenant);
-        }
-    }
+    connection.authenticate(Certificate::of(&stream).as_ref());
     connection.run(stream, stop).await
+}
+
+/// The bytes of a connection, and their charge.
+struct Buffers {
+    parser: Parser,
+    input: Vec<u8>,
+    out: Vec<u8>,
+    charge: Charge,
 }
 
 impl Connection {
@@ -132,25 +142,24 @@ impl Connection {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let (mut parser, mut input, mut out) = (Parser::default(), Vec::new(), Vec::new());
-        let begun = Instant::now();
-        let server = Arc::clone(&self.server);
+        let (server, budget) = (Arc::clone(&self.server), Arc::clone(&self.admitted.budget));
+        let mut buffers = Buffers {
+            parser: Parser::default(),
+            input: Vec::new(),
+            out: Vec::new(),
+            charge: budget.charge(0),
+        };
+        let (begun, mut has_answered) = (Instant::now(), false);
         let mut must_leave = std::pin::pin!(server.service.clients_must_leave());
-        let mut has_answered = false;
         loop {
+            budget.step().await;
             if !self.renew() {
                 return Ok(());
             }
-            let progress = self.answer(&mut parser, &mut input, &mut out).await;
-            if !out.is_empty() {
+            let progress = self.answer(&mut buffers).await;
+            if !buffers.out.is_empty() {
                 has_answered = true;
-                let sent = async {
-                    stream.write_all(&out).await?;
-                    stream.flush().await
-                };
-                timeout(WRITE_WITHIN, sent).await??;
-                out.clear();
-                out.shrink_to(KEPT_BYTES);
+                self.send(&mut stream, &mut buffers).await?;
             }
             match progress {
                 None => return stream.shutdown().await,
@@ -159,20 +168,27 @@ impl Connection {
                 Some(Progress::HasMore) => continue,
                 Some(Progress::Done) => {}
             }
-            if input.is_empty() {
-                input.shrink_to(KEPT_BYTES);
-            }
-            input.reserve(READ_BYTES);
+            let kept = KEPT_BYTES.max(4 * buffers.input.len());
+            buffers.input.shrink_to(kept);
+            buffers.input.reserve(READ_BYTES);
+            buffers.charge.set(self.size(&buffers));
+            *budget.phase.lock() = Phase::Receiving;
+            let is_stream = self.subscriptions() > 0;
+            budget.is_stream.store(is_stream, Ordering::Relaxed);
             let is_unknown = self.tenant.is_none();
             let pop_deadline = self.pop.as_ref().and_then(|pop| pop.deadline);
+            let mut space = (&mut buffers.input).limit(ROUND_BYTES);
             tokio::select! {
-                read = stream.read_buf(&mut input) => {
-                    if read? == 0 || (self.pop.is_some() && input.len() > REQUEST_BYTES_MAX) {
+                read = stream.read_buf(&mut space) => {
+                    let is_full = self.pop.is_some() && buffers.input.len() > REQUEST_BYTES_MAX;
+                    if read? == 0 || is_full {
                         return Ok(());
                     }
                 }
-                notice = self.waiting.inbox.next() => match notice {
-                    Some(notice) if self.renew() => self.notify(notice, &mut out),
+                notices = self.waiting.inbox.next() => match notices {
+                    Some(notices) if self.renew() => {
+                        notices.iter().for_each(|it| self.notify(it, &mut buffers.out));
+                    }
                     _ => return Ok(()),
                 },
                 () = sleep_until(pop_deadline.unwrap_or(begun)), if pop_deadline.is_some() => {}
@@ -184,6 +200,42 @@ impl Connection {
         }
     }
 
+    fn authenticate(&mut self, certificate: Option<&Certificate>) {
+        let tenant = self.server.access.tokens().authenticate(None, certificate);
+        tenant.into_iter().for_each(|tenant| self.identify(tenant));
+    }
+
+    /// Sends the replies.
+    async fn send<S>(&self, stream: &mut S, buffers: &mut Buffers) -> io::Result<()>
+    where
+        S: AsyncWrite + Unpin,
+    {
+        // Meanwhile, messages can arrive that the client does not read.
+        let unread = UNREAD_BYTES_MAX * self.subscriptions().min(1);
+        buffers.charge.set(self.size(buffers) + unread);
+        *self.admitted.budget.phase.lock() = Phase::Sending;
+        let sent = async {
+            stream.write_all(&buffers.out).await?;
+            stream.flush().await
+        };
+        timeout(WRITE_WITHIN, sent).await??;
+        buffers.out.clear();
+        buffers.out.shrink_to(KEPT_BYTES);
+        Ok(())
+    }
+
+    /// The memory that the connection takes beyond that of an idle one.
+    fn size(
+        &self,
+        Buffers {
+            parser, input, out, ..
+        }: &Buffers,
+    ) -> usize {
+        let buffers = [input, out].map(|it| it.capacity().saturating_sub(KEPT_BYTES));
+        let words = parser.args(input).len() * WORD_BYTES;
+        buffers[0] + buffers[1] + words + self.multi.size() + self.waiting.bytes
+    }
+
     /// Looks up the access token again, because it may have changed. Returns `false` if the client
     /// waits for something that it may no longer read.
     fn renew(&mut self) -> bool {
@@ -191,8 +243,12 @@ impl Connection {
             return true;
         };
         self.tenant = self.server.access.tokens().renew(before.clone());
-        let tenant = self.tenant.as_ref();
-        self.waiting.topics.is_empty() || tenant.is_some_and(|tenant| tenant.is(&before))
+        match &self.tenant {
+            Some(tenant) if tenant.is(&before) => return true,
+            Some(tenant) => self.admitted.identify(tenant),
+            None => {}
+        }
+        self.waiting.is_empty()
     }
 
     /// Finds the requests that have arrived completely.
@@ -205,13 +261,16 @@ impl Connection {
         let mut requests = Vec::new();
         let mut used = 0;
         let progress = loop {
-            if requests.len() == count_max {
+            if requests.len() == count_max || used >= ROUND_BYTES {
                 break Progress::HasMore;
             }
             let rest = &input[used..];
             let step = match parser.step(rest) {
                 Ok(Step::Incomplete) if rest.len() >= bytes_max => {
                     Err(Cow::Borrowed("the request is too large"))
+                }
+                Ok(_) if parser.args(rest).len() > WORDS_MAX => {
+                    Err(format!("a request can have at most {WORDS_MAX} words").into())
                 }
                 step => step,
             };
@@ -235,60 +294,76 @@ impl Connection {
     }
 
     /// Answers the requests that have arrived. `None` ends the connection.
-    async fn answer(
-        &mut self,
-        parser: &mut Parser,
-        input: &mut Vec<u8>,
-        out: &mut Vec<u8>,
-    ) -> Option<Progress> {
+    async fn answer(&mut self, buffers: &mut Buffers) -> Option<Progress> {
         let Received {
             requests,
             mut used,
-            progress,
-        } = match self.split(parser, input) {
+            mut progress,
+        } = match self.split(&mut buffers.parser, &buffers.input) {
             Ok(received) => received,
             Err(error) => {
                 let error = format!("ERR Protocol error: {error}");
-                Replies::new(out, self.proto).error(&error);
+                Replies::new(&mut buffers.out, self.proto).error(&error);
                 return None;
             }
         };
         let all = requests.iter().map(|(parser, bytes)| {
-            let words = parser.args(&input[bytes.clone()]);
+            let words = parser.args(&buffers.input[bytes.clone()]);
             words.iter().collect::<Vec<_>>()
         });
         let all: Vec<_> = all.collect();
-        let mut rest = all.as_slice();
-        while !rest.is_empty() {
-            let (now, later) = rest.split_at(self.multi.independent(rest));
-            let begun = Instant::now();
-            let stays_open = match now {
-                [words] => self.request(words, out).await,
-                _ => {
-                    let replies = join_all(now.iter().map(|words| self.with_keys(words)));
-                    for (words, reply) in now.iter().zip(replies.await) {
-                        self.reply(words, reply, out);
-                    }
-                    true
-                }
-            };
-            let seconds = begun.elapsed().as_secs_f64();
-            now.iter()
-                .for_each(|_| self.server.latency.observe(seconds));
-            if !stays_open {
+        let words = all.iter().map(Vec::len).sum::<usize>() * WORD_BYTES;
+        let mut done = 0;
+        while done < all.len() {
+            buffers.charge.set(self.size(buffers) + words);
+            let rest = &all[done..];
+            let now = &rest[..self.multi.independent(rest)];
+            if !self.answer_together(now, &mut buffers.out).await {
                 return None;
             }
-            if self.pop.is_some() {
-                // This request waits, and is read again later.
-                used = requests[all.len() - rest.len()].1.start;
-                *parser = Parser::default();
-                input.drain(..used);
-                return Some(Progress::Done);
+            // A request that waits is read again later.
+            done += now.len() - usize::from(self.pop.is_some());
+            if let Some((_, next)) = requests.get(done)
+                && (self.pop.is_some() || buffers.out.len() >= ROUND_BYTES)
+            {
+                (used, buffers.parser) = (next.start, Parser::default());
+                progress = match self.pop {
+                    Some(_) => Progress::Done,
+                    None => Progress::HasMore,
+                };
+                break;
             }
-            rest = later;
         }
-        input.drain(..used);
+        buffers.input.drain(..used);
         Some(progress)
+    }
+
+    /// Answers requests that can run at the same time. Returns `false` if the connection must be
+    /// closed.
+    async fn answer_together(&mut self, requests: &[Vec<&[u8]>], out: &mut Vec<u8>) -> bool {
+        let (budget, begun) = (Arc::clone(&self.admitted.budget), Instant::now());
+        *budget.phase.lock() = Phase::Working;
+        let mut stays_open = true;
+        if let [words] = requests {
+            budget.step().await;
+            stays_open = budget.request(self.request(words, out)).await;
+        } else {
+            let (connection, budget) = (&*self, &budget);
+            let replies = requests.iter().map(|words| async move {
+                let mut reply = Vec::new();
+                connection.reply(words, connection.with_keys(words).await, &mut reply);
+                (budget.charge(reply.capacity()), reply)
+            });
+            for (_charge, reply) in &budget.requests(replies.collect()).await {
+                budget.step().await;
+                out.extend_from_slice(reply);
+            }
+        }
+        let seconds = begun.elapsed().as_secs_f64();
+        requests
+            .iter()
+            .for_each(|_| self.server.latency.observe(seconds));
+        stays_open
     }
 }
 

@@ -1,6 +1,6 @@
-//! Rewrites a script, so that it cannot run for long without a check of its time.
+//! Rewrites a script, so that it cannot run for long without a step that is counted.
 //!
-//! Luau lets the node check the time only at calls and at the end of a loop. But an operator can
+//! Luau lets the node count steps only at calls and at the end of a loop. But an operator can
 //! take a millisecond: `s + s` reads two numbers from a text of any length. A script has room for
 //! 8,000 operators without a call between them.
 //!

@@ -10,7 +10,7 @@
 //! scripts of clients, in Lua as Redis does, and [`multi`] runs several commands together. Each of
 //! them runs in a [`transaction`], which is then committed as one operation. If one of its keys has
 //! changed in the meantime, it runs again. Scripts are not trusted: a child process compiles them
-//! ([`compile`]), and [`meter`] and [`timer`] stop one that runs for too long.
+//! ([`compile`]), and [`meter`] and [`work`] stop one that does too much.
 //!
 //! Some libraries keep more than a token: the count of a reentrant lock, a queue, or the holders of
 //! a semaphore. So a key can also contain a small collection, see [`data`]. Waiting clients get
@@ -19,6 +19,7 @@
 //! A file imports only from those before it in this list.
 
 mod value;
+mod work;
 mod data;
 mod transaction;
 mod commit;
@@ -28,7 +29,6 @@ mod sorted;
 mod commands;
 mod meter;
 mod compile;
-mod timer;
 mod script;
 mod multi;
 mod subscriptions;

@@ -8,6 +8,8 @@
 //! already sent does not run. Closing also drops the watched keys: clients send no `UNWATCH` after
 //! an error.
 
+use std::sync::Arc;
+
 use lockring_core::KeyVersion;
 
 use super::transaction::{Client, Transaction};
@@ -38,6 +40,15 @@ impl Multi {
     /// Whether commands are queued.
     pub(super) const fn is_open(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// About how much memory it takes.
+    pub(super) const fn size(&self) -> usize {
+        4 * self.bytes
+    }
+
+    pub(super) fn watches(&self, key: &[u8]) -> bool {
+        self.watched.iter().any(|(name, _)| name == key)
     }
 
     /// Returns how many requests, from the first one on, can run at the same time.
@@ -83,7 +94,7 @@ impl Multi {
             return Err(keys::wrong_words("watch"));
         }
         self.count(names)?;
-        let look = |keys: &mut Transaction<'_>| -> Result<Vec<_>, Error> {
+        let look = |keys: &mut Transaction<'_>, names: &[&[u8]]| -> Result<Vec<_>, Error> {
             let mut watched = Vec::with_capacity(names.len());
             for name in names {
                 watched.push((name.to_vec(), keys.watch(name)?));
@@ -100,18 +111,23 @@ impl Multi {
         if self.has_failed {
             return Err("EXECABORT Transaction discarded because of previous errors.".into());
         }
-        let commands = self.queue.iter().flatten();
-        let commands = commands.map(|words| words.iter().map(Vec::as_slice).collect::<Vec<_>>());
-        let commands: Vec<_> = commands.collect();
-        let run = |keys: &mut Transaction<'_>| -> Result<Value, Error> {
-            for (name, version) in &self.watched {
+        let _charge = caller.budget.charge(self.size());
+        let multi = Arc::new(self);
+        let own = Arc::clone(&multi);
+        let run = move |keys: &mut Transaction<'_>, mut words: &[&[u8]]| -> Result<Value, Error> {
+            for (name, version) in &own.watched {
                 if keys.watch(name)? != *version {
                     return Ok(Value::NilList);
                 }
             }
-            let replies = commands.iter().map(|words| commands::run(keys, words));
+            let replies = own.queue.iter().flatten().map(|command| {
+                let words = words.split_off(..command.len());
+                commands::run(keys, words.expect("these are the words of all commands"))
+            });
             Ok(Value::List(replies.collect::<Result<_, _>>()?))
         };
-        commit::run(caller, client, &commands.concat(), run).await
+        let words = multi.queue.iter().flatten().flatten();
+        let words: Vec<_> = words.map(Vec::as_slice).collect();
+        commit::run(caller, client, &words, run).await
     }
 }

@@ -6,21 +6,31 @@ use tokio::time::{Duration, Instant};
 
 use super::connection::Connection;
 use super::keys::{shown, wrong_words};
-use super::subscriptions::{Kind, Notice, Pop, Topic};
-use super::transaction::error_text;
+use super::subscriptions::{Kind, Notice, Pop};
+use super::transaction::{Transaction, error_text};
 use super::value::{Error, Value};
+use super::{commands, commit};
 use crate::access::AccessScope;
 use crate::config::Permission;
 
 /// The most channels that a connection can subscribe to, and the most patterns.
 const CHANNELS_MAX: usize = 1024;
 const PATTERNS_MAX: usize = 32;
+/// The most lists that a request can wait for.
+const LISTS_MAX: usize = 128;
 
 impl Connection {
-    /// Whether the client has subscribed to a channel.
-    pub(super) fn is_subscriber(&self) -> bool {
-        let mut topics = self.waiting.topics.iter();
-        topics.any(|(kind, _)| *kind != Kind::Key)
+    /// The number of its channels and patterns.
+    pub(super) fn subscriptions(&self) -> usize {
+        self.waiting.names(Kind::Channel).len() + self.waiting.names(Kind::Prefix).len()
+    }
+
+    /// Prepares the connection to wait for something.
+    fn join(&mut self) -> Result<(), Error> {
+        let (tenant, budget) = (self.tenant.as_ref().ok_or("NOAUTH")?, &self.admitted.budget);
+        self.waiting
+            .join(&self.server.subscriptions, tenant, budget);
+        Ok(())
     }
 
     /// Answers `SUBSCRIBE`, `UNSUBSCRIBE`, `PSUBSCRIBE` and `PUNSUBSCRIBE`. Each channel has a
@@ -42,35 +52,30 @@ impl Connection {
             if names.is_empty() {
                 return Err(wrong_words(&verb));
             }
-            names.iter().try_for_each(|name| self.check(kind, name))?;
-            let topics = self.waiting.topics.iter();
-            let (own, most) = match kind {
-                Kind::Prefix => (topics.filter(|(of, _)| *of == kind).count(), PATTERNS_MAX),
-                Kind::Channel | Kind::Key => (topics.count(), CHANNELS_MAX),
+            let most = match kind {
+                Kind::Prefix => PATTERNS_MAX,
+                Kind::Channel | Kind::Key => CHANNELS_MAX,
             };
-            if own + names.len() > most {
+            if self.waiting.names(kind).len() + names.len() > most {
                 return Err(format!("ERR a connection can have at most {most} of these"));
             }
-            if self.waiting.permit.is_none() {
-                let tenant = self.tenant.as_ref().ok_or("NOAUTH")?;
-                self.waiting.permit = Some(tenant.open_stream().map_err(error_text)?);
-            }
+            names.iter().try_for_each(|name| self.check(kind, name))?;
+            self.join()?;
         } else if names.is_empty() {
-            let topics = self.waiting.topics.iter();
-            let own = topics.filter(|(of, _)| *of == kind);
-            names = own.map(name_of).collect();
+            let own = self.waiting.names(kind).iter();
+            names = own.map(|topic| name_of(kind, topic)).collect();
             if names.is_empty() {
                 self.confirm(&verb, None, out);
             }
         }
         for name in names {
             let topic = match kind {
-                Kind::Prefix => (kind, prefix_of(&name)),
-                Kind::Channel | Kind::Key => (kind, name.clone()),
+                Kind::Prefix => &prefix_of(&name),
+                Kind::Channel | Kind::Key => &name,
             };
             match begins {
-                true => self.server.subscriptions.add(&mut self.waiting, topic),
-                false => self.server.subscriptions.remove(&mut self.waiting, &topic),
+                true => self.waiting.add(kind, topic),
+                false => self.waiting.remove(kind, topic),
             }
             self.confirm(&verb, Some(&name), out);
         }
@@ -97,8 +102,6 @@ impl Connection {
     }
 
     fn confirm(&self, verb: &str, name: Option<&str>, out: &mut Vec<u8>) {
-        let topics = self.waiting.topics.iter();
-        let left = topics.filter(|(kind, _)| *kind != Kind::Key).count();
         let mut replies = Replies::new(out, self.proto);
         replies.push(3);
         replies.bulk(verb.as_bytes());
@@ -106,36 +109,32 @@ impl Connection {
             Some(name) => replies.bulk(name.as_bytes()),
             None => replies.null(),
         }
-        replies.integer(left);
+        replies.integer(self.subscriptions());
     }
 
     /// Sends a message to the client.
-    pub(super) fn notify(&self, notice: Notice, out: &mut Vec<u8>) {
-        let Notice::Message {
-            topic,
-            channel,
-            text,
-        } = notice
-        else {
+    pub(super) fn notify(&self, notice: &Notice, out: &mut Vec<u8>) {
+        // The client could take a message for a reply if it has ended the subscription.
+        if !self.waiting.names(notice.kind).contains(notice.topic()) {
             return;
-        };
+        }
         let mut replies = Replies::new(out, self.proto);
-        if topic.0 == Kind::Prefix {
+        if notice.kind == Kind::Prefix {
             replies.push(4);
             replies.bulk(b"pmessage");
-            replies.bulk(name_of(&topic).as_bytes());
+            replies.bulk(name_of(notice.kind, notice.topic()).as_bytes());
         } else {
             replies.push(3);
             replies.bulk(b"message");
         }
-        replies.bulk(channel.as_bytes());
-        replies.bulk(&text);
+        replies.bulk(notice.message.name.as_bytes());
+        replies.bulk(notice.message.text.as_deref().unwrap_or_default());
     }
 
     /// In version 2 of the protocol, a client that has subscribed gets another reply to `PING`.
     pub(super) fn pong(&self, text: Option<&[u8]>) -> Value {
         match text {
-            _ if self.proto == Proto::Resp2 && self.is_subscriber() => {
+            _ if self.proto == Proto::Resp2 && self.subscriptions() > 0 => {
                 let text = text.unwrap_or_default();
                 Value::List(vec![Value::text("pong"), Value::text(text)])
             }
@@ -147,65 +146,56 @@ impl Connection {
     /// Answers `BLPOP` and `BRPOP`. `None` if all lists are empty: the request is then repeated
     /// when one of them has changed, or at its deadline.
     pub(super) async fn pop(&mut self, words: &[&[u8]]) -> Option<Result<Value, Error>> {
+        let reply = self.try_pop(words).await.transpose()?;
+        self.pop = None;
+        self.waiting.remove_all(Kind::Key);
+        Some(reply)
+    }
+
+    async fn try_pop(&mut self, words: &[&[u8]]) -> Result<Option<Value>, Error> {
         let [name, lists @ .., timeout] = words else {
-            return Some(Err(wrong_words("blpop")));
+            return Err(wrong_words("blpop"));
         };
-        if lists.is_empty() {
-            return Some(Err(wrong_words("blpop")));
+        if !(1..=LISTS_MAX).contains(&lists.len()) {
+            return Err(format!(
+                "{}: it takes 1 to {LISTS_MAX} keys",
+                wrong_words("blpop")
+            ));
         }
         let seconds = std::str::from_utf8(timeout)
             .ok()
             .and_then(|text| text.parse().ok());
-        let Some(timeout) = seconds.and_then(|s: f64| Duration::try_from_secs_f64(s).ok()) else {
-            return Some(Err("ERR timeout is not a float or out of range".into()));
-        };
+        let timeout = seconds.and_then(|s: f64| Duration::try_from_secs_f64(s).ok());
+        let timeout = timeout.ok_or("ERR timeout is not a float or out of range")?;
         if self.pop.is_none() {
             let deadline = (!timeout.is_zero()).then(|| Instant::now().checked_add(timeout));
             self.pop = Some(Pop {
                 deadline: deadline.flatten(),
             });
             // Before the lists are read, so that no change is missed.
+            self.join()?;
             for list in lists {
-                let name = self.client.lock_name(list);
-                let topic = (Kind::Key, String::from_utf8_lossy(&name).into_owned());
-                self.server.subscriptions.add(&mut self.waiting, topic);
+                let name = self.client.lock_name(list)?;
+                self.waiting.add(Kind::Key, name.as_str());
             }
         }
         let pop: &[u8] = match name.eq_ignore_ascii_case(b"blpop") {
             true => b"lpop",
             false => b"rpop",
         };
-        for list in lists {
-            match self.with_keys(&[pop, list]).await {
-                Ok(Value::Nil) => {}
-                Ok(item) => {
-                    self.end_pop();
-                    return Some(Ok(Value::List(vec![Value::text(list), item])));
-                }
-                Err(error) => {
-                    self.end_pop();
-                    return Some(Err(error));
+        let pop_first = move |keys: &mut Transaction<'_>, lists: &[&[u8]]| {
+            for list in lists {
+                match commands::run(keys, &[pop, list])? {
+                    Value::Nil => {}
+                    item => return Ok(Some(Value::List(vec![Value::text(list), item]))),
                 }
             }
-        }
+            Ok(None)
+        };
+        let popped = commit::run(&self.caller()?, &self.client, lists, pop_first).await?;
         let deadline = self.pop.as_ref().and_then(|pop| pop.deadline);
-        if deadline.is_none_or(|deadline| Instant::now() < deadline) {
-            return None;
-        }
-        self.end_pop();
-        Some(Ok(Value::NilList))
-    }
-
-    pub(super) fn end_pop(&mut self) {
-        self.pop = None;
-        let topics = self.waiting.topics.iter();
-        let keys: Vec<Topic> = topics
-            .filter(|(kind, _)| *kind == Kind::Key)
-            .cloned()
-            .collect();
-        for key in keys {
-            self.server.subscriptions.remove(&mut self.waiting, &key);
-        }
+        let is_over = deadline.is_some_and(|deadline| deadline <= Instant::now());
+        Ok(popped.or(is_over.then_some(Value::NilList)))
     }
 }
 
@@ -235,10 +225,10 @@ fn prefix_of(pattern: &str) -> String {
 }
 
 /// The name of a topic as the client has written it.
-fn name_of((kind, name): &Topic) -> String {
+fn name_of(kind: Kind, name: &str) -> String {
     match (kind, name.strip_suffix('\n')) {
         (_, Some(event)) => event.to_owned(),
         (Kind::Prefix, None) => format!("{name}*"),
-        (Kind::Channel | Kind::Key, None) => name.clone(),
+        (Kind::Channel | Kind::Key, None) => name.to_owned(),
     }
 }

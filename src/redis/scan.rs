@@ -5,7 +5,6 @@
 
 use lockring_cache::glob::Glob;
 use lockring_core::Machine;
-use tokio::task::yield_now;
 
 use super::connection::Connection;
 use super::keys::{SYNTAX, number, wrong_words};
@@ -22,12 +21,14 @@ impl Connection {
     /// Answers `SCAN`. Returns only keys that the client may read.
     pub(super) async fn scan(&self, words: &[&[u8]]) -> Result<Value, Error> {
         let caller = self.caller()?;
+        caller.tenant.count_request().map_err(error_text)?;
         let [_, cursor, options @ ..] = words else {
             return Err(wrong_words("scan"));
         };
         let (mut pattern, mut count) = (Glob::ALL, 10);
         let (pairs, rest) = options.as_chunks::<2>();
         for [name, value] in pairs {
+            caller.budget.step().await;
             match name.to_ascii_lowercase().as_slice() {
                 b"match" => pattern = Glob::parse(value)?,
                 b"count" => count = usize::try_from(number(value)?).unwrap_or_default(),
@@ -46,8 +47,7 @@ impl Connection {
                 Some(name.ok_or("ERR invalid cursor: this node does not know it, begin with 0")?)
             }
         };
-        let prefix = self.client.lock_name(b"");
-        let prefix = String::from_utf8_lossy(&prefix);
+        let prefix = self.client.prefix();
         let list = |machine: &Machine, _| {
             let locks = machine.locks(&prefix, after.as_ref()).take(count);
             locks.map(|view| view.lock).collect::<Vec<_>>()
@@ -70,7 +70,7 @@ impl Connection {
                 keys.push(Value::text(key));
             }
             // A long pattern can take half a millisecond for a long key.
-            yield_now().await;
+            caller.budget.step().await;
         }
         Ok(Value::List(vec![
             Value::text(next.to_string()),

@@ -5,9 +5,9 @@
 //! of its keys has changed in the meantime.
 //!
 //! Scripts come from clients that do not trust each other, so they run in Luau, a Lua that is made
-//! for such code. They can only call the commands of [`keys`](super::keys), and have little time
-//! and memory. As in Redis, they cannot set global variables or change the library, so a run leaves
-//! nothing behind for the next one.
+//! for such code. They can only call the commands of [`keys`](super::keys), and have few steps
+//! and little memory. As in Redis, they cannot set global variables or change the library, so a run
+//! leaves nothing behind for the next one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -17,34 +17,35 @@ use std::sync::Arc;
 
 use lockring_core::TokenId;
 use mlua::chunk::ChunkMode;
-use mlua::{Lua, LuaOptions, StdLib, Table};
+use mlua::{Lua, LuaOptions, StdLib, Table, VmState};
 use parking_lot::Mutex;
 use sha1::{Digest, Sha1};
 
 use super::compile::compile;
 use super::meter::STEP;
-use super::timer::Timer;
-use super::value::{Error, Value};
+use super::value::{Error, VALUE_BYTES, Value};
+use super::work::Work;
 
 /// Scripts that a node remembers for each access token. Clients send a forgotten one again. Lock
 /// clients have only a few scripts.
 const SCRIPTS_MAX: usize = 64;
 /// Maximum length of a script.
 const SCRIPT_BYTES_MAX: usize = 16 * 1024;
-/// The memory that a script can use.
-const MEMORY_BYTES_MAX: usize = 512 * 1024;
-/// The memory that a script may leave behind before it is collected at once.
-const GARBAGE_BYTES_MAX: usize = 128 * 1024;
-
-/// Maximum size of all values that a script returns, or passes to a command. In Lua, a list that
-/// contains the same text many times needs little memory, but here each element is a copy.
-const VALUES_BYTES_MAX: usize = 64 * 1024;
-/// Bytes that each value counts in addition to its text.
-const VALUE_BYTES: usize = 16;
+/// The memory that a script can allocate. Nothing is collected while it runs, because the collector
+/// would make the limit depend on the speed of the machine.
+const MEMORY_BYTES_MAX: usize = 8 << 20;
+/// A script that needs more moves to a separate thread.
+const SERVING_BYTES_MAX: usize = 1 << 20;
+/// The memory that scripts may leave behind before it is collected.
+const GARBAGE_BYTES_MAX: usize = 256 * 1024;
+/// The most text in the arguments of a function that reads them as numbers.
+const NUMBERS_BYTES_MAX: usize = 64 * 1024;
+/// The error or status of a script is cut off after so many bytes.
+const ERROR_BYTES_MAX: usize = 2 * 1024;
 
 /// Lua code that returns the global variables, and the read-only view of them that a script gets.
 ///
-/// The time is only checked at the [steps](Timer) of a script, so no built-in function may take
+/// A built-in function counts as one [step](Work), so none of them may take
 /// long. So there are no patterns, `string.rep` and `table.sort`, and the functions that read any
 /// number of texts as numbers have a limit. There are no `pcall` and coroutines either, with which
 /// a script could catch the error that ends it.
@@ -76,6 +77,14 @@ const LIBRARY: &str = r"
             return original(...)
         end
     end
+    -- These move or read all elements, if they have at least so many arguments after the list.
+    for name, count in { insert = 2, remove = 1, maxn = 0 } do
+        local original = table[name]
+        table[name] = function(list, ...)
+            for _ = 1, if select('#', ...) >= count then #list // 64 else 0 do end
+            return original(list, ...)
+        end
+    end
     text.char, text.format = limited(text.char), limited(text.format)
     math.max, math.min = limited(math.max), limited(math.min)
     variables[step] = setmetatable({}, { __pow = function(_, value) return value end })
@@ -87,7 +96,7 @@ const LIBRARY: &str = r"
     return variables, view(variables)";
 
 thread_local! {
-    /// The interpreter of this thread. A new one takes most of a millisecond.
+    /// The interpreter of a thread that serves clients. A new one takes most of a millisecond.
     static INTERPRETER: Cell<Option<Interpreter>> = const { Cell::new(None) };
 }
 
@@ -105,7 +114,8 @@ pub(super) struct Scripts {
 struct OwnScripts {
     /// The newest one first.
     known: VecDeque<Arc<Script>>,
-    /// Only one request of each token waits for the compiler, so that tokens take turns.
+    /// Only one request of each token waits for the compiler or for other nodes, so that
+    /// tokens take turns.
     queue: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -130,7 +140,8 @@ struct Interpreter {
     view: Table,
     /// What a script can call as `redis`.
     commands: Table,
-    timer: Rc<Timer>,
+    /// The memory that it uses without garbage.
+    bytes: usize,
 }
 
 impl Scripts {
@@ -143,8 +154,7 @@ impl Scripts {
         if let Some(script) = self.get(token_id, digest.as_bytes()) {
             return Ok(script);
         }
-        let queue = Arc::clone(&self.by_token.lock().entry(token_id).or_default().queue);
-        let _first = queue.lock().await;
+        let _first = self.turn(token_id).await;
         // Many connections can send a new script at the same time.
         if let Some(script) = self.get(token_id, digest.as_bytes()) {
             return Ok(script);
@@ -156,6 +166,12 @@ impl Scripts {
         known.truncate(SCRIPTS_MAX - 1);
         known.push_front(Arc::clone(&script));
         Ok(script)
+    }
+
+    /// Waits until no other request with this access token gets a script.
+    pub(super) async fn turn(&self, token_id: TokenId) -> tokio::sync::OwnedMutexGuard<()> {
+        let queue = Arc::clone(&self.by_token.lock().entry(token_id).or_default().queue);
+        queue.lock_owned().await
     }
 
     /// The script with this digest.
@@ -184,27 +200,36 @@ impl Script {
         }
     }
 
-    /// Runs the script with its keys and other arguments. `may_be_long` means that the client has
-    /// waited for its turn.
+    /// Runs the script with its keys and other arguments.
     pub(super) fn run(
         &self,
         names: &[&[u8]],
         arguments: &[&[u8]],
-        may_be_long: bool,
+        work: &Rc<Work>,
         commands: &mut Commands<'_>,
     ) -> Result<Value, Error> {
-        let mut run = || {
-            let interpreter = INTERPRETER.take().map_or_else(Interpreter::new, Ok)?;
-            let before = interpreter.lua.used_memory();
-            interpreter.timer.start(may_be_long, names.len());
-            let result = interpreter.run(self, names, arguments, commands);
-            if interpreter.lua.used_memory() > before + GARBAGE_BYTES_MAX {
-                interpreter.lua.gc_collect()?;
-            }
-            INTERPRETER.set(Some(interpreter));
-            result
+        let mut run =
+            |interpreter: &Interpreter| interpreter.run(self, names, arguments, work, commands);
+        let result = match work.is_on_separate_thread() {
+            // With a new interpreter, the memory that a script needs does not depend on others.
+            true => Interpreter::new().and_then(|interpreter| run(&interpreter)),
+            false => INTERPRETER
+                .take()
+                .map_or_else(Interpreter::new, Ok)
+                .and_then(|interpreter| {
+                    let result = run(&interpreter);
+                    interpreter.collect_garbage()?;
+                    INTERPRETER.set(Some(interpreter));
+                    result
+                }),
         };
-        run().map_err(|error| message_of(&error))
+        result.map_err(|error| {
+            let cause = cause_of(&error);
+            if matches!(cause, mlua::Error::MemoryError(_)) && !work.is_on_separate_thread() {
+                work.must_move.set(true);
+            }
+            message_of(cause)
+        })
     }
 }
 
@@ -214,17 +239,25 @@ impl Interpreter {
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let commands = helpers(&lua)?;
         let library = lua.load(LIBRARY).set_name("=library");
-        let (variables, view) = library.call((&commands, STEP, VALUES_BYTES_MAX))?;
-        let timer = Rc::new(Timer::new());
-        let checked = Rc::clone(&timer);
-        lua.set_interrupt(move |_| checked.step());
+        let (variables, view) = library.call((&commands, STEP, NUMBERS_BYTES_MAX))?;
+        lua.gc_stop();
         Ok(Self {
+            bytes: lua.used_memory(),
             lua,
             variables,
             view,
             commands,
-            timer,
         })
+    }
+
+    fn collect_garbage(&self) -> mlua::Result<()> {
+        if self.lua.used_memory() > self.bytes + GARBAGE_BYTES_MAX {
+            self.variables.raw_set("KEYS", false)?;
+            self.variables.raw_set("ARGV", false)?;
+            self.lua.gc_collect()?;
+            self.lua.gc_stop();
+        }
+        Ok(())
     }
 
     fn run(
@@ -232,11 +265,15 @@ impl Interpreter {
         script: &Script,
         names: &[&[u8]],
         arguments: &[&[u8]],
+        work: &Rc<Work>,
         commands: &mut Commands<'_>,
     ) -> mlua::Result<Value> {
-        let lua = &self.lua;
+        let (lua, counted) = (&self.lua, Rc::clone(work));
+        let step = move || counted.spend(1, 0).map_err(mlua::Error::runtime);
         let strings = |words: &[&[u8]]| {
-            let strings = words.iter().map(|word| lua.create_string(word));
+            let strings = words
+                .iter()
+                .map(|word| step().and_then(|()| lua.create_string(word)));
             lua.create_sequence_from(strings.collect::<mlua::Result<Vec<_>>>()?)
         };
         self.variables.raw_set("KEYS", strings(names)?)?;
@@ -246,8 +283,7 @@ impl Interpreter {
         let script = script.set_environment(self.view.clone()).into_function()?;
         let commands = RefCell::new(commands);
         let call = |words: mlua::Variadic<mlua::Value>| {
-            let mut left = VALUES_BYTES_MAX;
-            let words = words.iter().map(|word| word_of(word, &mut left));
+            let words = words.iter().map(|word| word_of(word, work));
             let words = words.collect::<Result<Vec<_>, _>>()?;
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
             (commands.borrow_mut())(&words)
@@ -266,13 +302,18 @@ impl Interpreter {
                     into_lua(lua, call(words).unwrap_or_else(Value::Error))
                 })?,
             )?;
+            let bytes_max = match work.is_on_separate_thread() {
+                true => MEMORY_BYTES_MAX,
+                false => SERVING_BYTES_MAX,
+            };
             // The limit is only set while the script runs, because it makes every access to the
             // interpreter take twice as long.
-            lua.set_memory_limit(lua.used_memory() + MEMORY_BYTES_MAX)?;
+            lua.set_memory_limit(lua.used_memory() + bytes_max)?;
+            lua.set_interrupt(move |_| step().map(|()| VmState::Continue));
             let result = script.call(());
+            lua.remove_interrupt();
             lua.set_memory_limit(0)?;
-            let mut left = VALUES_BYTES_MAX;
-            from_lua(result?, 0, &mut left)
+            from_lua(result?, 0, work)
         })
     }
 }
@@ -294,17 +335,16 @@ fn helpers(lua: &Lua) -> mlua::Result<Table> {
     Ok(helpers)
 }
 
-/// Subtracts the size of a value from what is left of the limit.
-fn count(value: &mlua::Value, left: &mut usize) -> Result<(), Error> {
+/// Counts a value that is copied out of a script. In Lua, a list that contains the same text many
+/// times needs little memory, but here each element is a copy.
+fn count(value: &mlua::Value, work: &Work) -> Result<(), Error> {
     let length = value.as_string().map_or(0, |text| text.as_bytes().len());
-    let rest = left.checked_sub(length + VALUE_BYTES);
-    *left = rest.ok_or("ERR the values are too large")?;
-    Ok(())
+    work.spend(1, length + VALUE_BYTES)
 }
 
 /// A word of a command that a script calls.
-fn word_of(value: &mlua::Value, left: &mut usize) -> Result<Vec<u8>, Error> {
-    count(value, left)?;
+fn word_of(value: &mlua::Value, work: &Work) -> Result<Vec<u8>, Error> {
+    count(value, work)?;
     match value {
         mlua::Value::String(text) => Ok(text.as_bytes().to_vec()),
         mlua::Value::Integer(number) => Ok(number.to_string().into_bytes()),
@@ -346,10 +386,10 @@ fn into_lua(lua: &Lua, value: Value) -> mlua::Result<mlua::Value> {
 
 /// Converts what a script returns into a reply. As in Redis, numbers lose their fraction, and lists
 /// end at the first nil.
-fn from_lua(value: mlua::Value, depth: usize, left: &mut usize) -> mlua::Result<Value> {
+fn from_lua(value: mlua::Value, depth: usize, work: &Work) -> mlua::Result<Value> {
     /// How deep lists can be nested.
     const DEPTH_MAX: usize = 8;
-    count(&value, left).map_err(mlua::Error::runtime)?;
+    count(&value, work).map_err(mlua::Error::runtime)?;
     Ok(match value {
         mlua::Value::Boolean(true) => Value::Integer(1),
         mlua::Value::Integer(number) => Value::Integer(number),
@@ -357,17 +397,17 @@ fn from_lua(value: mlua::Value, depth: usize, left: &mut usize) -> mlua::Result<
         mlua::Value::Number(number) => Value::Integer(number as i64),
         mlua::Value::String(text) => Value::text(text.as_bytes()),
         mlua::Value::Table(table) => {
-            if let Some(error) = field(&table, "err", left)? {
+            if let Some(error) = field(&table, "err", work)? {
                 return Ok(Value::Error(error));
             }
-            if let Some(status) = field(&table, "ok", left)? {
+            if let Some(status) = field(&table, "ok", work)? {
                 return Ok(Value::Status(status.into()));
             }
             if depth == DEPTH_MAX {
                 return Err(mlua::Error::runtime("ERR the reply is nested too deeply"));
             }
             let values = table.sequence_values::<mlua::Value>();
-            let values = values.map(|value| from_lua(value?, depth + 1, left));
+            let values = values.map(|value| from_lua(value?, depth + 1, work));
             Value::List(values.collect::<mlua::Result<_>>()?)
         }
         _ => Value::Nil,
@@ -376,17 +416,24 @@ fn from_lua(value: mlua::Value, depth: usize, left: &mut usize) -> mlua::Result<
 
 /// The text in a field of a table, if there is any. Line breaks are replaced by spaces, because a
 /// status ends at the first one, and the client would read the rest as another reply.
-fn field(table: &Table, name: &str, left: &mut usize) -> mlua::Result<Option<String>> {
+fn field(table: &Table, name: &str, work: &Work) -> mlua::Result<Option<String>> {
     let Some(text) = table.raw_get::<Option<mlua::LuaString>>(name)? else {
         return Ok(None);
     };
-    count(&mlua::Value::String(text.clone()), left).map_err(mlua::Error::runtime)?;
-    Ok(Some(text.to_string_lossy().replace(['\r', '\n'], " ")))
+    count(&mlua::Value::String(text.clone()), work).map_err(mlua::Error::runtime)?;
+    let text = text.as_bytes();
+    let text = String::from_utf8_lossy(&text[..text.len().min(ERROR_BYTES_MAX)]);
+    Ok(Some(text.replace(['\r', '\n'], " ")))
 }
 
-/// The error reply of a script that failed.
+/// The error reply of a script that failed, without its trace.
 fn message_of(error: &mlua::Error) -> Error {
-    let text = first_line(error);
+    let text = match error {
+        mlua::Error::RuntimeError(text) => text,
+        other => &other.to_string(),
+    };
+    let text = &text[..text.floor_char_boundary(ERROR_BYTES_MAX)];
+    let text = text.lines().next().unwrap_or_default().to_owned();
     // Errors of commands begin with a code, as clients expect.
     let code = text.split(' ').next().unwrap_or_default();
     match !code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase()) {
@@ -395,14 +442,11 @@ fn message_of(error: &mlua::Error) -> Error {
     }
 }
 
-/// The text of an error without the trace of the script.
-fn first_line(error: &mlua::Error) -> String {
-    let text = match error {
-        mlua::Error::CallbackError { cause, .. } => return first_line(cause),
-        mlua::Error::RuntimeError(text) => text.clone(),
-        other => other.to_string(),
-    };
-    text.lines().next().unwrap_or_default().to_owned()
+fn cause_of(error: &mlua::Error) -> &mlua::Error {
+    match error {
+        mlua::Error::CallbackError { cause, .. } => cause_of(cause),
+        error => error,
+    }
 }
 
 #[cfg(test)]
@@ -413,8 +457,7 @@ mod tests {
     fn status_that_a_script_returns_is_one_line() {
         let lua = Lua::new();
         let status = lua.create_table_from([("ok", "a\r\n+b")]).unwrap();
-        let mut left = VALUES_BYTES_MAX;
-        let reply = from_lua(mlua::Value::Table(status), 0, &mut left).unwrap();
+        let reply = from_lua(mlua::Value::Table(status), 0, &Work::on_separate_thread()).unwrap();
         assert_eq!(reply, Value::Status("a  +b".into()));
     }
 
@@ -422,12 +465,12 @@ mod tests {
     fn size_of_a_reply_includes_its_statuses_and_errors() {
         for name in ["ok", "err"] {
             let lua = Lua::new();
-            let text = "a".repeat(VALUES_BYTES_MAX / 2);
+            let text = "a".repeat(3 << 20);
             let status = lua.create_table_from([(name, text)]).unwrap();
             // In Lua, this list contains the text only once.
             let list = lua.create_sequence_from([status.clone(), status]).unwrap();
-            let mut left = VALUES_BYTES_MAX;
-            let error = from_lua(mlua::Value::Table(list), 0, &mut left).unwrap_err();
+            let error =
+                from_lua(mlua::Value::Table(list), 0, &Work::on_separate_thread()).unwrap_err();
             assert!(error.to_string().contains("too large"), "{error}");
         }
     }

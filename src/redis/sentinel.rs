@@ -81,7 +81,7 @@ impl Server {
                 if let (Some(old), Some(new)) = (old, new) {
                     let (old, new) = (old.shown(' '), new.shown(' '));
                     let text = format!("{MASTER} {old} {new}");
-                    self.subscriptions.publish(SWITCH, text.as_bytes());
+                    self.subscriptions.publish(SWITCH, &text);
                 }
             }
             let pause = ASK_EVERY[usize::from(self.knows_all())];

@@ -1,7 +1,7 @@
 //! Commands on sorted sets, in which libraries keep the holders of semaphores and the time at which
 //! each of them expires.
 
-use super::collections::{FULL, change, look};
+use super::collections::{FULL, change, items, look};
 use super::data::Sorted;
 use super::keys::{Reply, SYNTAX, count, number, range_of};
 use super::transaction::Transaction;
@@ -50,10 +50,14 @@ pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
         return Err(SYNTAX.into());
     }
     let has = |name: &[u8]| options.iter().any(|option| option == name);
-    change(keys, words[1], |set: &mut Sorted| {
+    let pairs = pairs
+        .iter()
+        .map(|[score, member]| Ok((score_of(score)?, member)));
+    let pairs = pairs.collect::<Result<Vec<_>, Error>>()?;
+    change(keys, words, |set: &mut Sorted| {
         let (mut added, mut changed) = (0, 0);
-        for [score, member] in pairs {
-            let (new, old) = (score_of(score)?, set.score(member));
+        for (new, member) in pairs {
+            let old = set.score(member);
             let is_refused = match old {
                 None => has(b"xx"),
                 Some(old) => has(b"nx") || (has(b"gt") && new <= old) || (has(b"lt") && new >= old),
@@ -70,7 +74,7 @@ pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 
 pub(super) fn zincrby(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let difference = score_of(words[2])?;
-    change(keys, words[1], |set: &mut Sorted| {
+    change(keys, words, |set: &mut Sorted| {
         let new = set.score(words[3]).unwrap_or_default() + difference;
         if new.is_nan() {
             return Err("ERR resulting score is not a number (NaN)".into());
@@ -81,7 +85,7 @@ pub(super) fn zincrby(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn zrem(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |set: &mut Sorted| {
+    change(keys, words, |set: &mut Sorted| {
         let before = set.0.len();
         set.0.retain(|(member, _)| !words[2..].contains(&&**member));
         Ok(count(before - set.0.len()))
@@ -89,12 +93,12 @@ pub(super) fn zrem(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn zscore(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let set: Sorted = look(keys, words[1])?.unwrap_or_default();
+    let set: &Sorted = items(keys, words)?;
     Ok(set.score(words[2]).map_or(Value::Nil, Value::Score))
 }
 
 pub(super) fn zrank(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let set: Sorted = look(keys, words[1])?.unwrap_or_default();
+    let set: &Sorted = items(keys, words)?;
     let place = set.0.iter().position(|(member, _)| member == words[2]);
     Ok(place.map_or(Value::Nil, count))
 }
@@ -105,7 +109,7 @@ pub(super) fn zcard(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 
 pub(super) fn zcount(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let (from, to) = (bound(words[2])?, bound(words[3])?);
-    let Some(set) = look::<Sorted>(keys, words[1])? else {
+    let Some(set) = look::<Sorted>(keys, words)? else {
         return Ok(Value::Integer(FULL));
     };
     let scores = set.0.iter().map(|(_, score)| *score);
@@ -133,10 +137,10 @@ fn is_between(score: f64, from: Bound, to: Bound) -> bool {
 
 pub(super) fn zremrangebyscore(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let (from, to) = (bound(words[2])?, bound(words[3])?);
-    if look::<Sorted>(keys, words[1])?.is_none() {
+    if look::<Sorted>(keys, words)?.is_none() {
         return Ok(Value::Integer(0));
     }
-    change(keys, words[1], |set: &mut Sorted| {
+    change(keys, words, |set: &mut Sorted| {
         let before = set.0.len();
         set.0.retain(|(_, score)| !is_between(*score, from, to));
         Ok(count(before - set.0.len()))
@@ -144,7 +148,7 @@ pub(super) fn zremrangebyscore(keys: &mut Transaction<'_>, words: &[&[u8]]) -> R
 }
 
 pub(super) fn zremrangebyrank(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words[1], |set: &mut Sorted| {
+    change(keys, words, |set: &mut Sorted| {
         let range = range_of(words[2], words[3], set.0.len())?;
         Ok(count(set.0.drain(range).count()))
     })
@@ -200,7 +204,7 @@ fn range(keys: &mut Transaction<'_>, words: &[&[u8]], mut range: Range) -> Reply
             _ => return Err(SYNTAX.into()),
         }
     }
-    let mut members = look::<Sorted>(keys, words[1])?.unwrap_or_default().0;
+    let mut members: Vec<_> = items::<Sorted>(keys, words)?.0.iter().collect();
     if range.is_reverse {
         members.reverse();
     }
@@ -217,7 +221,7 @@ fn range(keys: &mut Transaction<'_>, words: &[&[u8]], mut range: Range) -> Reply
     let (skipped, most) = range.limit.unwrap_or((0, usize::MAX));
     let members = members.into_iter().skip(skipped).take(most);
     Ok(match range.with_scores {
-        true => Value::Scored(members.collect()),
-        false => Value::List(members.map(|(member, _)| Value::Text(member)).collect()),
+        true => Value::Scored(members.cloned().collect()),
+        false => Value::List(members.map(|(member, _)| Value::text(member)).collect()),
     })
 }

@@ -1,52 +1,67 @@
 //! Clients that wait for something: for the messages of other clients, or until a key has changed.
 //!
 //! A message is part of the operation that publishes it, so every node gets it when it applies that
-//! operation. One task for each node passes messages on to the connections that have subscribed.
+//! operation. One message can have many thousands of subscriptions. So each access token has a task
+//! that passes messages on to its connections, and uses the time of that token.
 //!
-//! **No message is lost without notice.** If a client reads too slowly, or the node has skipped
-//! operations with a snapshot, the connection is closed. Libraries then connect again, and look at
-//! their locks before they wait.
+//! **No message is lost without notice.** If a client or its token is too slow, or the node has
+//! skipped operations with a snapshot, the connection is closed. Libraries then connect again, and
+//! look at their locks before they wait.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use lockring_core::What;
 use parking_lot::Mutex;
+use patricia_tree::PatriciaMap;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::data::bytes_of;
+use crate::access::{Budget, Tenant};
 use crate::service::AppliedEvents;
+use crate::step::{Steps, measured};
 
 /// The memory that the unread messages of a connection can use.
-const UNREAD_BYTES_MAX: usize = 64 * 1024;
+pub(super) const UNREAD_BYTES_MAX: usize = 64 * 1024;
 /// Bytes that each message counts in addition to its texts.
 const MESSAGE_BYTES: usize = 64;
+/// The same for a subscription, whose name is stored twice.
+const TOPIC_BYTES: usize = 512;
+/// Messages that can wait for the task of an access token.
+const QUEUED_MAX: usize = 4096;
 
-/// What a connection can wait for: its kind, and a name.
-pub(super) type Topic = (Kind, String);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// What a connection can wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Messages on a channel.
     Channel,
-    /// Messages on all channels with this prefix.
+    /// Messages on all channels with a prefix.
     Prefix,
-    /// A change of the lock with this name.
+    /// A change of a lock.
     Key,
 }
 
-/// What has happened.
+#[derive(Debug)]
+pub(super) struct Message {
+    /// Its channel, or the lock that has changed.
+    pub(super) name: Box<str>,
+    /// `None` for a change of a lock.
+    pub(super) text: Option<Vec<u8>>,
+}
+
+/// A message, and the subscription that it is for.
 #[derive(Clone, Debug)]
-pub(super) enum Notice {
-    Message {
-        topic: Topic,
-        channel: Arc<str>,
-        text: Arc<[u8]>,
-    },
-    KeyChanged,
+pub(super) struct Notice {
+    pub(super) message: Arc<Message>,
+    pub(super) kind: Kind,
+    /// The subscription is for so many bytes of the message's name.
+    length: usize,
 }
 
 /// The notices that a connection has not read yet.
@@ -58,23 +73,52 @@ pub(super) struct Inbox {
 
 #[derive(Debug, Default)]
 struct Unread {
-    notices: VecDeque<Notice>,
+    notices: Vec<Notice>,
     bytes: usize,
     /// Whether notices are missing.
     has_gap: bool,
 }
 
-/// The connections that wait at this node: a table for each [`Kind`].
+/// The access tokens whose clients wait at this node.
 #[derive(Debug, Default)]
-pub(super) struct Subscriptions(Mutex<[BTreeMap<String, Vec<Arc<Inbox>>>; 3]>);
+pub(super) struct Subscriptions(Mutex<Vec<Weak<Group>>>);
+
+/// The connections of one access token. It exists as long as one of them refers to it.
+#[derive(Debug)]
+pub(super) struct Group {
+    tenant: Tenant,
+    topics: Arc<Topics>,
+    /// `None` only wakes the task.
+    queue: mpsc::Sender<Option<Arc<Message>>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug, Default)]
+struct Topics {
+    tables: Mutex<Tables>,
+    /// Whether the task has missed messages.
+    has_gap: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Tables {
+    /// For each [`Kind`], who has subscribed to a name.
+    by_name: [HashMap<String, Inboxes>; 3],
+    /// The names of [`Kind::Prefix`].
+    prefixes: PatriciaMap<()>,
+}
+
+/// Inboxes by their addresses.
+type Inboxes = BTreeMap<usize, Arc<Inbox>>;
 
 /// What one connection waits for.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     pub(super) inbox: Arc<Inbox>,
-    pub(super) topics: BTreeSet<Topic>,
-    /// Counts a connection with subscriptions for the limits of its access token.
-    pub(super) permit: Option<OwnedSemaphorePermit>,
+    group: Option<Arc<Group>>,
+    names: [BTreeSet<String>; 3],
+    /// The memory for its subscriptions.
+    pub(super) bytes: usize,
 }
 
 /// A request that waits for an item in one of its lists.
@@ -84,50 +128,33 @@ pub(super) struct Pop {
     pub(super) deadline: Option<Instant>,
 }
 
+impl Notice {
+    /// The name of the subscription.
+    pub(super) fn topic(&self) -> &str {
+        &self.message.name[..self.length]
+    }
+}
+
 impl Inbox {
-    /// Waits for the next notice. `None` if some are missing.
-    pub(super) async fn next(&self) -> Option<Notice> {
-        loop {
-            {
-                let mut unread = self.unread.lock();
-                if unread.has_gap {
-                    return None;
-                }
-                if let Some(notice) = unread.notices.pop_front() {
-                    unread.bytes -= notice.size();
-                    return Some(notice);
-                }
-            }
-            self.arrived.notified().await;
-        }
+    /// Waits for notices. `None` if some are missing.
+    pub(super) async fn next(&self) -> Option<Vec<Notice>> {
+        self.arrived.notified().await;
+        let mut unread = self.unread.lock();
+        (!unread.has_gap).then(|| std::mem::take(&mut *unread).notices)
     }
 
-    fn add(&self, notice: Notice) {
-        {
-            let mut unread = self.unread.lock();
-            if unread.has_gap {
-                return;
-            }
-            unread.bytes += notice.size();
-            unread.notices.push_back(notice);
+    fn add(&self, notice: &Notice) {
+        let mut unread = self.unread.lock();
+        let Message { name, text } = &*notice.message;
+        // A connection only needs to wake up for a change.
+        if let Some(text) = text.as_ref().filter(|_| !unread.has_gap) {
+            unread.bytes += MESSAGE_BYTES + name.len() + text.len();
+            unread.notices.push(notice.clone());
             if unread.bytes > UNREAD_BYTES_MAX {
-                unread.has_gap = true;
-                unread.notices.clear();
+                (unread.has_gap, unread.notices) = (true, Vec::new());
             }
         }
         self.arrived.notify_one();
-    }
-
-    /// Removes the messages of a topic, because the client has ended its subscription. It could
-    /// take them for replies.
-    fn forget(&self, ended: &Topic) {
-        let mut unread = self.unread.lock();
-        let is_kept = |notice: &Notice| match notice {
-            Notice::Message { topic, .. } => topic != ended,
-            Notice::KeyChanged => true,
-        };
-        unread.notices.retain(is_kept);
-        unread.bytes = unread.notices.iter().map(Notice::size).sum();
     }
 
     /// Ends the messages. The connection is then closed.
@@ -137,139 +164,251 @@ impl Inbox {
     }
 }
 
-impl Notice {
-    fn size(&self) -> usize {
-        match self {
-            Self::Message { channel, text, .. } => MESSAGE_BYTES + channel.len() + text.len(),
-            Self::KeyChanged => MESSAGE_BYTES,
+impl Waiting {
+    pub(super) fn names(&self, kind: Kind) -> &BTreeSet<String> {
+        &self.names[kind as usize]
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// Prepares the connection to wait with this access token.
+    pub(super) fn join(&mut self, all: &Subscriptions, tenant: &Tenant, budget: &Budget) {
+        if !self.group.as_ref().is_some_and(|it| it.tenant.is(tenant)) {
+            self.leave();
+            self.group = Some(all.group_of(tenant, budget));
+        }
+    }
+
+    fn leave(&mut self) {
+        for kind in [Kind::Channel, Kind::Prefix, Kind::Key] {
+            self.remove_all(kind);
+        }
+    }
+
+    /// Adds a subscription, after [`Self::join`].
+    pub(super) fn add(&mut self, kind: Kind, name: &str) {
+        if let Some(group) = &self.group
+            && self.names[kind as usize].insert(name.to_owned())
+        {
+            self.bytes += TOPIC_BYTES + 2 * name.len();
+            let Tables { by_name, prefixes } = &mut *group.topics.tables.lock();
+            let inboxes = by_name[kind as usize].entry(name.to_owned()).or_default();
+            if kind == Kind::Prefix && inboxes.is_empty() {
+                prefixes.insert(name, ());
+            }
+            inboxes.insert(Arc::as_ptr(&self.inbox).addr(), Arc::clone(&self.inbox));
+        }
+    }
+
+    pub(super) fn remove(&mut self, kind: Kind, name: &str) {
+        let name = self.names[kind as usize].take(name);
+        self.unsubscribe(kind, name);
+    }
+
+    pub(super) fn remove_all(&mut self, kind: Kind) {
+        let names = std::mem::take(&mut self.names[kind as usize]);
+        self.unsubscribe(kind, names);
+    }
+
+    fn unsubscribe(&mut self, kind: Kind, names: impl IntoIterator<Item = String>) {
+        let Some(group) = &self.group else { return };
+        let Tables { by_name, prefixes } = &mut *group.topics.tables.lock();
+        let table = &mut by_name[kind as usize];
+        for name in names {
+            self.bytes -= TOPIC_BYTES + 2 * name.len();
+            let inboxes = table.get_mut(&name).expect("it was added");
+            inboxes.remove(&Arc::as_ptr(&self.inbox).addr());
+            if inboxes.is_empty() {
+                table.remove(&name);
+                if kind == Kind::Prefix {
+                    prefixes.remove(&name);
+                }
+            }
         }
     }
 }
 
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
 impl Subscriptions {
-    /// Adds a topic to what a connection waits for.
-    pub(super) fn add(&self, waiting: &mut Waiting, topic: Topic) {
-        if waiting.topics.insert(topic.clone()) {
-            let (kind, name) = topic;
-            let inboxes = &mut self.0.lock()[kind as usize];
-            let inboxes = inboxes.entry(name).or_default();
-            inboxes.push(Arc::clone(&waiting.inbox));
-        }
+    fn groups(&self) -> Vec<Arc<Group>> {
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    pub(super) fn remove(&self, waiting: &mut Waiting, topic: &Topic) {
-        if !waiting.topics.remove(topic) {
-            return;
-        }
-        let (kind, name) = topic;
+    fn group_of(&self, tenant: &Tenant, budget: &Budget) -> Arc<Group> {
         let mut all = self.0.lock();
-        let all = &mut all[*kind as usize];
-        if let Some(inboxes) = all.get_mut(name) {
-            inboxes.retain(|inbox| !Arc::ptr_eq(inbox, &waiting.inbox));
-            if inboxes.is_empty() {
-                all.remove(name);
-            }
+        all.retain(|group| group.strong_count() > 0);
+        let mut groups = all.iter().filter_map(Weak::upgrade);
+        if let Some(group) = groups.find(|group| group.tenant.is(tenant)) {
+            return group;
         }
-        waiting.inbox.forget(topic);
-    }
-
-    pub(super) fn remove_all(&self, waiting: &mut Waiting) {
-        for topic in waiting.topics.clone() {
-            self.remove(waiting, &topic);
-        }
+        let (topics, budget) = (Arc::<Topics>::default(), budget.for_task());
+        let (queue, messages) = mpsc::channel(QUEUED_MAX);
+        let group = Arc::new(Group {
+            tenant: tenant.clone(),
+            topics: Arc::clone(&topics),
+            queue,
+            _task: AbortOnDropHandle::new(tokio::spawn(measured(async move {
+                budget.run(pin!(topics.deliver(messages, &budget))).await;
+            }))),
+        });
+        all.push(Arc::downgrade(&group));
+        group
     }
 
     /// Passes on what happens until the node stops.
     pub(super) async fn follow(&self, mut applied: Receiver<Arc<AppliedEvents>>) {
+        let mut steps = Steps::default();
         loop {
             match applied.recv().await {
-                Ok(applied) if applied.gap => self.report_gap(),
-                Ok(applied) => self.pass_on(&applied),
-                Err(RecvError::Lagged(_)) => self.report_gap(),
+                Ok(applied) if !applied.gap => self.pass_on(&applied, &mut steps).await,
+                Ok(_) | Err(RecvError::Lagged(_)) => self.groups().iter().for_each(|it| it.miss()),
                 Err(RecvError::Closed) => return,
             }
         }
     }
 
-    fn pass_on(&self, applied: &AppliedEvents) {
-        let all = self.0.lock();
-        let waits = &all[Kind::Key as usize];
-        if !waits.is_empty() {
-            for event in &applied.events {
-                if let What::Granted { lock, .. } | What::ValueSet { lock, .. } = &event.what {
-                    let inboxes = waits.get(lock.as_str()).into_iter().flatten();
-                    inboxes.for_each(|inbox| inbox.add(Notice::KeyChanged));
+    async fn pass_on(&self, applied: &AppliedEvents, steps: &mut Steps) {
+        for group in self.groups() {
+            if !group.topics.tables.lock().by_name[Kind::Key as usize].is_empty() {
+                for event in &applied.events {
+                    if let What::Granted { lock, .. } | What::ValueSet { lock, .. } = &event.what {
+                        steps.run(|| group.offer(lock.as_str(), None)).await;
+                    }
                 }
             }
-        }
-        drop(all);
-        for message in &applied.messages {
-            self.publish(message.channel.as_str(), &bytes_of(&message.text));
+            for message in &applied.messages {
+                let (channel, text) = (message.channel.as_str(), Some(&*message.text));
+                steps.run(|| group.offer(channel, text)).await;
+            }
         }
     }
 
     /// Passes a message on to the clients of this node.
-    pub(super) fn publish(&self, channel: &str, text: &[u8]) {
-        let (shared, text): (Arc<str>, Arc<[u8]>) = (channel.into(), text.into());
-        let all = self.0.lock();
-        let prefixes = match all[Kind::Prefix as usize].is_empty() {
-            true => "",
-            false => channel,
+    pub(super) fn publish(&self, channel: &str, text: &str) {
+        let groups = self.groups();
+        groups.iter().for_each(|it| it.offer(channel, Some(text)));
+    }
+}
+
+impl Group {
+    /// Queues a message or a change, if a connection waits for it.
+    fn offer(&self, name: &str, text: Option<&str>) {
+        let is_wanted = {
+            let Tables { by_name, prefixes } = &*self.topics.tables.lock();
+            let [channels, _, keys] = by_name;
+            let has_prefix = || prefixes.common_prefixes(name.as_bytes()).next().is_some();
+            match text {
+                Some(_) => channels.contains_key(name) || has_prefix(),
+                None => keys.contains_key(name),
+            }
         };
-        let prefixes = prefixes.char_indices().map(|(at, _)| &channel[..at]);
-        let prefixes = prefixes.chain([channel]).map(|name| (Kind::Prefix, name));
-        for (kind, name) in [(Kind::Channel, channel)].into_iter().chain(prefixes) {
-            for inbox in all[kind as usize].get(name).into_iter().flatten() {
-                inbox.add(Notice::Message {
-                    topic: (kind, name.to_owned()),
-                    channel: Arc::clone(&shared),
-                    text: Arc::clone(&text),
-                });
+        if is_wanted {
+            let (name, text) = (name.into(), text.map(bytes_of));
+            let queued = self.queue.try_send(Some(Arc::new(Message { name, text })));
+            queued.unwrap_or_else(|_| self.miss());
+        }
+    }
+
+    /// Tells the task that it has missed messages.
+    fn miss(&self) {
+        self.topics.has_gap.store(true, Ordering::Release);
+        // If the queue is full, the task will run anyway.
+        let _ = self.queue.try_send(None);
+    }
+}
+
+impl Topics {
+    /// The task of a group.
+    async fn deliver(&self, mut queue: mpsc::Receiver<Option<Arc<Message>>>, budget: &Budget) {
+        while let Some(message) = queue.recv().await {
+            if self.has_gap.swap(false, Ordering::Acquire) {
+                while queue.try_recv().is_ok() {}
+                self.report_gap();
+                continue;
+            }
+            for notice in message.map(|it| self.notices(&it)).unwrap_or_default() {
+                budget.step().await;
+                for inbox in self.inboxes(&notice) {
+                    inbox.add(&notice);
+                }
             }
         }
     }
 
+    /// The inboxes for a notice. They are copied, so that other threads wait less for the tables.
+    fn inboxes(&self, notice: &Notice) -> Vec<Arc<Inbox>> {
+        let table = &self.tables.lock().by_name[notice.kind as usize];
+        let inboxes = table.get(notice.topic()).into_iter();
+        inboxes.flat_map(Inboxes::values).cloned().collect()
+    }
+
+    /// A notice for each subscription that may want the message.
+    fn notices(&self, message: &Arc<Message>) -> Vec<Notice> {
+        let (name, notice) = (message.name.as_bytes(), |kind, length| Notice {
+            message: Arc::clone(message),
+            kind,
+            length,
+        });
+        if message.text.is_none() {
+            return vec![notice(Kind::Key, name.len())];
+        }
+        let table = &self.tables.lock().prefixes;
+        let prefixes = table.common_prefixes(name);
+        let prefixes = prefixes.map(|(prefix, _)| notice(Kind::Prefix, prefix.len()));
+        let channel = notice(Kind::Channel, name.len());
+        [channel].into_iter().chain(prefixes).collect()
+    }
+
     /// Closes the connections that may have missed messages. Those that wait for a key look again.
     fn report_gap(&self) {
-        let [channels, prefixes, keys] = &*self.0.lock();
+        let [channels, prefixes, keys] = &self.tables.lock().by_name;
         let messages = channels.values().chain(prefixes.values()).flatten();
-        messages.for_each(|inbox| inbox.lose());
+        messages.for_each(|(_, inbox)| inbox.lose());
         let keys = keys.values().flatten();
-        keys.for_each(|inbox| inbox.add(Notice::KeyChanged));
+        keys.for_each(|(_, inbox)| inbox.arrived.notify_one());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
     use super::*;
 
-    #[test]
-    fn no_message_arrives_after_the_end_of_a_subscription() {
-        let (all, mut waiting) = (Subscriptions::default(), Waiting::default());
-        let topics = [
-            (Kind::Channel, "a/1".to_owned()),
-            (Kind::Prefix, "a/".to_owned()),
-        ];
-        for topic in topics.clone() {
-            all.add(&mut waiting, topic);
-        }
-        all.publish("a/1", b"free");
-        all.remove(&mut waiting, &topics[0]);
-        let next = waiting.inbox.next().now_or_never();
-        assert!(matches!(next, Some(Some(Notice::Message { topic, .. })) if topic == topics[1]));
-        assert!(waiting.inbox.next().now_or_never().is_none());
+    fn subscriber(all: &Subscriptions, tenant: &Tenant, kind: Kind, name: &str) -> Waiting {
+        let mut waiting = Waiting::default();
+        waiting.join(all, tenant, &Budget::new(&Arc::default()));
+        waiting.add(kind, name);
+        waiting
     }
 
-    #[test]
-    fn slow_reader_loses_its_connection_and_no_memory_is_kept() {
-        let (all, mut waiting) = (Subscriptions::default(), Waiting::default());
-        all.add(&mut waiting, (Kind::Channel, "a".to_owned()));
+    #[tokio::test]
+    async fn slow_reader_loses_its_connection_and_no_memory_is_kept() {
+        let (all, tenant) = (Subscriptions::default(), Tenant::default());
+        let slow = subscriber(&all, &tenant, Kind::Prefix, "a");
+        let last = subscriber(&all, &tenant, Kind::Channel, "b");
         for _ in 0..UNREAD_BYTES_MAX / 1000 + 1 {
-            all.publish("a", &[0; 1000]);
+            all.publish("a1", &"x".repeat(1000));
         }
-        assert!(waiting.inbox.next().now_or_never().unwrap().is_none());
-        assert!(waiting.inbox.unread.lock().notices.is_empty());
+        all.publish("b", "");
+        assert_eq!(last.inbox.next().await.unwrap()[0].topic(), "b");
+        assert!(slow.inbox.next().await.is_none());
+        assert!(slow.inbox.unread.lock().notices.is_empty());
+    }
+
+    #[tokio::test]
+    async fn token_that_gets_too_many_messages_does_not_affect_another() {
+        let all = Subscriptions::default();
+        let flooded = subscriber(&all, &Tenant::default(), Kind::Channel, "a");
+        let other = subscriber(&all, &Tenant::default(), Kind::Channel, "b");
+        (0..=QUEUED_MAX).for_each(|_| all.publish("a", ""));
+        all.publish("b", "free");
+        assert!(flooded.inbox.next().await.is_none());
+        assert_eq!(other.inbox.next().await.unwrap().len(), 1);
     }
 }

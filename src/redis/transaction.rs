@@ -3,8 +3,8 @@
 //! Commands see the keys as they have changed them. When the request has run, [`super::commit`]
 //! makes the changes.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
+use std::rc::Rc;
 use std::time::SystemTime;
 
 use lockring_core::{
@@ -12,7 +12,8 @@ use lockring_core::{
 };
 
 use super::data::{Data, text_of};
-use super::value::Error;
+use super::value::{Error, VALUE_BYTES};
+use super::work::{COMMAND_STEPS, Work};
 use crate::access::{AccessError, AccessScope, Caller};
 use crate::config::Permission;
 use crate::service::ServiceError;
@@ -24,8 +25,7 @@ pub(super) const SWITCH: &str = "+switch-master";
 /// The most messages that a request can publish.
 const MESSAGES_MAX: usize = 16;
 
-/// The error of a request that runs for too long.
-pub(super) const TAKES_LONG: &str = "ERR the script takes too long";
+pub(super) const REVOKED: &str = "ERR an operator has revoked the lock: release it";
 
 /// A client, as its requests on keys need it.
 #[derive(Clone, Debug, Default)]
@@ -38,10 +38,18 @@ pub(super) struct Client {
 
 impl Client {
     /// The name of the lock for a key.
-    pub(super) fn lock_name<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(super) fn lock_name(&self, key: &[u8]) -> Result<LockName, Error> {
         match self.database {
-            0 => Cow::Borrowed(key),
-            database => Cow::Owned([format!("db{database}:").as_bytes(), key].concat()),
+            0 => name_of(key),
+            _ => name_of(&[self.prefix().as_bytes(), key].concat()),
+        }
+    }
+
+    /// What the names of its locks have before the key.
+    pub(super) fn prefix(&self) -> String {
+        match self.database {
+            0 => String::new(),
+            database => format!("db{database}:"),
         }
     }
 }
@@ -59,8 +67,8 @@ pub(super) struct Transaction<'a> {
     /// Whether the request has read something that is wrong in an old state, although no key has
     /// changed since, such as the remaining time of a key.
     pub(super) needs_fresh: bool,
-    /// Whether the request may run for long, because it has waited for its turn.
-    pub(super) has_turn: bool,
+    pub(super) is_script: bool,
+    pub(super) work: Rc<Work>,
     pub(super) keys: BTreeMap<LockName, Entry>,
     pub(super) messages: Vec<Message>,
 }
@@ -121,10 +129,12 @@ impl Transaction<'_> {
     /// text that no client uses as one.
     pub(super) fn token(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let entry = self.entry(key)?;
-        Ok(entry.data.as_ref().map(|data| match data {
+        let token = entry.data.as_ref().map(|data| match data {
             Data::Text(token) => token.clone(),
             _ => held_otherwise(entry.found.as_ref()),
-        }))
+        });
+        self.work.spend(1, token.as_ref().map_or(0, Vec::len))?;
+        Ok(token)
     }
 
     /// Milliseconds until a key expires. `None` if it never does, or does not exist.
@@ -170,12 +180,16 @@ impl Transaction<'_> {
     /// The fence of the lock. Fails if the request has acquired the lock or changed its token,
     /// because the lock then gets a new fence when the changes are committed.
     pub(super) fn fence(&mut self, key: &[u8]) -> Result<Option<u64>, Error> {
+        let work = Rc::clone(&self.work);
         let entry = self.entry(key)?;
         let Some(data) = &entry.data else {
             return Ok(None);
         };
         let found = entry.found.as_ref();
         let before = found.and_then(|found| found.value.as_deref());
+        if entry.is_changed {
+            work.spend(data.items(), before.map_or(0, str::len))?;
+        }
         if entry.is_changed && before.is_none_or(|value| data.has_new_holder(&Data::decode(value)))
         {
             return Err(
@@ -194,6 +208,20 @@ impl Transaction<'_> {
         }
         entry.data = Some(data);
         Ok(())
+    }
+
+    /// Lets `change` replace what a key contains. The commit finds out whether that has changed it.
+    pub(super) fn change<T>(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(&mut Option<Data>) -> T,
+    ) -> Result<T, Error> {
+        let entry = self.entry(key)?;
+        if entry.data.is_none() {
+            entry.expiry = Expiry::Never;
+        }
+        entry.is_changed = true;
+        Ok(change(&mut entry.data))
     }
 
     /// As [`Self::set`], for a counter.
@@ -220,7 +248,8 @@ impl Transaction<'_> {
     /// Publishes a message when the changes are committed. A channel is protected like the lock
     /// with its name.
     pub(super) fn publish(&mut self, channel: &[u8], text: &[u8]) -> Result<(), Error> {
-        let text = text_of(text);
+        // A text that is too long stays so.
+        let text = text_of(&text[..text.len().min(limits::VALUE_BYTES_MAX + 1)]);
         if text.len() > limits::VALUE_BYTES_MAX || self.messages.len() == MESSAGES_MAX {
             let most = limits::VALUE_BYTES_MAX;
             return Err(format!(
@@ -252,19 +281,21 @@ impl Transaction<'_> {
             return Err("ERR the lock is in its delay, or held through another protocol".into());
         }
         if found.is_some_and(|key| key.is_revoked) {
-            return Err("ERR an operator has revoked the lock: release it".into());
+            return Err(REVOKED.into());
         }
         entry.is_changed = true;
         Ok(entry)
     }
 
     fn entry(&mut self, key: &[u8]) -> Result<&mut Entry, Error> {
-        let name = self.client.lock_name(key);
-        self.look_up(&name_of(&name)?)
+        self.look_up(&self.client.lock_name(key)?)
     }
 
     fn look_up(&mut self, name: &LockName) -> Result<&mut Entry, Error> {
         if !self.keys.contains_key(name) {
+            if self.keys.len() == limits::KEYS_PER_REQUEST_MAX {
+                return Err(too_many_keys());
+            }
             let on = AccessScope::Lock(name.as_str());
             let tenant = &self.caller.tenant;
             // The permission `lock` is enough, because a holder needs to read its own lock.
@@ -277,6 +308,12 @@ impl Transaction<'_> {
                 Some(value) => Data::decode(value),
                 None => Data::Text(held_otherwise(Some(key))),
             });
+            let items = data.as_ref().map_or(0, Data::items);
+            let stored = found
+                .as_ref()
+                .map_or(0, |key| key.version.value_bytes as usize);
+            self.work
+                .spend(COMMAND_STEPS + items, stored + items * VALUE_BYTES)?;
             let entry = Entry {
                 found,
                 data,
@@ -307,6 +344,11 @@ impl Transaction<'_> {
             _ => self.is_fresh && self.caller.service.view(is_unchanged),
         }
     }
+}
+
+pub(super) fn too_many_keys() -> Error {
+    let most = limits::KEYS_PER_REQUEST_MAX;
+    format!("ERR a request can have at most {most} keys")
 }
 
 fn name_of(key: &[u8]) -> Result<LockName, Error> {

@@ -7,6 +7,9 @@ use lockring_cache::resp::Replies;
 /// The error reply of a request.
 pub(super) type Error = String;
 
+/// Bytes that each value counts in addition to its text.
+pub(super) const VALUE_BYTES: usize = 32;
+
 /// A reply.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Value {
@@ -36,6 +39,25 @@ impl Value {
 
     pub(super) fn flag(is: bool) -> Self {
         Self::Integer(i64::from(is))
+    }
+
+    /// About how much memory it takes.
+    pub(super) fn size(&self) -> usize {
+        let of_member = |member: &Vec<u8>| VALUE_BYTES + member.len();
+        let inside = match self {
+            Self::Nil | Self::NilList | Self::Integer(_) | Self::Score(_) => 0,
+            Self::Text(bytes) => bytes.len(),
+            Self::Status(text) => text.len(),
+            Self::Error(text) => text.len(),
+            Self::List(values) => values.iter().map(Self::size).sum(),
+            Self::Map(pairs) => pairs.iter().map(|(a, b)| a.size() + b.size()).sum(),
+            Self::Set(members) => members.iter().map(of_member).sum(),
+            Self::Scored(members) => members
+                .iter()
+                .map(|(it, _)| VALUE_BYTES + of_member(it))
+                .sum(),
+        };
+        VALUE_BYTES + inside
     }
 
     pub(super) fn write_to(&self, replies: &mut Replies<'_>) {

@@ -46,8 +46,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to finish open requests if the parent process has exited. It has started the other
 /// nodes, too, so they also stop, and without a majority, the requests cannot finish.
 const ORPHAN_TIMEOUT: Duration = Duration::from_millis(200);
-/// Maximum number of event streams.
-const STREAMS_MAX: usize = 8192;
 /// Time between two measurements of the free disk space.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time to transfer leadership during a shutdown.
@@ -368,6 +366,7 @@ fn raft_settings(cluster: &ClusterConfig, node: &NodeConfig) -> RaftSettings {
         snapshot_entries: every_entries,
         kept_entries: every_entries / 10,
         outcomes_max: cluster.outcomes_max,
+        stored_bytes_max: node.limits.stored_bytes_max,
         ..RaftSettings::default()
     }
 }
@@ -402,7 +401,6 @@ fn settings(cluster: &ClusterConfig, history: &Arc<History>, disk: Arc<DiskSpace
         ttl_default: ttl(cluster.ttl_ms_default),
         poll_window: POLL_WINDOW,
         history: Some(Arc::clone(history)),
-        streams_max: STREAMS_MAX,
         disk: Some(disk),
     }
 }

@@ -182,15 +182,14 @@ impl AcquireCall<'_> {
             quotas: self.allowance.quotas,
             op: Op::Acquire(self.acquire.clone()),
         };
-        let service = self.service.clone();
+        let (service, allowance) = (self.service.clone(), self.allowance.clone());
         let is_new = std::mem::take(&mut self.is_new);
-        let proposal = async move { service.propose(command, is_new).await };
+        let proposal = async move { service.propose(&allowance, command, is_new).await };
         self.stage = Stage::Proposed(Box::pin(proposal));
         let Stage::Proposed(proposal) = &mut self.stage else {
             unreachable!("the line before sets it")
         };
         let reply = proposal.await;
-        self.allowance.room = None;
         self.stage = Stage::Done;
         Ok(reply?)
     }
@@ -293,8 +292,8 @@ impl AcquireCall<'_> {
             return None;
         }
         let (service, acquire, keyed) = (self.service.clone(), self.acquire.clone(), self.keyed);
-        let inner = &self.service.inner;
-        let undo = async move { service.undo(stage, acquire, keyed).await };
+        let (inner, allowance) = (&self.service.inner, self.allowance.clone());
+        let undo = async move { service.undo(&allowance, stage, acquire, keyed).await };
         Some(inner.tasks.spawn_on(undo, &inner.runtime))
     }
 }

@@ -1,44 +1,33 @@
 //! Commits operations.
 
+use std::fmt::Debug;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use lockring_core::{Command, Op, Outcome, Refusal, Reply, Usage};
-use tokio::sync::OwnedSemaphorePermit;
+use lockring_core::{Command, Op, Outcome, Refusal, Reply, TokenId, Usage};
 
 use super::{Answer, COMMIT_WITHIN, Key, Service, ServiceError};
 use crate::consensus::ProposeError;
 
 /// What the client of an operation may use.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Allowance {
+    /// The access token whose share of the log the operation uses.
+    pub token_id: TokenId,
     /// See [`Command::quotas`].
     pub quotas: Option<Usage>,
-    /// What the operation takes of the client's limits at this node, until it is committed.
-    pub room: Option<OwnedSemaphorePermit>,
+    /// Counts the memory of the request. If an operation goes on after its client has disconnected,
+    /// it keeps this until then.
+    pub budget: Option<Arc<dyn Debug + Send + Sync>>,
 }
 
 impl Service {
-    /// As [`Self::commit_within`], without limits.
-    ///
-    /// # Errors
-    /// The same.
-    pub async fn commit<T>(
-        &self,
-        key: Key,
-        op: Op,
-        take: impl FnOnce(Outcome) -> Result<T, Outcome>,
-    ) -> Result<Answer<T>, ServiceError> {
-        let unlimited = Allowance::default();
-        let committed = self.commit_within(&unlimited, key, op, take);
-        committed.await
-    }
-
     /// Commits an operation and returns its outcome. `take` is made with `outcome!`, or is `Ok`.
     ///
     /// # Errors
     /// [`ServiceError::Refused`] if the state machine refused the operation, and the rest of
     /// [`ServiceError`].
-    pub async fn commit_within<T>(
+    pub async fn commit<T>(
         &self,
         allowance: &Allowance,
         key: Key,
@@ -53,7 +42,7 @@ impl Service {
             op,
         };
         let is_new = matches!(key, Key::Absent);
-        Answer::of(self.propose(command, is_new).await?, take)
+        Answer::of(self.propose(allowance, command, is_new).await?, take)
     }
 
     /// Proposes a command. `is_new` means that it has a random request id and was not proposed
@@ -62,12 +51,14 @@ impl Service {
     /// repetition. This node then proposes it again with the revision of the refusal.
     pub(super) async fn propose(
         &self,
+        allowance: &Allowance,
         mut command: Command,
         is_new: bool,
     ) -> Result<Reply, ProposeError> {
         let replica = &self.inner.replica;
         loop {
-            let reply = replica.propose(command.clone(), COMMIT_WITHIN).await?;
+            let reply = replica.propose(allowance.token_id, command.clone(), COMMIT_WITHIN);
+            let reply = reply.await?;
             let is_stale = matches!(reply.outcome, Outcome::Refused(Refusal::StaleRequest));
             match &mut command.request {
                 // The replica returns this refusal only if no attempt can have had an effect.

@@ -5,7 +5,7 @@ use lockring_core::{
 };
 
 use super::acquire::Stage;
-use super::{Key, Service, ServiceError};
+use super::{Allowance, Key, Service, ServiceError};
 
 impl Service {
     /// Ends the wait of an acquire. If the client has sent no idempotency key, also ends a lease
@@ -14,7 +14,13 @@ impl Service {
     ///
     /// The undo must be a single command. If one command found the lease and another released it,
     /// the client could repeat the acquire between them, get the same lease, and then lose it.
-    pub(super) async fn undo(&self, stage: Stage, acquire: Acquire, keyed: bool) -> bool {
+    pub(super) async fn undo(
+        &self,
+        allowance: &Allowance,
+        stage: Stage,
+        acquire: Acquire,
+        keyed: bool,
+    ) -> bool {
         let undo = match stage {
             Stage::Done => return true,
             Stage::Waiting(wait) => abandon(acquire.lock, &wait, keyed),
@@ -34,7 +40,7 @@ impl Service {
                 Err(_) => return false,
             },
         };
-        match self.commit(Key::Absent, undo, Ok).await {
+        match self.commit(allowance, Key::Absent, undo, Ok).await {
             // If nothing was abandoned, the session may have the lease or continue to wait.
             Ok(undone) => undone.body != Outcome::Abandoned(Abandoned::Nothing),
             // The session or the lease has ended by itself.

@@ -10,8 +10,8 @@ use super::{Answer, Freshness, Service, ServiceError};
 use crate::storage::history::History;
 pub use crate::storage::history::{Gap, HistoryPage};
 
-/// Pages that are read at the same time. Many clients may read at once, and the replica needs the
-/// same threads and the same disk.
+/// Pages that are read at the same time for streams that resume. Many clients may do that at once,
+/// and the replica needs the same threads and the same disk.
 pub(super) const HISTORY_READS_MAX: usize = 2;
 
 /// The right to read one page.
@@ -44,34 +44,45 @@ impl Service {
         Some(HistoryTurn { history, permit })
     }
 
-    /// A page of a lock's events after a revision, about `rows` of them.
+    /// Waits until the history is as fresh as requested, and returns a reader for it.
     ///
     /// # Errors
-    /// [`ServiceError::Unready`] if this node keeps no history or cannot read it, and the errors of
+    /// [`ServiceError::Unready`] if this node keeps no history, and the errors of
     /// [`Service::read`].
-    pub async fn history(
-        &self,
-        lock: LockName,
-        after: u64,
-        rows: usize,
-        fresh: Freshness,
-    ) -> Result<Answer<HistoryPage>, ServiceError> {
+    pub async fn history(&self, fresh: Freshness) -> Result<Answer<HistoryReader>, ServiceError> {
         // This read can see an entry whose events are not recorded yet. They are recorded before
         // the revision counts as applied.
         let seen = self.read(fresh, |_, _| ()).await?;
         self.reach(seen.revision).await?;
-        let Some(turn) = self.history_turn().await else {
-            return Err(ServiceError::unready("this node keeps no event history"));
-        };
-        let page = turn.read(move |history| history.of_lock(&lock, after, rows));
-        let mut page = page
-            .await
-            .map_err(|error| ServiceError::unready(error.to_string()))?;
+        match self.inner.settings.history.clone() {
+            Some(history) => Ok(seen.map(|()| HistoryReader(history))),
+            None => Err(ServiceError::unready("this node keeps no event history")),
+        }
+    }
+}
+
+/// Reads the history from the disk, so it must not be used on a thread that serves clients.
+#[derive(Debug)]
+pub struct HistoryReader(Arc<History>);
+
+impl HistoryReader {
+    /// A page of a lock's events after a revision, about `rows` of them.
+    ///
+    /// # Errors
+    /// [`ServiceError::Unready`] if the history cannot be read.
+    pub fn of_lock(
+        &self,
+        lock: &LockName,
+        after: u64,
+        rows: usize,
+    ) -> Result<HistoryPage, ServiceError> {
+        let page = self.0.of_lock(lock, after, rows);
+        let mut page = page.map_err(|error| ServiceError::unready(error.to_string()))?;
         if page.more {
             // The next pages have the later gaps.
             let last = page.events.last().map_or(after, |event| event.revision);
             page.missing.retain(|gap| gap.after < last);
         }
-        Ok(seen.map(|()| page))
+        Ok(page)
     }
 }

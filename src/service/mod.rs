@@ -30,13 +30,14 @@ use lockring_core::{
     ClusterTime, Counts, Machine, Outcome, Refusal, Reply, SessionId, Ttl, limits,
 };
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, mpsc, watch};
+use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::consensus::{Founder, JoinStatus, ProposeError, Replica};
 use crate::random;
+use crate::step::measured;
 use crate::storage::history::History;
 use crate::storage::reserve::DiskSpace;
 
@@ -48,7 +49,7 @@ pub use acquire::Acquired;
 pub use cluster::{ClusterView, NodeView};
 pub use commit::Allowance;
 pub use error::ServiceError;
-pub use history::{Gap, HistoryPage};
+pub use history::{Gap, HistoryPage, HistoryReader};
 pub use key::Key;
 pub use rings::RingWatch;
 pub use sessions::{RenewedSession, session_page};
@@ -94,9 +95,6 @@ pub struct Settings {
     pub poll_window: Duration,
     /// The history of events, if this node keeps one.
     pub history: Option<Arc<History>>,
-    /// The maximum number of open event streams at this node. Streams of single sessions are
-    /// counted separately, with the same limit.
-    pub streams_max: usize,
     /// The disk of the data directory, if there is one.
     pub disk: Option<Arc<DiskSpace>>,
 }
@@ -124,11 +122,6 @@ struct Inner {
     computing: Arc<Semaphore>,
     /// See [`history::HISTORY_READS_MAX`].
     history_reads: Arc<Semaphore>,
-    /// Event streams that can still be opened.
-    streams: Arc<Semaphore>,
-    /// The same for streams of sessions. They have a limit of their own, so that a holder can learn
-    /// of the loss of its lock even if there are too many other streams.
-    session_streams: Arc<Semaphore>,
     /// The readers of the open event streams.
     readers: Arc<Readers>,
 }
@@ -192,8 +185,6 @@ impl Service {
                 replica: replica.clone(),
                 computing: Arc::new(Semaphore::new(1)),
                 history_reads: Arc::new(Semaphore::new(history::HISTORY_READS_MAX)),
-                streams: Arc::new(Semaphore::new(settings.streams_max)),
-                session_streams: Arc::new(Semaphore::new(settings.streams_max)),
                 readers: Readers::new(replica.view(Machine::revision)),
                 settings,
                 waiters: Waiters::default(),
@@ -206,9 +197,9 @@ impl Service {
             }),
         };
         let tasks = &service.inner.tasks;
-        tasks.spawn(feed::run(service.clone(), replica.subscribe()));
-        tasks.spawn(watching::run(service.clone(), events));
-        tasks.spawn(renewals::run(service.clone(), renewing));
+        tasks.spawn(measured(feed::run(service.clone(), replica.subscribe())));
+        tasks.spawn(measured(watching::run(service.clone(), events)));
+        tasks.spawn(measured(renewals::run(service.clone(), renewing)));
         service
     }
 
@@ -317,16 +308,10 @@ impl Service {
         self.inner.replica.now()
     }
 
-    /// Waits until no other long computation runs.
-    pub async fn turn(&self) -> OwnedSemaphorePermit {
-        let turn = Arc::clone(&self.inner.computing).acquire_owned().await;
-        turn.expect("the semaphore is never closed")
-    }
-
     /// Runs a long computation on a separate thread. Only one runs at a time, so that many
     /// expensive reads cannot take the CPU time that the replication needs.
     pub async fn compute<T: Send + 'static>(&self, run: impl FnOnce() -> T + Send + 'static) -> T {
-        let turn = self.turn().await;
+        let turn = Arc::clone(&self.inner.computing).acquire_owned().await;
         let result = spawn_blocking(move || {
             // If the client disconnects, the computation continues, and still has its turn.
             let _turn = turn;

@@ -4,16 +4,21 @@
 //! syncs. A batch is committed [`INTERVAL`] after the one before, or as soon as it has
 //! [`BATCH_SESSIONS`]; a renewal that comes alone is committed immediately. Renewals are
 //! acknowledged when they are committed.
+//!
+//! A batch has the sessions of one access token, because it uses that token's share of the log. A
+//! request with many sessions is a batch of its own, or several.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lockring_core::{Op, Outcome, Renew, Renewal, SessionId, limits};
+use futures_util::future::try_join_all;
+use lockring_core::{Op, Outcome, Renew, Renewal, SessionId, TokenId};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::TaskTracker;
 
-use super::{Answer, Key, Service, ServiceError, outcome};
+use super::{Allowance, Answer, Key, Service, ServiceError, outcome};
 use crate::clock;
 use crate::consensus::ProposeError;
 
@@ -23,28 +28,67 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// A batch with this many sessions does not wait for more.
 const BATCH_SESSIONS: usize = 16;
 
+/// The most sessions in one command, so that applying it does not take long.
+const COMMAND_SESSIONS_MAX: usize = 512;
+
 /// How many requests to renew sessions can be pending at a node. Further ones are rejected.
-pub(super) const RENEWALS_MAX: usize = limits::SESSIONS_PER_RENEWAL_MAX;
+pub(super) const RENEWALS_MAX: usize = 16_384;
 
 type Renewed = Result<Answer<Vec<Renewal>>, ServiceError>;
 
 #[derive(Debug)]
 pub(super) struct Pending {
+    token_id: TokenId,
     sessions: Vec<SessionId>,
     answer: oneshot::Sender<Renewed>,
 }
 
 impl Service {
-    /// Renews sessions in the next batch. Returns one result for each, in this order.
-    pub(super) async fn renew_in_batch(&self, sessions: Vec<SessionId>) -> Renewed {
+    /// Renews sessions. Returns one result for each, in this order.
+    pub(super) async fn renew_in_batches(
+        &self,
+        token_id: TokenId,
+        sessions: &[SessionId],
+    ) -> Renewed {
+        if sessions.len() >= BATCH_SESSIONS {
+            return self.renew_now(token_id, sessions).await;
+        }
         let (answer, answered) = oneshot::channel();
-        match self.inner.renewals.try_send(Pending { sessions, answer }) {
+        let pending = Pending {
+            token_id,
+            sessions: sessions.to_vec(),
+            answer,
+        };
+        match self.inner.renewals.try_send(pending) {
             Ok(()) => answered.await.map_err(|_| ServiceError::Indeterminate)?,
             Err(TrySendError::Full(_)) => Err(ServiceError::Busy {
                 limit: "renewals_per_node",
             }),
             Err(TrySendError::Closed(_)) => Err(ProposeError::Stopped.into()),
         }
+    }
+
+    async fn renew_now(&self, token_id: TokenId, sessions: &[SessionId]) -> Renewed {
+        let allowance = Allowance {
+            token_id,
+            ..Allowance::default()
+        };
+        let commits = sessions.chunks(COMMAND_SESSIONS_MAX).map(|sessions| {
+            let sessions = sessions.to_vec();
+            let take = outcome!(Outcome::Renewed(rows) => rows);
+            self.commit(&allowance, Key::Absent, Op::Renew(Renew { sessions }), take)
+        });
+        let answers = try_join_all(commits).await.map_err(|error| {
+            match sessions.len() > COMMAND_SESSIONS_MAX {
+                // Another one of the commands may have had an effect.
+                true => ServiceError::Indeterminate,
+                false => error,
+            }
+        })?;
+        let revision = answers.iter().map(|answer| answer.revision).max();
+        let rows = answers.into_iter().flat_map(|answer| answer.body);
+        let rows = rows.map(|(_, renewal)| renewal).collect();
+        Ok(Answer::new(revision.unwrap_or_default(), rows))
     }
 }
 
@@ -62,7 +106,13 @@ pub(super) async fn run(service: Service, mut pending: mpsc::Receiver<Pending>) 
         if batch.is_empty() {
             break;
         }
-        commits.spawn(commit(service.clone(), batch));
+        let mut by_token = BTreeMap::<_, Vec<_>>::new();
+        for one in batch {
+            by_token.entry(one.token_id).or_default().push(one);
+        }
+        for (token_id, batch) in by_token {
+            commits.spawn(commit(service.clone(), token_id, batch));
+        }
         next_at = Instant::from_std(clock::instant() + INTERVAL);
     }
     // Pending callers get an error, because their channels are closed.
@@ -91,7 +141,7 @@ async fn gather(pending: &mut mpsc::Receiver<Pending>, go_at: Instant) -> Vec<Pe
         }
     }
     // Take what else is pending, as long as a request of any size still fits.
-    while sessions < limits::SESSIONS_PER_RENEWAL_MAX - limits::SESSIONS_PER_REQUEST_MAX
+    while sessions < COMMAND_SESSIONS_MAX - BATCH_SESSIONS
         && let Ok(next) = pending.try_recv()
     {
         sessions += next.sessions.len();
@@ -100,16 +150,11 @@ async fn gather(pending: &mut mpsc::Receiver<Pending>, go_at: Instant) -> Vec<Pe
     batch
 }
 
-async fn commit(service: Service, batch: Vec<Pending>) {
-    let sessions = batch.iter().flat_map(|one| &one.sessions).copied();
-    let op = Op::Renew(Renew {
-        sessions: sessions.collect(),
-    });
-    let take = outcome!(Outcome::Renewed(rows) => rows);
-    let mut renewed = service.commit(Key::Absent, op, take).await.map(|answer| {
-        let rows = answer.body.into_iter().map(|(_, renewal)| renewal);
-        (answer.revision, rows)
-    });
+async fn commit(service: Service, token_id: TokenId, batch: Vec<Pending>) {
+    let sessions = batch.iter().flat_map(|one| &one.sessions);
+    let sessions: Vec<_> = sessions.copied().collect();
+    let renewed = service.renew_now(token_id, &sessions).await;
+    let mut renewed = renewed.map(|answer| (answer.revision, answer.body.into_iter()));
     for one in batch {
         let answer = match &mut renewed {
             Ok((revision, rows)) => Ok(Answer::new(

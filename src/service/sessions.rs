@@ -4,7 +4,8 @@
 //! only see its first 8 hexadecimal digits (32 bits), and use them to refer to the session.
 
 use lockring_core::{
-    Machine, Refusal, Renewal, RevokedLease, SessionEndCause, SessionId, SessionView, limits,
+    Machine, Refusal, Renewal, RevokedLease, SessionEndCause, SessionId, SessionView, TokenId,
+    limits,
 };
 
 use super::{Answer, Freshness, Service, ServiceError};
@@ -21,7 +22,8 @@ pub struct RenewedSession {
 }
 
 impl Service {
-    /// Renews sessions. Returns one result for each, in the same order.
+    /// Renews sessions for a client with this access token. Returns one result for each, in the
+    /// same order.
     ///
     /// A client that extends its countdown after a renewal must know which of its leases are
     /// revoked. This node has applied the renewal, so its state has all revocations that came
@@ -33,9 +35,10 @@ impl Service {
     /// [`ServiceError`], but not for sessions that have ended.
     pub async fn renew(
         &self,
-        sessions: Vec<SessionId>,
+        token_id: TokenId,
+        sessions: &[SessionId],
     ) -> Result<Answer<Vec<RenewedSession>>, ServiceError> {
-        let answer = self.renew_in_batch(sessions.clone()).await?;
+        let answer = self.renew_in_batches(token_id, sessions).await?;
         let with_revoked = |renewals: Vec<Renewal>| {
             self.view(|machine| {
                 let mut left = limits::LISTED_MAX;

@@ -228,19 +228,14 @@ async fn stopping_node_closes_idle_connections() {
 }
 
 #[tokio::test]
-async fn number_of_rings_is_limited_for_the_cluster_and_for_a_team() {
+async fn number_of_rings_is_limited() {
     let node = Node::alone().await;
     let join = json!({ "session": node.session("m").await }).to_string();
     let create = async |ring: &str| {
         let member = format!("/v1/rings/{ring}/members/m");
         node.call("PUT", &member, &join).await
     };
-    for nth in 0..limits::RINGS_PER_GROUP_MAX {
-        create(&format!("team%2F{nth}")).await.success(200);
-    }
-    let refused = create("team%2Fanother").await;
-    assert_eq!(refused.problem(429, "limit")["limit"], "rings_per_group");
-    for nth in limits::RINGS_PER_GROUP_MAX..limits::RINGS_MAX {
+    for nth in 0..limits::RINGS_MAX {
         create(&format!("r{nth}")).await.success(200);
     }
     let refused = create("another").await;

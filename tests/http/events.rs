@@ -5,8 +5,8 @@ use std::time::Duration;
 use lockring::http::Timeouts;
 use lockring::network::Memory;
 
-use super::node::{Node, Options, POLL_WINDOW, STREAMS_MAX};
-use super::raw::{TIMEOUT, raw, request};
+use super::node::{Node, Options, POLL_WINDOW};
+use super::raw::{raw, request};
 use super::stream::{Event, Stream};
 
 async fn watch(node: &Node, path: &str) -> Stream {
@@ -227,31 +227,6 @@ async fn idle_stream_stays_open_until_the_node_stops() {
     read_events(&mut stream, 4).await;
     node.stop().await;
     assert_eq!(stream.next().await, None);
-}
-
-#[tokio::test]
-async fn error_for_too_many_streams_names_the_limit() {
-    let node = Node::alone().await;
-    let mut streams = Vec::new();
-    for _ in 0..STREAMS_MAX {
-        streams.push(watch(&node, "/v1/events").await);
-    }
-    let refused = node.get("/v1/events").await.problem(429, "limit");
-    assert_eq!(refused["limit"], "event_streams_per_node");
-    assert!(refused["retry_after_ms"].is_u64());
-    // A holder can still watch its own session.
-    let session = node.session("holder").await;
-    let own = watch(&node, &format!("/v1/sessions/{session}/events")).await;
-    drop((streams, own));
-    // The node accepts new streams when it has closed the others. The response to HEAD has no body,
-    // so its stream ends at once.
-    let again = async {
-        while node.call("HEAD", "/v1/events", "").await.status == 429 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, again).await.unwrap();
-    node.stop().await;
 }
 
 #[tokio::test]

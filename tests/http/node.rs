@@ -30,8 +30,6 @@ use super::raw::{Response, raw, request};
 pub(crate) const POLL_WINDOW: Duration = Duration::from_secs(25);
 /// The default TTL in these tests, which is longer than any of them.
 pub(crate) const TTL_MS: u64 = 3_600_000;
-/// Maximum number of streams of a node in these tests.
-pub(crate) const STREAMS_MAX: usize = 20;
 
 /// How a node serves its clients.
 #[derive(Debug)]
@@ -49,6 +47,7 @@ impl Default for Options {
             limits: config::Limits {
                 connections_max: 16_384,
                 connections_per_address_max: 8_192,
+                stored_bytes_max: 512 << 20,
             },
             timeouts: Timeouts::default(),
             metrics: None,
@@ -152,7 +151,6 @@ impl Node {
             ttl_default: Ttl::parse(TTL_MS).unwrap(),
             poll_window,
             history: Some(history),
-            streams_max: STREAMS_MAX,
             disk: None,
         };
         let service = Service::start(replica.clone(), settings);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lockring::access::Tokens;
 use lockring::config::{Pattern, Permission, Quotas, Rule, Token};
+use lockring_core::Usage;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -135,9 +136,12 @@ async fn renewal_accepts_unknown_sessions_but_not_those_of_other_tokens() {
 #[tokio::test]
 async fn error_names_the_exceeded_quota() {
     let quotas = Quotas {
-        sessions: 2,
-        leases: 1,
-        waits: 1,
+        usage: Usage {
+            sessions: 2,
+            leases: 1,
+            waits: 1,
+            ..Usage::UNLIMITED
+        },
         requests_per_second: 1_000,
     };
     let node = node_for(vec![token("a", quotas), token("b", Quotas::default())]).await;

@@ -287,8 +287,12 @@ async fn closed_connection_does_not_release_the_lease_of_another_call() {
     let session = Acquirer::Session(SessionId::parse(&session).unwrap());
     acquire_and_disconnect(&node, session, "twice", 20_000).await;
     // The release is the next command. The one after it undoes the second call.
-    let release = release(&holder, "twice", fence);
-    let released = node.service.commit(Key::Absent, release, Ok).await.unwrap();
+    let (release, allowance) = (release(&holder, "twice", fence), Allowance::default());
+    let released = node
+        .service
+        .commit(&allowance, Key::Absent, release, Ok)
+        .await
+        .unwrap();
     let lease = read(&mut first).await.success(200);
     let path = format!("/v1/locks/twice?min_revision={}", released.revision + 1);
     let lock = node.get(&path).await.success(200);

@@ -67,7 +67,7 @@ async fn alerts_use_metrics_that_exist() {
     assert!(names.len() >= 4, "{names:?}");
     for name in names {
         // Only check the help text, because some metrics have no value without TLS.
-        let help = format!("# HELP {name} ");
+        let help = format!("# HELP {} ", name.trim_end_matches("_total"));
         assert!(metrics.contains(&help), "{name}: {metrics}");
     }
 }

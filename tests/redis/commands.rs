@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, Options, wait_for};
-use lockring_core::limits::LOCKS_PER_ACQUIRE_MAX;
+use lockring_core::limits::KEYS_PER_REQUEST_MAX;
 use redis::{ErrorKind, RedisResult, Value, cmd};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
@@ -308,7 +308,7 @@ async fn handshake_and_errors_are_like_those_of_redis() {
             ErrorKind::Server(redis::ServerErrorKind::ResponseError)
         );
     }
-    let count = LOCKS_PER_ACQUIRE_MAX + 1;
+    let count = KEYS_PER_REQUEST_MAX + 1;
     let keys = " k".repeat(count);
     for line in [
         format!("EXISTS{keys}"),
@@ -316,7 +316,7 @@ async fn handshake_and_errors_are_like_those_of_redis() {
         format!("EVAL x {count}{keys}"),
     ] {
         let error = send(&mut client, &line).await.unwrap_err().to_string();
-        assert!(error.contains("at most 128 keys"), "{error}");
+        assert!(error.contains("at most 2048 keys"), "{error}");
     }
     let error = send(&mut client, "HSET held b c").await.unwrap_err();
     assert!(error.to_string().contains("WRONGTYPE"), "{error}");
@@ -373,7 +373,7 @@ pub(crate) fn token(name: &str, rights: &str) -> String {
     format!("[[tokens]]\nname = {name:?}\nsha256 = {hash:?}\n{rights}\n")
 }
 
-async fn connect_with(token: &str, port: u16) -> Connection {
+pub(crate) async fn connect_with(token: &str, port: u16) -> Connection {
     connect(&format!("redis://:{token}@127.0.0.1:{port}")).await
 }
 
@@ -422,9 +422,8 @@ async fn tokens_of_tenants_protect_their_locks() {
     assert!(reply.starts_with("-NOAUTH"), "{reply}");
     let reply = raw(port, b"AUTH guess\r\nQUIT\r\n").await;
     assert!(reply.starts_with("-WRONGPASS"), "{reply}");
-    // Loading a script counts for the rate limit.
-    let load = "SCRIPT LOAD return\r\n".repeat(100);
-    let reply = raw(port, format!("AUTH slow\r\n{load}QUIT\r\n").as_bytes()).await;
+    let scripts = "EVAL return 0\r\n".repeat(100);
+    let reply = raw(port, format!("AUTH slow\r\n{scripts}QUIT\r\n").as_bytes()).await;
     assert!(reply.contains("requests_per_second"), "{reply}");
 
     let mut billing = connect_with("billing", port).await;

@@ -5,6 +5,7 @@
     reason = "some tests print what they have measured"
 )]
 
+mod budget;
 mod collections;
 mod commands;
 mod libraries;

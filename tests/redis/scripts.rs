@@ -211,7 +211,7 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     let copies = "local t = 'x' for _ = 1, 7 do \
                   local list = {} for i = 1, 100 do list[i] = t end t = list end return t";
     fails(copies, "too large").await;
-    let copies = "local x, t = string.format('%99s', ''), {} x = x .. x .. x .. x .. x .. x .. x \
+    let copies = "local x, t = 'x', {} for _ = 1, 16 do x = x .. x end \
                   for i = 1, 100 do t[i] = x end redis.call('del', unpack(t))";
     fails(copies, "too large").await;
     // A script can write to `ARGV`, but its next run does not see that.
@@ -227,9 +227,67 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     assert_eq!(list, ["e", "a", "b", "c", "d"]);
     let other = Script::new("return string.len('abc')");
     assert_eq!(other.invoke_async(&mut client).await, Ok(3));
-    // A slow script waits for its turn, and then has more time.
-    let slow = Script::new("local n = 0 for i = 1, 500 do n = n + i end return n");
-    assert_eq!(slow.invoke_async(&mut client).await, Ok(125_250));
+}
+
+/// Regression test: the limit was CPU time, so a script could fail on a slow machine only.
+#[tokio::test]
+async fn script_is_limited_by_its_steps_and_its_bytes() {
+    let nodes = Nodes::start().await;
+    let mut client = nodes.connect(1).await;
+    let mut run = async |text: &str, count: u32| {
+        let text = format!("for i = 1, {count} do {text} end");
+        let result: Result<Value, _> = Script::new(&text).invoke_async(&mut client).await;
+        result.map_err(|error| error.to_string())
+    };
+    let read = "redis.call('get', string.format('%99s', ''):sub(1, 1))";
+    let wide = "redis.call('hget', 'h', 'f')";
+    let fill = "local t = 'x' for _ = 1, 16 do t = t .. t end redis.call('hset', 'h', 'f', t)";
+    run(fill, 1).await.unwrap();
+    for (text, fits, too_many, why) in [
+        ("", 499_900, 500_000, "500000 steps"),
+        (read, 10_000, 20_000, "500000 steps"),
+        ("table.insert(ARGV, 1, i)", 5_000, 10_000, "500000 steps"),
+        (wide, 60, 64, "4194304 bytes"),
+    ] {
+        assert_eq!(run(text, fits).await, Ok(Value::Nil), "{text}");
+        let error = run(text, too_many).await.unwrap_err();
+        assert!(error.contains(why), "{text}: {error}");
+    }
+}
+
+/// The scripts do as much as those of Redisson for a lock with a thousand readers.
+#[tokio::test]
+async fn script_can_extend_and_release_a_thousand_holders_with_a_key_each() {
+    let nodes = Nodes::start().await;
+    let mut client = nodes.connect(2).await;
+    let acquire = r"
+        for i = 1, 1000 do
+            local holder = '01234567-89ab-cdef-0123-456789abcdef:' .. i
+            redis.call('hincrby', KEYS[1], holder, 1)
+            redis.call('set', '{' .. KEYS[1] .. '}:' .. holder .. ':timeout:1', 1, 'px', 600000)
+        end
+        return redis.call('hlen', KEYS[1])";
+    let each = |command: &str| {
+        format!(
+            "local count = 0
+            for _, holder in ipairs(redis.call('hkeys', KEYS[1])) do
+                for i = tonumber(redis.call('hget', KEYS[1], holder)), 1, -1 do
+                    local key = '{{' .. KEYS[1] .. '}}:' .. holder .. ':timeout:' .. i
+                    count = count + {command}
+                end
+            end
+            return count"
+        )
+    };
+    let extend = each("redis.call('pexpire', key, 900000)");
+    let release = each("redis.call('del', key) * redis.call('hdel', KEYS[1], holder)");
+    for text in [acquire, &extend, &release] {
+        let script = Script::new(text);
+        let count = script.key("documents/7").invoke_async(&mut client).await;
+        assert_eq!(count, Ok(1_000), "{text}");
+    }
+    let exists = send(&mut client, "EXISTS documents/7").await;
+    assert_eq!(exists, Ok(Value::Int(0)));
 }
 
 #[tokio::test]
@@ -291,7 +349,11 @@ async fn script_cannot_crash_a_node() {
     }
     fails("unpack()", "table expected").await;
     fails("unpack('text')", "table expected").await;
-    fails("local function f() return 1 + f() end f()", "memory").await;
+    fails(
+        "local function f() return 1 + f() end f()",
+        "stack overflow",
+    )
+    .await;
     fails(&format!("return {}1", "(".repeat(5000)), "recursion").await;
     fails(
         "table.concat({}, '', -2147483648, 2147483647)",
@@ -342,10 +404,10 @@ async fn compiler_cannot_stop_a_node() {
 async fn operators_on_long_texts_count_for_the_time_of_a_script() {
     let nodes = Nodes::start().await;
     let mut client = nodes.connect(1).await;
+    let endless = |text| format!("while true do {text} end");
     for (text, why) in [
-        ("x=s+s ".repeat(2_000), "takes too long"),
-        ("x=s<u ".repeat(2_000), "takes too long"),
-        ("for i=s,0 do end ".repeat(900), "takes too long"),
+        (endless("x=s+s ".repeat(2_000)), "CPU time"),
+        (endless("for i=s,0 do end ".repeat(900)), "CPU time"),
         (format!("math.max({}s)", "s,".repeat(200)), "too large"),
     ] {
         let script = Script::new(&format!("local s, u, x = ARGV[1], ARGV[2] {text}"));

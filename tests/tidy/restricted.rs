@@ -83,6 +83,7 @@ const CLOCKS: &[&str] = &[
     "src/http/",
     "src/redis/",
     "src/cli/",
+    "src/step.rs",
     "src/storage/disk/real.rs",
 ];
 

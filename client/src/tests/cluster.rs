@@ -73,6 +73,7 @@ impl Cluster {
             stamp: self.stamp(now),
             level: 0,
             outcomes_max: limits::OUTCOMES_MAX_DEFAULT,
+            stored_bytes_max: u64::MAX,
             commands: vec![Command {
                 request,
                 quotas: None,

@@ -25,7 +25,8 @@ impl Operation for Abandon {
         Rules {
             sender: Sender::Session(self.session),
             about: About::Locks(vec![&self.lock]),
-            adds: Usage::default(),
+            cost: 1,
+            is_upkeep: true,
             repeated: Repeated::Harmless,
         }
     }

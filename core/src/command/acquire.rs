@@ -35,25 +35,23 @@ pub enum Acquirer {
 
 impl Operation for Acquire {
     fn rules(&self) -> Rules<'_> {
-        let (sender, sessions, repeated) = match &self.by {
-            Acquirer::Session(session) => (Sender::Session(*session), 0, Repeated::Same),
+        let (sender, cost, repeated) = match &self.by {
+            Acquirer::Session(session) => (Sender::Session(*session), 1, Repeated::Same),
             Acquirer::OneLease(new) => {
                 let repeated = Self {
                     by: Acquirer::OneLease(new.without_id()),
                     ..self.clone()
                 };
                 let repeated = Repeated::As(Op::Acquire(repeated));
-                (Sender::NewSession(new.token_id), 1, repeated)
+                // It also opens a session.
+                (Sender::NewSession(new.token_id), 2, repeated)
             }
         };
         Rules {
             sender,
             about: About::Locks(vec![&self.lock]),
-            adds: Usage {
-                sessions,
-                leases: 1,
-                waits: u32::from(self.wait_ms > 0),
-            },
+            cost,
+            is_upkeep: false,
             repeated,
         }
     }
@@ -80,6 +78,7 @@ impl Operation for Acquire {
         };
         machine.check_lease(lock, self.mode, self.wait_ms)?;
         let is_open = machine.is_open(lock, self.mode);
+        self.check_room(machine, is_open)?;
         let until = machine.until(self.wait_ms);
         if let Acquirer::OneLease(new) = &self.by {
             let (expires_at, state) = match is_open {
@@ -101,6 +100,21 @@ impl Operation for Acquire {
 }
 
 impl Acquire {
+    /// Refuses the new lease, or else the wait, if there is no room for it.
+    fn check_room(&self, machine: &Machine, is_open: bool) -> Result<(), Refusal> {
+        let added = match is_open {
+            true => Usage::lease(&self.lock, &self.value),
+            false => Usage::wait(&self.lock, &self.value) + Usage::waiting_calls(1),
+        };
+        match &self.by {
+            Acquirer::Session(id) => machine.check_room(machine.token_of(*id), added),
+            Acquirer::OneLease(new) => {
+                let session = Usage::session(&new.owner, Some(&self.lock));
+                machine.check_room(new.token_id, added + session)
+            }
+        }
+    }
+
     /// The outcome if the session has the lease already, or waits for it.
     fn again(&self, machine: &mut Machine, id: SessionId) -> Result<Option<Outcome>, Refusal> {
         let lock = &self.lock;

@@ -32,6 +32,8 @@ pub struct Want {
 pub type Wants = ByLock<Want>;
 
 impl ForLock for Want {
+    const ROWS_MAX: usize = limits::LOCKS_PER_ACQUIRE_MAX;
+
     fn lock(&self) -> &LockName {
         &self.lock
     }
@@ -42,10 +44,9 @@ impl Operation for AcquireAll {
         Rules {
             sender: Sender::Session(self.session),
             about: About::Locks(self.wants.locks()),
-            adds: Usage {
-                leases: as_count(self.wants.len()),
-                ..Usage::default()
-            },
+            // This also pays for their end, because closing the session costs only 1.
+            cost: 2 * self.wants.len(),
+            is_upkeep: false,
             repeated: Repeated::Same,
         }
     }
@@ -66,11 +67,15 @@ impl Operation for AcquireAll {
         }
         machine.check_uses(id, missing.len())?;
         let is_unused = |want: &&&Want| machine.locks.get(&want.lock).is_none();
-        let rows = machine.locks.rows.len() + missing.iter().filter(is_unused).count();
-        within(rows <= machine.bounds.locks, Limit::Locks)?;
+        let unused = missing.iter().filter(is_unused).count();
+        let fits = unused == 0 || machine.locks.rows.len() + unused <= machine.bounds.locks;
+        within(fits, Limit::Locks)?;
+        let mut added = Usage::default();
         for want in &missing {
             machine.check_lease(&want.lock, want.mode, 0)?;
+            added = added + Usage::lease(&want.lock, "");
         }
+        machine.check_room(machine.token_of(id), added)?;
         let mut leases = Vec::with_capacity(self.wants.len());
         let mut hold_until = None;
         for want in self.wants.iter() {

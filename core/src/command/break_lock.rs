@@ -21,7 +21,8 @@ impl Operation for Break {
         Rules {
             sender: Sender::Operator,
             about: About::Locks(vec![&self.lock]),
-            adds: Usage::default(),
+            cost: 1,
+            is_upkeep: false,
             repeated: Repeated::Same,
         }
     }
@@ -33,9 +34,10 @@ impl Operation for Break {
             machine.end_lease(&self.lock, *fence, LeaseEnd::Broken { reason });
         }
         let latest = machine.clock.plus_ms(limits::LOCK_DELAY_MS_MAX);
-        let delayed_until = machine.locks.get(&self.lock).and_then(Lock::delayed_until);
-        if delayed_until.is_some_and(|until| until > latest) {
-            machine.set_delay(&self.lock, latest);
+        let delay = machine.locks.get(&self.lock).and_then(Lock::delay);
+        if let Some(mut delay) = delay.filter(|delay| delay.until > latest) {
+            delay.until = latest;
+            machine.set_delay(&self.lock, Some(delay));
         }
         let leases = as_count(fences.len());
         Ok(Outcome::Broken { leases })

@@ -6,16 +6,18 @@ use core::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::LOCKS_PER_ACQUIRE_MAX;
 use crate::name::{Invalid, LockName};
 
 /// A row about one lock.
 pub trait ForLock {
+    /// The most rows of a list.
+    const ROWS_MAX: usize;
+
     /// The lock.
     fn lock(&self) -> &LockName;
 }
 
-/// 1 to 128 rows for different locks, in the order of their names.
+/// One or more rows for different locks, in the order of their names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     try_from = "Vec<T>",
@@ -29,10 +31,12 @@ impl<T: ForLock> ByLock<T> {
     /// # Errors
     /// [`Invalid`] if there are none, too many, or two for one lock.
     pub fn parse(mut rows: Vec<T>) -> Result<Self, Invalid> {
+        let (count, most) = (rows.len(), T::ROWS_MAX);
+        rows.truncate(most);
         rows.sort_by(|a, b| a.lock().cmp(b.lock()));
         let twice = rows.windows(2).any(|pair| pair[0].lock() == pair[1].lock());
-        if twice || !(1..=LOCKS_PER_ACQUIRE_MAX).contains(&rows.len()) {
-            let bound = format!("a list of 1 to {LOCKS_PER_ACQUIRE_MAX} locks without duplicates");
+        if twice || !(1..=most).contains(&count) {
+            let bound = format!("a list of 1 to {most} locks without duplicates");
             return Err(Invalid::new(bound));
         }
         Ok(Self(rows))

@@ -17,7 +17,9 @@ impl Operation for Close {
         Rules {
             sender: Sender::Session(self.session),
             about: About::Sessions,
-            adds: Usage::default(),
+            // Its leases were paid for when they were acquired.
+            cost: 1,
+            is_upkeep: true,
             repeated: Repeated::Same,
         }
     }

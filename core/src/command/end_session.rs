@@ -16,7 +16,8 @@ impl Operation for EndSession {
         Rules {
             sender: Sender::Operator,
             about: About::OtherSession(self.session),
-            adds: Usage::default(),
+            cost: 1,
+            is_upkeep: false,
             repeated: Repeated::Same,
         }
     }

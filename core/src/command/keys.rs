@@ -5,12 +5,16 @@
 //! without a value.
 
 use super::*;
+use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
 use crate::digest::Digest;
 use crate::event::Message;
-use crate::name::Owner;
-use crate::session::TokenId;
+use crate::name::{Owner, TokenId};
+use crate::usage::Room;
+
+/// The digest of so many bytes takes about as long as an acquire.
+const BYTES_PER_COST: usize = 2048;
 
 /// Changes of keys: all are made in one revision, or none if a key is no longer as the client saw
 /// it. So a client can compute the changes from what it saw, as in a transaction.
@@ -27,6 +31,9 @@ pub struct Keys {
     pub steps: KeySteps,
     /// What the client tells other clients if the changes are made.
     pub messages: Vec<Message>,
+    /// Whether the client only extends or releases locks. Some libraries also set small keys then,
+    /// which expire soon. So that a limit does not prevent the release, these can use a reserve.
+    pub is_upkeep: bool,
 }
 
 /// What happens to one key.
@@ -40,14 +47,6 @@ pub struct KeyStep {
     pub change: Option<KeyChange>,
 }
 
-impl KeyStep {
-    /// Whether it acquires a free lock.
-    #[must_use]
-    pub const fn takes(&self) -> bool {
-        self.seen.is_none() && matches!(self.change, Some(KeyChange::Set { .. }))
-    }
-}
-
 /// The version of a key, which changes whenever the key changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyVersion {
@@ -58,6 +57,8 @@ pub struct KeyVersion {
     /// A digest of its value, which can change without a new lease. 0 if the lock is not held as a
     /// key.
     pub value: u64,
+    /// The length of that value.
+    pub value_bytes: u32,
 }
 
 /// A change of a key.
@@ -86,6 +87,8 @@ pub enum KeyChange {
 pub type KeySteps = ByLock<KeyStep>;
 
 impl ForLock for KeyStep {
+    const ROWS_MAX: usize = limits::KEYS_PER_REQUEST_MAX;
+
     fn lock(&self) -> &LockName {
         &self.lock
     }
@@ -117,6 +120,7 @@ impl Machine {
                     fence: None,
                     until,
                     value: 0,
+                    value_bytes: 0,
                 },
                 value: None,
                 token_id: TokenId::default(),
@@ -133,6 +137,7 @@ impl Machine {
                 fence: Some(lease.fence),
                 until: session.expires_at.min(hold_until),
                 value: value.as_deref().map_or(0, digest_of),
+                value_bytes: value.as_ref().map_or(0, |value| as_count(value.len())),
             },
             value,
             token_id: session.token_id,
@@ -143,18 +148,15 @@ impl Machine {
 
 impl Operation for Keys {
     fn rules(&self) -> Rules<'_> {
-        // Each key that is set for a free lock opens a session of its own.
-        let taken = self.steps.iter().filter(|step| step.takes()).count();
-        let taken = as_count(taken);
+        let seen = self.steps.iter().filter_map(|step| step.seen);
+        let seen_bytes: usize = seen.map(|seen| seen.value_bytes as usize).sum();
         Rules {
             // A client needs other permissions for the keys that it only reads.
-            sender: Sender::Anyone(self.token_id),
+            sender: Sender::Anyone,
             about: About::Locks(self.steps.locks()),
-            adds: Usage {
-                sessions: taken,
-                leases: taken,
-                waits: 0,
-            },
+            // A key is a session and a lease, and its expiry costs nothing.
+            cost: 2 * self.steps.len() + seen_bytes / BYTES_PER_COST,
+            is_upkeep: self.is_upkeep,
             repeated: Repeated::As(Op::Keys(Self {
                 session: SessionId::from_bits(0),
                 ..self.clone()
@@ -216,14 +218,6 @@ impl Operation for Keys {
 }
 
 impl Keys {
-    /// Whether it releases a lock, and otherwise at most publishes messages.
-    #[must_use]
-    pub fn only_releases(&self) -> bool {
-        let is_release = |step: &KeyStep| matches!(step.change, Some(KeyChange::Release));
-        let mut changed = self.steps.iter().filter(|step| step.change.is_some());
-        changed.clone().next().is_some() && changed.all(is_release)
-    }
-
     /// The session that the `nth` step opens. The ids differ in their first eight digits, which are
     /// all that other clients see.
     pub(crate) fn new_session(&self, nth: usize, ttl: Ttl) -> NewSession {
@@ -260,7 +254,7 @@ impl Keys {
                 within(is_short, Limit::KeyValueBytes)?;
                 if key.is_none() {
                     let ttl = ttl.unwrap_or(Ttl::NEVER);
-                    machine.check_new_session(&self.new_session(nth, ttl))?;
+                    machine.check_unused(self.new_session(nth, ttl).session)?;
                     new += 1;
                 }
             }
@@ -268,10 +262,48 @@ impl Keys {
         let mut messages = self.messages.iter();
         let are_short = messages.all(|message| message.text.len() <= limits::VALUE_BYTES_MAX);
         within(are_short, Limit::ValueBytes)?;
-        let sessions = machine.sessions.rows.len() + new;
-        within(sessions <= machine.bounds.sessions, Limit::Sessions)?;
-        let locks = machine.locks.rows.len() + new;
-        within(locks <= machine.bounds.locks, Limit::Locks)
+        let room = match self.is_upkeep {
+            true => Room::Reserve,
+            false => Room::Normal,
+        };
+        let fits =
+            |rows: usize, most: usize| new == 0 || (rows + new) as u64 <= room.max(most as u64);
+        let (sessions, locks) = (machine.sessions.rows.len(), machine.locks.rows.len());
+        within(fits(sessions, machine.bounds.sessions), Limit::Sessions)?;
+        within(fits(locks, machine.bounds.locks), Limit::Locks)?;
+        // The quotas of other tokens are not known here, so those of this one stand for them.
+        let allowed = &machine.effects.allowed;
+        let mut growth = self.growth(machine).into_iter();
+        growth.try_for_each(|(token_id, (added, freed))| {
+            machine.usage.check(token_id, added - freed, allowed, room)
+        })
+    }
+
+    /// What the changes add and free for each access token. A key counts for the token that has
+    /// created it.
+    fn growth(&self, machine: &Machine) -> BTreeMap<TokenId, (Usage, Usage)> {
+        let mut growth = BTreeMap::<_, (Usage, Usage)>::new();
+        for KeyStep { lock, change, .. } in self.steps.iter() {
+            let lease = machine.locks.get(lock).and_then(|row| row.leases().last());
+            let held = lease.and_then(|lease| Some((lease, machine.sessions.row(lease.session)?)));
+            let token_id = held.map_or(self.token_id, |(_, session)| session.token_id);
+            let (added, freed) = growth.entry(token_id).or_default();
+            match (change, held) {
+                (Some(KeyChange::Set { value, .. }), Some((lease, _))) => {
+                    *added = *added + Usage::lease(lock, value);
+                    *freed = *freed + lease.usage(lock);
+                }
+                (Some(KeyChange::Set { value, .. }), None) => {
+                    let session = Usage::session(&self.owner, Some(lock));
+                    *added = *added + session + Usage::lease(lock, value);
+                }
+                (Some(KeyChange::Release), Some((lease, session))) => {
+                    *freed = *freed + session.usage() + lease.usage(lock);
+                }
+                (None | Some(KeyChange::Release | KeyChange::Break { .. }), _) => {}
+            }
+        }
+        growth
     }
 }
 

@@ -7,16 +7,15 @@ impl Operation for NewSession {
         Rules {
             sender: Sender::NewSession(self.token_id),
             about: About::Sessions,
-            adds: Usage {
-                sessions: 1,
-                ..Usage::default()
-            },
+            cost: 1,
+            is_upkeep: false,
             repeated: Repeated::As(Op::Open(self.without_id())),
         }
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
         machine.check_new_session(self)?;
+        machine.check_room(self.token_id, Usage::session(&self.owner, None))?;
         let expires_at = machine.clock.plus_ms(self.ttl.ms());
         machine.begin_session(self, expires_at, State::Open);
         Ok(Outcome::Opened {

@@ -26,7 +26,8 @@ impl Operation for Release {
         Rules {
             sender: Sender::Session(self.session),
             about: About::Locks(vec![&self.lock]),
-            adds: Usage::default(),
+            cost: 1,
+            is_upkeep: true,
             repeated: Repeated::Same,
         }
     }
@@ -43,7 +44,8 @@ impl Operation for Release {
             next_at = next_at.min(machine.clock.plus_ms(limits::LOCK_DELAY_MS_MAX));
         }
         if next_at > machine.clock {
-            machine.delay(&self.lock, next_at);
+            let (until, token_id) = (next_at, machine.token_of(holder));
+            machine.delay(&self.lock, Delay { until, token_id });
         }
         Ok(Outcome::Released)
     }

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::outcome::Renewal;
-use crate::session::TokenId;
+
+/// So many renewals take about as long as an acquire.
+const SESSIONS_PER_COST: usize = 2;
 
 /// Renews several sessions: each lives for its TTL from this entry's stamp.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,9 +17,10 @@ impl Operation for Renew {
     fn rules(&self) -> Rules<'_> {
         Rules {
             // A node renews sessions of several clients together.
-            sender: Sender::Anyone(TokenId::default()),
+            sender: Sender::Anyone,
             about: About::Sessions,
-            adds: Usage::default(),
+            cost: self.sessions.len().div_ceil(SESSIONS_PER_COST),
+            is_upkeep: true,
             repeated: Repeated::Harmless,
         }
     }

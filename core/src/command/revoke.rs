@@ -29,7 +29,8 @@ impl Operation for Revoke {
         Rules {
             sender: Sender::Operator,
             about: About::Locks(vec![&self.lock]),
-            adds: Usage::default(),
+            cost: 1,
+            is_upkeep: false,
             repeated: Repeated::Same,
         }
     }

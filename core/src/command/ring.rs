@@ -8,7 +8,15 @@ use super::*;
 use crate::name::{Addresses, MemberName, RingName, Weight};
 use crate::outcome::{RingOutcome, RingRefusal};
 use crate::ring::{Join, Ring, SlotsOf};
-use crate::session::TokenId;
+
+/// Each operation looks at all slots of its ring.
+pub(super) const COST: usize = 128;
+
+/// It also looks at the points of all members.
+pub(super) fn cost_of_size(ring: &Ring) -> usize {
+    let points = ring.members.values().map(|member| member.points.len());
+    points.sum::<usize>() / 2_048
+}
 
 /// The operations on rings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,77 +54,81 @@ pub enum RingOp {
 
 impl Operation for RingOp {
     fn rules(&self) -> Rules<'_> {
-        let (sender, ring, member, repeated) = match self {
-            Self::Join {
-                ring,
-                member,
-                session,
-                ..
-            } => (*session, ring, member, Repeated::Harmless),
-            Self::Take(slots) | Self::Release(slots) => (
-                slots.session,
-                &slots.ring,
-                &slots.member,
-                Repeated::Harmless,
-            ),
-            Self::Drain { ring, member, .. } => {
-                return Rules {
-                    sender: Sender::Anyone(TokenId::default()),
-                    about: About::Ring(ring, Some(member)),
-                    adds: Usage::default(),
-                    repeated: Repeated::Same,
-                };
+        let (ring, member) = self.member();
+        let (sender, repeated) = match self {
+            Self::Join { session, .. } => (Sender::Session(*session), Repeated::Harmless),
+            Self::Drain { .. } => (Sender::Anyone, Repeated::Same),
+            Self::Take(slots) | Self::Release(slots) => {
+                (Sender::Session(slots.session), Repeated::Harmless)
             }
         };
         Rules {
-            sender: Sender::Session(sender),
+            sender,
             about: About::Ring(ring, Some(member)),
-            adds: Usage::default(),
+            cost: COST,
+            is_upkeep: matches!(self, Self::Drain { .. } | Self::Release(_)),
             repeated,
         }
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
-        let About::Ring(name, _) = self.rules().about else {
-            unreachable!("every operation on rings is about a ring")
+        let (name, member) = self.member();
+        let slots = match self {
+            Self::Join {
+                session,
+                weight,
+                addresses,
+                ..
+            } => {
+                let join = Join {
+                    member,
+                    session: *session,
+                    token_id: machine.token_of(*session),
+                    weight: *weight,
+                    addresses,
+                };
+                check_join(machine, name, &join)?;
+                let clock = machine.clock;
+                machine.change_ring(name, |ring| ring.join(&join, clock))?;
+                0
+            }
+            Self::Drain { session, .. } => {
+                machine.change_ring(name, |ring| Ok(ring.drain(member, *session)?))?;
+                0
+            }
+            Self::Take(slots) => machine.change_ring(name, |ring| Ok(ring.take(slots)?))?,
+            Self::Release(slots) => machine.change_ring(name, |ring| Ok(ring.release(slots)?))?,
         };
-        if let Self::Join { session, .. } = self
-            && machine.sessions.get(*session).map(|session| session.ttl) == Some(Ttl::NEVER)
-        {
-            return Err(RingRefusal::NoExpiry.into());
-        }
-        let clock = machine.clock;
-        let slots = machine.change_ring(name, |ring| self.change(ring, clock))?;
         let epoch = machine.rings.ring(name).epoch;
         Ok(Outcome::Ring(RingOutcome { epoch, slots }))
     }
 }
 
 impl RingOp {
-    /// Changes the ring. Returns how many slots were taken or released.
-    fn change(&self, on: &mut Ring, clock: ClusterTime) -> Result<u32, Refusal> {
+    /// The member that the operation is about, and its ring.
+    const fn member(&self) -> (&RingName, &MemberName) {
         match self {
-            Self::Join {
-                ring: _,
-                member,
-                session,
-                weight,
-                addresses,
-            } => {
-                let join = Join {
-                    member,
-                    session: *session,
-                    weight: *weight,
-                    addresses,
-                };
-                on.join(&join, clock)?;
-            }
-            Self::Drain {
-                member, session, ..
-            } => on.drain(member, *session)?,
-            Self::Take(slots) => return Ok(on.take(slots)?),
-            Self::Release(slots) => return Ok(on.release(slots)?),
+            Self::Join { ring, member, .. }
+            | Self::Drain { ring, member, .. }
+            | Self::Take(SlotsOf { ring, member, .. })
+            | Self::Release(SlotsOf { ring, member, .. }) => (ring, member),
         }
-        Ok(0)
     }
+}
+
+/// Refuses a join with a session that never expires, and one for which there is no room.
+fn check_join(machine: &Machine, name: &RingName, join: &Join<'_>) -> Result<(), Refusal> {
+    if machine.sessions.get(join.session).map(|it| it.ttl) == Some(Ttl::NEVER) {
+        return Err(RingRefusal::NoExpiry.into());
+    }
+    let member = Usage::member(join.weight, join.addresses);
+    let replaced = |ring: &Ring| {
+        let known = &ring.members[&ring.number_of(join.member)?];
+        (known.token_id == join.token_id).then(|| known.usage())
+    };
+    let added = match machine.rings.get(name) {
+        None => member + Usage::ring(),
+        Some(ring) => member - replaced(ring).unwrap_or_default(),
+    };
+    machine.check_room(join.token_id, added)
 }

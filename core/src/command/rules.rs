@@ -2,14 +2,12 @@
 
 use alloc::vec::Vec;
 
-use super::{Op, Request};
+use super::{Op, Request, ring};
 use crate::digest::Digest;
-use crate::lock::as_count;
 use crate::machine::Machine;
-use crate::name::{LockName, MemberName, RequestId, RingName, SessionId};
-use crate::outcome::{Limit, Refusal, within};
+use crate::name::{LockName, MemberName, RequestId, RingName, SessionId, TokenId};
 use crate::replay::CallId;
-use crate::session::{TokenId, Usage};
+use crate::session::State;
 
 /// The rules for an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,8 +17,12 @@ pub struct Rules<'a> {
     /// What it is about. Its sender needs the permission for this. Before the operation runs, the
     /// machine handles what has expired of this.
     pub about: About<'a>,
-    /// What it adds to the quotas of the sender's access token, at most.
-    pub adds: Usage,
+    /// About how long it keeps the state machine busy. An acquire of one lock costs 1. See also
+    /// [`Machine::cost`].
+    pub cost: usize,
+    /// Whether it only renews or releases what was granted. It then goes before the other
+    /// operations of its access token, and a node that is full does not refuse it.
+    pub is_upkeep: bool,
     /// What a repeated call has in common with the first one.
     pub repeated: Repeated,
 }
@@ -48,8 +50,8 @@ pub enum Sender {
     /// that in `src/access/caller.rs`.
     Operator,
     /// Any client. The module for its protocol has checked what it may do, see
-    /// `src/redis/transaction.rs`. What the operation adds counts for this access token.
-    Anyone(TokenId),
+    /// `src/redis/transaction.rs`.
+    Anyone,
 }
 
 /// What an operation is about.
@@ -70,7 +72,7 @@ impl Sender {
     pub(crate) const fn session(self) -> Option<SessionId> {
         match self {
             Self::Session(session) => Some(session),
-            Self::NewSession(_) | Self::Operator | Self::Anyone(_) => None,
+            Self::NewSession(_) | Self::Operator | Self::Anyone => None,
         }
     }
 
@@ -81,7 +83,7 @@ impl Sender {
         match self {
             Self::Session(session) => id.within(session.to_bits()),
             Self::NewSession(token_id) => id.within(token_id.0.into()),
-            Self::Operator | Self::Anyone(_) => id,
+            Self::Operator | Self::Anyone => id,
         }
     }
 }
@@ -94,6 +96,38 @@ impl<'a> About<'a> {
             Self::Locks(locks) => locks,
             Self::Sessions | Self::OtherSession(_) | Self::Ring(..) => &[],
         }
+    }
+}
+
+impl Machine {
+    /// [`Rules::cost`], and what the state adds to it: a ring takes longer the more members it has,
+    /// and it also changes if the session of a member ends.
+    #[must_use]
+    pub fn cost(&self, rules: &Rules<'_>) -> usize {
+        let size = |name: &RingName| self.rings.get(name).map_or(0, ring::cost_of_size);
+        let ended = match (&rules.about, rules.sender) {
+            (About::Ring(name, _), _) => return rules.cost + size(name),
+            _ if self.rings.rows.is_empty() => return rules.cost,
+            (About::OtherSession(id), _) => *id,
+            (About::Sessions, Sender::Session(id)) => id,
+            // A session that was opened for one lease or wait ends with it.
+            (About::Locks(_), Sender::Session(id))
+                if rules.is_upkeep
+                    && self
+                        .sessions
+                        .get(id)
+                        .is_some_and(|it| it.state != State::Open) =>
+            {
+                id
+            }
+            _ => return rules.cost,
+        };
+        let rings = self.rings.rings_of(ended);
+        rules.cost
+            + rings
+                .iter()
+                .map(|name| ring::COST + size(name))
+                .sum::<usize>()
     }
 }
 
@@ -114,55 +148,5 @@ impl Rules<'_> {
             number: request.call,
             opens: matches!(self.sender, Sender::NewSession(_)),
         })
-    }
-
-    /// Refuses an operation after which the access token of its sender could use more than this.
-    pub(crate) fn check_quotas(&self, machine: &Machine, quotas: &Usage) -> Result<(), Refusal> {
-        let token_id = match self.sender {
-            Sender::Session(session) => machine.token_id_of(session),
-            Sender::NewSession(token_id) | Sender::Anyone(token_id) => Some(token_id),
-            Sender::Operator => None,
-        };
-        let Some(used) = token_id.map(|token_id| machine.usage(token_id)) else {
-            return Ok(());
-        };
-        let added = self.added_usage(machine);
-        let fits = |used: u32, added, most| added == 0 || used.saturating_add(added) <= most;
-        let Usage {
-            sessions,
-            leases,
-            waits,
-        } = *quotas;
-        within(
-            fits(used.sessions, added.sessions, sessions),
-            Limit::TokenSessions(sessions),
-        )?;
-        // A wait can become a lease without another command.
-        let leases_later = used.leases.saturating_add(used.waits);
-        within(
-            fits(leases_later, added.leases, leases),
-            Limit::TokenLeases(leases),
-        )?;
-        within(
-            fits(used.waits, added.waits, waits),
-            Limit::TokenWaits(waits),
-        )
-    }
-
-    /// How many sessions, leases and waits the operation can add. Those that its session already
-    /// has do not count.
-    pub(crate) fn added_usage(&self, machine: &Machine) -> Usage {
-        let Some(id) = self.sender.session() else {
-            return self.adds;
-        };
-        let uses = |lock: &&&LockName| {
-            machine.lease(id, lock).is_some() || machine.wait(id, lock).is_some()
-        };
-        let has = as_count(self.about.locks().iter().filter(uses).count());
-        Usage {
-            sessions: self.adds.sessions,
-            leases: self.adds.leases.saturating_sub(has),
-            waits: self.adds.waits.saturating_sub(has),
-        }
     }
 }

@@ -20,7 +20,8 @@ impl Operation for SetValue {
         Rules {
             sender: Sender::Session(self.session),
             about: About::Locks(vec![&self.lock]),
-            adds: Usage::default(),
+            cost: 1,
+            is_upkeep: false,
             repeated: Repeated::Same,
         }
     }
@@ -30,7 +31,9 @@ impl Operation for SetValue {
             self.value.len() <= limits::VALUE_BYTES_MAX,
             Limit::ValueBytes,
         )?;
-        machine.lease_with(self.session, &self.lock, self.fence)?;
+        let lease = machine.lease_with(self.session, &self.lock, self.fence)?;
+        let growth = Usage::lease(&self.lock, &self.value) - lease.usage(&self.lock);
+        machine.check_room(machine.token_of(self.session), growth)?;
         machine.set_value(&self.lock, self.fence, value_of(&self.value));
         Ok(Outcome::ValueSet)
     }

@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::fence::Fence;
 use crate::limits;
 use crate::mode::Mode;
-use crate::name::{Reason, SessionId};
+use crate::name::{LockName, Reason, SessionId};
 use crate::time::{ClusterTime, Deadline};
+use crate::usage::Usage;
 
 /// One grant of a lock to a session. It is kept small (40 bytes), because there may be ten million.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +95,11 @@ impl Lease {
     pub(crate) fn value(&self) -> Option<&Arc<str>> {
         let extras = self.extras.as_ref();
         extras.and_then(|extras| extras.value.as_ref())
+    }
+
+    /// What it takes as a lease of this lock.
+    pub(crate) fn usage(&self, lock: &LockName) -> Usage {
+        Usage::lease(lock, self.value().map_or("", |value| value))
     }
 
     /// The value as lists and events show it: not at all if it is long.

@@ -21,7 +21,7 @@ use crate::time::Deadline;
 pub(crate) use lease::{Extras, Lease};
 use lease_index::LeaseIndex;
 pub(crate) use queue::{LeaseSpec, Queue, Waiter, as_count};
-pub(crate) use row::{FullLock, Lock};
+pub(crate) use row::{Delay, FullLock, Lock};
 
 /// Rows in one page of the lock table.
 const PAGE_ROWS: usize = 128;
@@ -277,9 +277,9 @@ impl Table {
             unreachable!("the row was just converted to `Full`")
         };
         let full = Arc::make_mut(full);
-        self.delayed -= usize::from(full.delayed_until.is_some());
+        self.delayed -= usize::from(full.delay.is_some());
         let changed = change(full);
-        self.delayed += usize::from(full.delayed_until.is_some());
+        self.delayed += usize::from(full.delay.is_some());
         if full.has_one_lease() {
             let lease = full.leases.pop().expect("it has one lease");
             *row = Lock::OneLease(lease);

@@ -9,8 +9,9 @@ use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::mode::Mode;
-use crate::name::SessionId;
+use crate::name::{LockName, SessionId};
 use crate::time::{ClusterTime, Deadline};
+use crate::usage::Usage;
 
 /// The properties of a requested lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +39,13 @@ pub(crate) struct Waiter {
     pub(crate) until: Deadline,
     /// The requested lease.
     pub(crate) spec: LeaseSpec,
+}
+
+impl Waiter {
+    /// What it takes as a waiter for this lock, without its calls.
+    pub(crate) fn usage(&self, lock: &LockName) -> Usage {
+        Usage::wait(lock, self.spec.value.as_deref().unwrap_or_default())
+    }
 }
 
 /// Waiters in the order of arrival.

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{Lease, Queue, Waiter};
 use crate::fence::Fence;
 use crate::mode::Mode;
+use crate::name::TokenId;
 use crate::time::Deadline;
 
 /// A lock in use.
@@ -31,9 +32,16 @@ pub(crate) struct FullLock {
     pub(crate) leases: Vec<Lease>,
     /// Its waiters.
     pub(crate) queue: Queue,
-    /// Until when it is not granted: after an abnormal loss, or until the next run of a job that
-    /// runs once per period.
-    pub(crate) delayed_until: Option<Deadline>,
+    pub(crate) delay: Option<Delay>,
+}
+
+/// A time in which a lock is not granted: after an abnormal loss, or until the next run of a job
+/// that runs once per period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Delay {
+    pub(crate) until: Deadline,
+    /// The access token of the holder that has caused it, for which the lock counts meanwhile.
+    pub(crate) token_id: TokenId,
 }
 
 impl Lock {
@@ -68,8 +76,12 @@ impl Lock {
         self.full().map(|full| &full.queue)
     }
 
+    pub(crate) fn delay(&self) -> Option<Delay> {
+        self.full().and_then(|full| full.delay)
+    }
+
     pub(crate) fn delayed_until(&self) -> Option<Deadline> {
-        self.full().and_then(|full| full.delayed_until)
+        self.delay().map(|delay| delay.until)
     }
 
     /// How many waiters there are.
@@ -143,7 +155,7 @@ impl Lock {
 
 impl FullLock {
     fn has_nothing_besides_leases(&self) -> bool {
-        self.queue.len() == 0 && self.delayed_until.is_none()
+        self.queue.len() == 0 && self.delay.is_none()
     }
 
     /// Whether nothing is left of it.

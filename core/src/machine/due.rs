@@ -16,6 +16,7 @@ impl Machine {
     pub(crate) fn expire_due(&mut self) {
         let left_before = self.effects.ends_left;
         while self.effects.ends_left > 0
+            && self.effects.grants_left > 0
             && left_before - self.effects.ends_left < self.bounds.expired_per_entry
         {
             match self.deadlines.due_by(self.clock) {
@@ -131,9 +132,7 @@ impl Machine {
     /// Ends the delay of a lock, so that it can be granted again.
     fn end_delay(&mut self, lock: &LockName) {
         self.revision += 1;
-        let until = self.locks.change(lock, |row| row.delayed_until.take());
-        let until = until.expect("the lock has a delay");
-        self.deadlines.remove(until, Due::Delay(lock.clone()));
+        self.set_delay(lock, None);
         self.effects.freed.push_back(lock.clone());
         self.finish_revision();
     }

@@ -2,19 +2,21 @@
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::mem::replace;
 
 use super::Machine;
 use crate::deadlines::Due;
 use crate::event::{LeaseEnd, What};
 use crate::fence::{Fence, FenceCounter};
 use crate::limits::HOLD_MS_MAX;
-use crate::lock::{Extras, Lease, LeaseSpec, Lock};
+use crate::lock::{Delay, Extras, Lease, LeaseSpec, Lock};
 use crate::mode::Mode;
 use crate::name::{LockName, Reason, SessionId};
 use crate::outcome::{Grant, Outcome, Refusal, SessionEndCause};
 use crate::planted::{self, Plant};
 use crate::session::{Session, State};
 use crate::time::Deadline;
+use crate::usage::Usage;
 
 impl Machine {
     /// Returns the lease that a session has already. A lease is normally released if the caller
@@ -82,12 +84,15 @@ impl Machine {
 
     /// Changes the value shown with a lease.
     pub(crate) fn set_value(&mut self, lock: &LockName, fence: Fence, value: Option<Arc<str>>) {
-        let set = |extras: &mut Extras| extras.value = value.clone();
+        let mut before = None;
+        let set = |extras: &mut Extras| before = replace(&mut extras.value, value.clone());
         self.locks.change_lease(lock, fence, set);
         let row = self.locks.get(lock).expect("the lock is held");
         let lease = row.lease(fence).expect("the lease exists");
+        let [old, new] = [&before, &value].map(|it| Usage::value(it.as_deref().unwrap_or("")));
         let (id, value) = (lease.session, lease.shown_value().cloned());
         let session = self.sessions.row(id).expect("every lease has a session");
+        self.usage.replace(session.token_id, old, new);
         self.emit(What::ValueSet {
             lock: lock.clone(),
             session: id,
@@ -105,6 +110,7 @@ impl Machine {
         }
         let session = self.sessions.change_uses(lease.session, 1, 0);
         let session = session.expect("it is alive");
+        self.usage.add(session.token_id, lease.usage(lock));
         let grant = grant_of(lease, session);
         let what = What::Granted {
             lock: lock.clone(),
@@ -123,7 +129,7 @@ impl Machine {
         self.finish_lease(lock, &lease, cause);
         let session = self.sessions.row(lease.session);
         let session = session.expect("every lease has a session");
-        let delay_ms = u64::from(session.lock_delay_ms);
+        let (token_id, delay_ms) = (session.token_id, u64::from(session.lock_delay_ms));
         if session.was_opened_for_lease(lock) {
             let ending = (lease.session, session_cause);
             self.effects.ending.push_back(ending);
@@ -136,7 +142,8 @@ impl Machine {
             SessionEndCause::Closed | SessionEndCause::NeverExisted => false,
         };
         if is_abnormal && delay_ms > 0 {
-            self.delay(lock, self.clock.plus_ms(delay_ms));
+            let until = self.clock.plus_ms(delay_ms);
+            self.delay(lock, Delay { until, token_id });
         }
         if !was_alone {
             self.effects.freed.push_back(lock.clone());
@@ -151,6 +158,7 @@ impl Machine {
         }
         let session = self.sessions.change_uses(lease.session, -1, 0);
         let session = session.expect("every lease has a session");
+        self.usage.remove(session.token_id, lease.usage(lock));
         let what = What::LeaseEnded {
             lock: lock.clone(),
             session: lease.session,
@@ -164,20 +172,26 @@ impl Machine {
 
     /// Delays the next grant of a lock, unless it is already delayed for longer. See
     /// [`Refusal::Delayed`] for the reasons.
-    pub(crate) fn delay(&mut self, lock: &LockName, until: Deadline) {
+    pub(crate) fn delay(&mut self, lock: &LockName, delay: Delay) {
         let before = self.locks.get(lock).and_then(Lock::delayed_until);
-        if before.is_none_or(|before| before < until) {
-            self.set_delay(lock, until);
+        if before.is_none_or(|before| before < delay.until) {
+            self.set_delay(lock, Some(delay));
         }
     }
 
-    /// Sets when the delay of a lock ends.
-    pub(crate) fn set_delay(&mut self, lock: &LockName, until: Deadline) {
+    /// Sets or ends the delay of a lock.
+    pub(crate) fn set_delay(&mut self, lock: &LockName, delay: Option<Delay>) {
         let before = self
             .locks
-            .change(lock, |row| row.delayed_until.replace(until));
-        let due = Due::Delay(lock.clone());
-        self.deadlines.replace(before, Some(until), due);
+            .change(lock, |row| replace(&mut row.delay, delay));
+        if let Some(before) = before {
+            self.usage.remove(before.token_id, Usage::delay(lock));
+        }
+        if let Some(delay) = delay {
+            self.usage.add(delay.token_id, Usage::delay(lock));
+        }
+        let [from, to] = [before, delay].map(|delay| Some(delay?.until));
+        self.deadlines.replace(from, to, Due::Delay(lock.clone()));
     }
 
     /// The fences of the leases of a lock, in the order of the grants.
@@ -225,9 +239,10 @@ impl Machine {
     /// Grants a lock to its next waiters, as many as are compatible. Waiters that have timed out,
     /// or whose session has expired or ended, are removed on the way. One log entry can remove only
     /// a limited number. At the limit, the lock is not granted until a later entry has removed the
-    /// rest.
+    /// rest. The grants are limited, too. The lock then gets a delay that is over at once, so that
+    /// the next entry continues.
     pub(super) fn grant_next(&mut self, lock: &LockName) {
-        let holders_max = self.bounds.holders_per_lock;
+        let (holders_max, mut is_first) = (self.bounds.holders_per_lock, true);
         while let Some(row) = self.locks.get(lock)
             && let Some(waiter) = row.next_waiter()
         {
@@ -252,7 +267,11 @@ impl Machine {
                 self.effects.ending.push_back((id, cause));
             } else if !admitted {
                 return;
+            } else if !is_first && self.effects.grants_left == 0 {
+                let (until, token_id) = (self.clock, self.token_of(id));
+                return self.delay(lock, Delay { until, token_id });
             } else {
+                self.effects.grants_left -= usize::from(!replace(&mut is_first, false));
                 let waiter = self.leave_queue(lock, ticket);
                 let grant = self.grant(id, lock, waiter.spec, waiter.attachment);
                 self.remember_wait(ticket, &Outcome::Granted(grant));

@@ -28,12 +28,17 @@ impl Machine {
         Refusal::SessionGone { session, cause }
     }
 
-    /// Refuses a new session if its id was used before, even if that session has ended, or if there
-    /// are too many sessions.
-    pub(crate) fn check_new_session(&self, new: &NewSession) -> Result<(), Refusal> {
-        if self.sessions.knows(new.session) {
-            return Err(Refusal::RequestIdReused);
+    /// Refuses a new session if its id was used before, even if that session has ended.
+    pub(crate) fn check_unused(&self, id: SessionId) -> Result<(), Refusal> {
+        match self.sessions.knows(id) {
+            true => Err(Refusal::RequestIdReused),
+            false => Ok(()),
         }
+    }
+
+    /// As [`Self::check_unused`], and also if there are too many sessions.
+    pub(crate) fn check_new_session(&self, new: &NewSession) -> Result<(), Refusal> {
+        self.check_unused(new.session)?;
         within(
             self.sessions.rows.len() < self.bounds.sessions,
             Limit::Sessions,

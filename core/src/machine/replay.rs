@@ -8,6 +8,7 @@ use crate::fence::Fence;
 use crate::name::LockName;
 use crate::outcome::{GrantedAll, LeaseRow, Outcome, Queued, Refusal, Reply};
 use crate::replay::CallId;
+use crate::usage::Usage;
 
 impl Machine {
     /// The reply to a repeated call, or to a call that is refused because of its request id. `None`
@@ -107,7 +108,11 @@ impl Machine {
     /// Stores the outcome of a call. If the call waits, stores its ticket instead.
     pub(crate) fn remember(&mut self, call: CallId, outcome: &Outcome) {
         match outcome {
-            Outcome::Queued(queued) => return self.replays.add_waiting(call, queued.ticket),
+            Outcome::Queued(queued) => {
+                let token_id = self.token_of(queued.session);
+                self.usage.add(token_id, Usage::waiting_calls(1));
+                return self.replays.add_waiting(call, queued.ticket);
+            }
             // If a limit was reached, the client may try again under the same request id. A reused
             // id belongs to another call, whose outcome stays.
             Outcome::Refused(Refusal::Limit { .. } | Refusal::RequestIdReused) => return,

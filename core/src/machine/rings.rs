@@ -7,7 +7,7 @@ use crate::deadlines::Due;
 use crate::event::What;
 use crate::name::{MemberName, RingName, SessionId};
 use crate::outcome::{Refusal, SessionEndCause};
-use crate::ring::{self, Ring, RingState};
+use crate::ring::{Ring, RingState};
 use crate::session::State;
 use crate::time::Deadline;
 
@@ -74,12 +74,17 @@ impl Machine {
         name: &RingName,
         change: impl FnOnce(&mut Ring) -> Result<R, Refusal>,
     ) -> Result<R, Refusal> {
-        let next_deadline = |rings: &ring::Table| rings.get(name).and_then(Ring::next_deadline);
-        let before = next_deadline(&self.rings);
+        let before = self.rings.rows.get(name).cloned();
         let (done, event) = self.rings.change(name, self.clock, change)?;
-        let due = Due::Ring(name.clone());
-        self.deadlines
-            .replace(before, next_deadline(&self.rings), due);
+        let (before, after) = (before.as_deref(), self.rings.get(name));
+        for (token_id, used) in before.into_iter().flat_map(Ring::usage) {
+            self.usage.remove(token_id, used);
+        }
+        for (token_id, used) in after.into_iter().flat_map(Ring::usage) {
+            self.usage.add(token_id, used);
+        }
+        let [from, to] = [before, after].map(|ring| ring?.next_deadline());
+        self.deadlines.replace(from, to, Due::Ring(name.clone()));
         if let Some(event) = event {
             self.emit(What::Ring(event));
         }

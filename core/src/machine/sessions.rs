@@ -19,6 +19,7 @@ impl Machine {
             self.deadlines.insert(expires_at, Due::Session(new.session));
         }
         let session = Session::new(new, expires_at, state);
+        self.usage.add(session.token_id, session.usage());
         self.sessions.insert(new.session, session);
         self.emit(What::SessionOpened {
             session: new.session,
@@ -108,6 +109,8 @@ impl Machine {
             reason: reason.cloned(),
         };
         self.emit(what);
+        let session = self.sessions.get(id).expect("it is alive");
+        self.usage.remove(session.token_id, session.usage());
         let (state, expires_at) = self.sessions.end(id, cause, reason, self.clock);
         if !matches!(state, State::Waiting(_)) {
             self.deadlines.remove(expires_at, Due::Session(id));

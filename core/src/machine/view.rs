@@ -9,9 +9,10 @@ use super::grants::grant_of;
 use crate::fence::Fence;
 use crate::limits::LISTED_MAX;
 use crate::lock::{Lock, Waiter, as_count};
-use crate::name::{LockName, Owner, SessionId};
+use crate::name::{LockName, Owner, SessionId, TokenId};
 use crate::outcome::{Grant, LeaseRow, Queued, SessionEndCause};
-use crate::session::{Session, TokenId, Usage};
+use crate::session::Session;
+use crate::usage::Usage;
 use crate::view::{Counts, LockView, RevokedLease, SessionView, WaitRow, WaiterView};
 
 impl Machine {
@@ -79,14 +80,15 @@ impl Machine {
         Some(self.sessions.row(session)?.token_id)
     }
 
-    /// What the sessions of an access token use.
+    /// What the clients of an access token use.
     #[must_use]
     pub fn usage(&self, token_id: TokenId) -> Usage {
-        self.sessions.usage(token_id)
+        self.usage.get(token_id)
     }
 
     /// At most `rows` live sessions, in the order of their ids. The ids come after `after` if that
-    /// is set. With `owner`, only the sessions of that owner.
+    /// is set. With `owner`, only the sessions of that owner. Their leases and waits are
+    /// counted, but not listed: that can take a millisecond for each.
     #[must_use]
     pub fn sessions(
         &self,
@@ -98,7 +100,7 @@ impl Machine {
             let from = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let all = self.sessions.rows.from(from);
             let live = all.filter(|(_, row)| !row.has_ended()).take(rows);
-            return live.map(|(id, row)| self.session_view(*id, row)).collect();
+            return live.map(|(id, row)| session_in_brief(*id, row)).collect();
         };
         // An invalid owner has no sessions.
         let Ok(owner) = Owner::parse(owner) else {
@@ -106,7 +108,7 @@ impl Machine {
         };
         let of_owner = self.sessions.of_owner(&owner, after).take(rows);
         of_owner
-            .map(|(id, row)| self.session_view(id, row))
+            .map(|(id, row)| session_in_brief(id, row))
             .collect()
     }
 
@@ -147,6 +149,7 @@ impl Machine {
             delayed_locks: self.locks.delayed,
             leases: self.locks.leases_len(),
             waiters: self.locks.waits_len(),
+            stored_bytes: self.usage.bytes,
         }
     }
 
@@ -198,15 +201,23 @@ impl Machine {
             })
         });
         SessionView {
-            session: id,
-            owner: row.owner.clone(),
-            ttl: row.ttl,
-            lock_delay_ms: u64::from(row.lock_delay_ms),
-            expires_at: row.expires_at,
             leases: leases.collect(),
-            leases_total: row.leases,
             waits: waits.collect(),
-            waits_total: row.waits,
+            ..session_in_brief(id, row)
         }
+    }
+}
+
+fn session_in_brief(id: SessionId, row: &Session) -> SessionView {
+    SessionView {
+        session: id,
+        owner: row.owner.clone(),
+        ttl: row.ttl,
+        lock_delay_ms: u64::from(row.lock_delay_ms),
+        expires_at: row.expires_at,
+        leases: Vec::new(),
+        leases_total: row.leases,
+        waits: Vec::new(),
+        waits_total: row.waits,
     }
 }

@@ -9,6 +9,7 @@ use crate::lock::{LeaseSpec, Waiter};
 use crate::name::{LockName, RequestId, SessionId};
 use crate::outcome::{Limit, Outcome, Queued, Refusal, SessionEndCause, within};
 use crate::time::Deadline;
+use crate::usage::Usage;
 
 impl Machine {
     /// The deadline of a wait that begins now.
@@ -27,7 +28,7 @@ impl Machine {
         let ticket = self.revision;
         self.deadlines
             .insert(until, Due::Wait(ticket, lock.clone()));
-        self.sessions.change_uses(id, 0, 1).expect("it is alive");
+        let session = self.sessions.change_uses(id, 0, 1).expect("it is alive");
         let waiter = Waiter {
             session: id,
             ticket,
@@ -36,6 +37,7 @@ impl Machine {
             until,
             spec,
         };
+        self.usage.add(session.token_id, waiter.usage(lock));
         self.locks.enqueue(lock, waiter);
         self.queued(lock, ticket)
     }
@@ -67,6 +69,7 @@ impl Machine {
         let calls = self.replays.sharing(ticket);
         within(calls < CALLS_PER_WAIT_MAX, Limit::CallsPerWait)?;
         let (wait, until) = (self.queued(lock, ticket), self.until(wait_ms));
+        self.check_room(self.token_of(wait.session), Usage::waiting_calls(1))?;
         if until > wait.until {
             let due = Due::Wait(ticket, lock.clone());
             self.deadlines.replace(Some(wait.until), Some(until), due);
@@ -158,7 +161,9 @@ impl Machine {
         self.deadlines
             .remove(waiter.until, Due::Wait(ticket, lock.clone()));
         let session = self.sessions.change_uses(waiter.session, 0, -1);
-        session.expect("every waiter has a session");
+        let token_id = session.expect("every waiter has a session").token_id;
+        let calls = Usage::waiting_calls(self.replays.sharing(ticket));
+        self.usage.remove(token_id, waiter.usage(lock) + calls);
         waiter
     }
 }

@@ -12,9 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::point::{self, Points};
 use super::{MemberNumber, Ring};
 use crate::limits::{LOST_RING_MS, MEMBERS_PER_RING_MAX, RETURN_MS};
-use crate::name::{Addresses, MemberName, SessionId, Weight};
+use crate::name::{Addresses, MemberName, SessionId, TokenId, Weight};
 use crate::outcome::{Limit, Refusal, RingRefusal};
 use crate::time::{ClusterTime, Deadline};
+use crate::usage::Usage;
 
 /// The state of a member.
 ///
@@ -59,6 +60,8 @@ pub(crate) struct Member {
     pub(crate) name: MemberName,
     /// Its session.
     pub(crate) session: SessionId,
+    /// The access token of that session.
+    pub(crate) token_id: TokenId,
     /// The epoch in which it joined with this session.
     pub(crate) joined: u64,
     pub(crate) weight: Weight,
@@ -87,6 +90,10 @@ impl Member {
         }
     }
 
+    pub(crate) fn usage(&self) -> Usage {
+        Usage::member(self.weight, &self.addresses)
+    }
+
     /// Whether it may be serving slots.
     pub(crate) const fn may_serve(&self) -> bool {
         self.is_alive() || self.serves_until().is_some()
@@ -97,6 +104,7 @@ impl Member {
 pub(crate) struct Join<'a> {
     pub(crate) member: &'a MemberName,
     pub(crate) session: SessionId,
+    pub(crate) token_id: TokenId,
     pub(crate) weight: Weight,
     pub(crate) addresses: &'a Addresses,
 }
@@ -120,12 +128,15 @@ impl Ring {
                 (free.ok_or(Refusal::Limit { limit })?, self.epoch + 1)
             }
         };
-        if !self.is_alive() && !self.members.is_empty() {
+        if self.members.is_empty() {
+            self.token_id = new.token_id;
+        } else if !self.is_alive() {
             self.waits_until = Some(clock.plus_ms(RETURN_MS));
         }
         let member = Member {
             name: new.member.clone(),
             session: new.session,
+            token_id: new.token_id,
             joined,
             weight: new.weight,
             addresses: new.addresses.clone(),

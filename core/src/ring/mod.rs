@@ -28,10 +28,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::RingEvent;
 use crate::limits;
-use crate::name::{MemberName, RingName, SessionId};
+use crate::name::{MemberName, RingName, SessionId, TokenId};
 use crate::outcome::{Limit, Refusal, within};
 use crate::planted::{self, Plant};
 use crate::time::{ClusterTime, Deadline};
+use crate::usage::Usage;
 use member::Member;
 use slots::{NO_MEMBER, Slots};
 
@@ -48,6 +49,8 @@ pub(crate) type MemberNumber = u16;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ring {
     pub(crate) name: RingName,
+    /// The access token of its first member, for which the ring counts as long as it exists.
+    pub(crate) token_id: TokenId,
     /// The number of its last change.
     pub(crate) epoch: u64,
     pub(crate) members: BTreeMap<MemberNumber, Member>,
@@ -61,11 +64,18 @@ impl Ring {
     fn new(name: RingName, epoch: u64) -> Self {
         Self {
             name,
+            token_id: TokenId::default(),
             epoch,
             members: BTreeMap::new(),
             slots: Slots::new(epoch),
             waits_until: None,
         }
+    }
+
+    /// What the ring and each of its members take, and for which access token that counts.
+    pub(crate) fn usage(&self) -> impl Iterator<Item = (TokenId, Usage)> {
+        let members = self.members.values().map(|it| (it.token_id, it.usage()));
+        members.chain([(self.token_id, Usage::ring())])
     }
 
     pub(crate) fn number_of(&self, name: &MemberName) -> Option<MemberNumber> {
@@ -83,11 +93,6 @@ pub(crate) struct Table {
     pub(crate) deleted_epoch: u64,
     /// How many live members each session has on each ring; derived from the rows.
     by_session: BTreeMap<(SessionId, RingName), u32>,
-}
-
-/// The text before the first `/`.
-fn group(name: &RingName) -> Option<&str> {
-    name.as_str().split_once('/').map(|(group, _)| group)
 }
 
 impl Table {
@@ -160,7 +165,7 @@ impl Table {
         let mut ring = Ring::clone(&before);
         let done = change(&mut ring)?;
         if before.members.is_empty() {
-            self.check_room(name)?;
+            within(self.rows.len() < limits::RINGS_MAX, Limit::Rings)?;
         }
         ring.update(clock);
         if ring == *before {
@@ -180,15 +185,6 @@ impl Table {
             self.rows.insert(name.clone(), Arc::new(ring));
         }
         Ok((done, Some(event)))
-    }
-
-    /// Whether another ring with this name can be added.
-    fn check_room(&self, name: &RingName) -> Result<(), Refusal> {
-        within(self.rows.len() < limits::RINGS_MAX, Limit::Rings)?;
-        let own = group(name);
-        let others = self.rows.keys().filter(|other| group(other) == own);
-        let fits = own.is_none() || others.count() < limits::RINGS_PER_GROUP_MAX;
-        within(fits, Limit::RingsPerGroup)
     }
 
     /// Skips epochs in a state that is restored from a backup. Members may have seen epochs that

@@ -12,36 +12,19 @@ use core::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use crate::digest::Digest;
 use crate::limits::LOCK_DELAY_MS_MAX;
-use crate::name::{LockName, Owner, Reason, RequestId, SessionId};
+use crate::name::{LockName, Owner, Reason, RequestId, SessionId, TokenId};
 use crate::outcome::{Outcome, SessionEndCause};
 use crate::paged::Paged;
 use crate::replay::Record;
 use crate::time::{ClusterTime, Deadline, Ttl};
+use crate::usage::Usage;
 pub(crate) use ended::{EndedSessions, Rows as EndedRows};
 
 /// Rows in one page of the session table.
 const PAGE_ROWS: usize = 64;
 /// The sessions by id. Snapshots share these rows.
 pub(crate) type Rows = Paged<SessionId, Session, PAGE_ROWS>;
-
-/// Identifies the access token of the client that opened a session, by a digest of the token's
-/// name. The default means that the client used no token.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct TokenId(pub(crate) u64);
-
-impl TokenId {
-    /// The id of the access token with this name.
-    #[must_use]
-    pub fn named(name: &str) -> Self {
-        let mut digest = Digest::new();
-        digest.write_text(name);
-        Self(digest.finish().max(1))
-    }
-}
 
 /// A session to open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,6 +121,17 @@ impl Session {
         }
     }
 
+    /// What it takes while it is alive, without its leases and waits.
+    pub(crate) fn usage(&self) -> Usage {
+        match &self.state {
+            State::Open => Usage::session(&self.owner, None),
+            State::Waiting(lock) | State::Holding(lock) | State::Key(lock) => {
+                Usage::session(&self.owner, Some(lock))
+            }
+            State::Ended { .. } => Usage::default(),
+        }
+    }
+
     /// Whether it has ended.
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.state, State::Ended { .. })
@@ -159,17 +153,6 @@ impl Session {
     }
 }
 
-/// What the sessions of an access token use, or can use.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Usage {
-    /// Live sessions.
-    pub sessions: u32,
-    /// Leases.
-    pub leases: u32,
-    /// Waits for a lock.
-    pub waits: u32,
-}
-
 /// All sessions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Table {
@@ -180,21 +163,14 @@ pub(crate) struct Table {
     openings: BTreeMap<RequestId, SessionId>,
     /// Live sessions by owner.
     owners: BTreeSet<(Owner, SessionId)>,
-    /// What the sessions of each access token use. Tokens without sessions have no row.
-    usage: BTreeMap<TokenId, Usage>,
 }
 
 impl Table {
     /// Builds the table and its indexes from rows; `None` if they contradict each other.
     pub(crate) fn rebuild(rows: Rows, ended: EndedRows) -> Option<Self> {
         let (mut openings, mut owners) = (BTreeMap::new(), BTreeSet::new());
-        let mut usage = BTreeMap::<TokenId, Usage>::new();
         for (id, session) in rows.iter() {
-            let used = usage.entry(session.token_id).or_default();
-            used.leases += session.leases;
-            used.waits += session.waits;
             if !session.has_ended() {
-                used.sessions += 1;
                 owners.insert((session.owner.clone(), *id));
             }
             if let Some(record) = &session.opened_by
@@ -203,19 +179,12 @@ impl Table {
                 return None;
             }
         }
-        usage.retain(|_, used| *used != Usage::default());
         Some(Self {
             rows,
             ended: EndedSessions::rebuild(ended)?,
             openings,
             owners,
-            usage,
         })
-    }
-
-    /// What the sessions of an access token use.
-    pub(crate) fn usage(&self, token_id: TokenId) -> Usage {
-        self.usage.get(&token_id).copied().unwrap_or_default()
     }
 
     /// Adds to the numbers of leases and waits of a session, which may have ended. `None` if there
@@ -234,20 +203,7 @@ impl Table {
         };
         change(&mut session.leases, leases);
         change(&mut session.waits, waits);
-        let token_id = session.token_id;
-        self.change_usage(token_id, |used| {
-            change(&mut used.leases, leases);
-            change(&mut used.waits, waits);
-        });
-        self.rows.get(&id)
-    }
-
-    fn change_usage(&mut self, token_id: TokenId, change: impl FnOnce(&mut Usage)) {
-        let used = self.usage.entry(token_id).or_default();
-        change(used);
-        if *used == Usage::default() {
-            self.usage.remove(&token_id);
-        }
+        Some(session)
     }
 
     /// A live session.
@@ -301,7 +257,6 @@ impl Table {
 
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) {
         self.owners.insert((session.owner.clone(), id));
-        self.change_usage(session.token_id, |used| used.sessions += 1);
         let twice = self.rows.insert(id, session).is_some();
         assert!(!twice, "a session is opened once");
     }
@@ -336,11 +291,9 @@ impl Table {
             self.openings.remove(&record.call.key);
         }
         self.ended.push(id, cause);
-        let token_id = session.token_id;
         let reason = reason.cloned();
         let state = core::mem::replace(&mut session.state, State::Ended { cause, reason });
         let expires_at = core::mem::replace(&mut session.expires_at, now);
-        self.change_usage(token_id, |used| used.sessions -= 1);
         (state, expires_at)
     }
 

@@ -9,6 +9,7 @@ mod replays;
 mod rings;
 mod scripts;
 mod snapshots;
+mod usage;
 mod views;
 
 use std::string::String;

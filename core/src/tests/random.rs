@@ -116,7 +116,7 @@ fn snapshot_and_tail_equal_full_replay() {
 #[test]
 fn random_logs_reach_every_outcome() {
     let mut seen = std::collections::BTreeMap::<String, usize>::new();
-    for seed in 1..60 {
+    for seed in 1..=SEEDS {
         let mut log = Log::new(seed);
         let mut machine = Machine::new();
         machine.bounds = log.bounds();

@@ -3,7 +3,7 @@
 use std::string::{String, ToString};
 use std::vec::Vec;
 
-use super::{acquire, acquire_one_lease, entry, lock, new_session, open, release, session};
+use super::{acquire, acquire_one_lease, entry, lock, new_session, open, session};
 use crate::*;
 
 fn names(locks: impl Iterator<Item = LockView>) -> Vec<String> {
@@ -153,105 +153,6 @@ fn sessions_are_listed_by_owner_in_pages() {
     assert_eq!(ended(1, 9), Some(session(4)), "the last one to end");
     assert_eq!(ended(3, 3), None, "it is alive");
     machine.audit().unwrap();
-}
-
-#[test]
-fn added_usage_leaves_out_existing_leases_and_waits() {
-    let mut machine = Machine::new();
-    let (one, two) = (session(1), session(2));
-    let ops = [
-        open(one, 10_000),
-        open(two, 10_000),
-        acquire(one, "held", 0),
-        acquire(two, "busy", 0),
-        acquire(one, "busy", 100),
-    ];
-    machine.apply(1, &entry(0, ops));
-    let names = ["busy", "free", "held", "other"].map(lock);
-    let wants = names.map(|lock| Want {
-        lock,
-        mode: Mode::Exclusive,
-    });
-    let all = Op::AcquireAll(AcquireAll {
-        session: one,
-        wants: Wants::parse(wants.into()).unwrap(),
-        max_hold_ms: None,
-    });
-    for (op, added) in [
-        (open(session(3), 10_000), (1, 0, 0)),
-        (acquire_one_lease(session(3), "busy", 100), (1, 1, 1)),
-        (acquire(one, "free", 0), (0, 1, 0)),
-        (acquire(one, "held", 100), (0, 0, 0)),
-        (acquire(one, "busy", 100), (0, 0, 0)),
-        // Session one holds `held` and waits for `busy`, so only `free` and `other` are added.
-        (all, (0, 2, 0)),
-        (release(one, "held", 1), (0, 0, 0)),
-    ] {
-        let usage = op.rules().added_usage(&machine);
-        assert_eq!((usage.sessions, usage.leases, usage.waits), added, "{op:?}");
-    }
-}
-
-#[test]
-fn token_cannot_exceed_its_quotas_with_commands_at_the_same_time() {
-    let mut machine = Machine::new();
-    let quotas = Some(Usage {
-        sessions: 2,
-        leases: 1,
-        waits: 0,
-    });
-    let ops = [
-        open(session(1), 10_000),
-        open(session(2), 10_000),
-        open(session(3), 10_000),
-        acquire(session(1), "a", 0),
-        acquire(session(1), "a", 0),
-        acquire(session(2), "b", 0),
-    ];
-    let mut entry = entry(0, ops);
-    for command in &mut entry.commands {
-        command.quotas = quotas;
-    }
-    let replies = machine.apply(1, &entry).replies;
-    let limit = |reply: &Reply| match reply.outcome {
-        Outcome::Refused(Refusal::Limit { limit }) => Some(limit),
-        _ => None,
-    };
-    let limits: Vec<_> = replies.iter().map(limit).collect();
-    let (sessions, leases) = (Limit::TokenSessions(2), Limit::TokenLeases(1));
-    assert_eq!(
-        limits,
-        [None, None, Some(sessions), None, None, Some(leases)]
-    );
-}
-
-#[test]
-fn waits_count_as_leases_in_the_quotas_of_a_token() {
-    let mut machine = Machine::new();
-    let mut holder = super::new_session(session(1), 10_000);
-    holder.token_id = TokenId::named("another");
-    let waiter = session(2);
-    let ops = [Op::Open(holder), open(waiter, 10_000)];
-    machine.apply(1, &entry(0, ops));
-    let ops = [
-        acquire(session(1), "a", 0),
-        acquire(session(1), "b", 0),
-        acquire(waiter, "a", 5_000),
-        acquire(waiter, "b", 5_000),
-    ];
-    let mut entry = entry(0, ops);
-    for command in &mut entry.commands[2..] {
-        command.quotas = Some(Usage {
-            sessions: 1,
-            leases: 1,
-            waits: 2,
-        });
-    }
-    let replies = machine.apply(1, &entry).replies;
-    assert!(matches!(replies[2].outcome, Outcome::Queued(_)));
-    let limit = Limit::TokenLeases(1);
-    let refused = Outcome::Refused(Refusal::Limit { limit });
-    assert_eq!(replies[3].outcome, refused);
 }
 
 #[test]

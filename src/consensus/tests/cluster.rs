@@ -290,7 +290,10 @@ pub(super) async fn send(replica: &Replica, op: Op) -> Reply {
     };
     let started = clock::instant();
     loop {
-        match replica.propose(command.clone(), TIMEOUT / 4).await {
+        match replica
+            .propose(TokenId::default(), command.clone(), TIMEOUT / 4)
+            .await
+        {
             Ok(reply) => return reply,
             Err(ProposeError::Stopped) => panic!("the replica has stopped"),
             Err(error) => assert!(started.elapsed() < TIMEOUT, "no reply: {error}"),

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use lockring_core::{AcquireAll, ClusterTime, Command, Mode, Op, Outcome, SessionId, Want, Wants};
+use lockring_core::{
+    AcquireAll, ClusterTime, Command, Mode, Op, Outcome, SessionId, TokenId, Want, Wants,
+};
 use tokio::sync::watch;
 
 use super::cluster::{Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session};
@@ -310,7 +312,7 @@ async fn large_entries_are_distributed_over_several_messages() {
     let session = open_session(replica, 60_000).await;
     let commands = (0..50).map(|nth| {
         let command = large_command(session, nth * 128, 128);
-        replica.propose(command, TIMEOUT)
+        replica.propose(TokenId::default(), command, TIMEOUT)
     });
     for reply in futures_util::future::join_all(commands).await {
         let outcome = reply.unwrap().outcome;
@@ -329,7 +331,7 @@ async fn leader_that_cannot_commit_gives_up_leadership() {
     let session = open_session(replica, 60_000).await;
     // An entry of this size exceeds the message limit of the followers.
     let outcome = replica
-        .propose(large_command(session, 0, 128), TIMEOUT)
+        .propose(TokenId::default(), large_command(session, 0, 128), TIMEOUT)
         .await;
     assert_eq!(outcome, Err(ProposeError::Indeterminate));
     eventually("another leader", || {

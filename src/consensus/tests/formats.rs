@@ -17,8 +17,8 @@ use lockring_core::{
     Abandon, Acquire, AcquireAll, Acquirer, Addresses, Break, Close, ClusterTime, Command,
     EndSession, Entry, Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine, MemberName,
     Message, Mode, NewSession, Op, Owner, Reason, Release, Renew, Request, RequestId, Revoke,
-    RingName, RingOp, SessionId, SetValue, SlotRange, SlotsOf, Stamp, TokenId, Ttl, Want, Wants,
-    Weight,
+    RingName, RingOp, SessionId, SetValue, SlotRange, SlotsOf, Stamp, TokenId, Ttl, Usage, Want,
+    Wants, Weight,
 };
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -74,12 +74,14 @@ fn keys() -> Vec<Op> {
                 channel: super::cluster::lock("channel"),
                 text: "free".to_owned(),
             }],
+            is_upkeep: seen.is_some(),
         })
     };
     let seen = KeyVersion {
         fence: Some(Fence::claimed(9)),
         until: ClusterTime(8),
         value: 7,
+        value_bytes: 5,
     };
     let set = |ttl| KeyChange::Set {
         ttl: Some(ttl),
@@ -217,7 +219,7 @@ fn entry() -> Entry {
     };
     let commands = (1..).zip(operations()).map(|(number, op)| Command {
         request: Some(request(number)),
-        quotas: None,
+        quotas: (number == 1).then_some(Usage::UNLIMITED),
         op,
     });
     Entry {
@@ -228,6 +230,7 @@ fn entry() -> Entry {
         },
         level: 0,
         outcomes_max: 1_000,
+        stored_bytes_max: 1 << 30,
         commands: commands.collect(),
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockring_core::limits::LOCKS_PER_ACQUIRE_MAX;
-use lockring_core::{AcquireAll, Close, Command, Mode, Op, Outcome, SessionId, Want, Wants};
+use lockring_core::{
+    AcquireAll, Close, Command, Mode, Op, Outcome, SessionId, TokenId, Want, Wants,
+};
 use tokio::time::timeout;
 
 use super::cluster::{Cluster, TIMEOUT, eventually, granted, lock, open_session, send};
@@ -29,9 +31,12 @@ async fn node_with_a_failed_disk_stops_and_the_others_continue() {
         died: false,
     });
     let command = Command::from(close);
-    let refused = timeout(TIMEOUT, failing.propose(command, TIMEOUT))
-        .await
-        .unwrap();
+    let refused = timeout(
+        TIMEOUT,
+        failing.propose(TokenId::default(), command, TIMEOUT),
+    )
+    .await
+    .unwrap();
     assert_eq!(refused, Err(ProposeError::Stopped));
     cluster.stop(1).await;
     granted(&cluster.nodes[&3], session, "and on").await;

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use lockring_core::{Close, Command, Op, Outcome, Refusal, What};
+use lockring_core::{
+    Break, Close, Command, Op, Outcome, Reason, Refusal, Renew, Request, RequestId, TokenId, What,
+};
 
 use super::cluster::{Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session, send};
 use crate::consensus::RaftSettings;
+use crate::random;
 
 #[tokio::test]
 async fn every_node_accepts_commands_and_all_agree() {
@@ -39,6 +42,36 @@ async fn only_one_of_many_clients_gets_the_lock() {
     assert_eq!(outcomes.iter().filter(won).count(), 1);
     assert_eq!(outcomes.iter().filter(lost).count(), outcomes.len() - 1);
     cluster.agree().await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_tokens() {
+    let mut cluster = Cluster::three().await;
+    let replica = &cluster.nodes[&cluster.follower().await];
+    let (lock, reason) = (lock("free"), Reason::parse("test").unwrap());
+    let op = Op::Break(Break { lock, reason });
+    let backlog = std::iter::repeat_n(("a", op.clone()), 6_000);
+    let sessions = Vec::new();
+    let later = [("a", Op::Renew(Renew { sessions })), ("b", op)];
+    let calls = backlog.chain(later).map(async |(token, op)| {
+        let command = Command {
+            request: Some(Request {
+                id: RequestId::from_bits(random::draw()),
+                seen: u64::MAX,
+                call: 0,
+            }),
+            ..op.into()
+        };
+        let reply = replica.propose(TokenId::named(token), command, 10 * TIMEOUT);
+        reply.await.unwrap().revision
+    });
+    let revisions = futures_util::future::join_all(calls).await;
+    let (backlog, later) = revisions.split_at(6_000);
+    for later in later {
+        let overtaken = backlog.iter().filter(|revision| *revision > later).count();
+        assert!(overtaken > 3_000, "{overtaken}");
+    }
     cluster.stop_all().await;
 }
 
@@ -159,7 +192,12 @@ async fn commands_and_reads_fail_without_a_majority() {
         died: false,
     });
     let command = Command::from(close);
-    assert!(replica.propose(command, within).await.is_err());
+    assert!(
+        replica
+            .propose(TokenId::default(), command, within)
+            .await
+            .is_err()
+    );
     cluster.stop_all().await;
 }
 

@@ -16,8 +16,6 @@ mod session;
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, TryAcquireError};
-
 use super::{Answer, READ_WITHIN, Service, ServiceError};
 use crate::storage::history::{Gap, HistoryPage};
 
@@ -45,7 +43,6 @@ pub struct Watch {
     is_live: bool,
     /// A live batch that comes after a gap, while the gap is being reported.
     next: Option<Arc<Batch>>,
-    _permit: OwnedSemaphorePermit,
 }
 
 impl Service {
@@ -53,27 +50,13 @@ impl Service {
     /// the one after which the stream starts.
     ///
     /// # Errors
-    /// [`ServiceError::Busy`] if this node serves as many streams as it may, and the other errors
-    /// of a read.
+    /// Those of a read.
     pub async fn watch(
         &self,
         subject: Subject,
         after: Option<EventId>,
     ) -> Result<Answer<Watch>, ServiceError> {
         let inner = &self.inner;
-        let streams = match subject {
-            Subject::Session(_) => &inner.session_streams,
-            Subject::Everything | Subject::Locks(_) => &inner.streams,
-        };
-        let permit = match Arc::clone(streams).try_acquire_owned() {
-            Ok(permit) => permit,
-            Err(TryAcquireError::NoPermits) => {
-                return Err(ServiceError::Busy {
-                    limit: "event_streams_per_node",
-                });
-            }
-            Err(TryAcquireError::Closed) => unreachable!("the semaphore is never closed"),
-        };
         // The reader joins before the position is determined, so that it misses nothing after it.
         let reader = inner.readers.join(subject.clone());
         // A client that resumes its stream has often left a node that is out of touch.
@@ -96,7 +79,6 @@ impl Service {
                 gaps_up_to: position.complete_revision(),
                 is_live: after.is_none(),
                 next: None,
-                _permit: permit,
             },
         ))
     }

@@ -15,13 +15,13 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockring_core::{Event, What};
+use lockring_core::{Event, LockName, What};
 use parking_lot::Mutex;
+use patricia_tree::PatriciaMap;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{MissedTickBehavior, interval};
@@ -30,6 +30,7 @@ use super::EventId;
 use super::batch::{Batch, Notice, Subject, lock_and_session};
 use crate::consensus::AppliedEvents;
 use crate::service::Service;
+use crate::step::Steps;
 
 /// How often batches are delivered.
 const TICK: Duration = Duration::from_millis(2);
@@ -41,8 +42,12 @@ const BATCH_EVENTS_MAX: usize = 256;
 const QUEUE_BATCHES_MAX: usize = 4096;
 /// Memory for the batches that wait for readers, together.
 const QUEUES_BYTES_MAX: usize = 64 << 20;
-/// Memory for the events of a group that are not in a batch yet.
+/// Memory for the events of a group that are not in a batch yet, and for those of all groups.
 const PENDING_BYTES_MAX: usize = 16 << 20;
+const ALL_PENDING_BYTES_MAX: usize = 64 << 20;
+/// The most prefixes that get the events of one lock. Otherwise a client could multiply the work
+/// for each event by 512. The streams for longer ones end, and resume from the history.
+const NESTED_PREFIXES_MAX: usize = 16;
 /// The approximate memory for an event, without names and values.
 const EVENT_BYTES: usize = 512;
 
@@ -67,9 +72,11 @@ pub(super) struct Reader {
 struct Groups {
     by_subject: BTreeMap<Subject, Group>,
     /// The prefixes among the subjects.
-    prefixes: BTreeSet<String>,
+    prefixes: PatriciaMap<Subject>,
     /// Subjects that have something to deliver.
     due: VecDeque<Subject>,
+    /// The sum of [`Group::pending_bytes`].
+    pending_bytes: usize,
     /// All events up to this revision have been collected or skipped.
     revision: u64,
     last_id: u64,
@@ -164,7 +171,7 @@ pub(in crate::service) async fn run(service: Service, mut applied: Receiver<Arc<
     let stopping = service.inner.stopping.cancelled();
     tokio::pin!(stopping);
     let mut role = service.roles();
-    let mut is_due = false;
+    let (mut is_due, mut steps) = (false, Steps::default());
     loop {
         is_due = tokio::select! {
             biased;
@@ -182,7 +189,12 @@ pub(in crate::service) async fn run(service: Service, mut applied: Receiver<Arc<
             _ = ticks.tick(), if is_due => groups.lock().deliver(memory),
             applied = applied.recv() => match applied {
                 Ok(applied) if applied.gap => groups.lock().skip_to(applied.revision),
-                Ok(applied) => groups.lock().collect(&applied.events),
+                Ok(applied) => {
+                    for events in applied.events.chunk_by(|a, b| a.revision == b.revision) {
+                        is_due = steps.run(|| groups.lock().collect(events)).await;
+                    }
+                    is_due
+                }
                 Err(RecvError::Lagged(_)) => {
                     let revision = service.revision();
                     // Readers that resume get the skipped events from the history, which has them
@@ -200,7 +212,7 @@ pub(in crate::service) async fn run(service: Service, mut applied: Receiver<Arc<
 impl Groups {
     fn join(&mut self, subject: &Subject, queue: Arc<Queue>) -> u64 {
         if let Subject::Locks(prefix) = subject {
-            self.prefixes.insert(prefix.clone());
+            self.prefixes.insert(prefix, subject.clone());
         }
         let revision = self.revision;
         let group = self.by_subject.entry(subject.clone());
@@ -216,10 +228,18 @@ impl Groups {
         };
         group.queues.remove(&id);
         if group.queues.is_empty() {
-            self.by_subject.remove(subject);
-            if let Subject::Locks(prefix) = subject {
-                self.prefixes.remove(prefix);
-            }
+            self.remove(subject);
+        }
+    }
+
+    /// Removes a group, and ends its streams.
+    fn remove(&mut self, subject: &Subject) {
+        if let Some(group) = self.by_subject.remove(subject) {
+            self.pending_bytes -= group.pending_bytes;
+            group.queues.values().for_each(|queue| queue.close());
+        }
+        if let Subject::Locks(prefix) = subject {
+            self.prefixes.remove(prefix);
         }
     }
 
@@ -250,7 +270,13 @@ impl Groups {
                     if !group.is_due() {
                         self.due.push_back(subject.clone());
                     }
+                    self.pending_bytes -= group.pending_bytes;
                     group.add(subject.assign_ids(revision, events));
+                    let is_full = self.pending_bytes > ALL_PENDING_BYTES_MAX;
+                    if is_full && group.pending_bytes * self.due.len() > ALL_PENDING_BYTES_MAX {
+                        group.drop_pending(revision);
+                    }
+                    self.pending_bytes += group.pending_bytes;
                 }
             }
         }
@@ -258,15 +284,21 @@ impl Groups {
     }
 
     /// The subjects that include this event and have readers.
-    fn subjects_of(&self, event: &Event) -> Vec<Subject> {
+    fn subjects_of(&mut self, event: &Event) -> Vec<Subject> {
         let Some((lock, session)) = lock_and_session(event) else {
             return Vec::new();
         };
-        let prefixes = lock
-            .into_iter()
-            .flat_map(|lock| prefixes_of(lock.as_str(), &self.prefixes));
+        let of_lock = |lock: &LockName| {
+            let prefixes = self.prefixes.common_prefix_values(lock.as_str().as_bytes());
+            prefixes.cloned().collect()
+        };
+        let mut prefixes: Vec<_> = lock.map(of_lock).unwrap_or_default();
+        // The shortest ones come first.
+        for nested in prefixes.drain(prefixes.len().min(NESTED_PREFIXES_MAX)..) {
+            self.remove(&nested);
+        }
         prefixes
-            .map(|prefix| Subject::Locks(prefix.clone()))
+            .into_iter()
             .chain(session.map(Subject::Session))
             .chain([Subject::Everything])
             .filter(|subject| self.by_subject.contains_key(subject))
@@ -284,6 +316,7 @@ impl Groups {
                 }
                 group.drop_pending(revision);
             }
+            self.pending_bytes = 0;
         }
         !self.due.is_empty()
     }
@@ -299,7 +332,9 @@ impl Groups {
             let Some(group) = self.by_subject.get_mut(&subject) else {
                 continue;
             };
+            self.pending_bytes -= group.pending_bytes;
             group.deliver(memory, &mut cost_us);
+            self.pending_bytes += group.pending_bytes;
             if group.is_due() {
                 self.due.push_back(subject);
             }
@@ -314,10 +349,8 @@ impl Groups {
 
     fn end_streams(&mut self) {
         let groups = self.by_subject.values();
-        for queue in groups.flat_map(|group| group.queues.values()) {
-            *queue.batches.lock() = None;
-            queue.changed.notify_one();
-        }
+        let queues = groups.flat_map(|group| group.queues.values());
+        queues.for_each(|queue| queue.close());
     }
 }
 
@@ -400,6 +433,11 @@ impl Group {
 }
 
 impl Queue {
+    fn close(&self) {
+        *self.batches.lock() = None;
+        self.changed.notify_one();
+    }
+
     /// Adds a batch. If there is no room, drops the batches that already wait for the reader.
     fn push(&self, batch: Arc<Batch>) {
         if let Some(batches) = &mut *self.batches.lock() {
@@ -429,29 +467,4 @@ fn bytes(notice: &Notice) -> usize {
         _ => 0,
     };
     EVENT_BYTES + 2 * (name + value)
-}
-
-/// The prefixes that a name starts with, longest first.
-///
-/// Searches the sorted prefixes backwards, beginning at the name. After a prefix that the name does
-/// not start with, the search skips to the part that the name and this prefix have in common.
-fn prefixes_of<'a>(
-    name: &'a str,
-    prefixes: &'a BTreeSet<String>,
-) -> impl Iterator<Item = &'a String> {
-    let mut up_to = Bound::Included(name);
-    std::iter::from_fn(move || {
-        loop {
-            let range = (Bound::Unbounded, up_to);
-            let prefix = prefixes.range::<str, _>(range).next_back()?;
-            if name.starts_with(prefix) {
-                up_to = Bound::Excluded(prefix);
-                return Some(prefix);
-            }
-            let pairs = name.char_indices().zip(prefix.chars());
-            let common = pairs.take_while(|((_, one), other)| one == other).last();
-            let end = common.map_or(0, |((at, char), _)| at + char.len_utf8());
-            up_to = Bound::Included(&name[..end]);
-        }
-    })
 }

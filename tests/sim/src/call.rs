@@ -8,7 +8,7 @@ use lockring::service::{
 };
 use lockring_core::{
     Acquire, Command, EndSession, LockName, Machine, Op, Outcome, Renew, Reply, RequestId,
-    SessionId, Usage,
+    SessionId, TokenId,
 };
 use tokio::time::timeout;
 
@@ -21,20 +21,20 @@ const TIMEOUT: Duration = Duration::from_millis(1_500);
 pub async fn call(
     replica: &Replica,
     service: &Service,
-    quotas: Option<Usage>,
+    allowance: Allowance,
     request: Request,
 ) -> Response {
     match request {
         // Only the service knows which leases of the session are revoked.
         Request::Command(_, Op::Renew(Renew { sessions }))
         | Request::ServiceCall(_, Op::Renew(Renew { sessions })) => {
-            let response = timeout(TIMEOUT, renew(service, sessions)).await;
+            let response = timeout(TIMEOUT, renew(service, allowance.token_id, sessions)).await;
             response.unwrap_or(Response::Unknown)
         }
-        Request::Command(request, op) => propose(replica, quotas, request, op).await,
+        Request::Command(request, op) => propose(replica, allowance, request, op).await,
         Request::ServiceCall(request, op) => {
             let within = patience(&op);
-            let called = call_service(replica, service, quotas, request, op);
+            let called = call_service(replica, service, allowance, request, op);
             let response = timeout(within, called).await;
             response.unwrap_or(Response::Unknown)
         }
@@ -80,32 +80,27 @@ pub fn holders(replica: &Replica, lock: &LockName) -> Response {
     })
 }
 
-async fn propose(replica: &Replica, quotas: Option<Usage>, request: RequestId, op: Op) -> Response {
+async fn propose(replica: &Replica, allowance: Allowance, request: RequestId, op: Op) -> Response {
     let request = Some(lockring_core::Request {
         id: request,
         seen: replica.view(Machine::revision),
         call: lockring::random::draw(),
     });
-    match replica
-        .propose(
-            Command {
-                request,
-                quotas,
-                op,
-            },
-            TIMEOUT,
-        )
-        .await
-    {
+    let command = Command {
+        request,
+        quotas: allowance.quotas,
+        op,
+    };
+    match replica.propose(allowance.token_id, command, TIMEOUT).await {
         Ok(reply) => Response::Reply(reply),
         Err(ProposeError::Unready { .. }) => Response::NoEffect,
         Err(ProposeError::Indeterminate | ProposeError::Stopped) => Response::Unknown,
     }
 }
 
-async fn renew(service: &Service, sessions: Vec<SessionId>) -> Response {
+async fn renew(service: &Service, token_id: TokenId, sessions: Vec<SessionId>) -> Response {
     let mut revoked = Vec::new();
-    let answer = service.renew(sessions.clone()).await.map(|answer| {
+    let answer = service.renew(token_id, &sessions).await.map(|answer| {
         let now = service.now();
         answer.map(|renewed| {
             let rows = sessions.into_iter().zip(renewed).map(|(session, renewed)| {
@@ -125,11 +120,10 @@ async fn renew(service: &Service, sessions: Vec<SessionId>) -> Response {
 async fn call_service(
     replica: &Replica,
     service: &Service,
-    quotas: Option<Usage>,
+    allowance: Allowance,
     request: RequestId,
     op: Op,
 ) -> Response {
-    let allowance = Allowance { quotas, room: None };
     let key = Key::Client {
         id: request,
         seen: None,
@@ -156,20 +150,20 @@ async fn call_service(
             match service.session_with(first).await {
                 Ok(session) => {
                     let op = Op::EndSession(EndSession { session, reason });
-                    to_response(service.commit(key, op, Ok).await)
+                    to_response(service.commit(&allowance, key, op, Ok).await)
                 }
                 Err(error) => to_response(Err(error)),
             }
         }
-        Op::Ring(_) => to_response(service.commit(Key::Absent, op, Ok).await),
+        Op::Ring(_) => to_response(service.commit(&allowance, Key::Absent, op, Ok).await),
         Op::Open(_)
         | Op::AcquireAll(_)
         | Op::Close(_)
         | Op::Release(_)
         | Op::Revoke(_)
-        | Op::Break(_) => to_response(service.commit_within(&allowance, key, op, Ok).await),
+        | Op::Break(_) => to_response(service.commit(&allowance, key, op, Ok).await),
         // The service issues these commands itself, or has no method for them.
-        op => propose(replica, quotas, request, op).await,
+        op => propose(replica, allowance, request, op).await,
     }
 }
 

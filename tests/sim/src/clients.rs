@@ -6,6 +6,7 @@
 
 use std::fmt::Debug;
 
+use lockring::service::Allowance;
 use lockring_core::{TokenId, Usage};
 
 use crate::call::call;
@@ -15,7 +16,7 @@ use crate::rng::Rng;
 
 /// The clients that share an access token.
 #[derive(Debug)]
-pub(crate) struct Tenant {
+pub struct Tenant {
     /// The name of the token.
     pub(crate) name: &'static str,
     /// What they may use together.
@@ -43,8 +44,8 @@ pub trait Behaviour: Debug {
         &[]
     }
 
-    /// What all clients with the same access token may use together.
-    fn quotas(&self) -> Option<Usage> {
+    /// Its access token, if it has one.
+    fn tenant(&self) -> Option<Tenant> {
         None
     }
 
@@ -113,9 +114,14 @@ impl Client {
         let process = node.process.as_ref().expect("the node is up");
         let (replica, service) = (process.replica.clone(), process.service.clone());
         let answers = answers.clone();
-        let quotas = self.behaviour.quotas();
+        let tenant = self.behaviour.tenant();
+        let allowance = Allowance {
+            token_id: tenant.as_ref().map(Tenant::token_id).unwrap_or_default(),
+            quotas: tenant.map(|tenant| tenant.quotas),
+            budget: None,
+        };
         process.runtime.spawn(async move {
-            let response = call(&replica, &service, quotas, request).await;
+            let response = call(&replica, &service, allowance, request).await;
             answers.lock().push((at, response));
         });
     }

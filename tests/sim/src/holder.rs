@@ -34,6 +34,7 @@ pub(crate) const TENANT: Tenant = Tenant {
         sessions: 7,
         leases: 4,
         waits: 2,
+        ..Usage::UNLIMITED
     },
     used_up: "quota used up",
 };
@@ -251,8 +252,8 @@ impl Behaviour for Holder {
         &self.leases
     }
 
-    fn quotas(&self) -> Option<Usage> {
-        Some(TENANT.quotas)
+    fn tenant(&self) -> Option<Tenant> {
+        Some(TENANT)
     }
 }
 

@@ -25,6 +25,7 @@ pub(crate) const TENANT: Tenant = Tenant {
         sessions: 6,
         leases: LOCKS_MAX as u32 + 16,
         waits: 1,
+        ..Usage::UNLIMITED
     },
     used_up: "quota of the hostile tenant used up",
 };
@@ -58,8 +59,8 @@ impl Behaviour for Hostile {
         rng.between(0, 200)
     }
 
-    fn quotas(&self) -> Option<Usage> {
-        Some(TENANT.quotas)
+    fn tenant(&self) -> Option<Tenant> {
+        Some(TENANT)
     }
 }
 

@@ -357,7 +357,6 @@ fn settings(poll_window: Duration) -> Settings {
         ttl_default: ttl(10_000),
         poll_window,
         history: None,
-        streams_max: 16,
         disk: None,
     }
 }

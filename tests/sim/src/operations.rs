@@ -407,7 +407,12 @@ async fn acquire(replica: &Replica) -> Option<u64> {
     });
     let command = Command::from(op);
     let within = Duration::from_millis(500);
-    match replica.propose(command, within).await.ok()?.outcome {
+    match replica
+        .propose(TokenId::default(), command, within)
+        .await
+        .ok()?
+        .outcome
+    {
         Outcome::Granted(grant) => Some(grant.fence.number()),
         _ => None,
     }

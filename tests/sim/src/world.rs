@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use lockring::consensus::RaftSettings;
+use lockring::service::Allowance;
 use lockring_core::NodeId;
 
 use crate::call::call;
@@ -416,7 +417,7 @@ impl World {
         let (replica, service) = (process.replica.clone(), process.service.clone());
         let answers = self.answers.clone();
         process.runtime.spawn(async move {
-            let response = call(&replica, &service, None, request).await;
+            let response = call(&replica, &service, Allowance::default(), request).await;
             answers.lock().push((number, response));
         });
         number

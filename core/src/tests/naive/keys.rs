@@ -19,6 +19,7 @@ impl Naive {
                 fence: None,
                 until,
                 value: 0,
+                value_bytes: 0,
             };
             return Some((version, None));
         };
@@ -34,6 +35,7 @@ impl Naive {
                 None => ends_at,
             },
             value: if is_key { digest_of(&value) } else { 0 },
+            value_bytes: if is_key { value.len() as u32 } else { 0 },
         };
         Some((version, is_key.then_some(value)))
     }
@@ -94,7 +96,7 @@ impl Naive {
             if key.is_none() {
                 let ttl = ttl.unwrap_or(Ttl::NEVER);
                 let refusal = self.refusal_to_open(&keys.new_session(nth, ttl));
-                if refusal.is_some() {
+                if refusal == Some(Refusal::RequestIdReused) {
                     return refusal;
                 }
                 new += 1;
@@ -102,11 +104,18 @@ impl Naive {
         }
         let text = |message: &Message| message.text.len();
         let longest = keys.messages.iter().map(text).max();
+        let most = |bound| {
+            if keys.is_upkeep {
+                3 * bound + 64
+            } else {
+                bound
+            }
+        };
         let limit = if longest > Some(limits::VALUE_BYTES_MAX) {
             Limit::ValueBytes
-        } else if self.sessions.len() + new > self.bounds.sessions {
+        } else if new > 0 && self.sessions.len() + new > most(self.bounds.sessions) {
             Limit::Sessions
-        } else if self.in_use().len() + new > self.bounds.locks {
+        } else if new > 0 && self.in_use().len() + new > most(self.bounds.locks) {
             Limit::Locks
         } else {
             return None;
@@ -143,7 +152,11 @@ impl Naive {
             value: &String::new(),
         };
         let new = keys.new_session(nth, ttl.unwrap_or(Ttl::NEVER));
+        // The bounds were checked for all keys together.
+        let bounds = self.bounds;
+        (self.bounds.sessions, self.bounds.locks) = (usize::MAX, usize::MAX);
         self.acquire_one_lease(&new, &wanted);
+        self.bounds = bounds;
         self.row_mut(new.session).unwrap().is_key = true;
         let lease = self.leases.iter_mut().find(|l| l.session == new.session);
         lease.unwrap().value = shown(value);

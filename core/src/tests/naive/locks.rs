@@ -123,7 +123,8 @@ impl Naive {
         }
         let in_use = self.in_use();
         let unused = missing.iter().filter(|want| !in_use.contains(&want.lock));
-        let many = in_use.len() + unused.count() > self.bounds.locks;
+        let unused = unused.count();
+        let many = unused > 0 && in_use.len() + unused > self.bounds.locks;
         let limit = Limit::Locks;
         let refusal = self
             .too_many(id, missing.len())

@@ -67,7 +67,7 @@ impl Log {
             bounds.locks = rng.random_range(1..4);
             bounds.delayed_locks = bounds.locks - 1;
             bounds.waiters_per_lock = rng.random_range(1..3);
-            bounds.holders_per_lock = rng.random_range(1..4);
+            bounds.holders_per_lock = rng.random_range(1..3);
             bounds.leases_per_session = rng.random_range(1..4);
         }
         bounds
@@ -231,6 +231,7 @@ impl Log {
             owner: Owner::parse("k").unwrap(),
             token_id: TokenId::default(),
             steps: steps.unwrap(),
+            is_upkeep: self.drawn.is_multiple_of(16),
             messages: match self.rng.random_range(0..8) {
                 0 => Vec::from([Message {
                     channel: self.lock(),
@@ -456,6 +457,7 @@ impl Log {
                         fence: Some(grant.fence),
                         until: grant.expires_at.min(hold_until),
                         value: 0,
+                        value_bytes: 0,
                     };
                     self.keys.insert(lock.clone(), version);
                     self.leases.push((grant.session, lock.clone(), grant.fence));

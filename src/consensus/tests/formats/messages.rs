@@ -207,7 +207,7 @@ fn refusals() -> Vec<Refusal> {
     refusals
 }
 
-const LIMITS: [Limit; 15] = [
+const LIMITS: [Limit; 17] = [
     Limit::Sessions,
     Limit::Locks,
     Limit::WaitersPerLock,
@@ -217,12 +217,14 @@ const LIMITS: [Limit; 15] = [
     Limit::ValueBytes,
     Limit::KeyValueBytes,
     Limit::Rings,
-    Limit::RingsPerGroup,
     Limit::MembersPerRing,
     Limit::CallsPerWait,
+    Limit::StoredBytes(1 << 30),
     Limit::TokenSessions(1),
     Limit::TokenLeases(2),
     Limit::TokenWaits(3),
+    Limit::TokenRings(4),
+    Limit::TokenStoredBytes(1 << 20),
 ];
 
 const CALLS: [u8; 14] = [

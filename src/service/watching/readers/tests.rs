@@ -178,3 +178,36 @@ async fn streams_end_when_the_node_closes_them() {
     assert!(early.next().await.is_none());
     assert!(late.next().await.is_none());
 }
+
+#[test]
+fn event_is_copied_for_few_nested_prefixes_and_the_other_streams_end() {
+    let readers = Readers::new(0);
+    let name = "x".repeat(100);
+    let join = |length| readers.join(Subject::Locks(name[..length].to_owned()));
+    let all: Vec<_> = (0..100).map(join).collect();
+    readers.groups.lock().collect(&[granted(1, &name)]);
+    deliver_all(&readers);
+    let (short, long) = all.split_at(NESTED_PREFIXES_MAX);
+    assert!(short.iter().all(|reader| revisions(reader) == [1]));
+    assert!(long.iter().all(|it| it.queue.batches.lock().is_none()));
+}
+
+#[test]
+fn events_that_are_not_delivered_yet_take_bounded_memory_in_many_groups() {
+    let readers = Readers::new(0);
+    let lock = |nth| LockName::parse(&format!("{nth:-<500}")).unwrap();
+    let locks: Vec<_> = (0..10).map(lock).collect();
+    let join = |nth: usize| readers.join(Subject::Locks(nth.to_string()));
+    let all: Vec<_> = (0..10).map(join).collect();
+    let mut event = granted(0, "a");
+    for revision in 1..50_000 {
+        if let What::Granted { lock, .. } = &mut event.what {
+            lock.clone_from(&locks[revision % locks.len()]);
+        }
+        event.revision += 1;
+        readers.groups.lock().collect(std::slice::from_ref(&event));
+    }
+    assert!(readers.groups.lock().pending_bytes < ALL_PENDING_BYTES_MAX + (1 << 20));
+    drop(all);
+    assert_eq!(readers.groups.lock().pending_bytes, 0);
+}

@@ -1,0 +1,43 @@
+//! What each access token uses, and whether it has room for more. See [`crate::usage`].
+
+use super::Machine;
+use crate::name::{SessionId, TokenId};
+use crate::outcome::Refusal;
+use crate::usage::{Room, Table, Usage};
+
+impl Machine {
+    /// Refuses a command that would add more for this access token than the limits allow.
+    pub(crate) fn check_room(&self, token_id: TokenId, added: Usage) -> Result<(), Refusal> {
+        let allowed = &self.effects.allowed;
+        self.usage.check(token_id, added, allowed, Room::Normal)
+    }
+
+    /// The access token of a session that is alive, or still has leases or waits.
+    pub(crate) fn token_of(&self, id: SessionId) -> TokenId {
+        self.token_id_of(id).expect("the session has a row")
+    }
+
+    /// Derives what each access token uses from the tables.
+    pub(crate) fn derive_usage(&self) -> Table {
+        let mut usage = Table::default();
+        for (_, session) in self.sessions.rows.iter() {
+            usage.add(session.token_id, session.usage());
+        }
+        for (name, lock) in self.locks.rows.iter() {
+            for lease in lock.leases() {
+                usage.add(self.token_of(lease.session), lease.usage(name));
+            }
+            for waiter in lock.waiters() {
+                let calls = Usage::waiting_calls(self.replays.sharing(waiter.ticket));
+                usage.add(self.token_of(waiter.session), waiter.usage(name) + calls);
+            }
+            if let Some(delay) = lock.delay() {
+                usage.add(delay.token_id, Usage::delay(name));
+            }
+        }
+        for (token_id, used) in self.rings.rows.values().flat_map(|ring| ring.usage()) {
+            usage.add(token_id, used);
+        }
+        usage
+    }
+}

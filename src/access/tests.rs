@@ -1,0 +1,109 @@
+//! Tests of budgets.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use futures_util::FutureExt;
+use tokio::task::{JoinSet, yield_now};
+
+use super::Phase::{self, Receiving, Sending, Working};
+use super::budget::{Account, Budget, Charge, Resources};
+use crate::step::STEP;
+
+fn connect(node: &Arc<Resources>, account: &Arc<Account>) -> Arc<Budget> {
+    let budget = Budget::new(node);
+    budget.assign(account);
+    budget
+}
+
+/// How many steps of 1 ms 100 event streams of a client make, while another task makes five.
+/// That task is a connection of the same client if `is_request` is `true`.
+async fn steps_meanwhile(node: &Arc<Resources>, account: &Arc<Account>, is_request: bool) -> u64 {
+    let steps = Arc::new(AtomicU64::new(0));
+    let mut connections = JoinSet::new();
+    for _ in 0..100 {
+        let (budget, steps) = (connect(node, account), Arc::clone(&steps));
+        budget.is_stream.store(true, Relaxed);
+        let work = async move {
+            for _ in 0..3 {
+                std::thread::sleep(STEP);
+                steps.fetch_add(1, Relaxed);
+                yield_now().await;
+            }
+        };
+        connections.spawn(async move { budget.run(pin!(work)).await });
+    }
+    let (budget, counted) = (connect(node, account), Arc::clone(&steps));
+    let work = async move {
+        for _ in 0..5 {
+            yield_now().await;
+        }
+        counted.load(Relaxed)
+    };
+    let other = match is_request {
+        true => tokio::spawn(async move { budget.run(pin!(work)).await }),
+        false => tokio::spawn(work),
+    };
+    let meanwhile = other.await.unwrap();
+    connections.join_all().await;
+    assert_eq!(steps.load(Relaxed), 300);
+    meanwhile
+}
+
+#[tokio::test]
+async fn client_with_many_busy_connections_lets_other_tasks_run() {
+    let (node, first, second) = Default::default();
+    let alone = steps_meanwhile(&node, &first, false).await;
+    assert!(alone <= 70, "{alone}");
+    let shared = steps_meanwhile(&node, &second, false).await;
+    assert!(shared <= 20, "{shared}");
+}
+
+#[tokio::test]
+async fn request_does_not_wait_for_all_streams_of_its_client() {
+    let steps = steps_meanwhile(&Arc::default(), &Arc::default(), true).await;
+    assert!(steps <= 140, "{steps}");
+}
+
+type Holder = (Arc<Budget>, Charge);
+
+/// A connection that holds so many KiB.
+fn hold(node: &Arc<Resources>, account: &Arc<Account>, phase: Phase, kib: usize) -> Holder {
+    let budget = connect(node, account);
+    *budget.phase.lock() = phase;
+    let charge = budget.charge(kib << 10);
+    budget.run(pin!(async {})).now_or_never().unwrap();
+    (budget, charge)
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_token_loses_its_longest_idle_large_connection_in_the_same_phase() {
+    let (node, own) = (Arc::default(), Arc::default());
+    let foreign = hold(&node, &Arc::default(), Sending, 15_000);
+    let arriving = hold(&node, &own, Receiving, 15_000);
+    let [small, busy, idle] = [16, 15_000, 15_000].map(|kib| hold(&node, &own, Sending, kib));
+    busy.0.run(pin!(async {})).await;
+    let new = hold(&node, &own, Sending, 15_000);
+    let closed = [foreign, arriving, small, busy, idle, new].map(|it| it.0.closing.is_cancelled());
+    assert_eq!(closed, [false, false, false, false, true, false]);
+    assert!(own.bytes.iter().all(|bytes| bytes.load(Relaxed) == 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_node_closes_connections_of_the_largest_token() {
+    let (node, kib) = (
+        Arc::default(),
+        [1_000, 60_000, 61_000, 60_000, 60_000, 60_000],
+    );
+    let all = kib.map(|kib| hold(&node, &Arc::default(), Working, kib));
+    let closed = all.map(|it| it.0.closing.is_cancelled());
+    assert_eq!(closed, [false, false, true, false, false, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_token_can_begin_only_small_requests() {
+    let (node, own) = (Arc::default(), Arc::default());
+    let [_busy, small, large] = [50_000, 16, 100].map(|kib| hold(&node, &own, Working, kib));
+    assert!(small.0.has_room() && !large.0.has_room());
+}

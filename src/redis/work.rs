@@ -1,0 +1,86 @@
+//! Counts the work of a request on keys, and ends one that does too much.
+//!
+//! The limits are steps and bytes, so a script passes or fails in the same way on every machine,
+//! however busy it is. Time only decides where a request runs: it begins on the thread that serves
+//! its connection, and begins again on a separate one if it takes too long for that.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use super::value::Error;
+use crate::step::{STEP, cpu_time};
+
+/// The most steps of a request. In a script, a step is a call, the end of a loop, or an
+/// [operator](super::meter), and takes about 50 ns.
+const STEPS_MAX: usize = 500_000;
+/// What a command costs, and the first use of a key.
+pub(super) const COMMAND_STEPS: usize = 20;
+/// So many items of a collection are compared in a step.
+pub(super) const ITEMS_PER_STEP: usize = 16;
+/// The most bytes that a request reads from keys, passes to commands, and gets from them.
+const BYTES_MAX: usize = 4 << 20;
+/// A step can be made slow on purpose, for example with a number of 100,000 digits. This ends such
+/// a script. Other scripts reach the limit of steps after about 25 ms.
+const CPU_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// What a run of a request has used.
+#[derive(Debug)]
+pub(super) struct Work {
+    steps: Cell<usize>,
+    pub(super) bytes: Cell<usize>,
+    begun: Instant,
+    /// The CPU time of the thread at the beginning, if it is a separate one.
+    cpu_time: Option<Duration>,
+    /// Whether the run must be repeated on a separate thread. Its result then means nothing.
+    pub(super) must_move: Cell<bool>,
+}
+
+impl Work {
+    /// A run on a thread that serves clients.
+    pub(super) fn on_serving_thread() -> Self {
+        Self {
+            steps: Cell::new(0),
+            bytes: Cell::new(0),
+            begun: Instant::now(),
+            cpu_time: None,
+            must_move: Cell::new(false),
+        }
+    }
+
+    pub(super) fn on_separate_thread() -> Self {
+        Self {
+            cpu_time: Some(cpu_time()),
+            ..Self::on_serving_thread()
+        }
+    }
+
+    pub(super) const fn is_on_separate_thread(&self) -> bool {
+        self.cpu_time.is_some()
+    }
+
+    /// Counts steps and bytes. If this fails, all later calls fail, too.
+    pub(super) fn spend(&self, steps: usize, bytes: usize) -> Result<(), Error> {
+        self.steps.update(|before| before + steps);
+        self.bytes.update(|before| before + bytes);
+        let too_long = |why| Err(format!("ERR the request takes too long: {why}"));
+        if self.steps.get() > STEPS_MAX {
+            return too_long(format!("it has more than {STEPS_MAX} steps"));
+        }
+        if self.bytes.get() > BYTES_MAX {
+            return Err(format!(
+                "ERR the values are too large: a request can use {BYTES_MAX} bytes"
+            ));
+        }
+        let elapsed = self.begun.elapsed();
+        match self.cpu_time {
+            None if elapsed > STEP => {
+                self.must_move.set(true);
+                too_long("it must move to a separate thread".into())
+            }
+            Some(before) if elapsed > CPU_TIME_MAX && cpu_time() - before > CPU_TIME_MAX => {
+                too_long(format!("it has used {CPU_TIME_MAX:?} of CPU time"))
+            }
+            None | Some(_) => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! The steps of tasks that serve clients.
+//!
+//! A *step* is what a task does from being woken until it waits again. Meanwhile its thread serves
+//! no other task. Steps are measured in CPU time, so that a busy machine does not look like a long
+//! step.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::histogram::Histogram;
+use rustix::time::{ClockId, clock_gettime};
+
+/// Work that can be interrupted lets other tasks run after this time.
+pub(crate) const STEP: Duration = Duration::from_millis(1);
+
+/// The CPU time of the steps of this process that took longer than [`STEP`], in seconds.
+pub(crate) static LONG_STEPS: LazyLock<Histogram> =
+    LazyLock::new(|| Histogram::new([0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0]));
+
+thread_local! {
+    /// When the CPU time of this thread was read last, and its value.
+    static READ: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+}
+
+/// The CPU time that this thread has used.
+pub(crate) fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
+/// Runs a task, and adds its long steps to [`LONG_STEPS`].
+pub(crate) async fn measured<T>(task: impl Future<Output = T>) -> T {
+    let mut task = pin!(task);
+    poll_fn(|cx| {
+        // Reading the CPU time is a system call. So a value that is less than a step old stands for
+        // that at the beginning, and a step can seem up to that much longer than it was.
+        let begun = Instant::now();
+        let recent = READ.get().filter(|(at, _)| begun - *at < STEP);
+        let (at, before) = recent.unwrap_or_else(|| (begun, cpu_time()));
+        READ.set(Some((at, before)));
+        let polled = task.as_mut().poll(cx);
+        if begun.elapsed() > STEP {
+            LONG_STEPS.observe((cpu_time() - before).as_secs_f64());
+        }
+        polled
+    })
+    .await
+}
+
+/// Divides the work of a task that serves all clients into steps. They are longer than those of a
+/// connection, because the task must keep up with all of them.
+#[derive(Debug, Default)]
+pub(crate) struct Steps(Duration);
+
+impl Steps {
+    /// Does a piece of work, and then lets other tasks run if a step is complete.
+    pub(crate) async fn run<T>(&mut self, piece: impl FnOnce() -> T) -> T {
+        // In the simulation, this clock stands still meanwhile.
+        let begun = tokio::time::Instant::now();
+        let output = piece();
+        self.0 += begun.elapsed();
+        if self.0 > 2 * STEP {
+            self.0 = Duration::ZERO;
+            tokio::task::yield_now().await;
+        }
+        output
+    }
+}
