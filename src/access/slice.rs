@@ -9,8 +9,7 @@
 //! entry. So there are two cases:
 //!
 //! - While clients with different tokens use the node, slices are short, and each client gets at
-//!   most a third of the time, because its commands cause more work in the consensus. It really
-//!   pauses, so that other threads get a CPU, too.
+//!   most a third of the time. It really pauses, so that the consensus gets a CPU for its commands.
 //! - A client that is alone waits only if its connections together have kept the consensus waiting
 //!   for a long slice, and only until the other tasks have run once.
 //!

@@ -22,9 +22,9 @@ use tokio::time::Instant;
 /// An entry is full when its commands cost this much. That is also the highest credit.
 pub(super) const ENTRY_COST: u32 = 512;
 /// What a token may use in one turn, and the credit that it gets in each [`CREDIT_EVERY`]. With
-/// twice as much, `jepsen-lite isolation` showed followers that lagged by 50 ms.
+/// twice as much, `jepsen-lite isolation` showed a p99 of 30 ms for other tokens.
 const QUANTUM: i64 = 32;
-pub(super) const CREDIT_EVERY: Duration = Duration::from_millis(1);
+pub(super) const CREDIT_EVERY: Duration = Duration::from_millis(2);
 /// So many bytes take about as long on the disks and in the network as an acquire.
 const BYTES_PER_COST: usize = 256;
 /// For how long a token counts as active after its last command.
@@ -212,7 +212,7 @@ mod tests {
     fn command_does_not_wait_for_the_backlog_of_another_token() {
         let mut leader = Leader::new();
         leader.send("a", 10_000, 1);
-        for (ms, expected) in [(0, 32), (0, 0), (1, 32), (2, 64)] {
+        for (ms, expected) in [(0, 32), (0, 0), (2, 32), (4, 64)] {
             leader.send("b", 1, 1);
             assert_eq!(leader.entry_after(ms), [expected, 1]);
         }
@@ -224,7 +224,7 @@ mod tests {
         leader.send("a", 10_000, 1);
         for _ in 0..10 {
             leader.send("b", 1, 1);
-            assert_eq!(leader.entry_after(25), [512, 1]);
+            assert_eq!(leader.entry_after(50), [512, 1]);
         }
     }
 
@@ -232,8 +232,8 @@ mod tests {
     fn tokens_get_the_same_cost_whatever_the_size_of_their_commands() {
         let mut leader = Leader::new();
         leader.send("a", 1_000, 2_000);
-        leader.send("b", 1_000_000, 1);
-        let entries: Vec<_> = (0..1_000).map(|_| leader.entry_after(1)).collect();
+        leader.send("b", 50_000, 1);
+        let entries: Vec<_> = (0..1_000).map(|_| leader.entry_after(2)).collect();
         let [a, b] = [0, 1].map(|nth| entries.iter().map(|entry| entry[nth]).sum::<usize>());
         assert!(b > 30_000 && (a * 2_000).abs_diff(b) <= 2_000, "{a} {b}");
     }
