@@ -1,4 +1,4 @@
-//! The SQL files in `docs/fences`, with real databases and a Django application.
+//! The SQL files in `docs/fences`, with real databases, Django and SQLAlchemy.
 
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
@@ -55,14 +55,11 @@ impl App {
 /// adds 100. Then the first one continues, and adds 1. Returns the total.
 async fn total_after_a_pause(is_protected: bool) -> i32 {
     let (server, client) = postgres().await;
-    // The first Python program of the page.
-    let mut snippet = "";
+    let protection = if is_protected { "fenced" } else { "" };
     if is_protected {
         client.batch_execute(POSTGRESQL).await.unwrap();
         let protect = "SELECT lockring.protect('invoices', 'invoices/')";
         client.batch_execute(protect).await.unwrap();
-        let program = PAGE.split("```python\n").nth(1).unwrap();
-        snippet = program.split("```").next().unwrap();
     }
     let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
     options.nodes = 1;
@@ -71,7 +68,7 @@ async fn total_after_a_pause(is_protected: bool) -> i32 {
         let mut command = Command::new("target/tools/python/bin/python");
         command
             .args(["tests/stores/invoices.py", &cluster.endpoints()[0]])
-            .args([&server.port.to_string(), amount, pauses, snippet])
+            .args([&server.port.to_string(), amount, pauses, protection])
             .env("PYTHONPATH", "client/python/src")
             .stdin(Stdio::null());
         App(command.spawn().unwrap())
@@ -195,4 +192,29 @@ async fn mariadb_refuses_transactions_that_have_not_entered() {
     let expected = TRANSACTIONS.iter().filter_map(|(_, state)| *state);
     assert!(states.eq(expected), "{output}");
     assert_eq!(run("SELECT total FROM shop.invoices"), "7\n");
+}
+
+/// Runs the tests that are written in Python, one file after another.
+fn assert_python_tests_pass(kind: &str, server: &Server) {
+    for file in ["sql_files.py", "django_blocks.py", "sqlalchemy_blocks.py"] {
+        let status = Command::new("target/tools/python/bin/python")
+            .args(["-B", &format!("tests/stores/{file}")])
+            .args([kind, &server.port.to_string()])
+            .env("PYTHONPATH", "client/python/src")
+            .stdin(Stdio::null())
+            .status();
+        assert!(status.unwrap().success(), "{file} has failed");
+    }
+}
+
+#[tokio::test]
+async fn sql_file_and_python_modules_work_with_postgresql() {
+    let (server, _client) = postgres().await;
+    assert_python_tests_pass("postgresql", &server);
+}
+
+#[tokio::test]
+async fn sql_file_and_python_modules_work_with_mariadb() {
+    let server = Server::mariadb().await;
+    assert_python_tests_pass("mariadb", &server);
 }

@@ -127,6 +127,7 @@ impl Server {
                 .args(["--pdeathsig", "KILL", "mariadbd", "--no-defaults", user])
                 .args(["--bind-address=127.0.0.1", &format!("--port={port}")])
                 .args(["--server-id=1", "--log-bin", "--binlog-format=ROW"])
+                .arg("--innodb-flush-log-at-trx-commit=0")
                 .arg(format!("--datadir={}", dir.display()))
                 .arg(format!("--socket={}", dir.join("socket").display()));
             command

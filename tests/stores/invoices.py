@@ -11,8 +11,10 @@ import sys
 import django
 from django.conf import settings
 from django.db import models
+from lockring import Client
+from lockring.django import fenced
 
-endpoints, port, amount, pauses, snippet = sys.argv[1:]
+endpoints, port, amount, pauses, protection = sys.argv[1:]
 database = {
     "ENGINE": "django.db.backends.postgresql",
     "HOST": "127.0.0.1",
@@ -22,12 +24,7 @@ database = {
 }
 settings.configure(DATABASES={"default": database})
 django.setup()
-
-from lockring import Client  # noqa: E402
-
-# Without the snippet, nothing protects the invoice.
-fenced = contextlib.nullcontext
-exec(snippet)
+block = fenced if protection == "fenced" else contextlib.nullcontext
 
 
 class Invoice(models.Model):
@@ -38,7 +35,7 @@ class Invoice(models.Model):
         db_table = "invoices"
 
 
-with Client(endpoints).lock("invoices/7", ttl=3) as lock, fenced(lock):
+with Client(endpoints).lock("invoices/7", ttl=3) as lock, block(lock):
     invoice = Invoice.objects.get(id=7)
     if pauses == "pause":
         os.kill(os.getpid(), signal.SIGSTOP)

@@ -1,0 +1,146 @@
+"""Lets PostgreSQL or MariaDB refuse the queries of a Django application that has lost its lock.
+
+    from lockring.django import fenced
+
+    with client.lock("invoices/7") as lock, fenced(lock):
+        Invoice.objects.filter(id=7).update(total=120)
+
+The database needs the SQL file of `docs/fences`.
+
+Each connection gets one wrapper for its queries, which stays. A context variable tells it the locks
+of the caller, because tasks share a connection, and their queries run in another thread.
+"""
+
+import re
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+from asgiref.sync import sync_to_async
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
+from django.db.backends.signals import connection_created
+
+from ._errors import LockLost
+
+__all__ = ["fenced"]
+
+_ENTER = {"postgresql": "SELECT lockring.enter(%s, %s)", "mysql": "CALL lockring.enter(%s, %s)"}
+# These must be the first statement of a transaction, or work after it has failed.
+_NEEDS_NO_LOCK = re.compile(r"\s*(SET|ROLLBACK|RELEASE)\b", re.IGNORECASE)
+_BEGINS = re.compile(r"\s*(BEGIN|START)\b", re.IGNORECASE)
+
+_blocks: ContextVar[tuple["fenced", ...]] = ContextVar("lockring.django", default=())
+
+
+class fenced:
+    """A block, for `with` or `async with`, in which each transaction enters the lock.
+
+    The block itself enters the lock when it begins, so that no earlier holder can write after the
+    first read. It raises `LockLost`, as do its queries, if the database knows a later holder.
+    `using` is the alias of the database.
+    """
+
+    def __init__(self, lock: Any, using: str = DEFAULT_DB_ALIAS) -> None:
+        self._lock = lock
+        self._using = using
+        self._fences: dict[str, int] = {}
+
+    def __enter__(self) -> None:
+        self._open()
+        try:
+            self._enter_now()
+        except BaseException:
+            self._close()
+            raise
+
+    def __exit__(self, *_: object) -> None:
+        self._close()
+
+    async def __aenter__(self) -> None:
+        self._open()
+        try:
+            await sync_to_async(self._enter_now)()
+        except BaseException:
+            self._close()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        self._close()
+
+    def _open(self) -> None:
+        if self._fences:
+            raise RuntimeError("this block is open already: call fenced() for each block")
+        self._fences = dict(self._lock.fences)
+        if not self._fences:
+            raise LockLost("the lock is not held: acquire it before the block begins")
+        _blocks.set((*_blocks.get(), self))
+
+    def _close(self) -> None:
+        # Tasks that were created in the block keep their copy of the variable.
+        self._fences = {}
+        _blocks.set(tuple(block for block in _blocks.get() if block is not self))
+
+    def _enter_now(self) -> None:
+        connection = connections[self._using]
+        if connection.vendor not in _ENTER:
+            raise ValueError(f"fences need PostgreSQL or MariaDB, got {connection.vendor}")
+        _install(connection)
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT 1")
+
+
+class _Entered(NamedTuple):
+    """Marks a transaction that has entered a lock.
+
+    It is a callback for `on_commit`, because Django drops those exactly when the database undoes
+    `enter`: at the end of the transaction, and when a savepoint is rolled back.
+    """
+
+    name: str
+    fence: int
+
+    def __call__(self) -> None:
+        pass
+
+
+def _install(connection: Any, **_: object) -> None:
+    if _execute not in connection.execute_wrappers:
+        # Django removes the wrappers of the application from the end of the list.
+        connection.execute_wrappers.insert(0, _execute)
+
+
+def _execute(execute: Any, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    connection = context["connection"]
+    blocks = [block for block in _blocks.get() if block._using == connection.alias]
+    fences = {_Entered(*item) for block in blocks for item in block._fences.items()}
+    if not fences or connection.needs_rollback or _NEEDS_NO_LOCK.match(str(sql)):
+        return execute(sql, params, many, context)
+    if not connection.get_autocommit():
+        _enter(connection, fences)
+        return execute(sql, params, many, context)
+    if _BEGINS.match(str(sql)):
+        raise RuntimeError(f"in a fenced block, use transaction.atomic() instead of {sql!r}")
+    with transaction.atomic(using=connection.alias):
+        _enter(connection, fences)
+        return execute(sql, params, many, context)
+
+
+def _enter(connection: Any, fences: set[_Entered]) -> None:
+    entered = [callback for _, callback, *_ in connection.run_on_commit]
+    # The same order in all transactions avoids deadlocks.
+    for missing in sorted(fence for fence in fences if fence not in entered):
+        try:
+            # The cursor of the driver does not call the wrappers again.
+            with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+                cursor.execute(_ENTER[connection.vendor], tuple(missing))
+        except DatabaseError as error:
+            # The drivers for MariaDB do not all report the SQL state.
+            if "a later holder" not in str(error):
+                raise
+            message = f"the database refuses the fence {missing.fence} of {missing.name!r}"
+            raise LockLost(message) from error
+        # With transactions that the application commits by hand, each statement enters.
+        if connection.in_atomic_block and connection.commit_on_exit:
+            connection.on_commit(missing)
+
+
+connection_created.connect(_install)

@@ -1,0 +1,237 @@
+"""What the SQL files of `docs/fences` refuse, and the limits that the page names."""
+
+from database import (
+    CALL,
+    IS_POSTGRESQL,
+    LATER_HOLDER,
+    NOT_ENTERED,
+    STALE_SNAPSHOT,
+    Case,
+    enter,
+    main,
+    only_mariadb,
+    only_postgresql,
+    protect,
+)
+
+READ = "SELECT total FROM invoices WHERE id = 7"
+WRITE = "UPDATE invoices SET total = total + 1 WHERE id = 7"
+LEVELS = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
+
+
+def begin(level):
+    statements = ["BEGIN", f"SET TRANSACTION ISOLATION LEVEL {level}"]
+    return statements if IS_POSTGRESQL else statements[::-1]
+
+
+def prune(seconds):
+    age = f"'{seconds} seconds'" if IS_POSTGRESQL else seconds
+    return f"{CALL} lockring.prune({age})"
+
+
+class Snapshots(Case):
+    def test_snapshot_that_hides_the_write_of_an_earlier_holder_is_refused(self):
+        bob = self.connect()
+        for fence in [33, 35]:  # The lock has no row at first.
+            bob.run(*begin("REPEATABLE READ"), "SELECT total FROM invoices WHERE id = 1")
+            self.db.run("BEGIN", enter("invoices/7", fence), WRITE, "COMMIT")
+            with self.refused(STALE_SNAPSHOT):
+                bob.run(enter("invoices/7", fence + 1))
+            bob.run("ROLLBACK")
+
+    def test_snapshot_is_refused_if_the_fence_has_not_changed(self):
+        bob = self.connect()
+        self.db.run(enter("invoices/7", 33))
+        bob.run(*begin("REPEATABLE READ"), READ)
+        self.db.run("BEGIN", enter("invoices/7", 33), WRITE, "COMMIT")
+        with self.refused(STALE_SNAPSHOT):
+            bob.run(enter("invoices/7", 34))
+
+    def test_read_before_enter_is_not_noticed_with_read_committed(self):
+        bob = self.connect()
+        self.assertEqual(bob.run(*begin("READ COMMITTED"), READ), 0)
+        self.db.run("BEGIN", enter("invoices/7", 33), WRITE, "COMMIT")
+        self.assertEqual(bob.run(enter("invoices/7", 34), READ), 1)
+
+    @only_mariadb
+    def test_enter_takes_no_snapshot_before_it_has_all_locks(self):
+        alice, bob = self.connect(), self.connect()
+        alice.run("BEGIN", enter("invoices/7", 33), WRITE)
+        bob.run(*begin("REPEATABLE READ"), enter("invoices/1", 34))
+        read = self.start_blocked(lambda: bob.run(enter("invoices/7", 34), READ))
+        alice.run("COMMIT")
+        self.assertEqual(read.result(), 1)
+
+    @only_mariadb
+    def test_enter_does_not_change_the_isolation_of_later_statements(self):
+        bob = self.connect()
+        bob.run("SET innodb_snapshot_isolation = OFF", "BEGIN", enter("invoices/7", 34), READ)
+        self.db.run("BEGIN", enter("invoices/8", 35), WRITE, "COMMIT")
+        bob.run(WRITE, "COMMIT")
+        self.assertEqual(self.total(), 2)
+
+
+@only_postgresql
+class WaysAroundPostgresql(Case):
+    def assert_protected(self, *statements):
+        for statement in statements:
+            with self.subTest(statement):
+                with self.refused(NOT_ENTERED):
+                    self.db.run(statement)
+                self.db.run("BEGIN", enter("invoices/7", 34), statement, "ROLLBACK")
+
+    def test_partitions_are_protected(self):
+        self.db.run(
+            "CREATE TABLE years (year int) PARTITION BY LIST (year)",
+            "CREATE TABLE first PARTITION OF years FOR VALUES IN (1)",
+            protect("years"),
+            "CREATE TABLE second PARTITION OF years FOR VALUES IN (2)",
+        )
+        self.assert_protected("INSERT INTO first VALUES (1)", "TRUNCATE first")
+        self.assert_protected("INSERT INTO second VALUES (2)", "INSERT INTO years VALUES (2)")
+        self.db.run("TRUNCATE second", protect("years"))
+        self.assert_protected("TRUNCATE second")
+
+    def test_children_are_protected(self):
+        self.db.run("CREATE TABLE bills (id int)", "CREATE TABLE paid () INHERITS (bills)")
+        self.db.run(protect("bills"), "CREATE TABLE late () INHERITS (paid)")
+        self.assert_protected("INSERT INTO paid VALUES (1)")
+        self.db.run("INSERT INTO late VALUES (1)", protect("bills"))
+        self.assert_protected("INSERT INTO late VALUES (1)")
+
+    def test_child_is_protected_from_writes_to_its_parent(self):
+        self.db.run("CREATE TABLE papers (id int)", "CREATE TABLE offers () INHERITS (papers)")
+        self.db.run("INSERT INTO offers VALUES (1)", protect("offers"))
+        self.assert_protected("UPDATE papers SET id = 2", "DELETE FROM papers", "TRUNCATE papers")
+
+    def test_setting_does_not_replace_enter(self):
+        copied = self.db.run("BEGIN", enter("invoices/7", 34), "SHOW lockring.entered")
+        self.db.run("COMMIT", f"SET lockring.entered = '{copied}'")
+        self.assert_protected(WRITE)
+
+    def test_name_cannot_contain_a_second_name(self):
+        for name in ["other\ninvoices/7", 'other","invoices/7']:
+            with self.refused(NOT_ENTERED):
+                self.db.run("BEGIN", enter(name, 34), WRITE)
+            self.db.run("ROLLBACK")
+
+    def test_application_needs_only_enter_and_cannot_switch_the_check_off(self):
+        self.db.run("DROP ROLE IF EXISTS app", "CREATE ROLE app")
+        self.addCleanup(self.db.run, "RESET ROLE", "DROP OWNED BY app")
+        self.db.run("GRANT USAGE ON SCHEMA public TO app", "GRANT ALL ON invoices TO app")
+        self.db.run("GRANT EXECUTE ON FUNCTION lockring.enter TO app", "SET ROLE app")
+        self.assert_protected(WRITE)
+        for statement in ["SET session_replication_role = replica", prune(0)]:
+            with self.refused("permission denied"):
+                self.db.run(statement)
+
+    def test_replication_is_not_checked(self):
+        self.db.run("SET session_replication_role = replica", WRITE)
+        self.assertEqual(self.total(), 1)
+
+
+@only_mariadb
+class WaysAroundMariadb(Case):
+    def test_foreign_keys_are_checked_only_if_the_parent_is_protected(self):
+        self.db.run(
+            "CREATE TABLE customers (id int PRIMARY KEY)",
+            "CREATE TABLE orders (customer int,"
+            " FOREIGN KEY (customer) REFERENCES customers (id) ON UPDATE CASCADE)",
+            "INSERT INTO customers VALUES (1)",
+            "INSERT INTO orders VALUES (1)",
+            protect("orders"),
+        )
+        self.assertEqual(self.db.run("UPDATE customers SET id = 2", "SELECT * FROM orders"), 2)
+        with self.refused(NOT_ENTERED):
+            self.db.run(protect("customers"), "UPDATE customers SET id = 3")
+
+    def test_variables_can_switch_the_check_off(self):
+        self.db.run("BEGIN", enter("other", 34), "SET @lockring_entered = '\ninvoices/7'")
+        self.db.run(WRITE, "COMMIT")
+        self.assertEqual(self.total(), 1)
+
+
+class Pruning(Case):
+    def enter_long_ago(self, name, fence):
+        column = "lock" if IS_POSTGRESQL else "name"
+        age = f"UPDATE lockring.fences SET entered_at = '2020-01-01' WHERE {column} = '{name}'"
+        self.db.run(enter(name, fence), age)
+
+    def test_earlier_holder_is_still_refused(self):
+        self.enter_long_ago("invoices/7", 34)
+        self.assertEqual(self.db.run(prune(3600)), 1)
+        self.assertEqual(self.db.run("SELECT count(*) FROM lockring.fences"), 0)
+        for _ in range(2):  # A refusal must not leave a row that admits the next attempt.
+            with self.refused(LATER_HOLDER):
+                self.db.run(enter("invoices/7", 33))
+        self.db.run("BEGIN", enter("invoices/7", 35), WRITE, "COMMIT")
+
+    def test_only_holders_that_have_not_entered_for_so_long_are_refused(self):
+        for id in [1, 2, 3]:
+            self.enter_long_ago(f"invoices/{id}", id)
+        self.db.run(enter("invoices/1", 1))
+        self.assertEqual(self.db.run(prune(3600)), 2)
+        self.db.run(enter("invoices/1", 1))
+        with self.refused(LATER_HOLDER):
+            self.db.run(enter("invoices/2", 2))
+
+    def test_pruned_fence_never_falls(self):
+        self.db.run(enter("invoices/1", 1))
+        self.enter_long_ago("invoices/7", 34)
+        self.assertEqual([self.db.run(prune(age)) for age in [3600, -60, -60]], [1, 1, 0])
+        with self.refused(LATER_HOLDER):
+            self.db.run(enter("invoices/7", 33))
+
+    def test_many_rows_are_pruned(self):
+        rows = (
+            "n, n, '2020-01-01' FROM generate_series(1, 2500) AS n"
+            if IS_POSTGRESQL
+            else "seq, seq, '2020-01-01', FALSE FROM seq_1_to_2500"
+        )
+        self.assertEqual(self.db.run(f"INSERT INTO lockring.fences SELECT {rows}", prune(60)), 2500)
+        self.assertEqual(self.db.run("SELECT fence FROM lockring.pruned"), 2500)
+
+    def test_lock_that_is_being_entered_is_skipped(self):
+        self.enter_long_ago("invoices/7", 33)
+        self.enter_long_ago("invoices/8", 35)
+        bob = self.connect()
+        bob.run("BEGIN", enter("invoices/7", 34))
+        self.assertEqual(self.db.run(prune(3600)), 1)
+        bob.run(WRITE, "COMMIT", enter("invoices/7", 34))
+
+    def test_snapshot_from_before_the_pruning_admits_no_earlier_holder(self):
+        alice = self.connect()
+        for fence, level in enumerate(LEVELS, 34):
+            alice.run(*begin(level), READ)
+            self.enter_long_ago("invoices/7", fence)
+            self.assertEqual(self.db.run(prune(3600)), 1)
+            with self.refused(f"{LATER_HOLDER}|{STALE_SNAPSHOT}"):
+                alice.run(enter("invoices/7", fence - 1))
+            alice.run("ROLLBACK")
+
+    def test_earlier_holder_that_enters_during_the_pruning_is_refused(self):
+        alice, pruner = self.connect(), self.connect()
+        for fence, level in enumerate(LEVELS, 34):
+            self.enter_long_ago("invoices/7", fence)
+            if IS_POSTGRESQL:
+                pruner.run("BEGIN", prune(3600))
+            else:
+                # The procedure commits, so these are its steps.
+                pruner.run("BEGIN", "SELECT * FROM lockring.pruned FOR UPDATE")
+                pruner.run("DELETE FROM lockring.fences WHERE name = 'invoices/7'")
+                pruner.run(f"UPDATE lockring.pruned SET fence = {fence}")
+            statements = [*begin(level), enter("invoices/7", fence - 1)]
+            entering = self.start_blocked(lambda: alice.run(*statements))
+            pruner.run("COMMIT")
+            with self.refused(f"{LATER_HOLDER}|{STALE_SNAPSHOT}"):
+                entering.result()
+            alice.run("ROLLBACK")
+
+    @only_mariadb
+    def test_pruning_gives_up_behind_a_paused_first_entry(self):
+        self.connect().run("BEGIN", enter("invoices/7", 34))
+        with self.refused("Lock wait timeout"):
+            self.db.run(prune(3600))
+
+
+main()
