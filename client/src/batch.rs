@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use crate::answer::{Answer, Decode, no_answer, read};
 use crate::calls::{from_json, to_json};
-use crate::client::{Answer, Client, Decode, no_answer, read};
+use crate::client::Client;
 use crate::connection::Method;
 use crate::countdown::BootTime;
 use crate::endpoints::Server;
@@ -71,20 +72,15 @@ impl Batcher {
     ) -> SendMode<'_> {
         let mut state = self.state();
         // A request that waits for a lock can take long. So it does not count towards the limit.
-        if state.senders == 0 && wait != Wait::No {
+        if state.senders == 0 && wait == Wait::IfHeld {
             return SendMode::Unbatched(Unbatched(None));
         }
-        if state.senders == 0 && state.unbatched < UNBATCHED_MAX {
+        if state.senders == 0 && wait == Wait::No && state.unbatched < UNBATCHED_MAX {
             state.unbatched += 1;
             return SendMode::Unbatched(Unbatched(Some(self)));
         }
         let (caller, response) = oneshot::channel();
-        let request = request();
-        // Renewals go first, so that no session expires because of a long queue.
-        match request.path.ends_with("/renew") {
-            true => state.queue.push_front((request, caller)),
-            false => state.queue.push_back((request, caller)),
-        }
+        state.queue.push_back((request(), caller));
         if state.senders == BATCHES_MAX {
             return SendMode::Queued(response);
         }
@@ -229,34 +225,5 @@ impl Client {
                 let _ = caller.send((response, certainty));
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Regression test: sessions expired while their renewals were behind thousands of requests.
-    #[test]
-    fn renewals_are_sent_first() {
-        let batcher = Arc::new(Batcher::default());
-        let enter = |path: &str| {
-            batcher.enter(Wait::No, || BatchRequest {
-                method: None,
-                path: path.to_owned(),
-                idempotency_key: None,
-                seen: None,
-                body: None,
-            })
-        };
-        let release = |_| enter("/v1/locks/db/release");
-        let _releases: Vec<_> = (0..UNBATCHED_MAX + 2).map(release).collect();
-        let SendMode::NeedsSender(_response, mut sender) = enter("/v1/sessions/7/renew") else {
-            panic!("there are fewer than {BATCHES_MAX} senders");
-        };
-        let (requests, _callers) = sender.next().expect("requests are queued");
-        let paths: Vec<_> = requests.iter().map(|request| &*request.path).collect();
-        let release = "/v1/locks/db/release";
-        assert_eq!(paths, ["/v1/sessions/7/renew", release, release]);
     }
 }

@@ -1,21 +1,26 @@
 //! The client: sends a request to the right server, and retries until it is answered or timed out.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::connection::{Call, Connection, Method, is_visible_ascii};
+use crate::answer::{Answer, Decode, no_answer, read};
+use crate::connection::{Call, Connection, Method};
 use crate::countdown::BootTime;
 use crate::endpoint::Endpoint;
-use crate::endpoints::{Endpoints, Server};
+use crate::endpoints::{Endpoints, Pool, Server};
 use crate::error::Error;
+use crate::life::Lives;
+use crate::renewals::Renewals;
 use crate::request::{Request, Wait};
 use crate::retry::{Backoff, Keys, certainty_after};
 use crate::tls::Tls;
+use crate::token::Token;
 use crate::wire::{Certainty, ErrorCode, Problem, Retry};
 
 /// The pause after the first failed attempt.
@@ -24,6 +29,9 @@ const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// 30 years. Longer timeouts are shortened to this, so that their end can be represented.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
+
+/// How many sessions can have an event stream, because each takes a connection.
+const STREAMS_MAX: usize = 64;
 
 /// A client of one cluster. Clones share their connections if they are used in the same tokio
 /// runtime. Threads without a runtime can share a [`crate::blocking::Client`].
@@ -44,7 +52,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
-    /// Each open session has a receiver. [`Self::settled`] waits until there is none.
+    /// Each open session has a receiver. [`Self::settled`] waits until there is none, and
+    /// [`Self::close`] notifies them.
     pub(crate) sessions: watch::Sender<()>,
 }
 
@@ -55,15 +64,18 @@ pub(crate) struct Inner {
     keys: Keys,
     /// The highest revision in any response.
     revision: AtomicU64,
-    /// Set when the client has looked for dead processes, see `life`.
-    pub(crate) has_looked: OnceCell<()>,
+    pub(crate) renewals: Renewals,
+    pub(crate) streams: Semaphore,
+    /// A permit for each connection on which a request may wait for a lock.
+    pub(crate) waits: Semaphore,
+    pub(crate) lives: Lives,
 }
 
 /// Settings of a [`Client`].
 #[derive(Clone)]
 pub struct ClientBuilder {
     endpoints: Vec<String>,
-    token: Option<String>,
+    token: Option<Token>,
     tls: Option<Tls>,
     timeout: Duration,
     pub(crate) attempt_timeout: Duration,
@@ -97,8 +109,14 @@ impl ClientBuilder {
     /// lease.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        let token: String = token.into();
-        self.token = Some(token.trim().to_owned());
+        self.token = Some(Token::of_text(&token.into()));
+        self
+    }
+
+    /// Reads the [token](Self::token) from this file for each request, so that it can be replaced.
+    #[must_use]
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.token = Some(Token::of_file(path.into()));
         self
     }
 
@@ -123,7 +141,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Timeout for connecting to a server. Default: 1 s.
+    /// Timeout for connecting to a server, after its name is resolved. Default: 1 s.
     #[must_use]
     pub const fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
@@ -143,16 +161,15 @@ impl ClientBuilder {
         if known.is_empty() {
             return Err(Error::invalid("client", "needs at least one endpoint"));
         }
-        let token = self.token.as_deref();
-        if token.is_some_and(|token| !is_visible_ascii(token)) {
-            let why = "must be non-empty visible ASCII";
-            return Err(Error::invalid("access token", why));
-        }
+        self.token.iter().try_for_each(Token::check)?;
         let inner = Inner {
             endpoints: Endpoints::new(known, self.tls.clone()),
             keys: Keys::draw()?,
             revision: AtomicU64::new(0),
-            has_looked: OnceCell::new(),
+            renewals: Renewals::default(),
+            streams: Semaphore::new(STREAMS_MAX),
+            waits: Semaphore::new(crate::calls::waits_max()),
+            lives: Lives::default(),
             settings: self,
         };
         Ok(Client {
@@ -161,20 +178,6 @@ impl ClientBuilder {
         })
     }
 }
-
-/// The response to a successful request.
-#[derive(Clone, Debug)]
-pub(crate) struct Answer<T> {
-    /// A timestamp from just before the request was sent or queued. The expiry of a session is
-    /// counted from then.
-    pub(crate) sent: BootTime,
-    /// The revision that the response reflects.
-    pub(crate) revision: Option<u64>,
-    pub(crate) body: T,
-}
-
-/// Parses the body of a successful response, given its status.
-pub(crate) type Decode<T> = fn(u16, &[u8]) -> serde_json::Result<T>;
 
 impl Client {
     /// A client with default settings.
@@ -219,6 +222,13 @@ impl Client {
         self.sessions.closed().await;
     }
 
+    /// Closes the sessions that [`Self::session`] has opened, and waits as [`Self::settled`] does.
+    /// Their locks are released, and their guards report that they are lost.
+    pub async fn close(&self) {
+        self.sessions.send_replace(());
+        self.settled().await;
+    }
+
     /// The number of the cluster. `None` before its first response.
     pub(crate) fn cluster_number(&self) -> Option<u64> {
         self.inner.endpoints.cluster_number()
@@ -240,6 +250,7 @@ impl Client {
             key,
             body,
             wait: Wait::No,
+            pool: Pool::Shared,
             timeout: self.timeout(),
             attempt_timeout: self.inner.settings.attempt_timeout,
         }
@@ -272,7 +283,7 @@ impl Client {
     ) -> Result<Answer<T>, Error> {
         let deadline = Instant::now() + request.timeout;
         let mut certainty = match request.wait {
-            Wait::No | Wait::IfHeld => Certainty::NoEffect,
+            Wait::No | Wait::IfHeld | Wait::InBatch => Certainty::NoEffect,
             // The request is in the queue of the lock, and may be granted even if this call fails.
             Wait::Queued => Certainty::Unknown,
         };
@@ -377,7 +388,7 @@ impl Client {
         decode: Decode<T>,
         certainty: &mut Certainty,
     ) -> Result<Answer<T>, Error> {
-        if let Some(idle) = server.take_idle() {
+        if let Some(idle) = server.take_idle(request.pool) {
             match self.exchange(server, idle, request, decode).await {
                 Err(Error::NoAnswer { .. }) => {
                     *certainty = Certainty::Unknown;
@@ -392,8 +403,10 @@ impl Client {
 
     pub(crate) async fn connect(&self, server: &Server) -> Result<Connection, Error> {
         let settings = &self.inner.settings;
-        let (token, within) = (settings.token.as_deref(), settings.connect_timeout);
-        let opened = Connection::open(&server.endpoint, token, within).await;
+        self.inner.endpoints.prefetch();
+        let token = settings.token.as_ref().map(Token::get);
+        let opened = Connection::open(&server.endpoint, token.as_deref(), settings.connect_timeout);
+        let opened = opened.await;
         opened.map_err(|error| match error.kind() {
             // A leader with an internal certificate counts as unreachable: use a configured server.
             std::io::ErrorKind::InvalidData if server.is_configured => Error::Distrusted {
@@ -418,13 +431,24 @@ impl Client {
             seen: request.seen,
             body: &request.body,
         };
+        let token = self.inner.settings.token.as_ref();
+        if let Some(token) = token.filter(|token| token.file.is_some()) {
+            connection.set_token(&server.endpoint, &token.get());
+        }
         let sent = BootTime::now();
         let response = connection.call(call).await;
         let response = response
             .map_err(|error| no_answer(server, request.timeout, error, Certainty::Unknown))?;
         let (status, revision) = (response.status, response.revision);
         let known = self.inner.endpoints.responded(server, response.cluster);
-        known.map_err(|why| no_answer(server, request.timeout, why, Certainty::Unknown))?;
+        known.map_err(|why| match self.inner.endpoints.are_all_foreign() {
+            // The cluster was created anew, so no later attempt can succeed.
+            true => Error::Distrusted {
+                why: format!("{}: {why}", server.endpoint.url()),
+                certainty: Certainty::Unknown,
+            },
+            false => no_answer(server, request.timeout, why, Certainty::Unknown),
+        })?;
         if let Some(leader) = response.leader {
             self.inner.endpoints.set_leader(leader, server);
         }
@@ -432,52 +456,11 @@ impl Client {
             self.inner.revision.fetch_max(revision, Ordering::Relaxed);
         }
         let body = read(status, response.body, decode);
-        server.keep(connection);
+        server.keep(request.pool, connection);
         Ok(Answer {
             sent,
             revision,
             body: body?,
         })
-    }
-}
-
-pub(crate) fn no_answer(
-    server: &Server,
-    within: Duration,
-    why: impl std::fmt::Display,
-    certainty: Certainty,
-) -> Error {
-    Error::NoAnswer {
-        within,
-        last: format!("{}: {why}", server.endpoint.url()),
-        certainty,
-    }
-}
-
-/// The error for a body that does not come from lockring, but for example from a proxy.
-fn foreign(status: u16, error: &serde_json::Error) -> Error {
-    Error::Foreign {
-        status,
-        detail: error.to_string(),
-        certainty: Certainty::Unknown,
-    }
-}
-
-/// Parses the body of a response.
-pub(crate) fn read<T>(status: u16, body: &[u8], decode: Decode<T>) -> Result<T, Error> {
-    match status {
-        200..300 => decode(status, body).map_err(|error| foreign(status, &error)),
-        _ => Err(rejection(status, body)),
-    }
-}
-
-/// The error for a response whose status is not a success.
-pub(crate) fn rejection(status: u16, body: &[u8]) -> Error {
-    match serde_json::from_slice::<Box<Problem>>(body) {
-        Ok(problem) => Error::Refused {
-            certainty: problem.certainty,
-            problem,
-        },
-        Err(error) => foreign(status, &error),
     }
 }

@@ -12,6 +12,7 @@
 
 use std::fmt;
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::endpoint::Endpoint;
+use crate::resolver;
 use crate::response::{Response, ResponseReader};
 
 /// HTTP method.
@@ -96,6 +98,8 @@ impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin> Stream for T 
 /// A connection to one server. It can be used for many requests, one after the other.
 pub struct Connection {
     stream: Box<dyn Stream>,
+    /// The path of the endpoint.
+    prefix: String,
     /// Header lines that are the same in every request.
     headers: Vec<u8>,
     request: Vec<u8>,
@@ -118,7 +122,8 @@ impl fmt::Debug for Connection {
 const READ_BYTES: usize = 4096;
 
 impl Connection {
-    /// Connects to a server. `token` is sent with every request, as a bearer token.
+    /// Connects to a server. `token` is sent with every request, as a bearer token. `timeout`
+    /// begins when the name of the server is resolved.
     ///
     /// # Errors
     /// The error of the operating system, `TimedOut` after `timeout`, or `InvalidInput` if the
@@ -128,25 +133,41 @@ impl Connection {
         token: Option<&str>,
         timeout: Duration,
     ) -> io::Result<Self> {
-        let headers = header_lines(endpoint, token)?;
-        let stream = tokio::time::timeout(timeout, Self::connect(endpoint))
-            .await
-            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))??;
+        if token.is_some_and(|token| !is_visible_ascii(token)) {
+            let why = "the access token must be visible ASCII";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
         Ok(Self {
-            stream,
-            headers,
+            stream: Self::connect(endpoint, timeout).await?,
+            prefix: endpoint.path.clone(),
+            headers: header_lines(endpoint, token),
             request: Vec::with_capacity(512),
             reader: ResponseReader::default(),
             reusable: true,
         })
     }
 
-    async fn connect(endpoint: &Endpoint) -> io::Result<Box<dyn Stream>> {
+    /// Sends another token from now on, which must be visible ASCII.
+    pub(crate) fn set_token(&mut self, endpoint: &Endpoint, token: &str) {
+        self.headers = header_lines(endpoint, Some(token));
+    }
+
+    async fn connect(endpoint: &Endpoint, timeout: Duration) -> io::Result<Box<dyn Stream>> {
         #[cfg(test)]
         if let Some(stream) = crate::tests::simulated_dial() {
             return Ok(Box::new(stream));
         }
-        let tcp = connect_tcp(endpoint).await?;
+        let addresses = endpoint.resolve().await?;
+        tokio::time::timeout(timeout, Self::connect_to(endpoint, &addresses))
+            .await
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))?
+    }
+
+    async fn connect_to(
+        endpoint: &Endpoint,
+        addresses: &[SocketAddr],
+    ) -> io::Result<Box<dyn Stream>> {
+        let tcp = connect_tcp(addresses).await?;
         match endpoint.tls() {
             None => Ok(Box::new(tcp)),
             #[cfg(feature = "tls")]
@@ -203,7 +224,7 @@ impl Connection {
             let why = "connection cannot be used again";
             return Err(io::Error::new(io::ErrorKind::NotConnected, why));
         }
-        write_request(&mut self.request, &self.headers, call)?;
+        write_request(&mut self.request, &self.prefix, &self.headers, call)?;
         self.stream.write_all(&self.request).await?;
         self.stream.flush().await?;
         self.reader.reset();
@@ -236,8 +257,8 @@ impl Connection {
 /// Connects, and makes the kernel close the connection about 10 s after the machine of the server
 /// has stopped responding. A client that waits for a lock can then repeat its request at another
 /// server. Without this, it would not notice that the cluster has granted it the lock meanwhile.
-async fn connect_tcp(endpoint: &Endpoint) -> io::Result<TcpStream> {
-    let tcp = TcpStream::connect((endpoint.host(), endpoint.port())).await?;
+async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let tcp = resolver::connect(addresses).await?;
     tcp.set_nodelay(true)?;
     sockopt::set_tcp_keepidle(&tcp, Duration::from_secs(5))?;
     sockopt::set_tcp_keepintvl(&tcp, Duration::from_secs(1))?;
@@ -248,22 +269,18 @@ async fn connect_tcp(endpoint: &Endpoint) -> io::Result<TcpStream> {
     Ok(tcp)
 }
 
-fn header_lines(endpoint: &Endpoint, token: Option<&str>) -> io::Result<Vec<u8>> {
+fn header_lines(endpoint: &Endpoint, token: Option<&str>) -> Vec<u8> {
     let mut lines = format!(
         "host: {}\r\nuser-agent: lockring/{}\r\n",
         endpoint.authority(),
         env!("CARGO_PKG_VERSION")
     );
     if let Some(token) = token {
-        if !is_visible_ascii(token) {
-            let why = "the access token must be visible ASCII";
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
-        }
         lines.push_str("authorization: Bearer ");
         lines.push_str(token);
         lines.push_str("\r\n");
     }
-    Ok(lines.into_bytes())
+    lines.into_bytes()
 }
 
 /// Whether the text is not empty and all visible ASCII, so that it cannot end its header line.
@@ -271,7 +288,12 @@ pub(crate) fn is_visible_ascii(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic())
 }
 
-fn write_request(out: &mut Vec<u8>, headers: &[u8], call: Call<'_>) -> io::Result<()> {
+fn write_request(
+    out: &mut Vec<u8>,
+    prefix: &str,
+    headers: &[u8],
+    call: Call<'_>,
+) -> io::Result<()> {
     let (path, body) = (call.path, call.body);
     if !is_visible_ascii(path)
         || !path.starts_with('/')
@@ -281,7 +303,7 @@ fn write_request(out: &mut Vec<u8>, headers: &[u8], call: Call<'_>) -> io::Resul
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     out.clear();
-    write!(out, "{} {path} HTTP/1.1\r\n", call.method.as_str())?;
+    write!(out, "{} {prefix}{path} HTTP/1.1\r\n", call.method.as_str())?;
     out.extend_from_slice(headers);
     if let Some(key) = call.key {
         write!(out, "idempotency-key: {key}\r\n")?;
@@ -306,7 +328,7 @@ mod tests {
 
     fn written(call: Call<'_>) -> String {
         let mut out = Vec::new();
-        write_request(&mut out, b"host: a\r\n", call).unwrap();
+        write_request(&mut out, "", b"host: a\r\n", call).unwrap();
         String::from_utf8(out).unwrap()
     }
 
@@ -345,7 +367,7 @@ mod tests {
             Call::post("/a", "k\r\nx: y", b""),
             Call::post("/a", "", b""),
         ] {
-            let error = write_request(&mut out, b"", call).unwrap_err();
+            let error = write_request(&mut out, "", b"", call).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{call:?}");
         }
     }
@@ -353,8 +375,7 @@ mod tests {
     #[tokio::test]
     async fn tcp_keepalive_is_enabled() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let tcp = connect_tcp(&Endpoint::parse(&address).unwrap()).await;
+        let tcp = connect_tcp(&[listener.local_addr().unwrap()]).await;
         let tcp = tcp.unwrap();
         assert!(sockopt::socket_keepalive(&tcp).unwrap());
         assert_eq!(sockopt::tcp_keepidle(&tcp).unwrap().as_secs(), 5);

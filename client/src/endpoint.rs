@@ -1,6 +1,10 @@
 //! The address of a server.
 
+use std::io;
+use std::net::SocketAddr;
+
 use crate::error::Error;
+use crate::resolver::Resolver;
 use crate::tls::Tls;
 
 /// The API address of a server.
@@ -12,6 +16,8 @@ use crate::tls::Tls;
 /// assert_eq!(endpoint.url(), "http://127.0.0.1:7420");
 /// assert_eq!(Endpoint::parse("127.0.0.1:7420")?.url(), endpoint.url());
 /// assert_eq!(Endpoint::parse("http://[::1]:7420/")?.host(), "::1");
+/// // Behind a proxy:
+/// assert_eq!(Endpoint::parse("http://gateway/lockring/")?.url(), "http://gateway/lockring");
 /// assert!(Endpoint::parse("http://127.0.0.1:7420/v1").is_err());
 /// # Ok::<_, lockring_client::Error>(())
 /// ```
@@ -20,6 +26,9 @@ pub struct Endpoint {
     url: String,
     host: String,
     port: u16,
+    /// What comes before the path of each request. Usually empty.
+    pub(crate) path: String,
+    resolver: Resolver,
     tls: Option<Tls>,
 }
 
@@ -28,7 +37,8 @@ fn invalid(text: &str, why: &str) -> Error {
 }
 
 impl Endpoint {
-    /// Parses an address such as `http://10.0.0.1:7420`. The scheme is optional.
+    /// Parses an address such as `http://10.0.0.1:7420`. It needs the scheme or the port, and can
+    /// have a path.
     ///
     /// # Errors
     /// [`Error::Invalid`] for an invalid address, and for `https`, which needs
@@ -58,9 +68,18 @@ impl Endpoint {
         if let Some(why) = why {
             return Err(invalid(text, why));
         }
-        let authority = rest.strip_suffix('/').unwrap_or(rest);
-        let Some((host, port)) = authority.rsplit_once(':') else {
-            return Err(invalid(text, "has no port"));
+        let rest = rest.trim_end_matches('/');
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        if !path.bytes().all(|b| b.is_ascii_graphic()) || path.contains(['?', '#']) {
+            return Err(invalid(text, "has an invalid path"));
+        }
+        if path.ends_with("/v1") {
+            return Err(invalid(text, "must not end with /v1"));
+        }
+        let (host, port) = match authority.rsplit_once(':') {
+            Some((host, port)) if !port.ends_with(']') => (host, port),
+            _ if !text.contains("://") => return Err(invalid(text, "has no port")),
+            _ => (authority, if tls.is_some() { "443" } else { "80" }),
         };
         let port = port
             .parse()
@@ -77,9 +96,11 @@ impl Endpoint {
             return Err(invalid(text, "has an invalid host"));
         }
         Ok(Self {
-            url: format!("{scheme}://{authority}"),
+            url: format!("{scheme}://{rest}"),
             host: host.to_owned(),
             port,
+            path: path.to_owned(),
+            resolver: Resolver::default(),
             tls: tls.cloned(),
         })
     }
@@ -104,9 +125,24 @@ impl Endpoint {
 
     /// The host and port, as in the URL.
     pub(crate) fn authority(&self) -> &str {
-        self.url
-            .split_once("://")
-            .map_or(&*self.url, |(_, authority)| authority)
+        let url = &self.url[..self.url.len() - self.path.len()];
+        url.split_once("://")
+            .map_or(url, |(_, authority)| authority)
+    }
+
+    pub(crate) async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
+        self.resolver.resolve(&self.host, self.port).await
+    }
+
+    /// Begins to resolve the host, unless its addresses are known.
+    pub(crate) fn prefetch(&self) {
+        #[cfg(test)]
+        if crate::tests::simulated_nanos().is_some() {
+            return;
+        }
+        if !self.resolver.has_addresses() {
+            self.resolver.refresh(&self.host, self.port);
+        }
     }
 
     pub(crate) const fn tls(&self) -> Option<&Tls> {

@@ -8,6 +8,7 @@
 //! configured servers are always kept.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -35,11 +36,20 @@ const IDLE_MAX: usize = 256;
 /// may drop it earlier without notice. A request on a broken connection has an unknown outcome.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
+/// Which requests use a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pool {
+    Shared,
+    Renewals,
+}
+
 /// A server and the idle connections to it.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) endpoint: Endpoint,
     pub(crate) is_configured: bool,
+    /// Whether its last response came from another cluster.
+    is_foreign: AtomicBool,
     idle: Mutex<Vec<Idle>>,
     /// The queues of the runtimes. The tasks that send the requests of a queue make progress only
     /// while their runtime is running.
@@ -54,6 +64,7 @@ pub(crate) struct Server {
 #[derive(Debug)]
 struct Idle {
     connection: Connection,
+    pool: Pool,
     since: BootTime,
     /// The runtime that opened it. The connection can only be used while this runtime is running.
     runtime: Id,
@@ -64,6 +75,7 @@ impl Server {
         Arc::new(Self {
             endpoint,
             is_configured,
+            is_foreign: AtomicBool::new(false),
             idle: Mutex::new(Vec::new()),
             batchers: Mutex::default(),
             silences: watch::Sender::new(()),
@@ -95,12 +107,13 @@ impl Server {
 
     /// Takes the idle connection of the current runtime that was used last. Closes those that were
     /// idle for too long.
-    pub(crate) fn take_idle(&self) -> Option<Connection> {
+    pub(crate) fn take_idle(&self, pool: Pool) -> Option<Connection> {
         let (now, runtime) = (BootTime::now(), Handle::current().id());
         let mut idle = locked(&self.idle);
         let expired = idle.partition_point(|one| one.since.until(now) >= IDLE_TIME_MAX);
         idle.drain(..expired);
-        while let Some(last) = idle.iter().rposition(|one| one.runtime == runtime) {
+        let fits = |one: &Idle| (one.runtime, one.pool) == (runtime, pool);
+        while let Some(last) = idle.iter().rposition(fits) {
             let mut connection = idle.remove(last).connection;
             if connection.is_usable() {
                 return Some(connection);
@@ -110,11 +123,13 @@ impl Server {
     }
 
     /// Keeps a connection for the next request.
-    pub(crate) fn keep(&self, mut connection: Connection) {
+    pub(crate) fn keep(&self, pool: Pool, mut connection: Connection) {
         let mut idle = locked(&self.idle);
-        if idle.len() < IDLE_MAX && connection.is_usable() {
+        let has_room = idle.len() < IDLE_MAX || pool == Pool::Renewals;
+        if has_room && connection.is_usable() {
             idle.push(Idle {
                 connection,
+                pool,
                 since: BootTime::now(),
                 runtime: Handle::current().id(),
             });
@@ -243,13 +258,28 @@ impl Endpoints {
         let mut state = locked(&self.state);
         if let Some(cluster) = cluster {
             let met = *state.cluster.get_or_insert(cluster);
-            if met.number != cluster.number || met.generation > cluster.generation {
+            let is_foreign = met.number != cluster.number || met.generation > cluster.generation;
+            server.is_foreign.store(is_foreign, Ordering::Relaxed);
+            if is_foreign {
                 return Err("this server belongs to another cluster than the one before");
             }
             state.cluster = Some(cluster);
         }
         state.avoided.remove(server.endpoint.url());
         Ok(())
+    }
+
+    /// Whether no configured server belongs to the cluster that responded first.
+    pub(crate) fn are_all_foreign(&self) -> bool {
+        let state = locked(&self.state);
+        let mut configured = state.servers.iter().filter(|server| server.is_configured);
+        configured.all(|server| server.is_foreign.load(Ordering::Relaxed))
+    }
+
+    /// Begins to resolve the names of all servers, so that their delays do not add up.
+    pub(crate) fn prefetch(&self) {
+        let state = locked(&self.state);
+        (state.servers.iter()).for_each(|server| server.endpoint.prefetch());
     }
 
     pub(crate) fn cluster_number(&self) -> Option<u64> {
@@ -414,7 +444,7 @@ mod tests {
             Arc::ptr_eq(&server, &endpoints.pick()),
             "its idle connections are kept"
         );
-        for nonsense in ["", "nowhere", "https://d:9", "http://d:9/path"] {
+        for nonsense in ["", "nowhere", "https://d:9", "http://d:9/a?b"] {
             name_leader(&endpoints, nonsense);
             assert_eq!(picked(&endpoints), "http://d:9");
         }

@@ -112,7 +112,10 @@ impl Error {
         match self {
             // `StaleRequest`: the revision in the call was too old. A new call has a newer one.
             Self::Refused { problem, .. } => {
-                problem.code == ErrorCode::StaleRequest || problem.retry() != Retry::Never
+                matches!(
+                    problem.code,
+                    ErrorCode::StaleRequest | ErrorCode::LeaseEnded
+                ) || problem.retry() != Retry::Never
             }
             Self::Foreign { status, .. } => matches!(status, 502..=504),
             Self::NoAnswer { .. } => true,
@@ -139,6 +142,9 @@ impl Error {
 
     /// If the cluster rejected the request because the session has ended: why it has ended.
     pub(crate) fn session_lost(&self) -> Option<LostCause> {
+        if let Self::Lost(cause @ LostCause::Gone { .. }) = self {
+            return Some(cause.clone());
+        }
         let problem = self.problem()?;
         (problem.code == ErrorCode::SessionGone).then(|| LostCause::Gone {
             cause: problem.cause.unwrap_or(SessionEndCause::NeverExisted),

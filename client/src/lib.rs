@@ -139,10 +139,10 @@
 //!
 //! # Logs
 //!
-//! The crate logs with `tracing`, in the spans `session` and `acquire`. A lost session is logged as
-//! a warning. A failed renewal, a lease that the cluster has ended, and the holder of a lock for
-//! which a session has waited for 30 s are logged at the info level, and details at the debug
-//! level. Tokens and complete session ids are never logged.
+//! The crate logs with `tracing`, in the spans `session` and `acquire`. A failed renewal, a lost
+//! session and a lease that the cluster has ended are logged as warnings. The holder of a lock for
+//! which a session has waited for 30 s is logged at the info level, and details at the debug level.
+//! Tokens and complete session ids are never logged.
 //!
 //! # Source code
 //!
@@ -152,6 +152,7 @@
 
 #![deny(missing_docs)]
 
+mod answer;
 mod batch;
 pub mod blocking;
 mod calls;
@@ -165,7 +166,9 @@ mod error;
 mod events;
 pub mod fence;
 mod life;
+mod renewals;
 mod request;
+mod resolver;
 mod response;
 mod retry;
 mod ring;
@@ -175,6 +178,7 @@ mod sse;
 mod stream;
 pub mod testing;
 mod tls;
+mod token;
 pub mod wire;
 #[cfg(target_os = "linux")]
 mod witness;

@@ -1,8 +1,8 @@
 //! Life files: with them, other processes on the same machine learn that a process has died.
 //!
 //! A connection that closes does not prove that. A proxy can close it, too, and the process behind
-//! it works on. So each process that renews a session also has a *life file* with the id of that
-//! session, and keeps the file locked. The kernel frees this lock when the process and all its
+//! it works on. So each client that renews sessions also has a *life file* with their ids, and
+//! keeps the file locked. The kernel frees this lock when the process and all its
 //! forked copies are gone, in whatever way. A *witness* then reports the death to the cluster, and
 //! the next clients get the locks at once, instead of after the TTL.
 //!
@@ -13,22 +13,23 @@
 //! begins with the number of the cluster. If anything is unusual there, the client works without a
 //! life file, and the TTL decides.
 //!
-//! A copy of a life file is not locked, although its process is alive. So a file also contains its
-//! own device and inode, and proves nothing if they are wrong.
+//! A copy of a life file is not locked, although its process is alive. So the first line of a file
+//! has its own device and inode, and the file proves nothing if they are wrong. Each further line
+//! has a session, or as many spaces after its end.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use lockring_core::SessionId;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::process::geteuid;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -51,18 +52,94 @@ const LOOKS_WITHIN: Duration = Duration::from_secs(1);
 /// Pauses between two reports of the same death.
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The length of a line with a session.
+const LINE_BYTES: usize = 33;
+/// No more of a file is read. This is enough for 500,000 sessions.
+const READ_BYTES_MAX: u64 = 16 << 20;
 
-/// The locked life file of a session. When it is dropped, the session counts as that of a dead
-/// process: nothing renews it any more.
+/// What a client knows about life files.
+#[derive(Debug, Default)]
+pub(crate) struct Lives {
+    /// Set when the client has looked for dead processes.
+    has_looked: OnceCell<()>,
+    file: Mutex<Weak<LifeFile>>,
+}
+
+/// The line of a session in a life file. When those of all sessions are dropped without
+/// [`Self::end`], the file is unlocked: nothing renews them any more, so a witness may end them.
 #[derive(Debug)]
-pub(crate) struct LifeFile {
+pub(crate) struct Life {
+    file: Arc<LifeFile>,
+    /// Where the line begins. `None` after the end of the session.
+    offset: Mutex<Option<u64>>,
+}
+
+/// A locked life file. It is deleted when its last session has ended.
+#[derive(Debug)]
+struct LifeFile {
     path: PathBuf,
     locked: File,
+    lines: Mutex<Lines>,
+}
+
+#[derive(Debug)]
+struct Lines {
+    used: usize,
+    /// The offsets of those that can be used again.
+    free: Vec<u64>,
+    end: u64,
+    is_deleted: bool,
+}
+
+impl Lives {
+    fn begin(&self, directory: &Path, cluster: u64, session: SessionId) -> io::Result<Life> {
+        let mut current = locked(&self.file);
+        if let Some(file) = current.upgrade()
+            && let Some(life) = file.add(session)?
+        {
+            return Ok(life);
+        }
+        let file = Arc::new(LifeFile::create(directory, cluster, session)?);
+        *current = Arc::downgrade(&file);
+        Ok(file.add(session)?.expect("a new file is not deleted"))
+    }
+}
+
+impl Life {
+    /// Removes the session from the file, after it has ended.
+    pub(crate) fn end(&self) {
+        let Some(offset) = locked(&self.offset).take() else {
+            return;
+        };
+        // After an error, a witness reports a session that has ended, which does no harm.
+        let _ = (self.file.locked).write_all_at(&[b' '; LINE_BYTES - 1], offset);
+        let mut lines = locked(&self.file.lines);
+        lines.free.push(offset);
+        lines.used -= 1;
+        if lines.used == 0 {
+            lines.is_deleted = true;
+            let _ = fs::remove_file(&self.file.path);
+        }
+    }
+
+    pub(crate) fn descriptor(&self) -> BorrowedFd<'_> {
+        self.file.locked.as_fd()
+    }
+}
+
+impl Drop for Life {
+    fn drop(&mut self) {
+        // Other sessions keep the file locked, so the TTL decides about this one.
+        if Arc::strong_count(&self.file) > 1 {
+            self.end();
+        }
+    }
 }
 
 impl LifeFile {
-    fn create(directory: &Path, cluster: u64, session: SessionId) -> io::Result<Self> {
-        let path = directory.join(format!("{}{}", prefix(cluster), session.short()));
+    /// Creates a file without sessions. `first` only gives it its name.
+    fn create(directory: &Path, cluster: u64, first: SessionId) -> io::Result<Self> {
+        let path = directory.join(format!("{}{}", prefix(cluster), first.short()));
         let new = path.with_extension(NEW);
         let mut options = File::options();
         let mut file = options
@@ -72,46 +149,68 @@ impl LifeFile {
             .open(&new)?;
         let mut complete = || {
             flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-            file.write_all(text(session, &file.metadata()?).as_bytes())?;
+            let line = first_line(&file.metadata()?);
+            file.write_all(line.as_bytes())?;
             // From now on, witnesses see the file.
-            fs::rename(&new, &path)
+            fs::rename(&new, &path).map(|()| line.len() as u64)
         };
-        if let Err(error) = complete() {
-            // The file system may be full.
-            let _ = fs::remove_file(&new);
-            return Err(error);
+        // The file system may be full.
+        let end = complete().inspect_err(|_| _ = fs::remove_file(&new))?;
+        let lines = Lines {
+            used: 0,
+            free: Vec::new(),
+            end,
+            is_deleted: false,
+        };
+        Ok(Self {
+            path,
+            locked: file,
+            lines: Mutex::new(lines),
+        })
+    }
+
+    /// Adds a session. `None` if the file is deleted.
+    fn add(self: &Arc<Self>, session: SessionId) -> io::Result<Option<Life>> {
+        let mut lines = locked(&self.lines);
+        if lines.is_deleted {
+            return Ok(None);
         }
-        Ok(Self { path, locked: file })
-    }
-
-    /// Deletes the file after the session has ended.
-    pub(crate) fn delete(&self) {
-        // A witness may have done this.
-        let _ = fs::remove_file(&self.path);
-    }
-
-    pub(crate) fn descriptor(&self) -> BorrowedFd<'_> {
-        self.locked.as_fd()
+        let offset = lines.free.pop().unwrap_or(lines.end);
+        (self.locked).write_all_at(format!("{session}\n").as_bytes(), offset)?;
+        lines.end = lines.end.max(offset + LINE_BYTES as u64);
+        lines.used += 1;
+        Ok(Some(Life {
+            file: Arc::clone(self),
+            offset: Mutex::new(Some(offset)),
+        }))
     }
 }
 
-/// The session of a dead process, and its life file, which stays locked so that no other witness
+/// Ignores poisoning, because no panic can leave these values half-changed.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The sessions of a dead process, and its life file, which stays locked so that no other witness
 /// reports the same death. `None` if the process is alive.
-fn dead(path: &Path) -> Option<(SessionId, File)> {
+fn dead(path: &Path) -> Option<(Vec<SessionId>, File)> {
     // Opening a FIFO would wait for a writer.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
     let metadata = file.metadata().ok().filter(Metadata::is_file)?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
-    let mut found = String::new();
-    (&file).take(128).read_to_string(&mut found).ok()?;
-    let session = SessionId::parse(found.split(' ').next()?).ok()?;
-    (found == text(session, &metadata)).then_some((session, file))
+    let mut text = String::new();
+    (&file)
+        .take(READ_BYTES_MAX)
+        .read_to_string(&mut text)
+        .ok()?;
+    let lines = text.strip_prefix(&first_line(&metadata))?.lines();
+    let sessions = lines.filter_map(|line| SessionId::parse(line).ok());
+    Some((sessions.collect(), file))
 }
 
-/// What the life file of a session contains.
-fn text(session: SessionId, file: &Metadata) -> String {
-    format!("{session} {} {}", file.dev(), file.ino())
+fn first_line(file: &Metadata) -> String {
+    format!("{} {}\n", file.dev(), file.ino())
 }
 
 /// The beginning of the names of a cluster's life files.
@@ -181,13 +280,9 @@ impl Client {
         }
     }
 
-    /// Creates the life file of a session. For the first one of this client, also reports the
+    /// Adds a session to the life file. For the first one of this client, also reports the
     /// deaths of others, and waits for that for at most a quarter of the session's `lifetime`.
-    pub(crate) async fn begin_life(
-        &self,
-        session: SessionId,
-        lifetime: Duration,
-    ) -> Option<LifeFile> {
+    pub(crate) async fn begin_life(&self, session: SessionId, lifetime: Duration) -> Option<Life> {
         #[cfg(test)]
         if crate::tests::simulated_nanos().is_some() {
             return None;
@@ -200,8 +295,8 @@ impl Client {
                 let within = LOOKS_WITHIN.min(lifetime / 4);
                 let _ = timeout(within, self.report_deaths(files)).await;
             };
-            self.inner.has_looked.get_or_init(look).await;
-            LifeFile::create(&directory, cluster, session)
+            self.inner.lives.has_looked.get_or_init(look).await;
+            self.inner.lives.begin(&directory, cluster, session)
         };
         let created = created.await;
         created
@@ -224,11 +319,21 @@ impl Client {
     /// Reports the death of the process with this life file, and deletes the file. Returns `false`
     /// if the process is alive, or if another witness reports its death.
     pub(crate) async fn report_if_dead(&self, path: &Path) -> Result<bool, Error> {
-        let Some((session, _locked)) = dead(path) else {
+        let Some((sessions, _locked)) = dead(path) else {
             return Ok(false);
         };
-        self.report_death(session).await?;
-        tracing::info!(session = session.short(), "reported the death of a process");
+        for sessions in sessions.chunks(REPORTS_MAX) {
+            let reports = sessions.iter().map(|&session| {
+                let client = self.clone();
+                async move { client.report_death(session).await }
+            });
+            let reported = reports.collect::<JoinSet<_>>().join_all().await;
+            reported.into_iter().collect::<Result<(), _>>()?;
+        }
+        if let Some(first) = sessions.first() {
+            let (session, sessions) = (first.short(), sessions.len());
+            tracing::info!(session, sessions, "reported the death of a process");
+        }
         let _ = fs::remove_file(path);
         Ok(true)
     }
@@ -240,29 +345,44 @@ mod tests {
 
     #[test]
     fn process_is_dead_when_its_life_file_is_unlocked() {
-        let directory = tempfile::tempdir().unwrap();
-        let session = SessionId::from_bits(7);
-        let life_file = LifeFile::create(directory.path(), 1, session).unwrap();
+        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let session = SessionId::from_bits;
+        let begin = |bits| lives.begin(directory.path(), 1, session(bits)).unwrap();
+        let (ended, alive) = (begin(7), begin(8));
+        ended.end();
         let paths = files(directory.path(), 1).unwrap();
-        assert_eq!(paths, std::slice::from_ref(&life_file.path));
+        assert_eq!(paths, std::slice::from_ref(&alive.file.path));
         assert!(files(directory.path(), 2).unwrap().is_empty());
         assert!(dead(&paths[0]).is_none());
-        drop(life_file);
+        drop((ended, alive));
         let (found, _locked) = dead(&paths[0]).unwrap();
-        assert_eq!(found, session);
+        assert_eq!(found, [session(8)]);
         assert!(dead(&paths[0]).is_none(), "reported twice");
     }
 
     #[test]
+    fn life_file_is_deleted_with_its_last_session() {
+        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let begin = || lives.begin(directory.path(), 1, SessionId::from_bits(7));
+        let count = || files(directory.path(), 1).unwrap().len();
+        let first = begin().unwrap();
+        first.end();
+        assert_eq!(count(), 0);
+        let _second = begin().unwrap();
+        assert_eq!(count(), 1);
+    }
+
+    #[test]
     fn copies_links_and_fifos_prove_no_death() {
-        let directory = tempfile::tempdir().unwrap();
-        let life_file = LifeFile::create(directory.path(), 1, SessionId::from_bits(7)).unwrap();
+        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let life = lives.begin(directory.path(), 1, SessionId::from_bits(7));
+        let life = life.unwrap();
         let [copy, link, fifo] = ["copy", "link", "fifo"].map(|name| directory.path().join(name));
-        fs::copy(&life_file.path, &copy).unwrap();
-        std::os::unix::fs::symlink(&life_file.path, &link).unwrap();
+        fs::copy(&life.file.path, &copy).unwrap();
+        std::os::unix::fs::symlink(&life.file.path, &link).unwrap();
         let made = std::process::Command::new("mkfifo").arg(&fifo).status();
         assert!(made.unwrap().success());
-        drop(life_file);
+        drop(life);
         for path in [copy, link, fifo] {
             assert!(dead(&path).is_none(), "{path:?}");
         }

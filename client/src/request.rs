@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 
 use crate::connection::Method;
+use crate::endpoints::Pool;
 use crate::wire::{BatchRequest, route};
 
 /// Whether a request waits for a lock.
@@ -14,6 +15,9 @@ pub(crate) enum Wait {
     /// It waits if the lock is held. In a batch, the server responds at once that the request is
     /// queued.
     IfHeld,
+    /// The same, but it must be sent in a batch, because too many connections have requests that
+    /// wait.
+    InBatch,
     /// It is in the queue of the lock already, and is repeated to wait for the grant.
     Queued,
 }
@@ -29,6 +33,7 @@ pub(crate) struct Request {
     pub(crate) seen: Option<u64>,
     pub(crate) body: Vec<u8>,
     pub(crate) wait: Wait,
+    pub(crate) pool: Pool,
     /// Timeout of all attempts together.
     pub(crate) timeout: Duration,
     pub(crate) attempt_timeout: Duration,

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{Answer, Client, Decode, no_answer};
+use crate::answer::{Answer, Decode, no_answer};
+use crate::client::Client;
 use crate::connection::Method;
 use crate::endpoints::Server;
 use crate::error::Error;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{Client, no_answer, rejection};
+use crate::answer::{no_answer, rejection};
+use crate::client::Client;
 use crate::connection::{Call, Connection};
 use crate::endpoints::Server;
 use crate::error::Error;

@@ -235,6 +235,13 @@ pub enum Refusal {
         /// The first such key.
         lock: LockName,
     },
+    /// An earlier attempt of the call was granted this lease, but it has ended since.
+    LeaseEnded {
+        /// The lock.
+        lock: LockName,
+        /// The fence of the lease.
+        fence: Fence,
+    },
 }
 
 impl From<RingRefusal> for Refusal {

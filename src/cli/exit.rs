@@ -80,6 +80,7 @@ fn code_of_call(error: &Error) -> u8 {
             | ErrorCode::ModeConflict
             | ErrorCode::SessionGone
             | ErrorCode::FenceStale
+            | ErrorCode::LeaseEnded
             | ErrorCode::StaleRequest
             | ErrorCode::NotFound
             | ErrorCode::Limit

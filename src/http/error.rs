@@ -248,6 +248,12 @@ fn refused(refusal: Refusal, now: ClusterTime) -> ErrorReply {
         }
         Refusal::Ring(refusal) => ring_refused(refusal),
         Refusal::StaleRequest => plain(ErrorCode::StaleRequest, STALE_REQUEST),
+        Refusal::LeaseEnded { lock, fence } => plain(
+            ErrorCode::LeaseEnded,
+            format!(
+                "the lease of `{lock}` with fence {fence} has ended: acquire it with a new key"
+            ),
+        ),
         Refusal::KeyChanged { lock } => plain(
             ErrorCode::Held,
             format!("another client has changed `{lock}`"),

@@ -30,8 +30,10 @@ errors! {
     Changes: Unready Indeterminate;
     ChangesASession: SessionGone Unready Indeterminate;
     Closes: SessionGone NotFound Unready Indeterminate;
-    Acquires: Held LimitMismatch ModeConflict Delayed WaitTimeout SessionGone Unready Indeterminate;
-    AcquiresAll: Held LimitMismatch ModeConflict Delayed SessionGone Unready Indeterminate;
+    Acquires: Held LimitMismatch ModeConflict Delayed WaitTimeout LeaseEnded SessionGone Unready
+        Indeterminate;
+    AcquiresAll: Held LimitMismatch ModeConflict Delayed LeaseEnded SessionGone Unready
+        Indeterminate;
     ChangesALease: FenceStale SessionGone Unready Indeterminate;
     ChangesTheCluster: NotFound Unready Indeterminate;
     ChangesAMember: NotFound FenceStale Unready Indeterminate;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::HeaderValue;
+use axum::http::{HeaderName, HeaderValue};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use lockring_client::wire::{self, route};
@@ -182,7 +182,12 @@ pub(super) fn event_stream(
     let events = events.take_while(move |_| ready(access.tokens().has(&tenant)));
     let events = stream::once(ready(RETRY)).chain(events);
     let body = Body::from_stream(events.map(Ok::<_, Infallible>));
-    Success::of(EVENT_STREAM, body).header(REVISION, revision)
+    let stream = Success::of(EVENT_STREAM, body).header(REVISION, revision);
+    // Otherwise nginx collects the events until its buffer is full.
+    stream.header(
+        HeaderName::from_static("x-accel-buffering"),
+        HeaderValue::from_static("no"),
+    )
 }
 
 /// Renders notices as text. All clients that watch the same subject get the same text, so it is

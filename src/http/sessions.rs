@@ -87,19 +87,20 @@ pub(super) async fn renew_session(
 ) -> Result<Success, Failure> {
     let answer = caller.renew(&[session]).await?;
     let renewed = answer.map(|mut renewals| {
-        let RenewedSession { renewal, revoked } = renewals.remove(0);
-        match renewal {
-            Renewal::Until(deadline) => Ok((deadline, revoked)),
+        let renewed = renewals.remove(0);
+        match renewed.renewal {
+            Renewal::Until(deadline) => Ok((deadline, renewed)),
             Renewal::Gone(cause) => Err(Refusal::SessionGone { session, cause }),
         }
     });
     Ok(Success::answer(
         renewed.accepted()?,
-        |(deadline, leases), _| {
+        |(deadline, renewed), _| {
             let now = caller.service.now();
             wire::Renewed {
                 expires_in_ms: deadline.ms_left(now),
-                revoked: revoked(leases, now),
+                leases: renewed.leases,
+                revoked: revoked(renewed.revoked, now),
             }
         },
     ))
@@ -147,6 +148,7 @@ pub(super) async fn renew_sessions(
         wire::SessionRenewal {
             session,
             expires_in_ms,
+            leases: renewed.leases,
             revoked: revoked(renewed.revoked, now),
             cause,
         }

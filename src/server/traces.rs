@@ -33,7 +33,8 @@ pub(super) fn start(url: &str) -> Result<(Traces, SdkTracer), String> {
         .with_http()
         .with_http_client(Collector(endpoint))
         .with_protocol(Protocol::HttpJson)
-        .with_endpoint(format!("{}/v1/traces", url.trim_end_matches('/')))
+        // `Collector` appends the path to that of its endpoint.
+        .with_endpoint("http://collector/v1/traces")
         .build()
         .map_err(|error| invalid(&error))?;
     let provider = SdkTracerProvider::builder()

@@ -17,6 +17,8 @@ pub struct RenewedSession {
     /// Until when the session lives, or why it has ended. If it has more revoked leases than
     /// `revoked` lists, it counts as alive only until the first of the others ends.
     pub renewal: Renewal,
+    /// The number of its leases.
+    pub leases: u32,
     /// Its revoked leases, in the order in which they end.
     pub revoked: Vec<RevokedLease>,
 }
@@ -104,7 +106,11 @@ fn renewed(
         (Renewal::Until(expires_at), Some(other)) => Renewal::Until(expires_at.min(other.until)),
         (renewal, _) => renewal,
     };
-    RenewedSession { renewal, revoked }
+    RenewedSession {
+        renewal,
+        leases: machine.leases_total(session),
+        revoked,
+    }
 }
 
 /// Returns a page of the live sessions, ordered by id, and the first digits of its last session if

@@ -45,6 +45,27 @@ fn acquire_body(session: &str, more: &str) -> String {
     format!(r#"{{"session":"{session}"{more}}}"#)
 }
 
+/// Regression test: the response was 200, although the lock had another holder.
+#[tokio::test]
+async fn repeated_acquire_does_not_grant_a_lease_that_has_ended() {
+    let node = Node::alone().await;
+    let session = node.session("first").await;
+    let renew = format!("/v1/sessions/{session}/renew");
+    let all = acquire_body(&session, r#","locks":[{"lock":"a"},{"lock":"b"}]"#);
+    let one = acquire_body(&session, "");
+    for (path, body, leases) in [("/v1/locks/b/acquire", one, 1), ("/v1/acquire", all, 2)] {
+        node.keyed("POST", path, path, &body).await.success(200);
+        assert_eq!(node.post(&renew, "").await.success(200)["leases"], leases);
+        let broken = node.post("/v1/locks/b/break", r#"{"reason":"test"}"#);
+        broken.await.success(200);
+        let repeated = node.keyed("POST", path, path, &body).await;
+        repeated.problem(409, "lease_ended");
+        let renewed = node.post(&renew, "").await.success(200);
+        assert_eq!(renewed["leases"], leases - 1);
+    }
+    node.stop().await;
+}
+
 #[tokio::test]
 async fn request_older_than_the_remembered_outcomes_is_stale() {
     let node = Node::forgetful(2).await;

@@ -48,6 +48,7 @@ impl Stream {
         let head = Response::parse(std::str::from_utf8(&unread).unwrap());
         assert_eq!(head.status, 200, "{head:?}");
         assert_eq!(head.header("content-type"), Some("text/event-stream"));
+        assert_eq!(head.header("x-accel-buffering"), Some("no"));
         assert_eq!(head.header("transfer-encoding"), Some("chunked"));
         Self {
             connection,

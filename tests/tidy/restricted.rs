@@ -68,7 +68,12 @@ const CRATES: &[(&str, &[&str])] = &[
     ("tower", &["src/http/"]),
     (
         "tracing_subscriber",
-        &["src/server/", "client/tests/", "tests/sim/"],
+        &[
+            "src/server/",
+            "client/examples/",
+            "client/tests/",
+            "tests/sim/",
+        ],
     ),
 ];
 

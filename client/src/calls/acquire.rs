@@ -2,17 +2,19 @@
 
 use std::time::Duration;
 
+use rustix::process::{Resource, getrlimit};
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::{to_json, valid};
-use crate::client::{Answer, Client};
+use crate::answer::Answer;
+use crate::client::Client;
 use crate::connection::Method;
 use crate::countdown::BootTime;
 use crate::error::Error;
 use crate::request::Wait;
 use crate::wire::{
-    Acquire, AcquireAll, Granted, GrantedAll, LeaseRow, POLL_WINDOW_MS, Queued, route,
+    Acquire, AcquireAll, ErrorCode, Granted, GrantedAll, LeaseRow, POLL_WINDOW_MS, Queued, route,
 };
 
 /// Maximum pause before a queued request is repeated, even if the server asks for a longer one.
@@ -20,6 +22,12 @@ const POLL_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// A lease can have a maximum hold time. If the grant took longer than this time divided by
 /// `HOLD_DIVISOR`, the request is repeated, see [`Client::acquire`].
 const HOLD_DIVISOR: u32 = 50;
+
+/// Waits may take half of the descriptors. The others are for renewals, and for the program.
+pub(crate) fn waits_max() -> usize {
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (descriptors / 2).min(1 << 20) as usize
+}
 
 /// The grant of one lock, or of several.
 pub(crate) trait Grant: DeserializeOwned {
@@ -106,7 +114,19 @@ impl Client {
         let poll = wait.min(Duration::from_millis(POLL_WINDOW_MS));
         request.attempt_timeout = request.attempt_timeout.saturating_add(poll);
         let deadline = Instant::now() + request.timeout.saturating_add(wait);
+        let (waits, wait_ends) = (&self.inner.waits, Instant::now() + wait);
         loop {
+            let turn = match request.wait {
+                Wait::IfHeld => waits.try_acquire().ok(),
+                // After the end of the wait, the response comes at once.
+                Wait::Queued => {
+                    (timeout_at(wait_ends, waits.acquire()).await.ok()).and_then(Result::ok)
+                }
+                Wait::No | Wait::InBatch => None,
+            };
+            if request.wait == Wait::IfHeld && turn.is_none() {
+                request.wait = Wait::InBatch;
+            }
             let polled = Instant::now();
             request.timeout = deadline.saturating_duration_since(polled);
             let Answer { sent, body, .. } = self.call(&mut request, from_json::<G>).await?;
@@ -140,6 +160,7 @@ impl Client {
                     body: Acquired::Granted(grant),
                     ..
                 }) => Ok((sent, grant)),
+                Err(error) if error.code() == Some(ErrorCode::LeaseEnded) => Err(error),
                 _ => Ok((sent, grant)),
             };
         }

@@ -15,12 +15,10 @@ use tokio::runtime::Handle;
 use crate::calls::{from_json, to_json};
 use crate::client::Client;
 use crate::connection::Method;
-use crate::countdown::{BootTime, countdown_end, lifetime, millis, sleep_until};
+use crate::countdown::{BootTime, countdown_end, lifetime, millis};
 use crate::error::{Error, LostCause};
-use crate::life::LifeFile;
-use crate::wire::{OpenSession, Opened, Renewed, route};
-
-const RENEWALS_PER_TTL: u32 = 3;
+use crate::life::Life;
+use crate::wire::{OpenSession, Opened, route};
 
 #[derive(Debug)]
 pub(super) struct Heartbeat {
@@ -29,21 +27,21 @@ pub(super) struct Heartbeat {
     ttl: Duration,
     /// The end of the countdown: [`BootTime`] in nanoseconds.
     end: AtomicU64,
-    life_file: Option<LifeFile>,
+    life: Option<Life>,
 }
 
 /// Closes the session, so that other members get the slots at once.
 impl Drop for Heartbeat {
     fn drop(&mut self) {
-        let (client, id, life_file) = (self.client.clone(), self.id, self.life_file.take());
+        let (client, id, life) = (self.client.clone(), self.id, self.life.take());
         // Without a runtime, the session expires.
         if let Ok(runtime) = Handle::try_current() {
             let session_guard = client.sessions.subscribe();
             runtime.spawn(async move {
                 if client.close_session(id).await.is_ok()
-                    && let Some(life_file) = life_file
+                    && let Some(life) = life
                 {
-                    life_file.delete();
+                    life.end();
                 }
                 drop(session_guard);
             });
@@ -74,7 +72,7 @@ impl Heartbeat {
             id,
             ttl,
             end: AtomicU64::new(end.nanos()),
-            life_file: client.begin_life(id, ttl).await,
+            life: client.begin_life(id, ttl).await,
         }))
     }
 
@@ -90,28 +88,18 @@ impl Heartbeat {
 
     /// Renews the session until the cluster has ended it. Calls `changed` after each attempt.
     pub(super) async fn keep(&self, changed: impl Fn()) -> LostCause {
-        let interval = self.ttl / RENEWALS_PER_TTL;
-        let mut due = BootTime::now().plus(interval);
+        let mut renewal = self.client.renewal(self.id, self.ttl, BootTime::now());
         loop {
-            sleep_until(due).await;
-            let path = route::renew(self.id);
-            let mut request = self.client.request_without_key(Method::Post, path);
-            request.timeout = interval / 2;
-            request.attempt_timeout = request.attempt_timeout.min(request.timeout);
-            match self.client.call(&mut request, from_json::<Renewed>).await {
+            match renewal.next().await {
                 Ok(answer) => {
                     let end = countdown_end(answer.sent, lifetime(answer.body.expires_in_ms));
                     self.end.fetch_max(end.nanos(), Ordering::AcqRel);
-                    due = answer.sent.plus(interval);
                 }
                 Err(error) => {
                     if let Some(cause) = error.session_lost() {
                         self.stop();
                         return cause;
                     }
-                    tracing::info!(%error, "session of a ring member not renewed");
-                    // Some errors come back immediately, so wait before the next attempt.
-                    due = BootTime::now().plus(interval / 8);
                 }
             }
             changed();

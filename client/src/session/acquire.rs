@@ -161,6 +161,8 @@ impl Session {
                 // call is too old to be repeated. A new call is safe: if the session has been
                 // granted the lock, it returns the same lease.
                 Some(ErrorCode::StaleRequest) if is_uncertain => BootTime::now().until(end),
+                // The response to the grant was lost, and meanwhile the lease has ended.
+                Some(ErrorCode::LeaseEnded) => BootTime::now().until(end),
                 _ => return Err(error),
             };
         }

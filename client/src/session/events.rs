@@ -1,13 +1,17 @@
 //! Reads the events of the session: leases that the cluster has ended, and requests to release
 //! locks.
 //!
-//! A successful renewal shows that the session exists, but not which leases it has. So the client
+//! A renewal shows only how many leases the session has, and only after a while. So the client
 //! also follows the session's event stream. This module opens the stream when the session gets its
 //! first lease, and requests all events since a revision before that lease. It continues a broken
 //! stream after the last event, so it misses nothing. If the cluster no longer has some events, the
 //! leases that the client knows are compared with those in the cluster. A lease that the cluster no
 //! longer has is reported as lost, without the real cause.
+//!
+//! A client has only a limited number of streams. Until a session gets one, it compares its leases
+//! when a renewal has shown that one is missing.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use lockring_core::Reason;
@@ -30,6 +34,11 @@ pub(super) async fn follow(shared: &Shared) -> LostCause {
         .wait_for(|leases| leases.iter().next().is_some())
         .await;
     let start = first.expect("the sender is in shared").events_after;
+    let _stream_permit = tokio::select! {
+        biased;
+        permit = shared.client.inner.streams.acquire() => permit,
+        never = compare_when_missing(shared) => match never {},
+    };
     let after = start.map(|revision| revision.to_string());
     // Without a revision to start from, the stream contains only new events. Leases may have ended
     // before, so they are compared with those in the cluster once the stream is open, and after
@@ -76,6 +85,16 @@ pub(super) async fn follow(shared: &Shared) -> LostCause {
     }
 }
 
+async fn compare_when_missing(shared: &Shared) -> Infallible {
+    loop {
+        shared.lease_missing.notified().await;
+        // After an error, the next renewal causes another attempt.
+        if let Err(error) = compare_leases(shared).await {
+            tracing::debug!(%error, "cannot compare the leases");
+        }
+    }
+}
+
 /// Applies an event. Returns the cause if the session has ended.
 fn handle(shared: &Shared, event: SessionEvent) -> Option<LostCause> {
     match event {
@@ -87,7 +106,12 @@ fn handle(shared: &Shared, event: SessionEvent) -> Option<LostCause> {
             ..
         } => {
             let cause = lost_cause(cause, reason);
-            tracing::info!(%lock, %fence, %cause, "lease ended");
+            match cause {
+                LostCause::Released | LostCause::Gone { .. } => {
+                    tracing::debug!(%lock, %fence, %cause, "lease ended");
+                }
+                _ => tracing::warn!(%lock, %fence, %cause, "lease ended"),
+            }
             shared.update(|leases| leases.lease_ended(lock.as_str(), fence, cause));
         }
         SessionEvent::RevokeRequested {
@@ -156,6 +180,7 @@ async fn compare_leases(shared: &Shared) -> Result<(), Error> {
         if !is_complete && shared.client.check_fence(&lock, fence).await?.current {
             continue;
         }
+        tracing::warn!(%lock, %fence, "lease ended");
         shared.update(|leases| leases.lease_ended(&lock, fence, LostCause::Released));
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockring_core::{Owner, SessionId};
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tracing::Instrument;
 
 use super::keep_alive::{self, CloseRequest};
@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::connection::Method;
 use crate::countdown::{BootTime, countdown_end, lifetime, millis};
 use crate::error::{Error, LostCause};
-use crate::life::LifeFile;
+use crate::life::Life;
 use crate::wire::{Closed, OpenSession, Opened, route};
 
 /// How many searches for leases without a guard can send requests at the same time. See `cleanup`.
@@ -64,7 +64,7 @@ impl SessionBuilder<'_> {
         self
     }
 
-    /// Owner name, shown to others.
+    /// Owner name, shown to others. Default: the host name and the process id, as in `web-3/4711`.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = Some(owner.into());
         self
@@ -88,14 +88,15 @@ impl SessionBuilder<'_> {
             let owner = Owner::parse(&owner).map_err(|error| Error::invalid("owner", error))?;
             settings.owner = Some(owner);
         }
+        settings.owner = settings.owner.or_else(default_owner);
         let path = route::SESSIONS.to_owned();
         let mut request = client.request(Method::Post, path, to_json(&settings));
         let answer = client.call(&mut request, from_json::<Opened>).await?;
         let opened = answer.body;
         let end = countdown_end(answer.sent, lifetime(opened.expires_in_ms));
         let ttl = lifetime(opened.ttl_ms);
-        let life_file = client.begin_life(opened.session, ttl).await;
-        let session_guard = client.sessions.subscribe();
+        let life = client.begin_life(opened.session, ttl).await;
+        let client_closed = client.sessions.subscribe();
         let shared = Arc::new(Shared {
             client,
             id: opened.session,
@@ -104,21 +105,22 @@ impl SessionBuilder<'_> {
             validity: Arc::new(Validity::new(end, LostCause::Unreachable)),
             leases: watch::Sender::new(Leases::new(answer.revision)),
             searches: Semaphore::new(SEARCHES_MAX),
-            life_file,
+            lease_missing: Notify::new(),
+            life,
         });
         let (close, close_requests) = mpsc::channel(1);
         let span = tracing::debug_span!("session", session = shared.digits());
-        let task = keep_alive::run(shared.clone(), answer.sent, close_requests);
+        let task = keep_alive::run(shared.clone(), answer.sent, close_requests, client_closed);
         // The task ends with the session, and `Client::settled` waits for it.
-        tokio::spawn(
-            async move {
-                task.await;
-                drop(session_guard);
-            }
-            .instrument(span),
-        );
+        tokio::spawn(task.instrument(span));
         Ok(Session { shared, close })
     }
+}
+
+fn default_owner() -> Option<Owner> {
+    let system = rustix::system::uname();
+    let host = system.nodename().to_string_lossy();
+    Owner::parse(&format!("{host}/{}", std::process::id())).ok()
 }
 
 /// A session, which holds locks. It is renewed while a handle or a guard of it exists, and closed
@@ -148,11 +150,11 @@ impl Session {
     /// A file that is locked for as long as this process and all others that inherit this
     /// descriptor are alive. `None` if that is not possible here.
     ///
-    /// When they are dead, a [witness](Client::witness) frees the locks of the session. Pass the
+    /// When they are dead, a [witness](Client::witness) frees the locks of the client. Pass the
     /// descriptor to child processes that use the locks. Otherwise, only this process counts.
     #[must_use]
     pub fn life_file(&self) -> Option<BorrowedFd<'_>> {
-        self.shared.life_file.as_ref().map(LifeFile::descriptor)
+        self.shared.life.as_ref().map(Life::descriptor)
     }
 
     /// The current state.

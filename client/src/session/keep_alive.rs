@@ -1,35 +1,30 @@
 //! The task of a session: renews it until it is lost or no longer used, and then closes it.
 //!
-//! A renewal is sent when a third of the TTL has passed. If it fails, it is repeated soon. The
-//! session is lost when its countdown ends without a renewal, even if the cluster could still
-//! extend it: the holder must stop before the lock is granted to another session.
+//! [`crate::renewals`] sends the requests. The session is lost when its countdown ends without a
+//! renewal, even if the cluster could still extend it: the holder must stop before the lock is
+//! granted to another session.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::state::{Shared, State};
 use super::{cleanup, events};
-use crate::calls::from_json;
-use crate::connection::Method;
-use crate::countdown::{
-    BootTime, CHECK_INTERVAL, DRIFT_DIVISOR, countdown_end, lifetime, sleep_until,
-};
+use crate::countdown::{BootTime, CHECK_INTERVAL, DRIFT_DIVISOR, countdown_end, lifetime};
 use crate::error::{Error, LostCause};
-use crate::wire::{Closed, Renewed, RevokedLease, route};
-
-const RENEWALS_PER_TTL: u32 = 3;
+use crate::wire::{Closed, RevokedLease};
 
 /// Asks the task to close the session. The task sends the result through this channel.
 pub(super) type CloseRequest = oneshot::Sender<Result<Closed, Error>>;
 
 /// Runs until the session has ended. `opened` is the time at which the client sent the request that
-/// opened the session.
+/// opened the session. `client_closed` is the session's receiver of [`crate::Client::sessions`].
 pub(super) async fn run(
     shared: Arc<Shared>,
     opened: BootTime,
     mut close_requests: mpsc::Receiver<CloseRequest>,
+    mut client_closed: watch::Receiver<()>,
 ) {
     let mut close_request = None;
     let cause = tokio::select! {
@@ -40,6 +35,7 @@ pub(super) async fn run(
             close_request = request;
             LostCause::Closed
         }
+        _ = client_closed.changed() => LostCause::Closed,
         cause = renew(&shared, opened) => cause,
         cause = events::follow(&shared) => cause,
         never = cleanup::run(&shared) => match never {},
@@ -65,8 +61,8 @@ pub(super) async fn run(
             Ok(_) => true,
             Err(error) => error.session_lost().is_some(),
         };
-        if has_ended && let Some(life_file) = &shared.life_file {
-            life_file.delete();
+        if has_ended && let Some(life) = &shared.life {
+            life.end();
         }
         if let Some(request) = close_request {
             // The caller may have dropped its future.
@@ -77,15 +73,9 @@ pub(super) async fn run(
 
 /// Renews the session until the cluster has ended it. `run` watches the end of the countdown.
 async fn renew(shared: &Shared, opened: BootTime) -> LostCause {
-    let interval = shared.ttl / RENEWALS_PER_TTL;
-    let mut due = opened.plus(interval);
+    let mut renewal = shared.client.renewal(shared.id, shared.ttl, opened);
     loop {
-        sleep_until(due).await;
-        let path = route::renew(shared.id);
-        let mut request = shared.client.request_without_key(Method::Post, path);
-        request.timeout = interval / 2;
-        request.attempt_timeout = request.attempt_timeout.min(request.timeout);
-        match shared.client.call(&mut request, from_json::<Renewed>).await {
+        match renewal.next().await {
             Ok(answer) => {
                 // Before the countdown of the session is extended, see `lease`.
                 note_revoked(shared, answer.sent, &answer.body.revoked);
@@ -98,19 +88,18 @@ async fn renew(shared: &Shared, opened: BootTime) -> LostCause {
                     leases.seen(answer.revision);
                     false
                 });
-                due = answer.sent.plus(interval);
+                if shared.leases.borrow().iter().count() > answer.body.leases as usize {
+                    shared.lease_missing.notify_one();
+                }
             }
             Err(error) => {
                 if let Some(cause) = error.session_lost() {
                     return cause;
                 }
                 let left = shared.validity.remaining(BootTime::now());
-                tracing::info!(?left, %error, "session not renewed");
                 shared
                     .validity
                     .set(State::AtRisk(std::time::Instant::now() + left));
-                // Some errors come back immediately, so wait before the next attempt.
-                due = BootTime::now().plus(interval / 8);
             }
         }
     }

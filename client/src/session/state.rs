@@ -8,13 +8,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use lockring_core::SessionId;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use super::leases::Leases;
 use crate::client::Client;
 use crate::countdown::{BootTime, CHECK_INTERVAL, countdown_end};
 use crate::error::LostCause;
-use crate::life::LifeFile;
+use crate::life::Life;
 use crate::wire::OpenSession;
 
 /// The state of a session or a lease.
@@ -136,9 +136,9 @@ pub(super) struct Shared {
     pub(super) leases: watch::Sender<Leases>,
     /// Limits how many tasks of `cleanup` search for leases without a guard at the same time.
     pub(super) searches: Semaphore,
-    /// Deleted when the session is closed. Otherwise a witness ends the session, as soon as nothing
-    /// uses its locks any more.
-    pub(super) life_file: Option<LifeFile>,
+    /// Notified when a renewal has shown fewer leases than the session knows.
+    pub(super) lease_missing: Notify,
+    pub(super) life: Option<Life>,
 }
 
 impl Shared {

@@ -164,6 +164,7 @@ impl Cluster {
                     200,
                     &wire::Renewed {
                         expires_in_ms: until.ms_left(clock),
+                        leases: self.machine.leases_total(rows[0].0),
                         revoked: self.revoked(rows[0].0),
                     },
                 ),
@@ -285,6 +286,7 @@ pub(super) fn refused(refusal: &Refusal) -> String {
         Refusal::Held { .. } => problem(ErrorCode::Held),
         Refusal::WaitTimeout { .. } => problem(ErrorCode::WaitTimeout),
         Refusal::FenceStale { .. } => problem(ErrorCode::FenceStale),
+        Refusal::LeaseEnded { .. } => problem(ErrorCode::LeaseEnded),
         Refusal::SessionGone { cause, .. } => gone(*cause),
         other => panic!("unexpected refusal: {other:?}"),
     }

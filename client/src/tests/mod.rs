@@ -37,7 +37,7 @@ use tokio::io::DuplexStream;
 use tokio::time::timeout;
 
 use crate::countdown::{BootTime, sleep_until};
-use crate::endpoints::Endpoints;
+use crate::endpoints::{Endpoints, Pool};
 use crate::{Connection, Endpoint};
 use found::{Found, World};
 use simulation::Simulation;
@@ -209,9 +209,10 @@ async fn connection_that_was_idle_for_long_is_not_used() {
     for (idle_secs, is_used) in [(29, true), (31, false)] {
         NOW.set(Some(0));
         let connection = Connection::open(&server.endpoint, None, Duration::MAX).await;
-        server.keep(connection.unwrap());
+        server.keep(Pool::Shared, connection.unwrap());
         NOW.set(Some(idle_secs * 1_000_000_000));
-        assert_eq!(server.take_idle().is_some(), is_used, "after {idle_secs} s");
+        let idle = server.take_idle(Pool::Shared);
+        assert_eq!(idle.is_some(), is_used, "after {idle_secs} s");
     }
     NOW.set(None);
 }

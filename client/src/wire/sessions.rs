@@ -55,6 +55,10 @@ pub struct Renewed {
     /// long.
     /// `null` if it does not expire.
     pub expires_in_ms: Option<u64>,
+    /// Number of leases that the session has. If the holder knew of more when it sent the request,
+    /// it has lost one, for example because an operator has broken the lock.
+    #[serde(default)]
+    pub leases: u32,
     /// Leases of the session that an operator has revoked. They end at their own times, even if the
     /// session is renewed. Other responses do not list them, so only renewals may extend the time
     /// for which you trust the locks of a session.
@@ -103,6 +107,9 @@ pub struct SessionRenewal {
     /// you send the request. Absent if the session has ended, or does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
+    /// Number of leases that the session has, see `Renewed`.
+    #[serde(default)]
+    pub leases: u32,
     /// Leases of the session that an operator has revoked, see `Renewed`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked: Vec<RevokedLease>,

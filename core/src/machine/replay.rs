@@ -71,7 +71,8 @@ impl Machine {
 
     /// Adds what [`in_brief`] has left out of an outcome, and updates it: sets the current holders
     /// of the lock, or the current deadline of the caller's session. If the session has ended, the
-    /// caller holds nothing, so the call is refused with [`Refusal::SessionGone`].
+    /// caller holds nothing, so the call is refused with [`Refusal::SessionGone`]. A lease that has
+    /// ended is not granted again either, because the lock may have another holder.
     fn complete(&self, mut outcome: Outcome, locks: &[&LockName]) -> Outcome {
         let (id, expires_at) = match &mut outcome {
             Outcome::Opened {
@@ -102,7 +103,22 @@ impl Machine {
             return Outcome::Refused(Refusal::SessionGone { session: id, cause });
         };
         *expires_at = session.expires_at;
-        outcome
+        let has_ended = |(lock, fence): &(&LockName, Fence)| !self.is_in_force(lock, *fence);
+        let ended = match &outcome {
+            Outcome::Granted(grant) => {
+                let mut leases = locks.iter().map(|lock| (*lock, grant.fence));
+                leases.find(has_ended)
+            }
+            Outcome::GrantedAll(all) => {
+                let mut leases = all.leases.iter().map(|row| (&row.lock, row.fence));
+                leases.find(has_ended)
+            }
+            _ => None,
+        };
+        match ended.map(|(lock, fence)| (lock.clone(), fence)) {
+            Some((lock, fence)) => Outcome::Refused(Refusal::LeaseEnded { lock, fence }),
+            None => outcome,
+        }
     }
 
     /// Stores the outcome of a call. If the call waits, stores its ticket instead.

@@ -54,6 +54,12 @@ impl Machine {
         }
     }
 
+    /// The number of leases of a session. 0 if it has ended.
+    #[must_use]
+    pub fn leases_total(&self, session: SessionId) -> u32 {
+        self.sessions.get(session).map_or(0, |row| row.leases)
+    }
+
     /// The revoked leases of a session, in the order in which they end.
     pub fn revoked_leases(&self, session: SessionId) -> impl Iterator<Item = RevokedLease> {
         let locks = self.locks.revoked_of(session);

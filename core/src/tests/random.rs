@@ -156,6 +156,7 @@ fn random_logs_reach_every_outcome() {
         "keys changed",
         "key_changed",
         "replayed keys changed",
+        "replayed lease_ended",
         "limit Sessions",
         "limit Locks",
         "limit WaitersPerLock",

@@ -214,6 +214,11 @@ fn check_grant(call: &Call, is_only_request: bool, log: &Log<'_>, findings: &mut
             let what = format!("{lock}: fence {fence} was acknowledged before its revision");
             findings.report_events(what, call.events.iter().chain([row.event]));
         }
+        let has_ended = |end: &&Row<'_>| call.is_replayed() && Some(end.revision) <= call.revision;
+        if let Some(end) = log.ended(*fence).filter(has_ended) {
+            let what = format!("{lock}: a repeated request got fence {fence} after its end");
+            findings.report_events(what, call.events.iter().chain([end.event]));
+        }
         revisions.insert(row.revision);
     }
     if revisions.len() > 1 && is_only_request {
@@ -328,8 +333,8 @@ fn check_ended_sessions(calls: &[Call], findings: &mut Findings) {
 }
 
 /// Checks that all requests with the same idempotency key have one effect and one outcome. This
-/// also applies after the end of the session, except that a repeated request to open it or to
-/// acquire locks is then refused.
+/// also applies after the end of the session or the lease, except that a repeated request to open
+/// or acquire it is then refused.
 fn check_repetitions(calls: &[Call], findings: &mut Findings) {
     // For each key, the first call whose outcome all later ones must have.
     let mut settled: HashMap<&str, &Call> = HashMap::new();

@@ -50,8 +50,8 @@ async fn use_lock(client: &mut Client, session: &Open, round: u64) -> Option<()>
         fence: Some(fence),
     };
     send_twice(client, session, &lock, &release).await?;
-    // Repeat the request for the lock after its release. The response must be that of the first
-    // request, and the lock must not be granted again.
+    // Repeat the request for the lock after its release. The lock must not be granted again, and
+    // the response must not say that the lease still exists.
     let delay = random::ms(&mut client.rng, 0..=2 * client.spec.ttl_ms);
     client.rest(delay).await;
     send(client, session, &lock, &acquire).await;

@@ -293,12 +293,10 @@ impl Exec {
     }
 
     async fn open_session(&self, client: &Client) -> Result<Session, lockring_client::Error> {
-        let owner = self.owner.clone().unwrap_or_else(|| {
-            let host = rustix::system::uname();
-            let host = host.nodename().to_string_lossy();
-            format!("{host}/{}", std::process::id())
-        });
-        let session = client.session().ttl(self.ttl).owner(owner);
+        let mut session = client.session().ttl(self.ttl);
+        if let Some(owner) = &self.owner {
+            session = session.owner(owner);
+        }
         session.lock_delay(self.lock_delay).open().await
     }
 

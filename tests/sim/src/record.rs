@@ -264,6 +264,8 @@ fn outcome(outcome: &Outcome, response: Event, error: impl Fn(&str) -> Event) ->
             let refused = error(&code_of(refusal).to_string());
             (Kind::Fail, Event { session, ..refused })
         }
+        // An earlier attempt has had an effect.
+        Outcome::Refused(Refusal::LeaseEnded { .. }) => (Kind::Info, error("lease_ended")),
         Outcome::Refused(refusal) => (Kind::Fail, error(&code_of(refusal).to_string())),
         Outcome::Renewed(rows) if matches!(rows[..], [(_, Renewal::Gone(_)), ..]) => {
             (Kind::Fail, error("session_gone"))

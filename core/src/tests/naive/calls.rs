@@ -136,6 +136,7 @@ impl Naive {
             return Some(self.new_reply(Outcome::Refused(Refusal::RequestIdReused)));
         }
         let outcome = self.with_current_expiry(done.outcome);
+        let outcome = self.unless_ended(&call.op, outcome);
         // If the numbers are equal, a node has repeated the command, and not the client.
         Some(match done.call.number == call.number {
             true => Reply {
@@ -147,6 +148,26 @@ impl Naive {
                 ..self.new_reply(outcome)
             },
         })
+    }
+
+    /// An earlier outcome, or a refusal if it has a lease that has ended.
+    fn unless_ended(&self, op: &Op, outcome: Outcome) -> Outcome {
+        let granted: Vec<_> = match (op, &outcome) {
+            (Op::Acquire(acquire), Outcome::Granted(grant)) => {
+                Vec::from([(acquire.lock.clone(), grant.fence)])
+            }
+            (_, Outcome::GrantedAll(all)) => {
+                let leases = all.leases.iter();
+                leases.map(|row| (row.lock.clone(), row.fence)).collect()
+            }
+            _ => Vec::new(),
+        };
+        for (lock, fence) in granted {
+            if self.leases.iter().all(|it| it.fence != fence.number()) {
+                return Outcome::Refused(Refusal::LeaseEnded { lock, fence });
+            }
+        }
+        outcome
     }
 
     /// An earlier outcome, with the time at which its session expires now, or with the current

@@ -144,6 +144,7 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::StaleRequest => "refused stale_request".to_string(),
         Refusal::Ring(refusal) => ring::refusal(refusal),
         Refusal::KeyChanged { lock } => format!("refused {lock} changed"),
+        Refusal::LeaseEnded { lock, fence } => format!("refused lease_ended {lock} fence={fence}"),
     }
 }
 
@@ -346,6 +347,7 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Refused(Refusal::Limit { limit }) => format!("limit {limit:?}"),
         Outcome::Refused(Refusal::RequestIdReused) => "key_reused".to_string(),
         Outcome::Refused(Refusal::StaleRequest) => "stale_request".to_string(),
+        Outcome::Refused(Refusal::LeaseEnded { .. }) => "lease_ended".to_string(),
         Outcome::Ring(_) => "ring".to_string(),
         Outcome::KeysChanged => "keys changed".to_string(),
         Outcome::Refused(Refusal::KeyChanged { .. }) => "key_changed".to_string(),

@@ -189,7 +189,11 @@ fn refusals() -> Vec<Refusal> {
         },
         Refusal::RequestIdReused,
         Refusal::StaleRequest,
-        Refusal::KeyChanged { lock },
+        Refusal::KeyChanged { lock: lock.clone() },
+        Refusal::LeaseEnded {
+            lock,
+            fence: Fence::claimed(4),
+        },
         Refusal::Ring(RingRefusal::NoMember),
         Refusal::Ring(RingRefusal::MemberTaken { session }),
         Refusal::Ring(RingRefusal::NotTheMember),

@@ -1,0 +1,98 @@
+//! Finds the addresses of a server, and connects to one of them.
+//!
+//! A lookup can take longer than the attempt of a request. So it continues by itself, and the next
+//! attempt uses its result. While it is slow or fails, the addresses of the one before are used.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// How long the client waits for a lookup or a connection before it tries an alternative, as in
+/// [RFC 8305](https://www.rfc-editor.org/rfc/rfc8305#section-5).
+const ALTERNATIVE_AFTER: Duration = Duration::from_millis(250);
+
+/// The addresses of a host. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Resolver(Arc<watch::Sender<Lookup>>);
+
+#[derive(Debug, Default)]
+struct Lookup {
+    is_running: bool,
+    /// The result of the last one that succeeded.
+    addresses: Vec<SocketAddr>,
+    error: String,
+}
+
+impl Resolver {
+    /// Begins a lookup, unless one is running.
+    pub(crate) fn refresh(&self, host: &str, port: u16) {
+        let begin = |lookup: &mut Lookup| !std::mem::replace(&mut lookup.is_running, true);
+        if host.parse::<IpAddr>().is_ok() || !self.0.send_if_modified(begin) {
+            return;
+        }
+        let (resolver, host) = (self.clone(), host.to_owned());
+        // Not `spawn_blocking`: the runtime would wait for that when it shuts down.
+        let look_up = move || resolver.finish((host, port).to_socket_addrs().map(Vec::from_iter));
+        if let Err(error) = std::thread::Builder::new().spawn(look_up) {
+            self.finish(Err(error));
+        }
+    }
+
+    fn finish(&self, found: io::Result<Vec<SocketAddr>>) {
+        self.0.send_modify(|lookup| {
+            lookup.is_running = false;
+            match found {
+                Ok(addresses) => lookup.addresses = addresses,
+                Err(error) => lookup.error = error.to_string(),
+            }
+        });
+    }
+
+    /// Whether a lookup has ever succeeded.
+    pub(crate) fn has_addresses(&self) -> bool {
+        !self.0.borrow().addresses.is_empty()
+    }
+
+    pub(crate) async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(address) = host.parse() {
+            return Ok(vec![SocketAddr::new(address, port)]);
+        }
+        let within = match self.has_addresses() {
+            true => ALTERNATIVE_AFTER,
+            false => Duration::MAX,
+        };
+        self.refresh(host, port);
+        let mut changes = self.0.subscribe();
+        drop(timeout(within, changes.wait_for(|lookup| !lookup.is_running)).await);
+        let lookup = self.0.borrow();
+        match lookup.addresses.is_empty() {
+            true => Err(io::Error::other(lookup.error.clone())),
+            false => Ok(lookup.addresses.clone()),
+        }
+    }
+}
+
+/// Connects to the first address that accepts. One that is silent delays the next only briefly.
+pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let (mut addresses, mut attempts) = (addresses.iter(), JoinSet::new());
+    loop {
+        if let Some(address) = addresses.next() {
+            attempts.spawn(TcpStream::connect(*address));
+        }
+        tokio::select! {
+            ended = attempts.join_next() => {
+                let connected = ended.expect("there is an address")?;
+                if connected.is_ok() || attempts.is_empty() && addresses.len() == 0 {
+                    return connected;
+                }
+            }
+            () = sleep(ALTERNATIVE_AFTER), if addresses.len() > 0 => {}
+        }
+    }
+}
