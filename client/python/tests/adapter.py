@@ -4,23 +4,29 @@ With the argument `async`, each lock belongs to an `asyncio` task instead of a t
 """
 
 import asyncio
+import ctypes
 import gc
 import json
 import os
 import sys
 import threading
-from concurrent.futures import CancelledError
-from contextlib import suppress
+import time
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from typing import Any
 
-from lockring import Client, Error, Lock, LockLost, LockTimeout
+from lockring import Client, Lock, LockLost, LockTimeout
 
 Fields = dict[str, Any]
 
-client = Client(os.environ["LOCKRING_ENDPOINTS"])
+FILES = ("token_file", "authority", "certificate", "key")
+files = {name: os.environ.get(f"LOCKRING_{name.upper()}") for name in FILES}
+client = Client(os.environ["LOCKRING_ENDPOINTS"], **files)
+#: Waits for the notices of all locks.
+notices = asyncio.new_event_loop()
+threading.Thread(target=notices.run_forever, daemon=True).start()
 locks: dict[int, Lock] = {}
 #: The tasks that have locks, and what lets them release these.
-tasks: dict[int, tuple["asyncio.Task[None]", asyncio.Event]] = {}
+tasks: dict[int, tuple["asyncio.Task[None]", "asyncio.Future[Fields]"]] = {}
 
 
 def write(**fields: object) -> None:
@@ -37,20 +43,66 @@ def failure(error: BaseException) -> Fields:
 
 
 def create(command: Fields) -> Lock:
-    wait_ms = command.get("wait_ms")
-    lock = locks[command["id"]] = client.lock(
-        command["name"],
-        ttl=command.get("ttl_ms", 10_000) / 1000,
-        timeout=None if wait_ms is None else wait_ms / 1000,
-        shared=command.get("shared", False),
-        permits=command.get("permits"),
-    )
+    times = {name[:-3]: ms / 1000 for name, ms in command.items() if name.endswith("_ms")}
+    if command["do"] == "campaign":
+        lock = client.campaign(command["name"], command.get("value", ""), **times)
+    else:
+        lock = client.lock(
+            command["name"],
+            *command.get("others", []),
+            timeout=times.pop("wait", None),
+            shared=command.get("shared", False),
+            permits=command.get("permits"),
+            **times,
+        )
+    locks[command["id"]] = lock
     return lock
 
 
-def report_loss(number: int, lost: threading.Event) -> None:
-    lost.wait()
-    write(lost=number, why="the lease has ended")
+def report(number: int, lock: Lock, kind: str, field: str) -> None:
+    # This must not refer to the lock. Otherwise, `drop` would have no effect.
+    notice = getattr(lock, kind)
+
+    async def wait() -> None:
+        await notice
+        write(**{kind: number, field: notice.reason})
+
+    asyncio.run_coroutine_threadsafe(wait(), notices)
+
+
+def count(command: Fields) -> Fields:
+    lock, inside = client.lock(command["name"]), []
+
+    def work(_: int) -> int:
+        with lock:
+            inside.append(lock.fence)
+            time.sleep(0.005)
+            return len(inside) - 1 + (inside.pop() != lock.fence)
+
+    with ThreadPoolExecutor(command["tasks"]) as threads:
+        return {"overlaps": sum(threads.map(work, range(command["tasks"] * command["rounds"])))}
+
+
+async def count_async(command: Fields) -> Fields:
+    lock, inside = client.lock(command["name"]), []
+
+    async def work() -> int:
+        overlaps = 0
+        for _ in range(command["rounds"]):
+            async with lock:
+                inside.append(lock.fence)
+                await asyncio.sleep(0.005)
+                overlaps += len(inside) - 1 + (inside.pop() != lock.fence)
+        return overlaps
+
+    return {"overlaps": sum(await asyncio.gather(*(work() for _ in range(command["tasks"]))))}
+
+
+def block(command: Fields) -> None:
+    # The functions of a `PyDLL` keep the GIL.
+    sleep = ctypes.PyDLL(None).usleep
+    for _ in range(command["steps"]):
+        sleep(command["ms"] * 1000)
 
 
 def work_in_fork(name: str) -> Fields:
@@ -69,10 +121,13 @@ def run(do: str, of: int, command: Fields) -> Fields:
     if do == "worker":
         return work_in_fork(command["name"])
     if do in ("lock", "campaign"):
-        with_lost = (command["id"], create(command).__enter__().lost)
-        # This thread must not refer to the lock. Otherwise, `drop` would have no effect.
-        threading.Thread(target=report_loss, args=with_lost, daemon=True).start()
-        return {"fence": locks[command["id"]].fence}
+        if not (lock := create(command)).acquire():
+            return {"held": True}
+        report(command["id"], lock, "lost", "why")
+        report(command["id"], lock, "revoked", "reason")
+        return {"fence": lock.fence}
+    if do == "count":
+        return count(command)
     if do == "state":
         return {"valid": locks[of].is_valid()}
     if do == "cancel":
@@ -82,6 +137,16 @@ def run(do: str, of: int, command: Fields) -> Fields:
     elif do == "drop":
         del locks[of]
         gc.collect()
+    elif do == "complete":
+        locks[of].complete(command["period_ms"] / 1000)
+    elif do == "observe":
+        for leader in client.observe(command["name"]):
+            if (leader.value if leader else "") == command["value"]:
+                break
+    elif do == "block":
+        block(command)
+    elif do == "close":
+        client.close()
     return {}
 
 
@@ -95,18 +160,16 @@ def run_threads() -> None:
 
     for line in sys.stdin:
         threading.Thread(target=answer, args=(json.loads(line),)).start()
-    for lock in locks.values():
-        lock.cancel()
-    for lock in locks.values():
-        with suppress(Error):
-            lock.release()
+    client.close()
 
 
-async def hold(number: int, granted: "asyncio.Future[int]", released: asyncio.Event) -> None:
+async def hold(number: int, granted: "asyncio.Future[int]", end: "asyncio.Future[Fields]") -> None:
     try:
         async with locks[number] as lock:
             granted.set_result(lock.fence)
-            await released.wait()
+            report(number, lock, "revoked", "reason")
+            if period_ms := (await asyncio.shield(end)).get("period_ms"):
+                await asyncio.to_thread(lock.complete, period_ms / 1000)
     except LockLost as error:
         write(lost=number, why=str(error))
         raise
@@ -117,18 +180,24 @@ async def run_async(do: str, of: int, command: Fields) -> Fields:
         return await asyncio.to_thread(work_in_fork, command["name"])
     if do in ("lock", "campaign"):
         create(command)
-        granted, released = asyncio.get_running_loop().create_future(), asyncio.Event()
-        task = asyncio.create_task(hold(command["id"], granted, released))
-        tasks[command["id"]] = task, released
+        granted, end = (asyncio.get_running_loop().create_future() for _ in range(2))
+        task = asyncio.create_task(hold(command["id"], granted, end))
+        tasks[command["id"]] = task, end
         await asyncio.wait({task, granted}, return_when=asyncio.FIRST_COMPLETED)
         if not granted.done():
             await task
         return {"fence": granted.result()}
-    if do == "state":
-        return {"valid": locks[of].is_valid()}
-    task, released = tasks[of]
-    if do == "release":
-        released.set()
+    if do == "count":
+        return await count_async(command)
+    if do == "observe":
+        async for leader in client.observe(command["name"]):
+            if (leader.value if leader else "") == command["value"]:
+                return {}
+    if do in ("state", "block", "close"):
+        return run(do, of, command)
+    task, end = tasks[of]
+    if do in ("release", "complete"):
+        end.set_result(command)
         await task
     else:
         # `cancel`, or `drop`: a task that is no longer needed is cancelled, too.
@@ -150,6 +219,7 @@ async def run_tasks() -> None:
     for task, _ in tasks.values():
         task.cancel()
     await asyncio.gather(*answers, *(task for task, _ in tasks.values()), return_exceptions=True)
+    client.close()
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import json
 import os
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Callable, Optional
 
 ENDPOINTS = os.environ["LOCKRING_ENDPOINTS"].split(",")
@@ -22,6 +23,12 @@ def call(method: str, path: str, body: Optional[dict[str, Any]] = None) -> dict[
     with urllib.request.urlopen(request) as response:
         answer: dict[str, Any] = json.load(response)
         return answer
+
+
+def in_thread(function: Callable[[], Any]) -> Any:
+    """Calls a function in another thread, which does not have the locks of this one."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(function).result()
 
 
 def wait_until(is_true: Callable[[], object], progress: Callable[[], object] = lambda: 0) -> None:

@@ -22,14 +22,15 @@ NEW_ERROR = response("503 Service Unavailable", '{"code": "since_version_9"}')
 
 def after_responses(client: Client, act: Callable[[str], None]) -> AbstractContextManager[object]:
     """Calls `act` after each response to the client, with the path of the request."""
-    call = client._cluster.call
+    cluster = client._sessions().cluster
+    send = cluster.send
 
-    async def call_and_act(method: str, path: str, *args: Any, **options: Any) -> object:
-        answer = await call(method, path, *args, **options)
-        act(path)
+    async def send_and_act(node: Any, request: Any, **options: Any) -> object:
+        answer = await send(node, request, **options)
+        act(request.path)
         return answer
 
-    return mock.patch.object(client._cluster, "call", call_and_act)
+    return mock.patch.object(cluster, "send", send_and_act)
 
 
 def read_request(stream: BinaryIO) -> bytes:

@@ -11,7 +11,7 @@ import unittest
 from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import FaultyProxy
 
-from lockring import Client, Error, LockLost, LockTimeout
+from lockring import Client, LockLost, LockTimeout
 
 # Programs that end as soon as they have the lock.
 BLOCKING = """
@@ -64,9 +64,8 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         async with self.client.lock("busy") as lock:
             for timeout in (0, 0.2):
                 with self.assertRaises(LockTimeout):
-                    await self.client.lock("busy", timeout=timeout).__aenter__()
-            with self.assertRaises(Error):
-                await lock.__aenter__()
+                    other = self.client.lock("busy", timeout=timeout)
+                    await asyncio.create_task(other.__aenter__())
             self.assertTrue(lock.is_valid())
 
     async def test_waits_need_no_threads(self) -> None:
@@ -100,7 +99,7 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
             lock = self.client.lock("again")
             for _ in range(100):
                 with self.assertRaises(asyncio.TimeoutError):
-                    await asyncio.wait_for(lock.__aenter__(), 0.01)
+                    await asyncio.wait_for(asyncio.create_task(lock.__aenter__()), 0.01)
 
     async def test_release_continues_if_it_is_cancelled(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0])

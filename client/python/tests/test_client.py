@@ -20,11 +20,11 @@ from contextlib import closing
 from typing import Callable
 from unittest import mock
 
-from cluster import ENDPOINTS, LONG, call, wait_until
+from cluster import ENDPOINTS, LONG, call, in_thread, wait_until
 from faults import CUT, NEW_ERROR, QUEUED, FaultyProxy, after_responses
 
 from lockring import Client, LockLost, LockTimeout, Refused, Unavailable
-from lockring._background import run
+from lockring._background import run, soon
 
 FORK = multiprocessing.get_context("fork")
 
@@ -59,7 +59,7 @@ class ClientTest(unittest.TestCase):
             self.assertTrue(self.client.is_current("a/b c", lock.fence))
             with self.assertRaises(LockTimeout):
                 self.client.lock("a/b c", timeout=0).__enter__()
-            self.assertFalse(self.client.lock("a/b c", timeout=0.2).acquire())
+            self.assertFalse(in_thread(self.client.lock("a/b c", timeout=0.2).acquire))
             first = lock.fence
         self.assertFalse(lock.is_valid())
         self.assertEqual(self.client.holders("a/b c"), [])
@@ -82,19 +82,19 @@ class ClientTest(unittest.TestCase):
     def test_wait_can_be_longer_than_the_server_allows(self) -> None:
         lock, next_lock = self.client.lock("long"), self.client.lock("long")
         lock.acquire()
-        with mock.patch("lockring._lock._WAIT_MAX", 0.2):
-            self.assertFalse(self.client.lock("long", timeout=0.5).acquire())
+        with mock.patch("lockring._hold._WAIT_MAX", 0.2):
+            self.assertFalse(in_thread(self.client.lock("long", timeout=0.5).acquire))
             threading.Timer(1, lock.release).start()
-            self.assertTrue(next_lock.acquire())
+            self.assertTrue(in_thread(next_lock.acquire))
         next_lock.release()
 
     def test_holder_is_logged_when_a_wait_lasts_long(self) -> None:
         with (
             self.client.lock("slow", owner="billing"),
-            mock.patch("lockring._lock._LONG_WAIT", 0.1),
+            mock.patch("lockring._hold._LONG_WAIT", 0.1),
         ):
             with self.assertLogs("lockring", "INFO") as logs:
-                self.assertFalse(self.client.lock("slow", timeout=2).acquire())
+                self.assertFalse(in_thread(self.client.lock("slow", timeout=2).acquire))
         self.assertIn("'slow', held by: billing", logs.output[0])
 
     def test_shared_locks_have_several_holders(self) -> None:
@@ -135,13 +135,14 @@ class ClientTest(unittest.TestCase):
 
     def test_revoked_lock_is_lost_before_the_next_holder_gets_it(self) -> None:
         lock = self.client.lock("revoked", ttl=3)
-        lock.acquire()
+        in_thread(lock.acquire)
         revoke = {"reason": "maintenance", "deadline_ms": 0}
         call("POST", "/v1/locks/revoked/revoke", revoke)
         with self.client.lock("revoked", timeout=30) as next_lock:
             self.assertFalse(lock.is_valid())
             self.assertGreater(next_lock.fence, lock.fence)
         self.assertTrue(lock.lost.wait(10))
+        self.assertEqual(lock.revoked.reason, "maintenance")
         with self.assertRaises(LockLost):
             lock.release()
 
@@ -176,23 +177,19 @@ class ClientTest(unittest.TestCase):
         with self.assertRaises(LockLost):
             lock.release()
 
-    def test_lock_is_acquired_with_another_session_if_the_first_is_lost(self) -> None:
-        lock, next_lock = self.client.lock("unsure"), self.client.lock("unsure")
+    def test_wait_goes_on_with_another_session_if_the_first_is_lost(self) -> None:
+        lock, next_lock = self.client.lock("unsure"), Client(ENDPOINTS).lock("unsure")
         lock.acquire()
-
-        def release() -> None:
-            while not call("GET", "/v1/locks/unsure")["queue"]:
-                time.sleep(0.01)
-            # As after a pause of the process. The cluster still has the session.
-            next_lock.lost.set()
-            lock.release()
-
-        threading.Thread(target=release).start()
-        first_fence = lock.fence
-        next_lock.acquire()
+        waiting = threading.Thread(target=next_lock.acquire)
+        waiting.start()
+        self.wait_until_queued("unsure")
+        (session,) = next_lock._sessions()._open
+        # As after a pause of the process. The cluster still has the session.
+        soon(lambda: session.lose("test"))
+        lock.release()
+        waiting.join(30)
         self.assertTrue(next_lock.is_valid())
-        # The first session had the lock for a moment.
-        self.assertEqual(next_lock.fence, first_fence + 2)
+        self.assertNotEqual(self.client.holders("unsure")[0]["session"], session.id[:8])
         next_lock.release()
 
     def test_clock_continues_while_a_mac_sleeps(self) -> None:
@@ -276,7 +273,7 @@ class ClientTest(unittest.TestCase):
         with full, socket.create_connection(full.getsockname()):  # fills the queue
             client = Client([f"http://127.0.0.1:{full.getsockname()[1]}", ENDPOINTS[0]], timeout=60)
             started = time.monotonic()
-            run(client._cluster.call("GET", "/v1/locks/x", wait=60.0))
+            run(client._sessions().cluster.call("GET", "/v1/locks/x", wait=60.0))
             self.assertLess(time.monotonic() - started, 15)
 
     def test_lease_counts_from_the_first_attempt(self) -> None:
@@ -308,7 +305,7 @@ class ClientTest(unittest.TestCase):
     def test_connection_that_was_idle_for_long_is_replaced(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0])
         client = Client(proxy.url)
-        with mock.patch("lockring._cluster._IDLE_WITHIN", 0.5):
+        with mock.patch("lockring._node._IDLE_WITHIN", 0.5):
             client.holders("idle")
             client.holders("idle")
             self.assertEqual(proxy.connections, 1)
@@ -377,7 +374,7 @@ class ClientTest(unittest.TestCase):
         namespace: dict[str, object] = {}
         # One example names files for the token and for TLS. The nodes here have no TLS, and accept
         # any token.
-        token = mock.patch("pathlib.Path.read_text", return_value="secret\n")
+        token = mock.patch("lockring._settings.Settings._read_token")
         with token, mock.patch("ssl.create_default_context"):
             for example in examples:
                 exec(addresses.sub(repr(ENDPOINTS), example), namespace)
@@ -389,8 +386,8 @@ class ClientTest(unittest.TestCase):
 
         with self.assertRaises(Unavailable):
             # A response that ends at once, as that of a node that is stopping.
-            run(read(self.client._cluster.events("/v1/cluster")))
-        self.assertEqual(self.client._cluster._preferred, ENDPOINTS[1])
+            run(read(self.client._sessions().cluster.events("/v1/cluster")))
+        self.assertEqual(self.client._sessions().cluster.preferred.url, ENDPOINTS[1])
 
     def test_refusal_has_a_code(self) -> None:
         with self.assertRaises(Refused) as refused:
@@ -415,12 +412,12 @@ class ClientTest(unittest.TestCase):
         client = Client(ENDPOINTS[:2], timeout=2)
         failures = [ConnectionError("another node"), ConnectionError("the real cause")]
 
-        async def fail_and_hang(*_: object) -> None:
+        async def fail_and_hang(*_: object, **__: object) -> None:
             if failures:
                 raise failures.pop()
             await asyncio.Event().wait()
 
-        with mock.patch.object(client._cluster, "_send", fail_and_hang):
+        with mock.patch.object(client._sessions().cluster, "send", fail_and_hang):
             with self.assertRaisesRegex(Unavailable, "the real cause"):
                 client.holders("hidden")
 

@@ -11,7 +11,7 @@ from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import after_responses
 
 from lockring import Client, Member, NotServed, Slots, Unavailable
-from lockring._background import run
+from lockring._background import run, soon
 from lockring._ring import _close, slot_of
 
 
@@ -167,7 +167,7 @@ class RingTest(unittest.TestCase):
     def test_member_comes_back_before_its_lost_session_expires(self) -> None:
         member = self.client.join_ring("soon-back", "m", ttl=3600)
         # As after a pause of the process or the network.
-        member._session.lost.set()
+        soon(lambda: member._session.lose("test"))
         wait_until_served(member, "k")
         member.drain()
 

@@ -1,90 +1,108 @@
-"""Tests of a session without a cluster."""
+"""Tests of sessions and their renewal, without a cluster."""
 
 import asyncio
 import itertools
-import threading
+import json
 import unittest
 from typing import Any, Callable
 from unittest import mock
 
-from lockring import Refused
+from lockring._background import Call, within
 from lockring._clock import boot_time
-from lockring._cluster import Answer
+from lockring._cluster import Answer, Request
 from lockring._session import Session
+from lockring._sessions import Sessions
+from lockring._settings import Settings
+
+LONG = 3600.0
 
 
 class SessionTest(unittest.IsolatedAsyncioTestCase):
-    async def open(self, ttl: float, answer: Callable[[str], Answer]) -> Session:
-        """Opens a session. The function answers its requests."""
-        self.cluster = mock.Mock(begin_life=mock.AsyncMock(return_value=None))
-        self.cluster.call = mock.AsyncMock(side_effect=lambda _, path, *__, **___: answer(path))
-        return await Session.open(self.cluster, ttl, "", threading.Event())
+    def setUp(self) -> None:
+        self.sessions = Sessions(Settings("http://127.0.0.1:1", None, None, None, None, None, LONG))
+        self.sessions.cluster.send = self.send  # type: ignore[method-assign]
+        self.addAsyncCleanup(self.close)
+        self.ids = itertools.count(1)
+        self.clock: Callable[[], float] = boot_time
+        #: The sessions of each renewal, and what its answer has for each.
+        self.renewals: list[list[str]] = []
+        self.row: Callable[[], dict[str, Any]] = lambda: {"expires_in_ms": LONG * 1000, "leases": 0}
+
+    async def close(self) -> None:
+        await Call(self.sessions.close())
+
+    async def send(self, _: object, request: Request, **__: object) -> Answer:
+        sent, body = self.clock(), json.loads(request.content or "{}")
+        if request.method == "DELETE":
+            return Answer(200, {"released": [], "replayed": False}, sent)
+        if "ttl_ms" in body:
+            return Answer(201, {"session": next(self.ids), "expires_in_ms": body["ttl_ms"]}, sent)
+        self.renewals.append(body["sessions"])
+        rows = [{"session": session, **self.row()} for session in body["sessions"]]
+        return Answer(200, {"sessions": rows}, sent)
+
+    async def open(self, ttl: float) -> Session:
+        return await Call(self.sessions.open(ttl, ""))
+
+    async def until(self, is_true: Callable[[], object]) -> None:
+        async def wait() -> None:
+            while not is_true():
+                await asyncio.sleep(0.01)
+
+        await within(60, wait())
 
     async def test_session_is_lost_if_another_service_answers_the_renewal(self) -> None:
-        bodies: Any = iter([{"session": "1", "expires_in_ms": 1000}, {}])
-        session = await self.open(1.0, lambda _: Answer(next(bodies), boot_time()))
-        await asyncio.wait({session.renewal}, timeout=10)
-        self.assertTrue(session.lost.is_set())
+        self.row = dict
+        with self.assertLogs("lockring", "WARNING") as logs:
+            await within(60, (await self.open(2.0)).lost)
+        self.assertLessEqual(len(logs.output), 1)
 
     async def test_session_that_expires_before_its_response_is_replaced(self) -> None:
-        answers = iter([None, Answer({"session": "2", "expires_in_ms": 9000}, boot_time())])
+        gone = Answer(410, {"code": "session_gone", "cause": "expired"}, 0.0)
+        opened = Answer(201, {"session": "2", "expires_in_ms": 9000}, boot_time())
+        with mock.patch.object(self.sessions.cluster, "send", side_effect=[gone, opened]):
+            self.assertEqual((await self.open(9.0)).id, "2")
 
-        def answer(_: str) -> Answer:
-            if answer := next(answers):
-                return answer
-            raise Refused({"code": "session_gone", "cause": "expired"})
-
-        self.assertEqual((await self.open(9.0, answer)).id, "2")
-
-    async def test_session_is_renewed_soon_after_the_machine_was_suspended(self) -> None:
-        renewed = asyncio.Event()
-        # As if the machine was suspended for a minute whenever the client reads the clock.
-        minutes = itertools.count(0.0, 60.0)
-
-        def answer(path: str) -> Answer:
-            if path.endswith("/renew"):
-                renewed.set()
-            return Answer({"session": "1", "expires_in_ms": 3_600_000}, next(minutes))
-
+    async def test_one_request_renews_all_sessions_soon_after_a_suspension(self) -> None:
+        suspended = 0.0
+        self.clock = lambda: boot_time() + suspended
         with (
-            mock.patch("lockring._session.boot_time", lambda: next(minutes)),
-            mock.patch("lockring._clock.boot_time", lambda: next(minutes)),
-            mock.patch("lockring._clock._CHECK_INTERVAL", 0.01),
+            mock.patch("lockring._session.boot_time", self.clock),
+            mock.patch("lockring._renewals.boot_time", self.clock),
+            mock.patch("lockring._renewals._CHECK_INTERVAL", 0.01),
+            mock.patch("lockring._renewals._SESSIONS_PER_REQUEST", 3),
         ):
-            await self.open(3600.0, answer)
-            await asyncio.wait_for(renewed.wait(), 10)
+            for ttl in (LONG, LONG, LONG, LONG * 2, LONG * 10):
+                await self.open(ttl)
+            suspended = LONG / 2
+            await self.until(lambda: len(self.renewals) == 2)
+        self.assertEqual(sorted(sum(self.renewals, [])), ["1", "2", "3", "4"])
 
     async def test_renewals_do_not_extend_a_revoked_lease(self) -> None:
-        end = boot_time() + 1.0
+        session = await self.open(LONG)
+        row = self.row()
 
-        def answer(_: str) -> Answer:
-            left = {"ends_in_ms": max(0.0, end - boot_time()) * 1000}
-            body = {"session": "1", "expires_in_ms": 3000, "revoked": [left]}
-            return Answer(body, boot_time())
+        async def renew() -> None:
+            lease = {"ends_in_ms": 100, "reason": "why"}
+            session.apply(boot_time(), 0, {**row, "revoked": [lease]})
+            session.apply(boot_time(), 0, row)
 
-        session = await self.open(3.0, answer)
-        self.assertLessEqual(session.remaining(), 1.0)
-        await asyncio.wait({session.renewal}, timeout=10)
-        self.assertTrue(session.lost.is_set())
-        self.assertGreaterEqual(boot_time(), end - 0.1)
-        self.assertLess(self.cluster.call.call_count, 20)
+        await Call(renew())
+        self.assertLessEqual(session.remaining(), 0.1)
+        await within(60, session.lost)
+        self.assertEqual(session.lost.reason, "it was revoked: why")
 
-    async def test_result_of_a_check_is_ignored_after_the_lock_was_completed(self) -> None:
-        checks: list[str] = []
+    async def test_only_leases_that_were_known_before_and_after_a_renewal_are_missed(self) -> None:
+        session = await self.open(LONG)
 
-        def answer(path: str) -> Answer:
-            if path == "/check":
-                checks.append(path)
-                # As if the lock was completed before the response to the check.
-                session.check = None
-            body = {"session": "1", "expires_in_ms": 1500, "current": False}
-            return Answer(body, boot_time())
+        async def is_kept(before: int, after: int) -> bool:
+            session.leases = after
+            session.apply(boot_time(), before, self.row())
+            return not session.lost.is_set()
 
-        session = await self.open(1.5, answer)
-        session.check = "/check"
-        await asyncio.sleep(2)
-        self.assertEqual(checks, ["/check"])
-        self.assertFalse(session.lost.is_set())
+        self.assertTrue(await Call(is_kept(0, 1)))
+        self.assertTrue(await Call(is_kept(1, 0)))
+        self.assertFalse(await Call(is_kept(1, 1)))
 
 
 if __name__ == "__main__":

@@ -7,19 +7,37 @@
         write_invoice(fence=lock.fence)
 """
 
+from ._background import Notice
 from ._client import Client
-from ._errors import Error, LockLost, LockTimeout, NotServed, Refused, Unavailable
+from ._election import Leader, Observer
+from ._errors import (
+    Closed,
+    ClusterChanged,
+    Deadlock,
+    Error,
+    LockLost,
+    LockTimeout,
+    NotServed,
+    Refused,
+    Unavailable,
+)
 from ._lock import Lock
 from ._ring import Member, Slot, Slots
 
 __all__ = [
     "Client",
+    "Closed",
+    "ClusterChanged",
+    "Deadlock",
     "Error",
+    "Leader",
     "Lock",
     "LockLost",
     "LockTimeout",
     "Member",
     "NotServed",
+    "Notice",
+    "Observer",
     "Refused",
     "Slot",
     "Slots",

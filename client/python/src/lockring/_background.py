@@ -3,93 +3,253 @@
 It runs an event loop, so one thread is enough for any number of locks and waits. Callers only wait
 for results. So locks are renewed while the program's own event loop is blocked, and released also
 if the caller is interrupted or cancelled.
+
+It is a thread of the operating system also under gevent. As a greenlet, it would stop whenever the
+program computes, and all other greenlets would seem to run inside its event loop.
+
+Nothing here uses a mutex, because a fork can happen at any time, and `Lock.__del__` can run at any
+time. Nothing relies on the hooks of `os.fork`, because uWSGI does not call them.
 """
 
 import asyncio
 import atexit
+import importlib
 import os
-import threading
-from collections.abc import Coroutine
-from concurrent.futures import Future
-from typing import Any, Optional, TypeVar
+import sys
+from collections.abc import Awaitable, Generator
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, Callable, Generic, Optional, TypeVar
+
+from ._gil import Selector
 
 T = TypeVar("T")
 
 # How long the program waits at its end for releases that are in progress, in seconds.
 _EXIT_WITHIN = 3.0
-
-# Reentrant, because `Lock.__del__` can run at any time.
-_lock = threading.RLock()
-_loop: Optional[asyncio.AbstractEventLoop] = None
-# What continues without its caller.
-_kept: set["asyncio.Task[Any]"] = set()
+# The longest timer. A longer wait is made of several.
+_TIMER_MAX = 24 * 3600.0
+# After a timeout, the loop has this long to read what has arrived while it could not run.
+_GRACE = 0.01
 
 
-def start(coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
-    """Runs a coroutine in the thread."""
-    global _loop
-    with _lock:
-        if _loop is None:
-            _loop = asyncio.new_event_loop()
-            threading.Thread(target=_loop.run_forever, name="lockring", daemon=True).start()
-    return asyncio.run_coroutine_threadsafe(coroutine, _loop)
+def original(module: str, name: str) -> Any:
+    """A function of the standard library as it was before gevent has replaced it."""
+    if monkey := sys.modules.get("gevent.monkey"):
+        return monkey.get_original(module, name)
+    return getattr(importlib.import_module(module), name)
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def start_thread(function: Callable[[], object]) -> None:
+    """Starts a thread of the operating system. The program does not wait for it at its end."""
+    original("_thread", "start_new_thread")(function, ())
+
+
+class Notice:
+    """Something that happens once. Threads and greenlets call `wait`, and tasks `await` it."""
+
+    def __init__(self) -> None:
+        #: Why it has happened. `None` until then.
+        self.reason: Optional[str] = None
+        self._callbacks: list[Callable[[], object]] = []
+
+    def is_set(self) -> bool:
+        """Whether it has happened."""
+        return self.reason is not None
+
+    def wait(self, timeout: Optional[float] = None) -> bool:
+        """Blocks until it happens, or for `timeout` seconds. Returns `is_set()`."""
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey and monkey.is_module_patched("threading"):
+            self._wait_in_greenlet(timeout)
+            return self.is_set()
+        waiter = original("_thread", "allocate_lock")()
+        waiter.acquire()
+        self._add(waiter.release)
+        try:
+            waiter.acquire(timeout=-1 if timeout is None else max(0.0, timeout))
+        finally:
+            self._remove(waiter.release)
+        return self.is_set()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        loop, event = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # The loop may be closed.
+                loop.call_soon_threadsafe(event.set)
+
+        self._add(wake)
+        try:
+            yield from event.wait().__await__()
+        finally:
+            self._remove(wake)
+
+    def _wait_in_greenlet(self, timeout: Optional[float]) -> None:
+        event = importlib.import_module("gevent.event").Event()
+        # This is the only way in which another thread can wake a hub.
+        watcher = sys.modules["gevent"].get_hub().loop.async_()
+        watcher.start(event.set)
+
+        def wake() -> None:
+            with suppress(Exception):  # The watcher may be closed.
+                watcher.send()
+
+        self._add(wake)
+        try:
+            event.wait(timeout)
+        finally:
+            self._remove(wake)
+            watcher.close()
+
+    def _set(self, reason: str = "") -> None:
+        if self.reason is None:
+            self.reason = reason
+        while True:
+            try:
+                callback = self._callbacks.pop()
+            except IndexError:
+                return
+            callback()
+
+    def _add(self, callback: Callable[[], object]) -> None:
+        self._callbacks.append(callback)
+        if self.is_set():
+            self._set()
+
+    def _remove(self, callback: Callable[[], object]) -> None:
+        with suppress(ValueError):
+            self._callbacks.remove(callback)
+
+
+class _Thread:
+    """The thread of one process."""
+
+    def __init__(self) -> None:
+        self.loop: Optional[asyncio.AbstractEventLoop] = None
+        self.ready = Notice()
+        #: What continues without its caller.
+        self.kept: set[asyncio.Task[Any]] = set()
+
+    def run(self) -> None:
+        try:
+            self.loop = asyncio.SelectorEventLoop(Selector())
+        except OSError as error:
+            return self.fail(error)
+        self.ready._set()
+        self.loop.run_forever()
+
+    def fail(self, error: Exception) -> None:
+        del _threads[os.getpid()]
+        self.ready._set(str(error))
+
+
+# By process id. A forked process keeps the objects of its parent, and never uses them.
+_threads: dict[int, _Thread] = {}
+
+
+def soon(function: Callable[[], object]) -> None:
+    """Calls a function in the thread, without waiting for that."""
+    thread = _threads.get(os.getpid())
+    if thread is None:
+        new = _Thread()
+        if (thread := _threads.setdefault(os.getpid(), new)) is new:
+            try:
+                start_thread(thread.run)
+            except RuntimeError as error:
+                thread.fail(error)
+    if thread.loop is None:
+        thread.ready.wait()
+    if thread.loop is None:
+        raise OSError(f"cannot start the thread of the client: {thread.ready.reason}")
+    thread.loop.call_soon_threadsafe(function, context=Context())
+
+
+class Call(Generic[T]):
+    """A coroutine that runs in the thread. If its caller is interrupted, it is cancelled."""
+
+    def __init__(self, coroutine: Awaitable[T]) -> None:
+        self._done = done = Notice()
+
+        def begin() -> None:
+            self._task = create(coroutine)
+            self._task.add_done_callback(lambda _: done._set())
+
+        soon(begin)
+
+    def cancel(self) -> None:
+        if not self._done.is_set():
+            soon(lambda: self._task.cancel())
+
+    def result(self) -> T:
+        try:
+            self._done.wait()
+        finally:
+            self.cancel()
+        if self._task.cancelled():
+            raise CancelledError
+        return self._task.result()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        try:
+            yield from self._done.__await__()
+        finally:
+            self.cancel()
+        return self._task.result()
+
+
+def run(coroutine: Awaitable[T]) -> T:
     """Runs a coroutine in the thread, and blocks until its end."""
-    future = start(coroutine)
-    try:
-        return future.result()
-    finally:
-        # Has an effect only after a `KeyboardInterrupt`.
-        future.cancel()
+    return Call(coroutine).result()
 
 
-def keep(coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
-    """Creates a task that runs to its end, also if its caller does not wait for that."""
-    task = _create(coroutine)
-    _kept.add(task)
-    task.add_done_callback(_kept.discard)
+def create(coroutine: Awaitable[T]) -> "asyncio.Task[T]":
+    """Creates a task whose exception may remain unread."""
+    task = asyncio.ensure_future(coroutine)
+    task.add_done_callback(lambda task: task.cancelled() or task.exception())
     return task
 
 
-async def within(seconds: float, coroutine: Coroutine[Any, Any, T]) -> T:
+def keep(coroutine: Awaitable[T]) -> "asyncio.Task[T]":
+    """Creates a task that runs to its end, also if the program ends meanwhile."""
+    task, kept = create(coroutine), _threads[os.getpid()].kept
+    kept.add(task)
+    task.add_done_callback(kept.discard)
+    return task
+
+
+async def ends_within(seconds: float, task: "asyncio.Future[Any]") -> bool:
+    """Waits for a task, but at most for this time. Returns whether it has ended."""
+    while not task.done() and seconds > 0.0:
+        await asyncio.wait({task}, timeout=min(seconds, _TIMER_MAX))
+        seconds -= _TIMER_MAX
+    if not task.done():
+        await asyncio.wait({task}, timeout=_GRACE)
+    return task.done()
+
+
+async def within(seconds: float, coroutine: Awaitable[T]) -> T:
     """Cancels a coroutine after this time, and then raises a `TimeoutError`.
 
     Unlike `asyncio.wait_for` before Python 3.12, this never ignores that its caller is cancelled.
     """
-    task = _create(coroutine)
+    task = create(coroutine)
     try:
-        await asyncio.wait({task}, timeout=seconds)
-        if task.done():
+        if await ends_within(seconds, task):
             return task.result()
         raise TimeoutError(f"no answer within {seconds:.1f} s")
     finally:
         task.cancel()
 
 
-def _create(coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
-    task = asyncio.ensure_future(coroutine)
-    # Otherwise, `asyncio` logs an exception if the caller was cancelled at the same moment.
-    task.add_done_callback(lambda task: task.cancelled() or task.exception())
-    return task
-
-
-def _forget_loop() -> None:
-    global _lock, _loop, _kept
-    _lock, _loop, _kept = threading.RLock(), None, set()
-
-
-if hasattr(os, "register_at_fork"):
-    # A forked process does not have the thread.
-    os.register_at_fork(after_in_child=_forget_loop)
-
-
 @atexit.register
 def _finish() -> None:
-    async def finish() -> None:
-        if _kept:
-            await asyncio.wait(_kept, timeout=_EXIT_WITHIN)
+    async def finish(kept: "set[asyncio.Task[Any]]") -> None:
+        # A task that was cancelled a moment ago closes its session first.
+        await asyncio.sleep(_GRACE)
+        if kept:
+            await asyncio.wait(kept, timeout=_EXIT_WITHIN)
 
-    if _loop is not None:
-        run(finish())
+    if thread := _threads.get(os.getpid()):
+        run(finish(thread.kept))

@@ -1,20 +1,27 @@
 """The client."""
 
+import os
 from typing import Any, Callable, Optional, Union
 from urllib.parse import quote
 
-from ._background import run
-from ._cluster import Cluster
+from ._background import Call, run
+from ._election import Observer
+from ._hold import Terms, path_of
 from ._lock import Lock
 from ._ring import Member, Slots
+from ._sessions import Sessions
+from ._settings import File, Settings
 
 
 class Client:
-    """Connects to a lockring cluster. Threads and `asyncio` tasks can share it.
+    """Connects to a lockring cluster. Threads, `asyncio` tasks and forked processes can share it.
 
-    `endpoints` are the API addresses of the nodes, as a list or separated by commas. `authority`
-    is a file with the CA certificate of the nodes, for https:// addresses. `timeout` limits each
-    request with its retries, in seconds. White space around the `token` is ignored.
+    `endpoints` are the API addresses of the nodes, as a list or separated by commas. Behind a
+    proxy, they can have a path. `timeout` limits each request with its retries, in seconds.
+
+    White space around the `token` is ignored. A `token_file` is read again for each request, so
+    that it can be replaced. For https:// addresses, `authority` is a file with the CA certificate
+    of the nodes, and `certificate` and `key` are those of this client, all in PEM format.
     """
 
     def __init__(
@@ -22,45 +29,92 @@ class Client:
         endpoints: Union[str, list[str]] = "http://127.0.0.1:7420",
         *,
         token: Optional[str] = None,
-        authority: Optional[str] = None,
+        token_file: Optional[File] = None,
+        authority: Optional[File] = None,
+        certificate: Optional[File] = None,
+        key: Optional[File] = None,
         timeout: float = 10.0,
     ) -> None:
-        self._cluster = Cluster(endpoints, token, authority, timeout)
+        files = (token_file, authority, certificate, key)
+        self._settings = Settings(endpoints, token, *files, timeout)
+        self._by_process: dict[int, Sessions] = {}
 
     def lock(
         self,
         name: str,
-        *,
+        *others: str,
         ttl: float = 10.0,
         timeout: Optional[float] = None,
         shared: bool = False,
         permits: Optional[tuple[int, int]] = None,
-        owner: str = "",
+        lock_delay: float = 0.0,
+        max_hold: Optional[float] = None,
+        reentrant: bool = False,
+        owner: Optional[str] = None,
         value: str = "",
     ) -> Lock:
-        """A lock, to be used in a `with` or `async with` statement.
+        """A lock, to be used in a `with` or `async with` statement. All times are in seconds.
 
-        Without renewal, the lease ends after `ttl` seconds; a thread renews it. `timeout` is how
-        long to wait for the lock: `None` waits for ever, 0 tries once. `owner` and `value` are
-        shown to others.
+        With several names, it has all of these locks or none.
 
-        Several clients can hold the lock together if all of them use `shared`, or if they have no
-        more than all `permits`: with `(1, 3)`, each takes 1 of 3.
+        - `ttl`: without renewal, the lease ends after this time. A thread renews it.
+        - `timeout`: how long to wait for the lock. `None` waits for ever, 0 tries once.
+        - `shared`: any number of clients can hold the lock together, if all of them use this.
+        - `permits`: with `(1, 3)`, each holder takes 1 of 3 permits.
+        - `lock_delay`: if the lock is lost instead of released, nobody gets it for this time.
+        - `max_hold`: the lock is lost after this time, even though it is renewed.
+        - `reentrant`: a thread or task that has the same lock already may acquire it again.
+        - `owner` and `value` are shown to others. The default owner is `HOST/PID`.
         """
         mode: object = "shared" if shared else "exclusive"
         if permits is not None:
             mode = {"permits": permits[0], "of": permits[1]}
-        request = {"mode": mode, "value": value}
-        return Lock(self._cluster, name, ttl, timeout, owner, request)
+        names = tuple(dict.fromkeys((name, *others)))
+        terms = Terms(names, mode, ttl, timeout, lock_delay, max_hold, reentrant, owner, value)
+        return Lock(self._sessions, terms)
+
+    def campaign(
+        self, name: str, value: str = "", *, ttl: float = 10.0, owner: Optional[str] = None
+    ) -> Lock:
+        """The lock of an election, whose holder is the leader. `value` is shown to observers.
+
+        Unlike `lock`, it waits also if no node answers at the start.
+        """
+        terms = Terms((name,), "exclusive", ttl, None, 0.0, None, False, owner, value, True)
+        return Lock(self._sessions, terms)
+
+    def observe(self, name: str) -> Observer:
+        """The leader of an election, and then each next one, for `for` or `async for`."""
+        return Observer(self._sessions(), name)
+
+    def close(self) -> None:
+        """Releases all locks of this process, and ends all waits.
+
+        Their holders learn that they are lost, and later calls raise `Closed`. If no node answers
+        within the `timeout`, the releases continue in the background.
+        """
+        run(self._sessions().close())
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> "Client":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await Call(self._sessions().close())
 
     def holders(self, name: str) -> list[dict[str, Any]]:
         """The current holders of a lock, with their `owner`, `value` and `fence`."""
-        holders: list[dict[str, Any]] = self._get(f"/v1/locks/{quote(name, safe='')}")["holders"]
+        holders: list[dict[str, Any]] = self._get(path_of(name))["holders"]
         return holders
 
     def is_current(self, name: str, fence: int) -> bool:
         """Whether the lease with this fence is still in force."""
-        return bool(self._get(f"/v1/locks/{quote(name, safe='')}/check?fence={fence}")["current"])
+        return bool(self._get(f"{path_of(name)}/check?fence={fence}")["current"])
 
     def join_ring(
         self,
@@ -89,7 +143,7 @@ class Client:
         If another live session uses the name of the member, this waits for its end.
         """
         settings = {"weight": weight, "addresses": addresses or {}}
-        return Member(self._cluster, ring, member, settings, ttl, take_over, give_up, lose)
+        return Member(self._sessions(), ring, member, settings, ttl, take_over, give_up, lose)
 
     def look_up(self, ring: str, key: str) -> Optional[str]:
         """The member that serves a key. `None` while the key moves to another member."""
@@ -98,4 +152,11 @@ class Client:
         return member
 
     def _get(self, path: str) -> dict[str, Any]:
-        return run(self._cluster.call("GET", path)).body
+        sessions = self._sessions()
+        sessions.check_open()
+        return run(sessions.cluster.call("GET", path)).body
+
+    def _sessions(self) -> Sessions:
+        process = os.getpid()
+        found = self._by_process.get(process)
+        return found or self._by_process.setdefault(process, Sessions(self._settings))

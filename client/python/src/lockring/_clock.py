@@ -1,22 +1,13 @@
 """The clock of leases."""
 
-import asyncio
 import time
 from typing import Optional
 
 # These clocks continue while the machine is suspended: CLOCK_BOOTTIME on Linux, and CLOCK_MONOTONIC
 # on macOS, where `time.monotonic()` stops. On Windows, which has neither, it continues.
 _CLOCK: Optional[int] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-_CHECK_INTERVAL = 5.0
 
 
 def boot_time() -> float:
     """Seconds on a clock that continues while the machine is suspended, where there is one."""
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
-
-
-async def sleep(seconds: float) -> None:
-    """Sleeps. Timers stop while the machine is suspended, so this checks the clock regularly."""
-    end = boot_time() + seconds
-    while (left := end - boot_time()) > 0.0:
-        await asyncio.sleep(min(left, _CHECK_INTERVAL))

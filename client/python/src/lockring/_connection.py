@@ -1,45 +1,40 @@
 """As much of HTTP as the requests to the nodes need."""
 
 import asyncio
-import ssl
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult
 
 
 class Connection:
-    """A connection to a node, for one request at a time."""
+    """A connection to a node, for one request at a time.
 
-    @classmethod
-    async def open(cls, url: str, tls: ssl.SSLContext) -> "Connection":
-        parts = urlsplit(url)
-        is_tls = parts.scheme == "https"
-        port = parts.port or (443 if is_tls else 80)
-        opened = await asyncio.open_connection(parts.hostname, port, ssl=tls if is_tls else None)
-        return cls(parts.netloc, *opened)
+    It has no `StreamWriter`: in a forked process, its destructor would change the parent's `epoll`.
+    """
 
     def __init__(
-        self, host: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, url: SplitResult, reader: asyncio.StreamReader, transport: asyncio.Transport
     ) -> None:
-        self._host = host
+        self._url = url
         self._reader = reader
-        self._writer = writer
-        self._ends = False
+        self._transport = transport
+        self._ends = self._is_chunked = False
 
     def is_open(self) -> bool:
-        return not self._ends and not self._reader.at_eof()
+        return not (self._ends or self._reader.at_eof() or self._transport.is_closing())
 
     async def request(
         self, method: str, path: str, headers: dict[str, str], content: str = ""
     ) -> tuple[int, dict[str, str]]:
         """Sends a request. Returns the status and the headers of the response."""
         body = content.encode()
-        fields = {"host": self._host, "content-length": str(len(body)), **headers}
+        fields = {"host": self._url.netloc, "content-length": str(len(body)), **headers}
         lines = [f"{name}: {value}" for name, value in fields.items()]
-        head = "\r\n".join([f"{method} {path} HTTP/1.1", *lines, "", ""])
-        self._writer.write(head.encode() + body)
+        head = "\r\n".join([f"{method} {self._url.path}{path} HTTP/1.1", *lines, "", ""])
+        self._transport.write(head.encode() + body)
         answer = await self._reader.readuntil(b"\r\n\r\n")
         pairs = (line.partition(":") for line in answer.decode("latin-1").split("\r\n")[1:])
         received = {name.lower(): value.strip() for name, _, value in pairs}
         self._ends = received.get("connection", "").lower() == "close"
+        self._is_chunked = "chunked" in received.get("transfer-encoding", "")
         # After `HTTP/1.1 `.
         return int(answer[9:12]), received
 
@@ -54,9 +49,11 @@ class Connection:
 
     async def read_chunk(self) -> bytes:
         """The next part of a body of unknown length. Empty at its end."""
+        if not self._is_chunked:
+            return await self._reader.read(65536)
         size = int(await self._reader.readline(), 16)
         return (await self._reader.readexactly(size + 2))[:size]
 
     def close(self) -> None:
         """Closes the connection at once. A request that uses it fails."""
-        self._writer.transport.abort()
+        self._transport.abort()

@@ -15,6 +15,18 @@ class LockLost(Error):
     """The lease has ended, or may have ended: another client can hold the lock."""
 
 
+class Deadlock(Error):
+    """The caller would wait for a lock that only its own thread or task can release."""
+
+
+class Closed(Error):
+    """The client was closed."""
+
+
+class ClusterChanged(Error):
+    """All nodes belong to another cluster than before, which does not know the client's locks."""
+
+
 class NotServed(Error):
     """This process must not serve the key now, for example because another member serves it.
 

@@ -1,6 +1,6 @@
 """Life files: with them, a witness learns at once that a process has died.
 
-See `client/src/life.rs`. Without such a file, for example on macOS, the TTL decides.
+See `docs/clients`. Without such a file, for example on macOS, the TTL decides.
 """
 
 import os
@@ -8,12 +8,15 @@ import re
 import stat
 from contextlib import suppress
 from pathlib import Path
-from typing import Iterator
+from typing import Iterator, Optional
 
 try:
     import fcntl
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
+
+_LINE_BYTES = 33
+_READ_BYTES_MAX = 16 << 20
 
 
 def directory() -> Path:
@@ -31,8 +34,8 @@ def directory() -> Path:
     return path
 
 
-def dead(cluster: str) -> Iterator[tuple[Path, str]]:
-    """The sessions of dead processes, and their life files."""
+def dead(cluster: str) -> Iterator[tuple[Path, list[str]]]:
+    """The life files of dead processes, and their sessions."""
     for path in directory().glob(f"{cluster}-*"):
         # A file with an extension is not complete.
         if path.suffix:
@@ -42,11 +45,10 @@ def dead(cluster: str) -> Iterator[tuple[Path, str]]:
             if not stat.S_ISREG(found.st_mode):
                 continue
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            text = file.read(128).decode(errors="replace")
-            session = text[:32]
-            if re.fullmatch("[0-9a-f]{32}", session) and text == _text(session, found):
+            text = file.read(_READ_BYTES_MAX)
+            if text.startswith(_first_line(found)):
                 # It remains locked meanwhile, so that no other process reports the same death.
-                yield path, session
+                yield path, re.findall("(?m)^[0-9a-f]{32}$", text.decode("latin-1"))
 
 
 def _open_found(path: str, flags: int) -> int:
@@ -54,34 +56,57 @@ def _open_found(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
 
 
-def _text(session: str, file: os.stat_result) -> str:
-    """What a life file contains. A copy is not locked, but it has a different inode."""
-    return f"{session} {file.st_dev} {file.st_ino}"
+def _first_line(file: os.stat_result) -> bytes:
+    """A copy of a life file is not locked, but it has a different inode."""
+    return f"{file.st_dev} {file.st_ino}\n".encode()
 
 
 class LifeFile:
-    """The life file of a session. The kernel unlocks it when this process is dead."""
+    """The life file of a client, which exists while the client has sessions.
 
-    def __init__(self, cluster: str, session: str) -> None:
-        self._path = directory() / f"{cluster}-{session[:8]}"
+    The kernel unlocks it when this process is dead. After any error, the TTL decides instead.
+    """
+
+    def __init__(self) -> None:
+        self._descriptor: Optional[int] = None
+        # The offsets of the lines: those of the sessions, those that are free, and the next one.
+        self._lines: dict[str, int] = {}
+        self._free: list[int] = []
+        self._end = 0
+
+    def add(self, cluster: str, session: str) -> None:
+        with suppress(OSError):
+            if self._descriptor is None:
+                self._descriptor = self._create(cluster)
+            offset = self._lines[session] = self._free.pop() if self._free else self._end
+            self._end = max(self._end, offset + _LINE_BYTES)
+            os.pwrite(self._descriptor, f"{session}\n".encode(), offset)
+
+    def remove(self, session: str) -> None:
+        offset = self._lines.pop(session, None)
+        if offset is None or self._descriptor is None:
+            return
+        self._free.append(offset)
+        with suppress(OSError):
+            os.pwrite(self._descriptor, b" " * (_LINE_BYTES - 1), offset)
+        if not self._lines:
+            with suppress(OSError):
+                self._path.unlink()
+            os.close(self._descriptor)
+            self._descriptor, self._free = None, []
+
+    def _create(self, cluster: str) -> int:
+        self._path = directory() / f"{cluster}-{os.urandom(4).hex()}"
         new = self._path.with_suffix(".new")
-        self._file = new.open("x")
+        descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
-            fcntl.flock(self._file, fcntl.LOCK_EX)
-            self._file.write(_text(session, os.fstat(self._file.fileno())))
-            self._file.flush()
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._end = os.write(descriptor, _first_line(os.fstat(descriptor)))
             # From now on, witnesses see the file.
             new.rename(self._path)
         except OSError:
             # The file system may be full.
+            os.close(descriptor)
             new.unlink(missing_ok=True)
             raise
-
-    def unlock(self) -> None:
-        """Lets witnesses end the session, because nothing renews it any more."""
-        self._file.close()
-
-    def delete(self) -> None:
-        """Deletes the file after the session has ended."""
-        with suppress(OSError):
-            self._path.unlink()
+        return descriptor

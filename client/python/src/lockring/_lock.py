@@ -1,73 +1,92 @@
-"""A lock."""
+"""A lock, and its use by several threads and tasks."""
 
 import asyncio
 import logging
-import math
 import os
 import sys
-import threading
-import time
 from collections.abc import Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Optional
-from urllib.parse import quote
+from typing import Callable, Optional
 
-from ._background import run, start
-from ._errors import Error, LockLost, LockTimeout, Refused, Unavailable
+from ._background import Call, Notice, run, soon
+from ._caller import Caller
+from ._errors import Error, LockLost, LockTimeout
+from ._hold import Hold, Terms
 from ._session import Session
+from ._sessions import Sessions
 
-if TYPE_CHECKING:
-    from ._cluster import Cluster
-
-# The longest wait that the server accepts. After that, a new one begins.
-_WAIT_MAX = 24 * 3600.0
-# When a wait has lasted this long, the client logs who holds the lock.
-_LONG_WAIT = 30.0
 _log = logging.getLogger("lockring")
 
 
+class _Use:
+    """A caller's use of an acquisition. A reentrant lock can have several uses of the same one."""
+
+    def __init__(self, caller: Caller, hold: Hold, is_block: bool) -> None:
+        self.caller = caller
+        self.hold = hold
+        #: Whether it lasts until the end of a `with` block, even if the block releases the lock.
+        self.is_block = is_block
+        self.has_ended = False
+        self.interruption: Optional[_Interruption] = None
+        caller.add(hold)
+
+    def end(self) -> bool:
+        """Returns whether this was the last use, so that the lock must be released."""
+        if self.has_ended:
+            return False
+        self.has_ended = True
+        self.caller.remove(self.hold)
+        return self.hold not in self.caller.holds.get(self.hold.terms.names[0], [])
+
+
 class Lock:
-    """A lock. `Client.lock` creates it; only one thread or task can use it at a time.
+    """A lock. `Client.lock` creates it.
+
+    Threads and tasks can share this object. They exclude each other, as with `threading.Lock`, and
+    each sees its own fence. One that has not acquired the lock sees that of the earliest holder.
 
     Check `is_valid()` before each step of your work, or pass `fence` to the resource that you
     change: it can then reject a client that has lost the lock without noticing it.
     """
 
-    def __init__(
-        self,
-        cluster: "Cluster",
-        name: str,
-        ttl: float,
-        timeout: Optional[float],
-        owner: str,
-        request: dict[str, Any],
-    ) -> None:
-        self.name = name
-        #: Set when the lease has ended without a release, or can no longer be renewed in time.
-        self.lost = threading.Event()
-        self._cluster = cluster
-        self._ttl = ttl
-        self._timeout = timeout
-        self._owner = owner
-        self._request = request
-        self._granted: Future[Session] = Future()
-        self._fence: Optional[int] = None
-        self._session: Optional[Session] = None
-        self._path = f"/v1/locks/{quote(name, safe='')}"
+    def __init__(self, sessions: Callable[[], Sessions], terms: Terms) -> None:
+        #: The name of the lock, or of the first one.
+        self.name = terms.names[0]
+        self._sessions = sessions
+        self._terms = terms
+        self._uses: list[_Use] = []
+        self._waits: list[Call[Session]] = []
+        # The notices of the last acquisition. Those before the first one are never set.
+        self._lost, self._revoked = Notice(), Notice()
 
     @property
     def fence(self) -> int:
         """The fencing token: a number that is higher for each later holder."""
-        if self._fence is None:
-            raise LockLost(f"the lock {self.name!r} is not held")
-        return self._fence
+        return self._held().hold.fences[self.name]
+
+    @property
+    def fences(self) -> dict[str, int]:
+        """The fence of each name, for several locks that were acquired together."""
+        fences = self._held().hold.fences
+        return {name: fences[name] for name in self._terms.names}
+
+    @property
+    def lost(self) -> Notice:
+        """Set when the lease has ended without a release, or can no longer be renewed in time."""
+        use = self._find()
+        return use.hold.session.lost if use and use.hold.session else self._lost
+
+    @property
+    def revoked(self) -> Notice:
+        """Set when an operator asks for the lock. Finish your work, and release it."""
+        use = self._find()
+        return use.hold.session.revoked if use and use.hold.session else self._revoked
 
     def remaining(self) -> float:
         """Seconds for which the lease is certainly in force, even without another renewal."""
-        session = self._session
-        return 0.0 if session is None or self._fence is None else session.remaining()
+        use = self._find()
+        return 0.0 if use is None or use.has_ended else use.hold.remaining()
 
     def is_valid(self) -> bool:
         """Whether the lease is certainly in force now. This sends no request."""
@@ -77,20 +96,21 @@ class Lock:
         """Waits for the lock. Returns whether it was acquired in time.
 
         If the cluster is unavailable for a while, this continues to wait. Only if no node answers
-        at the start, it raises `Unavailable`.
+        at the start, it raises `Unavailable`. Raises `Deadlock` if the caller has the lock already.
         """
         try:
-            self.__enter__()
+            self._acquire(is_block=False)
             return True
         except LockTimeout:
             return False
 
     def cancel(self) -> None:
-        """Lets `acquire` in another thread raise a `concurrent.futures.CancelledError`.
+        """Lets `acquire` in other threads raise a `concurrent.futures.CancelledError`.
 
         This has no effect on a lock that was already acquired.
         """
-        self._granted.cancel()
+        for wait in list(self._waits):
+            wait.cancel()
 
     def release(self) -> None:
         """Releases the lock. During an outage, this is repeated until the lease has ended.
@@ -98,7 +118,8 @@ class Lock:
         Raises `LockLost` if the lease had already ended, and `Unavailable` if no node has confirmed
         the release. The client then continues to try.
         """
-        run(self._release())
+        if call := self._end(self._releasable()):
+            call.result()
 
     def complete(self, period: float) -> None:
         """Releases the lock after a job that must run only once per `period`, in seconds.
@@ -107,11 +128,16 @@ class Lock:
         has failed, call `release` instead: then it can be repeated at once. Raises `LockLost` if
         the lease had already ended. After an error, the job may run again.
         """
-        run(self._complete(period))
+        use = self._releasable()
+        if use.caller.holds[self.name].count(use.hold) > 1:
+            raise Error(f"only the outermost use of {self._terms} can complete the job")
+        run(use.hold.complete(period))
+        use.end()
+        if not use.is_block:
+            self._forget(use)
 
     def __enter__(self) -> "Lock":
-        with self._attempt() as granted:
-            granted.result()
+        self._acquire(is_block=True)
         return self
 
     def __exit__(
@@ -120,11 +146,16 @@ class Lock:
         error: Optional[BaseException],
         trace: Optional[TracebackType],
     ) -> None:
-        run(self._exit(error))
+        # An exception of the block is more important.
+        with suppress(Error) if error else nullcontext():
+            if call := self._end(self._leave_block()):
+                call.result()
 
     async def __aenter__(self) -> "Lock":
-        with self._attempt() as granted:
-            self._interruption = _Interruption(await asyncio.wrap_future(granted))
+        with self._attempt(is_block=True, blocks=False) as (use, wait):
+            if wait:
+                await wait
+        use.interruption = _Interruption(self.lost)
         return self
 
     async def __aexit__(
@@ -133,153 +164,143 @@ class Lock:
         error: Optional[BaseException],
         trace: Optional[TracebackType],
     ) -> None:
-        if self._interruption.end(error):
+        use = self._leave_block()
+        if use.interruption and use.interruption.end(error):
             # Report the loss instead.
-            error = None
-        await asyncio.wrap_future(start(self._exit(error)))
+            with suppress(LockLost):
+                self._end(use)
+            raise use.hold.loss() from error
+        with suppress(Error) if error else nullcontext():
+            if call := self._end(use):
+                await call
 
     def __del__(self) -> None:
-        # In a forked process, `is_valid` is false. At the end of the program, the thread has ended.
-        if self.is_valid() and not sys.is_finalizing():
-            _log.warning(
-                "the lock %r is released, because nothing refers to it any more", self.name
-            )
-            start(self._close())
+        # At the end of the program, the thread has ended.
+        for use in self._uses if not sys.is_finalizing() else ():
+            if use.hold.process == os.getpid() and use.end():
+                if use.hold.remaining() > 0.0:
+                    _log.warning("%s is released, because nothing refers to it", self._terms)
+                soon(use.hold.abandon)
+
+    def _acquire(self, is_block: bool) -> None:
+        with self._attempt(is_block, blocks=True) as (_, wait):
+            if wait:
+                wait.result()
 
     @contextmanager
-    def _attempt(self) -> Iterator["Future[Session]"]:
+    def _attempt(
+        self, is_block: bool, blocks: bool
+    ) -> Iterator[tuple[_Use, "Optional[Call[Session]]"]]:
         """Requests the lock. If the caller stops waiting, this ends the wait, or the lease."""
-        self._granted = start(self._acquire())
+        caller, sessions = Caller.current(), self._sessions()
+        if hold := self._reentered(caller, sessions):
+            use = _Use(caller, hold, is_block)
+            yield use, None
+            return self._uses.append(use)
+        own, hold = self._in_the_way(blocks), Hold(sessions, self._terms)
+        wait = Call(hold.acquire(own))
+        use = _Use(caller, hold, is_block)
         try:
-            yield self._granted
-        except Error:
-            raise
+            self._waits.append(wait)
+            yield use, wait
+            self._uses.append(use)
         except BaseException:
-            self._granted.cancel()
+            use.end()
+            wait.cancel()
             # The lock may have been granted at the same moment.
-            start(self._close())
-            raise
-
-    async def _acquire(self) -> Session:
-        if self._session is not None:
-            raise Error(f"the lock {self.name!r} is already held or waited for")
-        end = math.inf if self._timeout is None else time.monotonic() + self._timeout
-        log_holder = asyncio.ensure_future(self._log_holder())
-        timeout = self._cluster.timeout
-        try:
-            while True:
-                session = self._session = await Session.open(
-                    self._cluster, self._ttl, self._owner, self.lost, timeout=timeout
-                )
-                left = max(0.0, end - time.monotonic())
-                self._fence = await self._wait(session, min(left, _WAIT_MAX))
-                if self._fence is not None:
-                    session.check = f"{self._path}/check?fence={self._fence}"
-                    return session
-                await self._close()
-                if (left := end - time.monotonic()) <= 0.0:
-                    text = f"the lock {self.name!r} was not free within {self._timeout} s"
-                    raise LockTimeout(text)
-                # The session was lost, for example in an outage. Another one can continue to wait.
-                timeout = self._cluster.timeout + left
-        except Error:
-            await self._close()
+            soon(hold.abandon)
             raise
         finally:
-            log_holder.cancel()
+            self._waits.remove(wait)
+        assert hold.session is not None, "the lock was granted"
+        self._lost, self._revoked = hold.session.lost, hold.session.revoked
 
-    async def _wait(self, session: Session, seconds: float) -> Optional[int]:
-        """Requests the lock. Returns its fence, or `None` if it is not free or the session ends."""
-        body = {**self._request, "session": session.id, "wait_ms": math.ceil(seconds * 1000)}
-        request = self._cluster.call("POST", f"{self._path}/acquire", body, once=True, wait=seconds)
-        try:
-            fence = int((await request).body["fence"])
-            return fence if session.remaining() > 0.0 else None
-        except Refused as refused:
-            if refused.code not in ("held", "wait_timeout", "delayed", "session_gone"):
-                raise
+    def _reentered(self, caller: Caller, sessions: Sessions) -> Optional[Hold]:
+        """The acquisition that a reentrant lock can use again."""
+        for hold in caller.holds.get(self.name, []) if self._terms.reentrant else ():
+            is_same = (hold.terms.names, hold.terms.mode) == (self._terms.names, self._terms.mode)
+            if is_same and hold.sessions is sessions:
+                if hold.remaining() == 0.0:
+                    raise hold.loss()
+                return hold
+        return None
+
+    def _in_the_way(self, blocks: bool) -> list[Hold]:
+        """The acquisitions of the same names that cannot be released while the caller waits."""
+        callers = {*Caller.lineage(), *(use.caller for use in list(self._uses))}
+        stopped = [caller for caller in callers if caller.is_stopped_by_a_wait(blocks)]
+        lists = [caller.holds.get(name, []) for caller in stopped for name in self._terms.names]
+        holds = {hold for found in lists for hold in found if hold.remaining() > 0.0}
+        modes = [self._terms.mode, *(hold.terms.mode for hold in holds)]
+        if all(isinstance(mode, dict) for mode in modes):
+            if sum(mode["permits"] for mode in modes) <= modes[0]["of"]:
+                # Others have the permits that are missing.
+                return []
+        return list(holds)
+
+    def _find(self, only_blocks: bool = False) -> Optional[_Use]:
+        """The innermost use by the caller, or else the earliest one."""
+        uses = [use for use in list(self._uses) if use.is_block or not only_blocks]
+        for caller in Caller.lineage():
+            for use in reversed(uses):
+                if use.caller is caller:
+                    return use
+        ours = (use for use in uses if use.hold.process == os.getpid())
+        return next(ours, None)
+
+    def _held(self) -> _Use:
+        use = self._find()
+        if use is None or use.has_ended:
+            raise LockLost(f"{self._terms} is not held")
+        return use
+
+    def _releasable(self) -> _Use:
+        use = self._held()
+        if use.hold.process != os.getpid():
+            raise LockLost(f"{self._terms} is held by the process that has forked this one")
+        if use.is_block and use.caller not in Caller.lineage():
+            raise Error(f"{self._terms} is held by the `with` block of another thread or task")
+        return use
+
+    def _leave_block(self) -> _Use:
+        use = self._find(only_blocks=True)
+        if use is None:
+            raise LockLost(f"{self._terms} is not held")
+        self._forget(use)
+        return use
+
+    def _end(self, use: _Use) -> "Optional[Call[None]]":
+        """Begins the release, unless the lock has another use, or was released before."""
+        if not use.is_block:
+            self._forget(use)
+        if use.has_ended:
             return None
+        if use.end() and use.hold.process == os.getpid():
+            return use.hold.release()
+        if use.hold.remaining() == 0.0:
+            raise use.hold.loss()
+        return None
 
-    async def _log_holder(self) -> None:
-        """Logs who holds the lock. This shows clients that wait for each other."""
-        await asyncio.sleep(_LONG_WAIT)
-        try:
-            lock = (await self._cluster.call("GET", self._path)).body
-            holders = [holder["owner"] or "?" for holder in lock["holders"]]
-        except Error as error:
-            holders = [f"unknown: {error}"]
-        _log.info("still waiting for the lock %r, held by: %s", self.name, ", ".join(holders))
-
-    async def _release(self) -> None:
-        if self._session is None:
-            raise LockLost(f"the lock {self.name!r} is not held")
-        left = self.remaining()
-        had_lease = await self._close(left)
-        if left == 0.0 or had_lease is False:
-            raise LockLost(f"the lock {self.name!r} was lost before its release")
-        if had_lease is None:
-            raise Unavailable(f"no node has confirmed the release of the lock {self.name!r}")
-
-    async def _complete(self, period: float) -> None:
-        session, fence = self._session, self.fence
-        assert session is not None, "a lock with a fence has a session"
-        body = {"session": session.id, "fence": fence, "once_per_ms": round(period * 1000)}
-        # From now on, renewals do not check the lease. They could find it released, and report the
-        # lock as lost.
-        check, session.check = session.check, None
-        try:
-            await self._cluster.call("POST", f"{self._path}/release", body, once=True)
-        except BaseException as error:
-            session.check = check
-            if isinstance(error, Refused) and error.code in ("fence_stale", "session_gone"):
-                raise LockLost(
-                    f"the lease of {self.name!r} ended before the job was done"
-                ) from error
-            raise
-        await self._close()
-
-    async def _exit(self, error: Optional[BaseException]) -> None:
-        """Releases the lock at the end of a `with` block, unless the block has done that."""
-        if self._session is None:
-            return
-        try:
-            await self._release()
-        except Error:
-            # An exception of the block is more important.
-            if error is None:
-                raise
-
-    async def _close(self, within: float = 0.0) -> Optional[bool]:
-        """Ends the session, and with it the lease or the wait.
-
-        Returns whether there was a lease, or `None` if no node has confirmed the end in time. This
-        then continues in the background.
-        """
-        session, self._session, self._fence = self._session, None, None
-        if session is None or session.process != os.getpid():
-            # After a fork, only the parent has the lock.
-            return False
-        closing = session.close()
-        await asyncio.wait({closing}, timeout=within)
-        return closing.result() if closing.done() else None
+    def _forget(self, use: _Use) -> None:
+        with suppress(ValueError):
+            self._uses.remove(use)
 
 
 class _Interruption:
     """Cancels the current task when its lock is lost, as `asyncio.timeout` does after a time."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, lost: Notice) -> None:
         task = asyncio.current_task()
         assert task is not None, "`async with` runs in a task"
         self._task = task
         self._has_cancelled = False
         self._others = task.cancelling() if sys.version_info >= (3, 11) else 0
-        self._watch = asyncio.ensure_future(self._run(session))
+        self._watch = asyncio.ensure_future(self._run(lost))
 
-    async def _run(self, session: Session) -> None:
-        await asyncio.wrap_future(start(asyncio.wait({session.renewal})))
-        if session.lost.is_set():
-            self._has_cancelled = True
-            self._task.cancel()
+    async def _run(self, lost: Notice) -> None:
+        await lost
+        self._has_cancelled = True
+        self._task.cancel()
 
     def end(self, error: Optional[BaseException]) -> bool:
         """Ends this. Returns whether it has caused the error of the task, and nothing else."""

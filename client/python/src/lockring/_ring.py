@@ -5,7 +5,6 @@ events: the member takes the slot, `take_over`, requests, the last request ends,
 slot is released to its next member. If the session is lost, `lose` is called instead of `give_up`.
 """
 
-import asyncio
 import hashlib
 import logging
 import threading
@@ -17,12 +16,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Optional, Union
 from urllib.parse import quote
 
-from ._background import run, start
-from ._errors import Error, NotServed, Refused
+from ._background import ends_within, run
+from ._errors import Closed, Error, NotServed, Refused
 from ._session import Session
 
 if TYPE_CHECKING:
-    from ._cluster import Answer, Cluster
+    from ._cluster import Answer
+    from ._sessions import Sessions
 
 Key = Union[str, bytes]
 
@@ -103,7 +103,7 @@ class _Table:
 
 async def _close(session: Session) -> None:
     """Closes a session, and waits a moment for the confirmation."""
-    await asyncio.wait({session.close()}, timeout=_CLOSE_WITHIN)
+    await ends_within(_CLOSE_WITHIN, session.close())
 
 
 def _nothing(_: Slots) -> None:
@@ -115,7 +115,7 @@ class Member:
 
     def __init__(
         self,
-        cluster: "Cluster",
+        sessions: "Sessions",
         ring: str,
         name: str,
         settings: dict[str, Any],
@@ -125,7 +125,8 @@ class Member:
         lose: Optional[Callable[[Slots], None]],
     ) -> None:
         self.name = name
-        self._cluster = cluster
+        self._sessions = sessions
+        self._cluster = sessions.cluster
         ring_path = f"/v1/rings/{quote(ring, safe='')}"
         self._watch_path = f"{ring_path}/watch"
         self._path = f"{ring_path}/members/{quote(name, safe='')}"
@@ -147,7 +148,7 @@ class Member:
         #: The epoch of the first table with this member and its session.
         self._joined_at = 0
         self._session = self._join()
-        self._following = start(self._follow())
+        threading.Thread(target=self._follow, daemon=True).start()
         self._worker = threading.Thread(target=self._run, daemon=True)
         self._worker.start()
 
@@ -205,8 +206,7 @@ class Member:
 
     def _join(self) -> Session:
         """Joins with a new session. Waits while another session has the name of this member."""
-        lost = threading.Event()
-        session = run(Session.open(self._cluster, self._ttl, self.name, lost, returns=True))
+        session = run(self._sessions.open(self._ttl, self.name, returns=True))
         body = {**self._settings, "session": session.id}
         try:
             while True:
@@ -226,18 +226,22 @@ class Member:
     def _change(self, method: str, path: str, body: dict[str, Any]) -> "Answer":
         return run(self._cluster.call(method, path, body, once=True))
 
-    async def _follow(self) -> None:
+    def _follow(self) -> None:
         """Keeps the table up to date."""
-        while True:
+        while not self._has_left:
+            # The first event of each connection has the whole table.
+            events = self._cluster.events(self._watch_path)
             try:
-                # The first event of each connection has the whole table.
-                async for event in self._cluster.events(self._watch_path):
-                    with self._changed:
-                        self._table.apply(event)
-                        self._changed.notify_all()
+                while not self._has_left:
+                    if event := run(events.asend(None)):
+                        with self._changed:
+                            self._table.apply(event)
+                            self._changed.notify_all()
             except (Error, LookupError):
                 # `LookupError`: the response is that of another service.
-                await asyncio.sleep(_PAUSE)
+                time.sleep(_PAUSE)
+            finally:
+                run(events.aclose())
 
     def _run(self) -> None:
         """Calls the callbacks and changes slots, until the member is drained."""
@@ -247,7 +251,6 @@ class Member:
                 self._serve_session()
         finally:
             self._has_left = True
-            self._following.cancel()
             run(_close(self._session))
 
     def _call(self, callback: Callable[[Slots], None], slots: dict[int, int]) -> bool:
@@ -277,6 +280,8 @@ class Member:
             try:
                 self._session = self._join()
                 return True
+            except Closed:
+                break
             except Error:
                 time.sleep(_PAUSE)
         return False

@@ -1,17 +1,17 @@
-"""A session, and the task that renews it."""
+"""A session, and how long it certainly exists."""
 
 import asyncio
+import math
 import os
-import threading
-from typing import TYPE_CHECKING, Optional
+from typing import TYPE_CHECKING, Any, Optional
 
-from ._background import keep
-from ._clock import boot_time, sleep
-from ._errors import Error, Refused
+from ._background import Notice, keep
+from ._clock import boot_time
+from ._errors import Refused
 
 if TYPE_CHECKING:
-    from ._cluster import Answer, Cluster
-    from ._life import LifeFile
+    from ._cluster import Answer
+    from ._sessions import Sessions
 
 # The client subtracts this fraction from the remaining time of a session. So the holder stops
 # before the cluster ends the session, even if their clocks drift.
@@ -21,72 +21,94 @@ _DRIFT = 0.01
 _CLOSE_WITHIN = 3600.0
 
 
+def _end(sent: float, left_ms: float) -> float:
+    # The cluster counts from a time after the request was sent, so the holder always stops first.
+    return sent + left_ms / 1000 * (1 - _DRIFT)
+
+
 class Session:
     """A session of the cluster. It is renewed until it is closed or lost.
 
-    Other threads than that of `_background` only read how long it exists.
+    It belongs to one holder. So if one of its leases ends, the whole session counts as lost. Other
+    threads than that of `_background` only read how long it exists.
     """
 
     def __init__(
-        self,
-        cluster: "Cluster",
-        opened: "Answer",
-        life: "Optional[LifeFile]",
-        ttl: float,
-        lost: threading.Event,
-        returns: bool,
+        self, sessions: "Sessions", opened: "Answer", ttl: float, has_delay: bool, returns: bool
     ) -> None:
         self.id = str(opened.body["session"])
+        self.ttl = ttl
         #: Set when the session has ended without `close`, or can no longer be renewed in time.
-        self.lost = lost
-        #: The path of the request that checks the lease after each renewal: an operator can end it
-        #: without the session.
-        self.check: Optional[str] = None
-        # Whether it can be renewed after `remaining` was 0, as long as the cluster still has it.
-        self._returns = returns
+        self.lost = Notice()
+        self.revoked = Notice()
+        #: The number of its leases that the client knows.
+        self.leases = 0
         #: The process that renews the session. Its children do not have it.
         self.process = os.getpid()
-        self._cluster = cluster
-        self._life = life
-        self._ttl = ttl
+        #: When the last successful renewal was sent, when the next is due, and from when on it is
+        #: renewed together with another session.
+        self.renewed = self.due = self.joins = -math.inf
+        self._sessions = sessions
+        self._has_delay = has_delay
+        # Whether it can be renewed after `remaining` was 0, as long as the cluster still has it.
+        self._returns = returns
+        self._has_lapsed = False
         self._closing: Optional[asyncio.Task[bool]] = None
-        self._extend(opened)
-        lost.clear()
-        #: Done when the session is closed or lost.
-        self.renewal = asyncio.ensure_future(self._run())
-
-    @classmethod
-    async def open(
-        cls,
-        cluster: "Cluster",
-        ttl: float,
-        owner: str,
-        lost: threading.Event,
-        *,
-        returns: bool = False,
-        timeout: Optional[float] = None,
-    ) -> "Session":
-        """Opens a session."""
-        body = {"ttl_ms": round(ttl * 1000), "owner": owner}
-        try:
-            opened = await cluster.call("POST", "/v1/sessions", body, once=True, timeout=timeout)
-        except Refused as refused:
-            if refused.code != "session_gone":
-                raise
-            # The response to an earlier attempt was lost, and its session has already expired.
-            return await cls.open(cluster, ttl, owner, lost, returns=returns, timeout=timeout)
-        life = await cluster.begin_life(opened.body["session"], ttl)
-        return cls(cluster, opened, life, ttl, lost, returns)
+        self._expires = -math.inf
+        # An end that renewals do not move, and its reason.
+        self._limit = (math.inf, "")
+        # This can be less than the TTL: if the request was repeated, the session may have existed
+        # since the first attempt.
+        self._extend(opened.sent, opened.body["expires_in_ms"])
 
     def remaining(self) -> float:
         """Seconds for which the session certainly exists, even without another renewal."""
-        if self.process != os.getpid() or self.has_ended():
+        left = min(self._expires, self._limit[0]) - boot_time()
+        # Once anyone has seen the end, no answer that is being read right now may undo it.
+        if left <= 0.0 and not self._returns:
+            self._has_lapsed = True
+        if self._has_lapsed or self.has_ended() or self.process != os.getpid():
             return 0.0
-        return max(0.0, self._ends - boot_time())
+        return max(0.0, left)
 
     def has_ended(self) -> bool:
         """Whether the session is closed or lost. Otherwise it may be renewed again."""
         return self._closing is not None or self.lost.is_set()
+
+    def next_check(self) -> float:
+        """When it must be renewed or counted as lost."""
+        return self.due if self._returns else min(self.due, self._expires, self._limit[0])
+
+    def check(self) -> bool:
+        """Reports the loss if the time is over. Returns whether the session goes on."""
+        if self.remaining() == 0.0 and not self._returns:
+            end, reason = self._limit
+            self.lose(reason if end <= self._expires else "its session was not renewed in time")
+        return not self.has_ended()
+
+    def lose(self, reason: str) -> None:
+        if not self.has_ended():
+            self._sessions.renewals.remove(self)
+            self.lost._set(reason)
+
+    def limit(self, sent: float, left_ms: float, reason: str) -> None:
+        """Sets an end that renewals do not move."""
+        self._limit = min(self._limit, (_end(sent, left_ms), reason))
+        self._sessions.renewals.plan(self.next_check())
+
+    def apply(self, sent: float, leases: int, row: dict[str, Any]) -> None:
+        """Applies the result of a renewal. `leases` were known when its request was sent."""
+        if not self.check():
+            return
+        if "cause" in row:
+            return self.lose(f"its session has ended: {row['cause']}")
+        if row["leases"] < min(leases, self.leases):
+            return self.lose("its lease was ended, for example by an operator")
+        for lease in row.get("revoked", []):
+            self.limit(sent, lease["ends_in_ms"], f"it was revoked: {lease['reason']}")
+            self.revoked._set(lease["reason"])
+        if sent > self.renewed:
+            self._extend(sent, row["expires_in_ms"])
 
     def close(self) -> "asyncio.Task[bool]":
         """Ends the session, and with it everything that it holds or waits for.
@@ -95,87 +117,28 @@ class Session:
         task. Its result is `False` if the lease had ended before.
         """
         if self._closing is None:
-            self._closing = keep(self._delete())
-            self.renewal.cancel()
+            # Closing would count as a release, and skip the lock delay.
+            expires = self._has_delay and self.leases > 0 and not self.check()
+            self._closing = keep(self._delete(expires))
+            self._sessions.renewals.remove(self)
         return self._closing
 
-    async def _delete(self) -> bool:
-        path = f"/v1/sessions/{self.id}"
+    async def _delete(self, expires: bool) -> bool:
         try:
-            answer = await self._cluster.call("DELETE", path, once=True, timeout=_CLOSE_WITHIN)
-            had_lease = bool(answer.body["released"] or answer.body["replayed"])
+            if expires:
+                return False
+            path, call = f"/v1/sessions/{self.id}", self._sessions.cluster.call
+            body = (await call("DELETE", path, once=True, timeout=_CLOSE_WITHIN)).body
+            return bool(len(body["released"]) >= self.leases or body["replayed"])
         except Refused as refused:
             if refused.code != "session_gone":
                 raise
             # By an earlier attempt, or because it was not renewed any more.
-            had_lease = refused.problem.get("cause") in ("closed", "died", "expired")
-        if self._life is not None:
-            self._life.delete()
-        return had_lease
-
-    def _extend(self, answer: "Answer") -> None:
-        # `expires_in_ms` counts from a time after the request was sent, so the holder always stops
-        # first. It can be less than the TTL: if the request that opened the session was repeated,
-        # the session may have existed since the first attempt.
-        #
-        # If an operator revokes a lock, its lease ends earlier than the session. Sessions of this
-        # client have only one lock, so the whole session counts as lost then.
-        revoked = (lease["ends_in_ms"] for lease in answer.body.get("revoked", []))
-        left_ms = min([answer.body["expires_in_ms"], *revoked])
-        self._ends = answer.sent + left_ms / 1000 * (1 - _DRIFT)
-
-    async def _run(self) -> None:
-        try:
-            await self._renew()
-        except LookupError:
-            # The response is that of another service.
-            pass
+            return refused.problem.get("cause") in ("closed", "died", "expired")
         finally:
-            if self._closing is None:
-                self.lost.set()
-            if self._life is not None:
-                self._life.unlock()
+            self._sessions.forget(self)
 
-    async def _renew(self) -> None:
-        """Renews the session until it is lost."""
-        pause = self.remaining() / 3
-        while True:
-            await sleep(pause)
-            left = self.remaining()
-            if left == 0.0 and not self._returns:
-                return
-            # The loss must not be noticed late because a node does not answer.
-            within = min(left or self._ttl, self._ttl / 6)
-            try:
-                # This needs no `once`, because a session can be renewed twice without harm.
-                path = f"/v1/sessions/{self.id}/renew"
-                answer = await self._cluster.call("POST", path, timeout=within)
-            except Error as error:
-                if isinstance(error, Refused) and error.code == "session_gone":
-                    return
-                pause = min(self.remaining() or self._ttl, self._ttl / 24)
-                continue
-            if self.remaining() == 0.0 and not self._returns:
-                # This was too late: the holder may already have stopped its work.
-                return
-            self._extend(answer)
-            if not await self._has_lease():
-                return
-            left = self.remaining()
-            # A revoked lease has an end that renewals do not move. Without a minimum, they would
-            # follow each other faster and faster.
-            pause = min(left, max(left / 3, self._ttl / 24))
-
-    async def _has_lease(self) -> bool:
-        check = self.check
-        if check is None:
-            return True
-        within = min(self.remaining(), self._ttl / 6)
-        try:
-            answer = await self._cluster.call("GET", check, timeout=within)
-        except Error:
-            # The client may lack the permission to read. Then assume that the lease exists as long
-            # as its session.
-            return True
-        # If the lock was completed in the meantime, the result no longer counts.
-        return bool(answer.body["current"]) or check is not self.check
+    def _extend(self, sent: float, left_ms: float) -> None:
+        self._expires = _end(sent, left_ms)
+        self.renewed = sent
+        self.joins, self.due = sent + left_ms / 6000, sent + left_ms / 3000

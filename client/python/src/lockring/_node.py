@@ -1,0 +1,140 @@
+"""The addresses of a node, and the connections of this process to it."""
+
+import asyncio
+import ipaddress
+import socket
+import ssl
+from collections import defaultdict
+from typing import Any, Optional
+from urllib.parse import urlsplit
+
+from ._background import create, ends_within, original, start_thread, within
+from ._connection import Connection
+from ._gil import Socket
+
+# How long the client waits for a lookup or an address before it tries an alternative (RFC 8305).
+_ALTERNATIVE_AFTER = 0.25
+# A node that takes longer to accept a connection is not available.
+_CONNECT_WITHIN = 1.0
+# How long an idle connection is kept.
+_IDLE_WITHIN = 30.0
+
+
+class Node:
+    """A node. Its connections are in pools, so that no other request takes that of renewals."""
+
+    def __init__(self, url: str, tls: Optional[ssl.SSLContext]) -> None:
+        self.url = url
+        #: Whether its last response came from another cluster.
+        self.is_foreign = False
+        #: The connections on which a request waits for a lock, and the task that watches them.
+        self.waiting: set[Connection] = set()
+        self.watch: Optional[asyncio.Task[None]] = None
+        self._parts = urlsplit(url)
+        self._tls = tls if self._parts.scheme == "https" else None
+        self._idle: defaultdict[str, dict[Connection, asyncio.TimerHandle]] = defaultdict(dict)
+        # The result of the last lookup that has succeeded, and the last lookup.
+        self._addresses: list[Any] = []
+        self._lookup: Optional[asyncio.Future[Optional[Exception]]] = None
+
+    async def connect(self, pool: str) -> Connection:
+        """An idle connection, or a new one."""
+        while self._idle[pool]:
+            connection, timer = self._idle[pool].popitem()
+            timer.cancel()
+            if connection.is_open():
+                return connection
+            connection.close()
+        addresses = await self._resolve()
+        seconds = _CONNECT_WITHIN + _ALTERNATIVE_AFTER * (len(addresses) - 1)
+        reader = asyncio.StreamReader()
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            lambda: asyncio.StreamReaderProtocol(reader),
+            sock=await within(seconds, _connect(addresses)),
+            ssl=self._tls,
+            server_hostname=self._parts.hostname if self._tls else None,
+        )
+        return Connection(self._parts, reader, transport)
+
+    def keep(self, pool: str, connection: Connection) -> None:
+        """Keeps a connection for another request, but not for long: a firewall may drop it."""
+
+        def close() -> None:
+            del self._idle[pool][connection]
+            connection.close()
+
+        self._idle[pool][connection] = asyncio.get_running_loop().call_later(_IDLE_WITHIN, close)
+
+    def close_idle(self) -> None:
+        for idle in self._idle.values():
+            while idle:
+                connection, timer = idle.popitem()
+                timer.cancel()
+                connection.close()
+
+    def look_up(self) -> "asyncio.Future[Optional[Exception]]":
+        """Begins a lookup, unless one is running. It can take longer than any one request."""
+        if self._lookup is not None and not self._lookup.done():
+            return self._lookup
+        loop = asyncio.get_running_loop()
+        lookup = self._lookup = loop.create_future()
+        host, port = self._parts.hostname or "", self._parts.port or (443 if self._tls else 80)
+
+        def run() -> None:
+            error = None
+            try:
+                found = original("socket", "getaddrinfo")(host, port, type=socket.SOCK_STREAM)
+                self._addresses = [(family, address) for family, *_, address in found]
+            except (OSError, ValueError) as failure:
+                error = failure
+            loop.call_soon_threadsafe(lookup.set_result, error)
+
+        try:
+            is_v6 = ipaddress.ip_address(host).version == 6
+            self._addresses = [(socket.AF_INET6 if is_v6 else socket.AF_INET, (host, port))]
+            lookup.set_result(None)
+        except ValueError:
+            try:
+                start_thread(run)
+            except RuntimeError as error:
+                lookup.set_result(error)
+        return lookup
+
+    async def _resolve(self) -> list[Any]:
+        """The addresses. While a lookup is slow or fails, they are those of the one before."""
+        lookup = self.look_up()
+        await ends_within(_ALTERNATIVE_AFTER if self._addresses else float("inf"), lookup)
+        if not self._addresses:
+            raise OSError(f"cannot resolve the name: {lookup.result()}")
+        return self._addresses
+
+
+async def _connect(addresses: list[Any]) -> socket.socket:
+    """Connects to the first address that accepts. A silent one delays the next only briefly."""
+    untried = list(addresses)
+    attempts: set[asyncio.Task[socket.socket]] = set()
+    try:
+        while True:
+            if untried:
+                attempts.add(create(_connect_to(*untried.pop(0))))
+            pause = _ALTERNATIVE_AFTER if untried else None
+            done, _ = await asyncio.wait(attempts, timeout=pause, return_when="FIRST_COMPLETED")
+            for attempt in done:
+                attempts.remove(attempt)
+                if attempt.exception() is None or not (attempts or untried):
+                    return attempt.result()
+    finally:
+        for attempt in attempts:
+            if not attempt.cancel() and attempt.exception() is None:
+                attempt.result().close()
+
+
+async def _connect_to(family: int, address: Any) -> socket.socket:
+    connection = Socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        connection.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(connection, address)
+    except BaseException:
+        connection.close()
+        raise
+    return connection

@@ -1,0 +1,127 @@
+"""Renews the sessions of a client, so that nothing else that the client does can delay that.
+
+- When a session is due, one request renews it and all others that are due soon.
+- The request has a connection that no other request uses.
+- If the answer is late, the next attempt begins on a new connection, at the next node. The first
+  attempt continues, because its answer still counts from the time of its request.
+"""
+
+import asyncio
+import json
+import logging
+import math
+import os
+import weakref
+from contextlib import suppress
+from typing import Optional
+
+from ._background import create, ends_within, within
+from ._clock import boot_time
+from ._cluster import ANSWER_WITHIN, FAILURES, Cluster, Request, describe
+from ._errors import Error, Refused
+from ._node import Node
+from ._session import Session
+
+_SESSIONS_PER_REQUEST = 8192
+# The longest pause after a failure. A new leader is elected within a second.
+_PAUSE_MAX = 0.25
+# For how long an attempt continues after the next one has begun.
+_LATE_MAX = 30.0
+# Timers stop while the machine is suspended, so the clock is read at least this often.
+_CHECK_INTERVAL = 5.0
+# `LookupError` and `TypeError`: the response is that of another service.
+_FAILURES = (*FAILURES, Error, LookupError, TypeError)
+_log = logging.getLogger("lockring")
+
+
+class Renewals:
+    """The sessions that a client renews. One timer serves all of them."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._sessions: set[Session] = set()
+        self._attempts: set[asyncio.Task[None]] = set()
+        self._timer: Optional[asyncio.TimerHandle] = None
+        self._planned = math.inf
+        self._is_failing = False
+        self._process = os.getpid()
+        _all.add(self)
+
+    def add(self, session: Session) -> None:
+        self._sessions.add(session)
+        self.plan(session.next_check())
+
+    def remove(self, session: Session) -> None:
+        self._sessions.discard(session)
+
+    def plan(self, at: float) -> None:
+        """Looks at the sessions at this time, or earlier."""
+        if at < self._planned:
+            if self._timer is not None:
+                self._timer.cancel()
+            seconds = min(at - boot_time(), _CHECK_INTERVAL)
+            self._planned = at
+            self._timer = asyncio.get_running_loop().call_later(seconds, self._tick)
+
+    def _tick(self) -> None:
+        self._planned, now = math.inf, boot_time()
+        sessions = [session for session in list(self._sessions) if session.check()]
+        if any(session.due <= now for session in sessions):
+            due = [session for session in sessions if session.joins <= now]
+            for session in due:
+                session.due = session.joins = math.inf
+            for first in range(0, len(due), _SESSIONS_PER_REQUEST):
+                attempt = create(self._attempt(due[first : first + _SESSIONS_PER_REQUEST]))
+                self._attempts.add(attempt)
+                attempt.add_done_callback(self._attempts.discard)
+        self._plan_for(sessions)
+
+    def _plan_for(self, sessions: list[Session]) -> None:
+        self.plan(min((session.next_check() for session in sessions), default=math.inf))
+
+    async def _attempt(self, sessions: list[Session]) -> None:
+        node, begun = self._cluster.preferred, boot_time()
+        patience = min(ANSWER_WITHIN, *(session.ttl / 6 for session in sessions))
+        request = create(self._renew(node, sessions))
+        try:
+            if await ends_within(patience, request):
+                return request.result()
+            raise TimeoutError(f"no answer within {patience:.1f} s")
+        except _FAILURES as error:
+            self._cluster.give_up_on(node)
+            self._retry([it for it in sessions if it.renewed <= begun], describe(node, error))
+        with suppress(*_FAILURES):
+            await within(_LATE_MAX, request)
+
+    async def _renew(self, node: Node, sessions: list[Session]) -> None:
+        leases = [session.leases for session in sessions]
+        content = json.dumps({"sessions": [session.id for session in sessions]})
+        request = Request("POST", "/v1/sessions/renew", {}, content)
+        answer = await self._cluster.send(node, request, pool="renewals")
+        if answer.status != 200:
+            raise Refused(answer.body)
+        rows = {row["session"]: row for row in answer.body["sessions"]}
+        for session, known in zip(sessions, leases):
+            session.apply(answer.sent, known, rows[session.id])
+        self._is_failing = False
+        self._plan_for(sessions)
+
+    def _retry(self, sessions: list[Session], why: str) -> None:
+        now, sessions = boot_time(), [session for session in sessions if not session.has_ended()]
+        for session in sessions:
+            # Some errors come back at once, so the next attempt follows after a pause.
+            session.joins, session.due = now, now + min(session.ttl / 24, _PAUSE_MAX)
+        self._plan_for(sessions)
+        self._cluster.settings.refresh_token()
+        if sessions and not self._is_failing:
+            self._is_failing = True
+            _log.warning("a renewal has failed, trying again: %s", why)
+
+
+_all: "weakref.WeakSet[Renewals]" = weakref.WeakSet()
+
+
+async def renew_all() -> None:
+    """Lets all clients of this process learn now what has happened to their sessions."""
+    clients = [it for it in list(_all) if it._process == os.getpid() and it._sessions]
+    await asyncio.gather(*(it._attempt(list(it._sessions)) for it in clients))

@@ -1,0 +1,112 @@
+"""The sessions of a client in one process."""
+
+import asyncio
+import os
+from contextlib import suppress
+from typing import Optional
+
+from ._background import create, ends_within
+from ._cluster import Cluster
+from ._errors import Closed, Error, Refused
+from ._life import LifeFile, dead
+from ._renewals import Renewals
+from ._session import Session
+from ._settings import Settings
+
+# How long the first sessions wait at most until the deaths of other processes are reported.
+_LOOKS_WITHIN = 1.0
+# Simultaneous reports, so that other requests get their turns in between.
+_REPORTS_MAX = 16
+_CLOSED = "the client was closed"
+
+
+class Sessions:
+    """All that a client has in one process. A forked process begins with another one."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.cluster = Cluster(settings)
+        self.renewals = Renewals(self.cluster)
+        self.is_closed = False
+        # Those that the cluster may still have.
+        self._open: set[Session] = set()
+        self._life = LifeFile()
+        self._look: Optional[asyncio.Task[None]] = None
+
+    def check_open(self) -> None:
+        if self.is_closed:
+            raise Closed(_CLOSED)
+
+    async def open(
+        self,
+        ttl: float,
+        owner: Optional[str],
+        *,
+        lock_delay: float = 0.0,
+        returns: bool = False,
+        timeout: Optional[float] = None,
+    ) -> Session:
+        """Opens a session."""
+        owner = _default_owner() if owner is None else owner
+        times = {"ttl_ms": round(ttl * 1000), "lock_delay_ms": round(lock_delay * 1000)}
+        body = {**times, "owner": owner}
+        call, opened = self.cluster.call, None
+        while opened is None:
+            self.check_open()
+            try:
+                opened = await call("POST", "/v1/sessions", body, once=True, timeout=timeout)
+            except Refused as refused:
+                # The response to an earlier attempt was lost, and its session has already expired.
+                if refused.code != "session_gone":
+                    raise
+        session = Session(self, opened, ttl, lock_delay > 0.0, returns)
+        self._open.add(session)
+        self.renewals.add(session)
+        self._life.add(self.cluster.settings.cluster, session.id)
+        try:
+            # So a program that starts again after a crash gets its own old locks.
+            self._look = self._look or create(self._report_deaths())
+            await ends_within(min(_LOOKS_WITHIN, ttl / 4), self._look)
+            self.check_open()
+        except BaseException:
+            session.close()
+            raise
+        return session
+
+    def forget(self, session: Session) -> None:
+        """Removes a session that has ended."""
+        self._open.discard(session)
+        self._life.remove(session.id)
+
+    async def close(self) -> None:
+        """Closes all sessions. If no node answers in time, this continues in the background."""
+        self.is_closed = True
+        in_use = [session for session in self._open if not session.has_ended()]
+        closing = [session.close() for session in self._open]
+        for session in in_use:
+            session.lost._set(_CLOSED)
+        while closing:
+            done, left = await asyncio.wait(closing, timeout=self.cluster.settings.timeout)
+            closing = list(left) if done else []
+        for node in self.cluster.nodes:
+            node.close_idle()
+
+    async def _report_deaths(self) -> None:
+        with suppress(OSError):
+            for path, sessions in dead(self.cluster.settings.cluster):
+                with suppress(Error):
+                    for first in range(0, len(sessions), _REPORTS_MAX):
+                        some = sessions[first : first + _REPORTS_MAX]
+                        await asyncio.gather(*map(self._report_death, some))
+                    path.unlink(missing_ok=True)
+
+    async def _report_death(self, session: str) -> None:
+        try:
+            await self.cluster.call("DELETE", f"/v1/sessions/{session}?died=true")
+        except Refused as refused:
+            if refused.code != "session_gone":
+                raise
+
+
+def _default_owner() -> str:
+    host = os.uname().nodename if hasattr(os, "uname") else os.environ.get("COMPUTERNAME", "")
+    return f"{host[:100]}/{os.getpid()}"

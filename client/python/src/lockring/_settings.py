@@ -1,0 +1,70 @@
+"""The settings of a client. A forked process uses them, too."""
+
+import os
+import re
+import ssl
+from contextlib import suppress
+from typing import Optional, Union
+from urllib.parse import urlsplit
+
+File = Union[str, "os.PathLike[str]"]
+
+
+class Settings:
+    """The checked arguments of `Client`."""
+
+    def __init__(
+        self,
+        endpoints: Union[str, list[str]],
+        token: Optional[str],
+        token_file: Optional[File],
+        authority: Optional[File],
+        certificate: Optional[File],
+        key: Optional[File],
+        timeout: float,
+    ) -> None:
+        urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+        self.urls = [_checked_url(url.strip().rstrip("/")) for url in urls]
+        if not self.urls:
+            raise ValueError("a client needs at least one endpoint")
+        #: How long a request is repeated, unless the caller says otherwise.
+        self.timeout = timeout
+        #: The cluster that has answered first, and its newest generation.
+        self.cluster, self.generation = "", 0
+        self.tls: Optional[ssl.SSLContext] = None
+        if any(url.startswith("https") for url in self.urls):
+            self.tls = ssl.create_default_context(cafile=authority)
+            if certificate is not None:
+                self.tls.load_cert_chain(certificate, key)
+        if token is not None and token_file is not None:
+            raise ValueError("give either token or token_file")
+        self.headers = {"content-type": "application/json"}
+        self._token_file = token_file
+        if token is not None:
+            self._set_token(token)
+        self._read_token()
+
+    def refresh_token(self) -> None:
+        """Reads the token file again. While it is being replaced, the token before remains."""
+        with suppress(OSError, ValueError):
+            self._read_token()
+
+    def _read_token(self) -> None:
+        if self._token_file is not None:
+            with open(self._token_file, encoding="latin-1") as file:
+                self._set_token(file.read())
+
+    def _set_token(self, token: str) -> None:
+        if not re.fullmatch("[!-~]+", token.strip()):
+            raise ValueError("token must be non-empty visible ASCII")
+        self.headers["authorization"] = f"Bearer {token.strip()}"
+
+
+def _checked_url(url: str) -> str:
+    parts = urlsplit(url)
+    is_plain = re.fullmatch("[!-~]+", url) and not re.search("[@?#]", url)
+    if parts.scheme not in ("http", "https") or not parts.hostname or not is_plain:
+        raise ValueError(f"endpoint must be http[s]://HOST[:PORT][/PATH], got {url!r}")
+    if parts.port == 0:  # This also raises an error for other invalid ports.
+        raise ValueError(f"endpoint has the port 0: {url!r}")
+    return url
