@@ -15,21 +15,28 @@
 package lockring
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
-// How long a call waits for an answer if it does not wait for a lock.
-const patience = 10 * time.Second
+const ownerBytesMax = 128
 
 // Config has the settings of a [Client].
 type Config struct {
-	// Endpoints are the API addresses of the nodes, separated by commas. Default: those of
-	// "lockring dev", http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440.
+	// Endpoints are the API addresses of the nodes, separated by commas. Behind a proxy, they can
+	// have a path, as in https://example.org/lockring. Default: those of "lockring dev",
+	// http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440.
 	Endpoints string
 	// TTL is how long others wait for the locks of this client if its machine dies, from 500 ms to
 	// 30 days. With a short TTL, a slow network is enough to lose a lock. Default: 10 s.
@@ -37,12 +44,19 @@ type Config struct {
 	// If only the process dies on Linux, its locks are free when it starts again. With "lockring
 	// witness" on the machine, they are free at once.
 	TTL time.Duration
-	// Owner is the name of this client, shown to others.
+	// Owner is the name of this client, shown to others. At most 128 bytes. Default: HOST/PID.
 	Owner string
 	// Token is the access token, if the cluster needs one, with the permissions lock and read.
 	Token string
-	// TLS is for https endpoints. Its RootCAs must have the CA of the cluster.
+	// TokenFile names a file with the token instead. It is read for each request, so the token can
+	// be replaced while the program runs.
+	TokenFile string
+	// TLS is for https endpoints. Its RootCAs must have the CA of the cluster. If the nodes require
+	// a client certificate, set Certificates or GetClientCertificate.
 	TLS *tls.Config
+	// Logger gets a warning when renewals begin to fail, and when a lock is lost. Default:
+	// [slog.Default].
+	Logger *slog.Logger
 }
 
 // A Client takes locks, and renews all of them with one request. Goroutines can share it: they
@@ -50,11 +64,18 @@ type Config struct {
 type Client struct {
 	config  Config
 	cluster *cluster
-	looked  sync.Once // for dead processes
+	renewer *renewer
+	life    lifeFile
+	waits   atomic.Int32 // the calls that wait, or may have to
+	// The first is done when Close begins, the second when it returns.
+	active, releasing         context.Context
+	deactivate, stopReleasing context.CancelCauseFunc
+	// The search for dead processes. The channel is closed when calls no longer wait for it.
+	searching sync.Once
+	searched  chan struct{}
 
-	mu         sync.Mutex
-	sessions   map[string]*session // by id
-	isRenewing bool                // whether a goroutine renews them
+	mu       sync.Mutex
+	sessions map[*session]struct{}
 }
 
 // New returns a client. It connects when it takes its first lock.
@@ -63,100 +84,86 @@ func New(config Config) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("lockring: %w", err)
 	}
-	if config.TTL == 0 {
-		config.TTL = 10 * time.Second
+	config.TTL = cmp.Or(config.TTL, 10*time.Second)
+	config.Owner = cmp.Or(config.Owner, defaultOwner())
+	c := &Client{
+		config: config, cluster: cluster, renewer: newRenewer(cluster),
+		searched: make(chan struct{}), sessions: make(map[*session]struct{}),
 	}
-	return &Client{config: config, cluster: cluster, sessions: make(map[string]*session)}, nil
+	c.active, c.deactivate = context.WithCancelCause(context.Background())
+	c.releasing, c.stopReleasing = context.WithCancelCause(context.Background())
+	return c, nil
 }
 
-// An Option changes how a lock is taken.
-type Option func(*acquire)
-
-// A request for a lock.
-type acquire struct {
-	Session string `json:"session"`
-	WaitMS  int64  `json:"wait_ms"`
-	Mode    any    `json:"mode,omitempty"`
-	Value   string `json:"value,omitempty"`
+func defaultOwner() string {
+	host, _ := os.Hostname()
+	pid := fmt.Sprintf("/%d", os.Getpid())
+	return strings.ToValidUTF8(host[:min(len(host), ownerBytesMax-len(pid))], "") + pid
 }
 
-// Shared takes the lock together with others that use this option, as a reader.
-func Shared() Option {
-	return func(a *acquire) { a.Mode = "shared" }
-}
-
-// Permits takes some of the permits of a semaphore. All clients must use the same total.
-func Permits(count, total int) Option {
-	return func(a *acquire) { a.Mode = map[string]int{"permits": count, "of": total} }
-}
-
-// Value shows a text to others while this client has the lock, such as an address. At most 1 KiB.
-func Value(text string) Option {
-	return func(a *acquire) { a.Value = text }
-}
-
-// Lock waits for a lock until ctx is done. The end of ctx does not release the lock later.
+// Close releases all locks of the client, so stop the work that needs them first. Calls that still
+// wait, and all later ones, fail with an [ErrClosed].
 //
-// Clients get the lock in the order in which they asked for it, and continue to wait during an
-// outage of any length. But if no node has ever answered this client, Lock fails after 10 s.
-func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
-	// This is the longest wait that the cluster accepts. After that, another one begins.
-	return c.lock(ctx, name, 24*time.Hour, options)
-}
-
-// TryLock takes a lock if it is free. Otherwise the error is an [ErrHeld].
-func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*Lock, error) {
-	return c.lock(ctx, name, 0, options)
-}
-
-func (c *Client) lock(
-	ctx context.Context, name string, wait time.Duration, options []Option,
-) (*Lock, error) {
-	request := acquire{WaitMS: wait.Milliseconds()}
-	for _, option := range options {
-		option(&request)
+// During an outage, it gives up after 10 s. The locks are then free when their TTL has passed.
+func (c *Client) Close() error {
+	c.deactivate(ErrClosed)
+	c.mu.Lock()
+	sessions := slices.Collect(maps.Keys(c.sessions))
+	c.mu.Unlock()
+	for _, s := range sessions {
+		s.close(ErrClosed, 0)
 	}
-	start, cancel := context.WithTimeoutCause(ctx, patience, errUnavailable)
-	defer cancel()
-	if wait == 0 {
-		ctx = start
-	} else if c.cluster.id() != "" {
-		// The endpoints are right, so this can only be an outage.
-		start = ctx
-	}
-	s, err := c.open(start, name)
-	for err == nil {
-		if err = s.acquire(ctx, request); err == nil {
-			return newLock(s), nil
+	var err error
+	for _, s := range sessions {
+		if _, isClosed := c.cluster.await(context.Background(), s.closed, patience); !isClosed {
+			c.stopReleasing(ErrUnavailable)
+			<-s.closed
 		}
-		// The cluster may have granted the lock in the meantime. Wait for its release, because the
-		// program may end soon, but not for long.
-		select {
-		case <-s.close():
-		case <-time.After(time.Second):
-		}
-		if errors.Is(err, ErrLost) || wait > 0 && errors.Is(err, ErrHeld) {
-			// The wait has ended, for example because the session expired in an outage.
-			s, err = c.open(ctx, name)
+		if !errors.Is(s.closeResult, ErrLost) {
+			err = cmp.Or(err, s.closeResult)
 		}
 	}
-	return nil, fmt.Errorf("lockring: lock %q: %w", name, err)
-}
-
-// A Holder has a lock.
-type Holder struct {
-	Owner string `json:"owner"` // see [Config]
-	Value string `json:"value"` // see [Value]
-	Fence uint64 `json:"fence"` // see [Lock.Fence]
-}
-
-// Holders returns who has a lock now. It returns at most 100 holders.
-func (c *Client) Holders(ctx context.Context, name string) ([]Holder, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, patience, errUnavailable)
-	defer cancel()
-	var lock struct{ Holders []Holder }
-	if err := c.cluster.call(ctx, "GET", lockPath(name), nil, &lock); err != nil {
-		return nil, fmt.Errorf("lockring: holders of %q: %w", name, err)
+	c.stopReleasing(ErrClosed)
+	for _, n := range c.cluster.nodes {
+		n.closeIdle()
 	}
-	return lock.Holders, nil
+	if err != nil {
+		return fmt.Errorf("lockring: close: %w", err)
+	}
+	return nil
+}
+
+// awaitReports ends the sessions of dead processes, so that a program that starts again after a
+// crash gets its own old locks. This happens once, and continues in the background after this time.
+func (c *Client) awaitReports(ctx context.Context, within time.Duration) {
+	c.searching.Do(func() {
+		done := sync.OnceFunc(func() { close(c.searched) })
+		time.AfterFunc(within, done)
+		go func() {
+			defer done()
+			findDead(c.cluster.id(), c.reportDeath)
+		}()
+	})
+	select {
+	case <-c.searched:
+	case <-ctx.Done():
+	}
+}
+
+// reportDeath ends the sessions of a dead process, and reports whether all of them have ended.
+func (c *Client) reportDeath(sessions []string) bool {
+	for chunk := range slices.Chunk(sessions, turnsMax/2) {
+		results := make(chan error, len(chunk))
+		for _, id := range chunk {
+			path := "/v1/sessions/" + id + "?died=true"
+			r := request{method: "DELETE", path: path, patience: patience}
+			go func() { results <- c.cluster.call(c.active, &r) }()
+		}
+		for range chunk {
+			if err := <-results; err != nil && !errors.Is(err, ErrLost) {
+				return false
+			}
+		}
+	}
+	return true
 }

@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -36,11 +37,39 @@ const (
 
 func newClient(t *testing.T, endpoints string, ttl time.Duration) *lockring.Client {
 	t.Helper()
-	client, err := lockring.New(lockring.Config{Endpoints: endpoints, TTL: ttl, Owner: t.Name()})
+	return configure(t, lockring.Config{
+		Endpoints: endpoints, TTL: ttl, Owner: t.Name(), Logger: slog.With("test", unique(t)),
+	})
+}
+
+func configure(t *testing.T, config lockring.Config) *lockring.Client {
+	t.Helper()
+	client, err := lockring.New(config)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return client
+}
+
+// unique returns a name that differs between the runs of "go test -count".
+func unique(t *testing.T) string { return fmt.Sprintf("%s-%p", t.Name(), t) }
+
+// until returns when a condition is true.
+func until(t *testing.T, what string, isTrue func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(patience); !isTrue(); time.Sleep(5 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatal("timed out waiting until", what)
+		}
+	}
+}
+
+// expect fails unless an error is or wraps the expected one.
+func expect(t *testing.T, err, expected error) {
+	t.Helper()
+	if !errors.Is(err, expected) {
+		t.Errorf("got %v instead of %v", err, expected)
+	}
 }
 
 // take waits for a lock.
@@ -90,6 +119,7 @@ func unlock(t *testing.T, lock *lockring.Lock) {
 // waitForLoss returns when the context of a lock is cancelled because of its loss.
 func waitForLoss(t *testing.T, lock *lockring.Lock) {
 	t.Helper()
+	defer runtime.KeepAlive(lock)
 	ctx := lock.Context(t.Context())
 	select {
 	case <-ctx.Done():
@@ -154,9 +184,8 @@ func TestWrongEndpointIsReported(t *testing.T) {
 	server := httptest.NewServer(http.NotFoundHandler())
 	server.Close()
 	_, err := newClient(t, server.URL, never).Lock(t.Context(), "x")
-	if !errors.Is(err, syscall.ECONNREFUSED) {
-		t.Error(err)
-	}
+	expect(t, err, syscall.ECONNREFUSED)
+	expect(t, err, lockring.ErrUnavailable)
 	if _, err := lockring.New(lockring.Config{Endpoints: "127.0.0.1:7420"}); err == nil {
 		t.Error("an endpoint without http:// was accepted")
 	}
@@ -225,20 +254,6 @@ func TestDroppedLockIsReleased(t *testing.T) {
 	if err != nil || !bytes.Contains(logged, []byte("lock=dropped")) {
 		t.Error("no warning was logged", err)
 	}
-}
-
-func TestRevokedLockIsKeptUntilItsRelease(t *testing.T) {
-	t.Parallel()
-	client := newClient(t, shared.endpoints, 3*time.Second)
-	lock := take(t, client, "revoked")
-	request := `{"reason": "maintenance", "deadline_ms": 60000}`
-	shared.request(t, "POST", "/v1/locks/revoked/revoke", request, new(any))
-	waitForLoss(t, lock)
-	time.Sleep(4 * time.Second) // longer than the TTL
-	if _, err := client.TryLock(t.Context(), "revoked"); !errors.Is(err, lockring.ErrHeld) {
-		t.Error(err)
-	}
-	unlock(t, lock)
 }
 
 func TestBrokenLockIsLost(t *testing.T) {
@@ -429,6 +444,15 @@ func TestReadme(t *testing.T) {
 	}
 	blocks := regexp.MustCompile("(?s)```(?:sh|go)\n(.*?)```").FindAllSubmatch(readme, -1)
 	install, program := blocks[0][1], blocks[1][1]
+	// The other blocks are declarations, which must compile.
+	others := []byte(`package main
+		import ("context"; "crypto/tls"; "crypto/x509"; "errors"; "log"; "testing"; "time")
+		import lockring "github.com/lockring/lockring/client/go"
+		import "github.com/lockring/lockring/client/go/lockringtest"
+	`)
+	for _, block := range blocks[2:] {
+		others = append(others, block[1]...)
+	}
 
 	// The commands expect the repository beside the module of the user.
 	repository, err := filepath.Abs("../..")
@@ -440,6 +464,7 @@ func TestReadme(t *testing.T) {
 		os.Mkdir(module, 0o700),
 		os.Symlink(repository, filepath.Join(module, "../lockring")),
 		os.WriteFile(filepath.Join(module, "main.go"), program, 0o600),
+		os.WriteFile(filepath.Join(module, "others.go"), others, 0o600),
 	); err != nil {
 		t.Fatal(err)
 	}

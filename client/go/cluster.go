@@ -1,72 +1,44 @@
 package lockring
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
-	"maps"
-	random "math/rand/v2"
-	"net"
+	"log/slog"
 	"net/http"
-	"net/url"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 const (
 	// Those of "lockring dev".
 	defaultEndpoints = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440"
-	// The pauses between attempts double from the shortest to the longest.
-	pauseMin = 20 * time.Millisecond
-	pauseMax = 500 * time.Millisecond
-	// How often a node at which a request waits for a lock must give a sign of life.
-	signEvery = time.Second
 	// How long a node that has failed is not used as the leader.
 	avoidedFor = 10 * time.Second
+	// If the deadline of a caller ends an attempt after this time, that counts as a timeout.
+	slowAfter = 250 * time.Millisecond
+	// The most simultaneous requests of a kind that takes turns. Each needs a descriptor.
+	turnsMax = 32
 )
 
-var (
-	errUnavailable = errors.New("the cluster is unavailable")
-	errNoAnswer    = errors.New("no answer in time")
-	errQueued      = errors.New("the request still waits for the lock")
-)
-
-// After errors with these statuses, the same request can succeed later or at another node.
-var temporary = []int{429, 502, 503, 504}
-
-// An Error is a refusal by the cluster.
-type Error struct {
-	Status int    `json:"status"`
-	Code   string `json:"code"`   // for programs, listed at /docs of each node
-	Detail string `json:"detail"` // for people
-}
-
-func (e *Error) Error() string { return fmt.Sprintf("%s [%s]", e.Detail, e.Code) }
-
-// Is lets [errors.Is] find [ErrHeld] and [ErrLost].
-func (e *Error) Is(target error) bool {
-	switch e.Code {
-	case "held", "delayed", "wait_timeout":
-		return target == ErrHeld
-	case "session_gone":
-		return target == ErrLost
-	}
-	return false
-}
+var errForeign = errors.New("this node belongs to another cluster than the one before")
 
 // A cluster sends requests to its nodes.
 type cluster struct {
-	token     string
-	transport http.Transport
-	nodes     []*node
+	token  *token
+	logger *slog.Logger
+	nodes  []*node
+	// The free turns. Other kinds of requests need none.
+	turns map[kind]chan struct{}
+	// When the last call had a final answer, by the clock of leases.
+	served    atomic.Int64
+	hasWarned atomic.Bool // of an outage, since then
 
 	mu sync.Mutex
 	// The node that gets the next request: the leader, if it is known.
@@ -76,150 +48,147 @@ type cluster struct {
 	generation uint64
 }
 
-type node struct {
-	url string
-	// The mutex of the cluster protects these times.
-	answered, avoidedUntil time.Duration
-}
-
 func newCluster(config Config) (*cluster, error) {
-	c := &cluster{token: strings.TrimSpace(config.Token)}
-	c.transport.DialContext = (&net.Dialer{Timeout: time.Second}).DialContext
-	c.transport.TLSClientConfig = config.TLS
-	c.transport.MaxIdleConnsPerHost = 64
-	c.transport.IdleConnTimeout = 30 * time.Second
-	for _, endpoint := range strings.Split(cmp.Or(config.Endpoints, defaultEndpoints), ",") {
-		endpoint = strings.TrimRight(strings.TrimSpace(endpoint), "/")
-		parsed, err := url.Parse(endpoint)
-		if err != nil || parsed.Host == "" || parsed.Scheme != "http" && parsed.Scheme != "https" {
-			return nil, fmt.Errorf("endpoint must be http[s]://HOST:PORT, got %q", endpoint)
+	token, err := newToken(config)
+	if err != nil {
+		return nil, err
+	}
+	c := &cluster{token: token, logger: config.Logger, turns: make(map[kind]chan struct{})}
+	for endpoint := range strings.SplitSeq(cmp.Or(config.Endpoints, defaultEndpoints), ",") {
+		n, err := newNode(endpoint, config.TLS)
+		if err != nil {
+			return nil, err
 		}
-		c.nodes = append(c.nodes, &node{url: endpoint})
+		c.nodes = append(c.nodes, n)
 	}
 	c.next = c.nodes[0]
+	for _, kind := range []kind{kindPlain, kindRelease} {
+		c.turns[kind] = make(chan struct{}, turnsMax)
+		for range turnsMax {
+			c.turns[kind] <- struct{}{}
+		}
+	}
 	return c, nil
 }
 
-type request struct {
-	method, path string
-	header       http.Header
-	body         []byte
-	answer       any
-}
+// log returns the logger. A program can set the default logger after it has created a client.
+func (c *cluster) log() *slog.Logger { return cmp.Or(c.logger, slog.Default()) }
 
-// call sends a request until a node has answered or ctx is done. All attempts have the same
-// Idempotency-Key, so they take effect once, and a waiting request keeps its position in the queue.
-func (c *cluster) call(ctx context.Context, method, path string, body, answer any) error {
-	header := http.Header{"Content-Type": {"application/json"}, "Idempotency-Key": {rand.Text()}}
-	if c.token != "" {
-		header.Set("Authorization", "Bearer "+c.token)
-	}
-	r := request{method: method, path: path, header: header, answer: answer}
-	if body != nil {
-		r.body, _ = json.Marshal(body) // cannot fail for the types that this package uses
-	}
-	failures := map[*node]error{} // the last one of each node
-	for pause := pauseMin; ; pause = min(2*pause, pauseMax) {
-		c.mu.Lock()
-		n := c.next
-		c.mu.Unlock()
-		err := c.attempt(ctx, n, r)
-		refusal, isRefusal := err.(*Error)
-		switch {
-		case err == nil || isRefusal && !slices.Contains(temporary, refusal.Status):
-			return err
-		case err == errQueued:
-			// A node that is stopping answers so at once, so this needs a pause, too.
-			pause = pauseMin
-		case err == errUnavailable:
-			c.skip(n)
-		case ctx.Err() == nil:
-			c.skip(n)
-			// A timeout does not say what is wrong.
-			if failures[n] == nil || err != errNoAnswer {
-				failures[n] = err
+// call sends a request until a node has answered, its patience is over, or ctx is done. All
+// attempts have the same key, so they take effect once, and a wait keeps its place in the queue.
+func (c *cluster) call(ctx context.Context, r *request) error {
+	r.key = cmp.Or(r.key, rand.Text())
+	turns, left := c.turns[r.kind], r.patience
+	failures := failures{}
+	var pause backoff
+	for ctx.Err() == nil && left > 0 {
+		if turns != nil {
+			var hasTurn bool
+			if left, hasTurn = c.await(ctx, turns, left); !hasTurn {
+				break
 			}
 		}
-		select {
-		case <-ctx.Done():
-			err := context.Cause(ctx)
-			for _, n := range c.nodes {
-				if failures[n] != nil {
-					err = fmt.Errorf("%w; %s: %w", err, n.url, failures[n])
-				}
+		begun := now()
+		limited, cancel := context.WithTimeout(ctx, left)
+		isDone, err := c.try(limited, r, failures)
+		if !isDone {
+			if err == errQueued {
+				// A node that is stopping answers so at once, so this needs a short pause, too.
+				pause = 0
 			}
+			// Keep the turn, so that thousands of calls do not flood a cluster that has trouble.
+			pause.sleep(limited)
+		}
+		cancel()
+		if turns != nil {
+			turns <- struct{}{}
+		}
+		if isDone {
 			return err
-		case <-time.After(pause/2 + random.N(pause/2)):
+		}
+		left -= now() - begun
+		if r.kind == kindPlain && r.patience == forever && forever-left > patience {
+			c.warn(failures)
 		}
 	}
+	return failures.explain(cmp.Or(context.Cause(ctx), ErrUnavailable), c.nodes)
 }
 
-// attempt sends a request to one node.
-func (c *cluster) attempt(ctx context.Context, n *node, r request) error {
-	ctx, end := context.WithCancelCause(ctx)
-	defer end(nil)
-	within := 3 * time.Second
-	if strings.HasSuffix(r.path, "/acquire") {
-		// The node answers after 25 s, also if the lock is not free.
-		within = 30 * time.Second
-		go c.watch(ctx, n, end)
+// await receives from a channel, unless ctx is done or the limit has passed. Time does not count
+// while the cluster serves other calls. It returns what is left of the limit.
+func (c *cluster) await(
+	ctx context.Context, ready <-chan struct{}, limit time.Duration,
+) (time.Duration, bool) {
+	begun := now()
+	left := func() time.Duration {
+		return max(begun, time.Duration(c.served.Load())) + limit - now()
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, within, errNoAnswer)
-	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, r.method, n.url+r.path, bytes.NewReader(r.body))
-	if err != nil {
-		return err
-	}
-	maps.Copy(request.Header, r.header)
-	response, err := c.transport.RoundTrip(request)
-	if err != nil {
-		return cmp.Or(context.Cause(ctx), err)
-	}
-	defer response.Body.Close()
-	content, err := io.ReadAll(response.Body)
-	if err != nil {
-		return cmp.Or(context.Cause(ctx), err)
-	}
-	if err := c.heard(n, response.Header); err != nil {
-		return err
-	}
-	switch {
-	case response.StatusCode == http.StatusAccepted:
-		return errQueued
-	case response.StatusCode < 300 && r.answer == nil:
-		return nil
-	case response.StatusCode < 300:
-		return json.Unmarshal(content, r.answer)
-	}
-	refusal := new(Error)
-	if err := json.Unmarshal(content, refusal); err != nil {
-		return err
-	}
-	return refusal
-}
-
-// watch ends an attempt that waits for a lock if its node gives no sign of life. Otherwise the
-// client could have the lock for a long time without knowing it.
-func (c *cluster) watch(ctx context.Context, n *node, end context.CancelCauseFunc) {
 	for {
 		select {
+		case <-ready:
+			return left(), true
 		case <-ctx.Done():
-			return
-		case <-time.After(signEvery):
-		}
-		c.mu.Lock()
-		silence := now() - n.answered
-		c.mu.Unlock()
-		if silence < signEvery {
-			// Other requests have had answers.
-			continue
-		}
-		err := c.attempt(ctx, n, request{method: "GET", path: "/healthz"})
-		if _, isRefusal := err.(*Error); err != nil && !isRefusal {
-			end(err)
-			return
+			return 0, false
+		case <-time.After(left()):
+			if left() <= 0 {
+				return 0, false
+			}
 		}
 	}
+}
+
+// try makes one attempt of a call, and reports whether this is the last one.
+func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool, error) {
+	n, begun := c.pick(), now()
+	err := c.attempt(ctx, n, r)
+	switch {
+	case isFinal(err):
+		c.served.Store(int64(now()))
+		c.hasWarned.Store(false)
+		return true, err
+	case err == errQueued:
+		clear(failures)
+	case ctx.Err() == nil:
+		c.skip(n)
+		// A timeout does not say what is wrong.
+		if err != errNoAnswer || failures[n] == nil || failures[n] == errForeign {
+			failures[n] = err
+		}
+		if !slices.ContainsFunc(c.nodes, func(n *node) bool { return failures[n] != errForeign }) {
+			return true, ErrOtherCluster
+		}
+	case ctx.Err() == context.DeadlineExceeded && c.turns[r.kind] != nil && now()-begun > slowAfter:
+		// Otherwise callers with short deadlines would try a silent node again and again.
+		n.closeIdle()
+		c.skip(n)
+	}
+	return false, err
+}
+
+// warn logs an outage once. Calls that outlast it would not report it otherwise.
+func (c *cluster) warn(failures failures) {
+	if !c.hasWarned.Swap(true) {
+		c.log().Warn("lockring: trying again", "error", failures.explain(ErrUnavailable, c.nodes))
+	}
+}
+
+// The last failure of each node during a call.
+type failures map[*node]error
+
+func (f failures) explain(err error, nodes []*node) error {
+	for _, n := range nodes {
+		if f[n] != nil {
+			err = fmt.Errorf("%w; %s: %w", err, n.url, f[n])
+		}
+	}
+	return err
+}
+
+// pick returns the node for the next request.
+func (c *cluster) pick() *node {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.next
 }
 
 // skip lets the next requests begin at another node.
@@ -235,21 +204,22 @@ func (c *cluster) skip(n *node) {
 // heard reads in an answer which node is the leader, and to which cluster the node belongs. It
 // fails if this is another cluster than before, or an older state of it from before a recovery:
 // such a cluster would grant the same locks again.
-func (c *cluster) heard(n *node, header http.Header) error {
+func (c *cluster) heard(n *node, response *http.Response) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	number, digits, _ := strings.Cut(header.Get("Lockring-Cluster"), "-")
+	number, digits, _ := strings.Cut(response.Header.Get("Lockring-Cluster"), "-")
 	generation, err := strconv.ParseUint(digits, 10, 64)
-	if err != nil {
-		return errors.New("the answer does not come from a lockring cluster")
+	// The number becomes part of the name of a life file.
+	if _, notHex := strconv.ParseUint(number, 16, 64); err != nil || notHex != nil {
+		return fmt.Errorf("the answer %q does not come from a lockring cluster", response.Status)
 	}
 	if c.number != "" && c.number != number || generation < c.generation {
-		return errors.New("this node belongs to another cluster than the one before")
+		return errForeign
 	}
 	c.number, c.generation = number, generation
 	n.answered = now()
 	for _, leader := range c.nodes {
-		if leader.url == header.Get("Lockring-Leader") && leader.avoidedUntil <= now() {
+		if leader.url == response.Header.Get("Lockring-Leader") && leader.avoidedUntil <= now() {
 			c.next = leader
 		}
 	}
@@ -261,4 +231,13 @@ func (c *cluster) id() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.number
+}
+
+// longPatience is for calls that outlast an outage. But if no node has ever answered, it is more
+// likely that the endpoints are wrong.
+func (c *cluster) longPatience() time.Duration {
+	if c.id() == "" {
+		return patience
+	}
+	return forever
 }

@@ -20,7 +20,6 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
-	"time"
 )
 
 var (
@@ -41,6 +40,7 @@ func TestMain(m *testing.M) {
 		log.Fatal(err)
 	}
 	os.Setenv("LOCKRING_LIFE_DIR", directory)
+	os.Setenv("LOCKRING_PROGRAM", cmp.Or(os.Getenv("LOCKRING"), "../../target/debug/lockring"))
 	logFile = filepath.Join(directory, "log")
 	file, err := os.Create(logFile)
 	if err != nil {
@@ -71,8 +71,7 @@ type node struct {
 }
 
 func startCluster() (*cluster, error) {
-	program := cmp.Or(os.Getenv("LOCKRING"), "../../target/debug/lockring")
-	command := exec.Command(program,
+	command := exec.Command(os.Getenv("LOCKRING_PROGRAM"),
 		"dev", "--ephemeral", "--base-port=0", "--json", "--exit-with-parent")
 	command.Stderr = os.Stderr
 	// The cluster stops when this pipe is closed, also if the tests are killed.
@@ -130,18 +129,14 @@ func (c *cluster) leader(t *testing.T) node {
 
 // waitForQueue returns when a client waits for the lock.
 func (c *cluster) waitForQueue(t *testing.T, lock string) {
-	for deadline := time.Now().Add(patience); ; time.Sleep(5 * time.Millisecond) {
+	t.Helper()
+	until(t, "a client waits for "+lock, func() bool {
 		var view struct {
 			Total int `json:"queue_total"`
 		}
 		c.request(t, "GET", "/v1/locks/"+lock, "", &view)
-		if view.Total > 0 {
-			return
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("nothing waits for %q", lock)
-		}
-	}
+		return view.Total > 0
+	})
 }
 
 func (c *cluster) request(t *testing.T, method, path, body string, answer any) {
@@ -192,4 +187,30 @@ func startProxy(t *testing.T, node node) *proxy {
 	}))
 	t.Cleanup(p.Close)
 	return p
+}
+
+// An interceptor handles a request to a proxy. With forward, it gets the answer of the node.
+type interceptor func(w http.ResponseWriter, r *http.Request, forward http.Handler)
+
+// intercept starts a proxy to a node, and returns its endpoint.
+func intercept(t *testing.T, api string, handle interceptor) string {
+	server := interceptingServer(t, api, handle)
+	server.Start()
+	return server.URL
+}
+
+func interceptingServer(t *testing.T, api string, handle interceptor) *httptest.Server {
+	target, err := url.Parse(api)
+	if err != nil {
+		t.Fatal(err)
+	}
+	forward := httputil.NewSingleHostReverseProxy(target)
+	forward.ErrorLog = log.New(io.Discard, "", 0)
+	handler := func(w http.ResponseWriter, r *http.Request) { handle(w, r, forward) }
+	server := httptest.NewUnstartedServer(http.HandlerFunc(handler))
+	t.Cleanup(func() {
+		server.Listener.Close()
+		server.CloseClientConnections()
+	})
+	return server
 }

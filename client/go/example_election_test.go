@@ -30,7 +30,7 @@ func Example_election() {
 // cancelled when it is the leader no longer.
 func campaign(ctx context.Context, client *lockring.Client, lead func(context.Context)) error {
 	for {
-		lock, err := client.Lock(ctx, "scheduler", lockring.Value("http://10.0.0.7:8080"))
+		lock, err := client.Campaign(ctx, "scheduler", "http://10.0.0.7:8080")
 		if err != nil {
 			return err
 		}

@@ -4,94 +4,120 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"runtime"
+	"strings"
 	"time"
 )
 
-var (
-	// ErrHeld says that others have the lock.
-	ErrHeld = errors.New("held by others")
-	// ErrLost says that a lock has ended before its release, or that an operator wants it back.
-	ErrLost = errors.New("lock lost")
-
-	errExpired  = fmt.Errorf("%w: it was not renewed in time", ErrLost)
-	errBroken   = fmt.Errorf("%w: an operator has ended it", ErrLost)
-	errUnlocked = errors.New("the lock was released")
-)
-
-// A Lock is held until [Lock.Unlock], or until it is lost.
+// A Lock is held until [Lock.Unlock], or until it is lost. Goroutines can share it.
 //
-// Keep it for as long as you need the lock: when nothing refers to it any more, the lock is
-// released, and a warning is logged.
+// Keep it for as long as you need the lock: when nothing refers to it any more, the garbage
+// collector releases the lock, and a warning is logged. Its context does not refer to it.
 type Lock struct {
 	session *session
+	label   string
+	fence   uint64
 	cleanup runtime.Cleanup
 }
 
-func newLock(s *session) *Lock {
-	l := &Lock{session: s}
-	l.cleanup = runtime.AddCleanup(l, func(s *session) {
-		if s.left() > 0 {
-			slog.Warn("lockring: releasing a lock that was dropped without Unlock", "lock", s.lock)
+func newLock(s *session, names []string) *Lock {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.isUsed = true
+	label, log := label(names), s.client.cluster.log
+	context.AfterFunc(s.held, func() {
+		if cause := context.Cause(s.held); errors.Is(cause, ErrLost) {
+			log().Warn("lockring: lost a lock", "lock", label, "error", cause)
 		}
-		s.close()
+	})
+	l := &Lock{session: s, label: label, fence: s.fences[names[0]]}
+	l.cleanup = runtime.AddCleanup(l, func(s *session) {
+		if s.check() == nil {
+			log().Warn("lockring: releasing a lock that was dropped without Unlock", "lock", label)
+		}
+		s.close(ErrUnlocked, 0)
 	}, s)
 	return l
 }
 
+// label names locks in errors and in the log.
+func label(names []string) string { return strings.Join(names, ", ") }
+
 // Fence returns the number of this grant, which is higher than that of any grant before. Send it
 // with each write, and let the receiver reject a lower one than the highest that it has seen.
+// After [Client.LockAll], this is the fence of the first name in its list.
 //
 // Holders of a shared lock have different fences at the same time, so receivers cannot check them.
-func (l *Lock) Fence() uint64 { return l.session.fence.Load() }
+func (l *Lock) Fence() uint64 { return l.fence }
+
+// FenceOf returns the fence of one of the locks of [Client.LockAll], or 0 for another name.
+func (l *Lock) FenceOf(name string) uint64 {
+	l.session.mu.Lock()
+	defer l.session.mu.Unlock()
+	return l.session.fences[name]
+}
 
 // Context returns a copy of parent that is also cancelled when the lock is lost or released. After
 // a loss, [context.Cause] returns an [ErrLost]. Call it once, not for each step of the work: each
-// copy takes memory until the release.
+// copy takes memory until it is cancelled.
 //
 // The context is cancelled before another client can get the lock, even if the cluster is
 // unreachable. There are two exceptions, in which only the fence protects your data: if this
-// process is paused, and if an operator breaks the lock. If an operator revokes the lock instead,
-// the context is cancelled early enough to finish the work and to release the lock.
+// process is paused, and if an operator breaks the lock.
 func (l *Lock) Context(parent context.Context) context.Context {
-	ctx, cancel := context.WithCancelCause(parent)
-	held := l.session.held
-	context.AfterFunc(held, func() { cancel(context.Cause(held)) })
-	if err := l.Err(); err != nil {
-		cancel(err)
-	}
+	l.session.check()
+	ctx, cancel := either(parent, l.session.held)
+	context.AfterFunc(ctx, cancel)
 	return ctx
 }
 
-// Err returns nil while this client has the lock, and then the reason why not. It reads a clock and
-// sends no request, so the result is also right just after a pause of the process.
-func (l *Lock) Err() error {
-	l.session.check()
-	return context.Cause(l.session.held)
+// Err returns nil while this client has the lock, and then an [ErrLost], [ErrUnlocked] or
+// [ErrClosed]. It reads a clock and sends no request, so the result is also right just after a
+// pause of the process.
+func (l *Lock) Err() error { return l.session.check() }
+
+// A Revocation is the request of an operator to release a lock.
+type Revocation struct {
+	Reason string
+	// Deadline is when the lock is lost if it has not been released.
+	Deadline time.Time
 }
 
-// Unlock releases the lock. During an outage, it tries that until the TTL has passed, and then
-// continues in the background.
+// Revoked returns a channel that is closed when the client learns that an operator wants the lock
+// back, which takes up to a third of the TTL. Finish the work then, and release the lock.
+func (l *Lock) Revoked() <-chan struct{} { return l.session.revoked }
+
+// Revocation returns the zero value until the channel of [Lock.Revoked] is closed. An operator can
+// make the deadline earlier afterwards.
+func (l *Lock) Revocation() Revocation {
+	l.session.mu.Lock()
+	defer l.session.mu.Unlock()
+	return l.session.revocation
+}
+
+// Unlock releases the lock. Call it also after a loss. During an outage, it waits until the TTL has
+// passed.
 //
 // The error is an [ErrLost] if the lock had ended before, so that another client may have had it.
 // After any other error, the lock is free when its TTL has passed.
-func (l *Lock) Unlock() error {
+func (l *Lock) Unlock() error { return l.Complete(0) }
+
+// Complete releases the lock after a job that runs once per period, as [Lock.Unlock] does. But
+// nobody gets the lock again until the period, at most 366 days, has passed since its grant. If the
+// job has failed, call Unlock instead, so that it can be repeated.
+func (l *Lock) Complete(period time.Duration) error {
 	l.cleanup.Stop()
-	err, left := l.Err(), l.session.left()
-	result := l.session.close()
-	if result == nil {
-		err = errUnlocked
-	} else if left > 0 {
-		// If an operator has revoked the lock, it is still held.
-		select {
-		case err = <-result:
-		case <-time.After(left):
-			err = errUnavailable
+	s := l.session
+	isFirst := s.close(ErrUnlocked, period)
+	err := context.Cause(s.held)
+	if isFirst && err == ErrUnlocked {
+		err = ErrUnavailable
+		if _, isClosed := s.client.cluster.await(context.Background(), s.closed, s.ttl); isClosed {
+			err = s.closeResult
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("lockring: unlock %q: %w", l.session.lock, err)
+		return fmt.Errorf("lockring: unlock %q: %w", l.label, err)
 	}
 	return nil
 }

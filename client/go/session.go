@@ -5,232 +5,231 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"maps"
-	"net/url"
-	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
-// Timers stop while the machine is suspended. So long waits check the clock this often.
-const checkEvery = 5 * time.Second
+// The most leases that the answer to the closing of a session lists.
+const listedMax = 100
 
-// A session holds one lock, or waits for it.
+// A session holds the locks of one call, or waits for them.
 //
-// A session could hold many locks. But with one for each, goroutines exclude each other. And to
-// undo all that a cancelled call has done, or will do when a delayed request arrives, it is enough
-// to end the session. So it does no harm if the cluster runs a request twice.
+// A session could hold the locks of many calls. But with one for each, goroutines exclude each
+// other. And to undo all that a cancelled call has done, or will do when a delayed request arrives,
+// it is enough to end the session. So it does no harm if the cluster runs a request twice.
 type session struct {
 	client *Client
 	id     string
-	lock   string
-	life   *lifeFile
-	fence  atomic.Uint64 // 0 while the session waits
-	// Done when the lock is lost or released. The cause says why.
+	settings
+	// Done when the locks are lost or released. The cause says why, and never changes.
 	held context.Context
 	end  context.CancelCauseFunc
+	// Closed when an operator has revoked a lease.
+	revoked chan struct{}
+	// Closed when the client has stopped trying to close the session, with this result.
+	closed      chan struct{}
+	closeResult error
+	closing     sync.Once
+	endLife     func() // removes the session from the life file
 
-	mu   sync.Mutex
-	ends time.Duration // without another renewal, by the clock of this machine
+	mu     sync.Mutex
+	fences map[string]uint64
+	// When the session ends without another renewal. All times are by the clock of leases.
+	expires time.Duration
+	// When a lease ends in spite of renewals, and why.
+	limit      time.Duration
+	limitCause error
+	revocation Revocation
+	timer      *time.Timer // reports the loss
+	isUsed     bool        // whether the program has got the locks
 }
 
-// open opens a session for a lock.
-func (c *Client) open(ctx context.Context, lock string) (*session, error) {
+// open opens a session, and begins to renew it.
+func (c *Client) open(ctx context.Context, settings settings) (*session, error) {
 	var opened struct {
 		Session     string
 		ExpiresInMS int64 `json:"expires_in_ms"`
 	}
-	body := map[string]any{"ttl_ms": c.config.TTL.Milliseconds(), "owner": c.config.Owner}
-	sent := now()
-	if err := c.cluster.call(ctx, "POST", "/v1/sessions", body, &opened); err != nil {
+	r := request{method: "POST", path: "/v1/sessions", answer: &opened, patience: patience}
+	r.body = map[string]any{
+		"owner":         c.config.Owner,
+		"ttl_ms":        milliseconds(settings.ttl),
+		"lock_delay_ms": milliseconds(settings.lockDelay),
+	}
+	if settings.waits {
+		r.patience = c.cluster.longPatience()
+	}
+	if err := c.cluster.call(ctx, &r); err != nil {
 		return nil, err
 	}
-	c.looked.Do(c.reportDead)
-	s := &session{client: c, id: opened.Session, lock: lock}
-	s.ends = deadline(sent, opened.ExpiresInMS)
-	s.life = newLifeFile(c.cluster.id(), s.id)
-	s.held, s.end = context.WithCancelCause(context.Background())
+	s := newSession(c, opened.Session, settings, deadline(r.sent, opened.ExpiresInMS))
+	s.endLife = c.life.add(c.cluster.id(), s.id)
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.sessions[s.id] = s
-	if !c.isRenewing {
-		c.isRenewing = true
-		go c.renewAll()
+	c.sessions[s] = struct{}{}
+	c.mu.Unlock()
+	if c.active.Err() != nil {
+		// Close may have missed this session.
+		s.close(ErrClosed, 0)
+		return nil, ErrClosed
 	}
+	c.renewer.add(s, r.sent)
 	return s, nil
 }
 
-// reportDead ends the sessions of dead processes, so that a program that starts again after a crash
-// gets its own old locks.
-func (c *Client) reportDead() {
-	ctx, cancel := context.WithTimeout(context.Background(), min(time.Second, c.config.TTL/4))
-	defer cancel()
-	findDead(c.cluster.id(), func(session string) bool {
-		err := c.cluster.call(ctx, "DELETE", "/v1/sessions/"+session+"?died=true", nil, nil)
-		return err == nil || errors.Is(err, ErrLost)
-	})
+func newSession(c *Client, id string, settings settings, expires time.Duration) *session {
+	s := &session{
+		client: c, id: id, settings: settings, expires: expires, limit: forever,
+		revoked: make(chan struct{}), closed: make(chan struct{}), fences: make(map[string]uint64),
+	}
+	s.held, s.end = context.WithCancelCause(context.Background())
+	s.timer = time.AfterFunc(forever, s.watch)
+	s.watch()
+	return s
 }
 
-// acquire waits for the lock. The error is an ErrLost if the session ends first.
-func (s *session) acquire(ctx context.Context, request acquire) error {
-	// This shows clients that wait for each other.
-	logHolders := time.AfterFunc(30*time.Second, func() {
-		holders, err := s.client.Holders(ctx, s.lock)
-		slog.Info("lockring: still waiting", "lock", s.lock, "holders", holders, "error", err)
-	})
-	defer logHolders.Stop()
-	request.Session = s.id
-	var granted struct{ Fence uint64 }
-	err := s.client.cluster.call(ctx, "POST", lockPath(s.lock)+"/acquire", request, &granted)
-	if err != nil {
-		return err
-	}
-	s.fence.Store(granted.Fence)
-	s.check()
-	go s.watch()
+// check returns nil while the session and its leases certainly exist, and then the reason why not.
+func (s *session) check() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.expire()
 	return context.Cause(s.held)
 }
 
-// deadline returns when a time to live is over, by the clock of this machine. It counts from before
-// the request, and subtracts 1 %, because clocks drift. So a client stops using a lock before the
-// cluster can grant it to others.
-func deadline(sent time.Duration, ttlMS int64) time.Duration {
-	return sent + time.Duration(ttlMS)*time.Millisecond/100*99
-}
-
-// left returns for how long the session certainly exists without another renewal.
-func (s *session) left() time.Duration {
+// watch reports the loss when it is time.
+func (s *session) watch() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.ends - now()
+	s.setTimer()
 }
 
-// check reports the loss of the lock if its time is over.
-func (s *session) check() {
-	if s.left() <= 0 {
+// expire ends the session if its time is over. The caller holds the mutex.
+func (s *session) expire() {
+	if at := now(); s.limit <= min(at, s.expires) {
+		s.end(s.limitCause)
+	} else if s.expires <= at {
 		s.end(errExpired)
 	}
 }
 
-// watch checks the lock until it is lost or released. It also asks the cluster, because an operator
-// can end the lock without the session.
-func (s *session) watch() {
-	path := fmt.Sprintf("%s/check?fence=%d", lockPath(s.lock), s.fence.Load())
-	for s.check(); s.held.Err() == nil; s.check() {
-		select {
-		case <-s.held.Done():
-		case <-time.After(min(s.left(), checkEvery)):
-			ctx, cancel := context.WithTimeout(s.held, s.left())
-			var fence struct{ Current bool }
-			if s.client.cluster.call(ctx, "GET", path, nil, &fence) == nil && !fence.Current {
-				s.end(errBroken)
+// setTimer calls watch at the end of the session, or earlier. The caller holds the mutex.
+func (s *session) setTimer() {
+	if s.expire(); s.held.Err() == nil {
+		s.timer.Reset(min(min(s.expires, s.limit)-now(), checkEvery))
+	}
+}
+
+// shorten sets an end that no renewal postpones. The caller holds the mutex.
+func (s *session) shorten(limit time.Duration, cause error) {
+	if limit < s.limit {
+		s.limit, s.limitCause = limit, cause
+		s.setTimer()
+	}
+}
+
+// leases returns the number of leases that the client knows of.
+func (s *session) leases() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.fences)
+}
+
+// granted notes the answer to an acquire that was sent at this time. It does not extend the
+// session, because only the answer to a renewal lists revoked leases.
+func (s *session) granted(sent time.Duration, answer grant) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, lease := range answer.Leases {
+		s.fences[lease.Lock] = lease.Fence
+	}
+	if answer.HoldEndsInMS != nil {
+		s.shorten(deadline(sent, *answer.HoldEndsInMS), errMaxHold)
+	}
+}
+
+// renewed notes the answer to a renewal. When that was sent, the client knew of so many leases.
+func (s *session) renewed(sent time.Duration, leases int, answer renewal) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	// If this ends the session, the answer is too late: the holder may have stopped its work.
+	s.expire()
+	// The answer to the acquire may still be on its way, so this also concerns unknown leases.
+	for _, lease := range answer.Revoked {
+		cause := fmt.Errorf("%w: an operator has revoked it: %s", ErrLost, lease.Reason)
+		s.shorten(deadline(sent, lease.EndsInMS), cause)
+		if s.revocation.Deadline.IsZero() {
+			close(s.revoked)
+		}
+		s.revocation = Revocation{Reason: lease.Reason, Deadline: time.Now().Add(s.limit - now())}
+	}
+	switch {
+	case answer.Cause != "":
+		s.end(fmt.Errorf("%w: the session has ended: %s", ErrLost, answer.Cause))
+	case answer.Leases != nil && *answer.Leases < leases:
+		s.end(errBroken)
+	default:
+		s.expires = max(s.expires, deadline(sent, answer.ExpiresInMS))
+	}
+}
+
+// close ends the session in the background, and with it all that it holds or waits for. With a
+// period, its locks stay closed until that is over. It returns false if it was called before.
+func (s *session) close(cause error, period time.Duration) (isFirst bool) {
+	s.closing.Do(func() {
+		isFirst = true
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.expire()
+		s.end(cause)
+		s.timer.Stop()
+		fences, isLost := maps.Clone(s.fences), context.Cause(s.held) != cause
+		// Closing a lost session would count as a release, and skip the delay.
+		mustExpire := isLost && s.isUsed && s.lockDelay > 0
+		if isLost {
+			fences = nil
+		}
+		go func() {
+			if !mustExpire {
+				s.closeResult = s.release(fences, period)
 			}
-			cancel()
-		}
-	}
+			s.endLife()
+			s.client.mu.Lock()
+			delete(s.client.sessions, s)
+			s.client.mu.Unlock()
+			close(s.closed)
+		}()
+	})
+	return isFirst
 }
 
-// renewAll renews the sessions of a client until there are none.
-func (c *Client) renewAll() {
-	for pause := c.config.TTL / 3; ; {
-		for due := now() + pause; now() < due; {
-			time.Sleep(min(due-now(), checkEvery))
-		}
-		c.mu.Lock()
-		sessions := maps.Clone(c.sessions)
-		c.isRenewing = len(sessions) > 0
-		c.mu.Unlock()
-		if len(sessions) == 0 {
-			return
-		}
-		maps.DeleteFunc(sessions, func(_ string, s *session) bool {
-			// A lock that was lost stays lost.
-			return s.fence.Load() != 0 && s.left() <= 0
+// release closes the session at the cluster. It fails if one of these leases had ended before.
+func (s *session) release(fences map[string]uint64, period time.Duration) (result error) {
+	call := func(method, path string, body, answer any) error {
+		return s.client.cluster.call(s.client.releasing, &request{
+			kind: kindRelease, method: method, path: path, body: body, answer: answer,
+			patience: s.ttl + patience,
 		})
-		var err error
-		for ids := range slices.Chunk(slices.Collect(maps.Keys(sessions)), 8192) {
-			err = cmp.Or(err, c.renew(ids, sessions))
-		}
-		if err != nil && pause == c.config.TTL/3 {
-			slog.Warn("lockring: cannot renew locks, trying again", "error", err)
-		}
-		pause = c.config.TTL / 3
-		if err != nil {
-			pause = c.config.TTL / 24
+	}
+	if periodMS := milliseconds(period); periodMS > 0 {
+		for name, fence := range fences {
+			body := map[string]any{"session": s.id, "fence": fence, "once_per_ms": periodMS}
+			result = cmp.Or(result, call("POST", lockPath(name)+"/release", body, nil))
 		}
 	}
-}
-
-type renewal struct {
-	Session     string
-	ExpiresInMS int64  `json:"expires_in_ms"`
-	Cause       string // why the session has ended
-	Revoked     []struct{ Reason string }
-}
-
-// renew renews at most 8192 sessions with one request.
-func (c *Client) renew(ids []string, sessions map[string]*session) error {
-	ctx, cancel := context.WithTimeoutCause(context.Background(), c.config.TTL/6, errUnavailable)
-	defer cancel()
-	var renewed struct{ Sessions []renewal }
-	body := map[string]any{"sessions": ids}
-	sent := now()
-	err := c.cluster.call(ctx, "POST", "/v1/sessions/renew", body, &renewed)
-	for _, answer := range renewed.Sessions {
-		if s := sessions[answer.Session]; s != nil {
-			s.renewed(sent, answer)
-		}
+	var ended struct {
+		Released []any
+		Replayed bool
+	}
+	err := call("DELETE", "/v1/sessions/"+s.id, nil, &ended)
+	var refusal *Error
+	switch {
+	case period > 0:
+		return result
+	case errors.As(err, &refusal) && (refusal.Cause == "expired" || refusal.Cause == "closed"):
+		// This has happened while the request was on its way, after the end of the work.
+		return nil
+	case err == nil && len(ended.Released) < min(len(fences), listedMax) && !ended.Replayed:
+		return errBroken
 	}
 	return err
 }
-
-// renewed notes the answer to a renewal that was sent at this time.
-func (s *session) renewed(sent time.Duration, answer renewal) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if answer.Cause != "" {
-		s.end(fmt.Errorf("%w: the session has ended: %s", ErrLost, answer.Cause))
-		return
-	}
-	if s.fence.Load() != 0 && s.ends <= now() {
-		// This is too late: the holder may have stopped its work.
-		return
-	}
-	s.ends = deadline(sent, answer.ExpiresInMS)
-	for _, lease := range answer.Revoked {
-		// The cluster keeps the lock at least until the client would have lost it without this
-		// answer, and then until the time that the operator has set.
-		s.end(fmt.Errorf("%w: an operator has revoked it: %s", ErrLost, lease.Reason))
-	}
-}
-
-// close ends the session, and with it all that it holds or waits for. This is repeated in the
-// background until the cluster has answered. The result is nil if the session was closed before.
-func (s *session) close() <-chan error {
-	c := s.client
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.sessions[s.id] == nil {
-		return nil
-	}
-	delete(c.sessions, s.id)
-	s.end(errUnlocked)
-	result := make(chan error, 1)
-	go func() {
-		var ended struct {
-			Released []any
-			Replayed bool
-		}
-		err := c.cluster.call(context.Background(), "DELETE", "/v1/sessions/"+s.id, nil, &ended)
-		if err == nil && len(ended.Released) == 0 && !ended.Replayed {
-			err = errBroken
-		}
-		s.life.remove()
-		result <- err
-	}()
-	return result
-}
-
-func lockPath(name string) string { return "/v1/locks/" + url.PathEscape(name) }

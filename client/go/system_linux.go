@@ -1,10 +1,15 @@
 package lockring
 
 import (
+	"bytes"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
+	"strings"
+	"sync"
 	"syscall"
 	"time"
 	"unsafe"
@@ -23,94 +28,141 @@ func now() time.Duration {
 	return time.Duration(at.Nano())
 }
 
-// A lifeFile has the id of a session, and is locked while this process is alive. When the kernel
-// unlocks it, others can report the death, and the lock is free before its TTL has passed.
+// descriptorsMax returns how many files and connections this process may open.
+func descriptorsMax() int {
+	var limit syscall.Rlimit
+	if syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) != nil {
+		return 1024
+	}
+	return int(min(limit.Cur, 1<<20))
+}
+
+// No more of a life file is read. This is enough for 500,000 sessions.
+const lifeBytesMax = 16 << 20
+
+var sessionID = regexp.MustCompile("^[0-9a-f]{32}$")
+
+// A lifeFile lists the sessions of a client, and is locked while this process is alive. When the
+// kernel unlocks it, others can report the death, and the locks are free before their TTL has
+// passed. The file exists while it has sessions.
 type lifeFile struct {
-	path string
-	file *os.File
+	mu       sync.Mutex
+	file     *os.File
+	path     string
+	size     int64
+	sessions int
+	free     []int64 // the offsets of lines that can be used again
 }
 
-// newLifeFile returns nil if anything is unusual. Then the TTL decides.
-func newLifeFile(cluster, session string) *lifeFile {
-	directory, err := lifeDirectory()
-	if err != nil {
-		return nil
+// add lists a session, and returns a function that removes it. If anything is unusual, the session
+// is not listed. Then the TTL decides.
+func (l *lifeFile) add(cluster, session string) (remove func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !sessionID.MatchString(session) || l.file == nil && l.create(cluster, session) != nil {
+		return func() {}
 	}
-	path := fmt.Sprintf("%s/%s-%.8s", directory, cluster, session)
-	file, err := os.OpenFile(path+".new", os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-	if err != nil {
-		return nil
+	line, offset := session+"\n", l.size
+	if last := len(l.free) - 1; last >= 0 {
+		offset, l.free = l.free[last], l.free[:last]
+	} else {
+		l.size += int64(len(line))
 	}
-	text, err := lifeText(session, file)
-	if err == nil {
-		_, err = file.WriteString(text)
-	}
-	// From the renaming on, others see the file.
-	if err != nil || flock(file) != nil || os.Rename(path+".new", path) != nil {
-		os.Remove(path + ".new")
-		file.Close()
-		return nil
-	}
-	return &lifeFile{path, file}
+	l.sessions++
+	_, _ = l.file.WriteAt([]byte(line), offset)
+	return func() { l.remove(offset) }
 }
 
-// remove deletes the file after the end of its session.
-func (l *lifeFile) remove() {
-	if l != nil {
+func (l *lifeFile) remove(offset int64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	// After an error, others report a session that has ended, which does no harm.
+	_, _ = l.file.WriteAt(bytes.Repeat([]byte{' '}, 32), offset)
+	l.free = append(l.free, offset)
+	if l.sessions--; l.sessions == 0 {
 		os.Remove(l.path)
 		l.file.Close()
+		l.file, l.free = nil, nil
 	}
 }
 
-// findDead calls report with the session of each dead process, and deletes the life file if report
+// create creates a file without sessions. The first session only gives it its name.
+func (l *lifeFile) create(cluster, first string) error {
+	directory, err := lifeDirectory()
+	if err != nil {
+		return err
+	}
+	path := fmt.Sprintf("%s/%s-%.8s", directory, cluster, first)
+	file, err := os.OpenFile(path+".new", os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	line, err := lockLife(file)
+	if err == nil {
+		_, err = file.WriteString(line)
+	}
+	if err == nil {
+		err = os.Rename(path+".new", path) // From now on, others see the file.
+	}
+	if err != nil {
+		os.Remove(path + ".new")
+		file.Close()
+		return err
+	}
+	l.file, l.path, l.size = file, path, int64(len(line))
+	return nil
+}
+
+// findDead calls report with the sessions of each dead process, and deletes the life file if report
 // returns true. The file is locked meanwhile, so that no other process reports the same death.
-func findDead(cluster string, report func(session string) bool) {
+func findDead(cluster string, report func(sessions []string) bool) {
 	directory, err := lifeDirectory()
 	if err != nil {
 		return
 	}
-	paths, _ := filepath.Glob(fmt.Sprintf("%s/%s-????????", directory, cluster))
-	for _, path := range paths {
+	entries, _ := os.ReadDir(directory)
+	for _, entry := range entries {
+		path := filepath.Join(directory, entry.Name())
+		if !strings.HasPrefix(entry.Name(), cluster+"-") || strings.HasSuffix(path, ".new") {
+			continue
+		}
 		// Opening a FIFO would wait for a writer.
 		file, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
 		if err != nil {
 			continue
 		}
-		if session := deadSession(file); session != "" && report(session) {
+		if sessions, isDead := deadSessions(file); isDead && report(sessions) {
 			os.Remove(path)
 		}
 		file.Close()
 	}
 }
 
-var sessionID = regexp.MustCompile("^[0-9a-f]{32}")
-
-// deadSession locks a life file and returns its session, or "" if the file proves no death.
-func deadSession(file *os.File) string {
-	if info, err := file.Stat(); err != nil || !info.Mode().IsRegular() || flock(file) != nil {
-		return ""
+// deadSessions locks a life file, and returns its sessions if it proves a death.
+func deadSessions(file *os.File) (sessions []string, isDead bool) {
+	first, err := lockLife(file)
+	if err != nil {
+		return nil, false
 	}
-	found := make([]byte, 128)
-	length, _ := file.ReadAt(found, 0)
-	session := string(sessionID.Find(found))
-	if text, err := lifeText(session, file); err != nil || text != string(found[:length]) {
-		return ""
-	}
-	return session
+	content, err := io.ReadAll(io.LimitReader(file, lifeBytesMax))
+	lines, isOriginal := strings.CutPrefix(string(content), first)
+	isOther := func(line string) bool { return !sessionID.MatchString(line) }
+	return slices.DeleteFunc(strings.Split(lines, "\n"), isOther), err == nil && isOriginal
 }
 
-// lifeText returns what a life file contains. A copy, which nobody has locked, has another inode.
-func lifeText(session string, file *os.File) (string, error) {
+// lockLife locks a life file without waiting, and returns what its first line must be. A copy,
+// which nobody has locked, has another inode.
+func lockLife(file *os.File) (firstLine string, err error) {
 	found, err := file.Stat()
 	if err != nil {
 		return "", err
 	}
+	if !found.Mode().IsRegular() {
+		return "", fmt.Errorf("%s is not a regular file", file.Name())
+	}
 	inode := found.Sys().(*syscall.Stat_t)
-	return fmt.Sprintf("%s %d %d", session, inode.Dev, inode.Ino), nil
-}
-
-func flock(file *os.File) error {
-	return syscall.Flock(int(file.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
+	err = syscall.Flock(int(file.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
+	return fmt.Sprintf("%d %d\n", inode.Dev, inode.Ino), err
 }
 
 // lifeDirectory creates the directory of the life files if necessary. It fails if other users have

@@ -10,11 +10,12 @@ var start = time.Now()
 // the loss of a lock can be noticed late.
 func now() time.Duration { return time.Since(start) }
 
+// descriptorsMax returns a usual limit on open files and connections: that of Go programs on macOS.
+func descriptorsMax() int { return 10240 }
+
 // Life files exist only on Linux. Elsewhere, the locks of dead processes are free after their TTL.
 type lifeFile struct{}
 
-func newLifeFile(string, string) *lifeFile { return nil }
+func (*lifeFile) add(string, string) (remove func()) { return func() {} }
 
-func (*lifeFile) remove() {}
-
-func findDead(string, func(string) bool) {}
+func findDead(string, func([]string) bool) {}

@@ -1,38 +1,48 @@
 // Command adapter lets a test harness use the client: each line of its input is a command in JSON,
-// and each line of its output an answer.
+// and each line of its output an answer. See tests/scenarios/README.md in the repository.
 package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"log"
 	"os"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	lockring "github.com/lockring/lockring/client/go"
 )
 
 type command struct {
-	ID, Of  int
-	Do      string
-	Name    string
-	TTL     time.Duration  `json:"ttl_ms"`
-	Wait    *time.Duration `json:"wait_ms"`
-	Shared  bool
-	Permits []int
+	ID, Of               int
+	Do, Name, Value      string
+	Others               []string
+	Shared               bool
+	Permits              []int
+	Steps, Tasks, Rounds int
+	MS                   milliseconds
+	TTL                  milliseconds  `json:"ttl_ms"`
+	Wait                 *milliseconds `json:"wait_ms"`
+	LockDelay            milliseconds  `json:"lock_delay_ms"`
+	MaxHold              milliseconds  `json:"max_hold_ms"`
+	Period               milliseconds  `json:"period_ms"`
 }
+
+type milliseconds int64
+
+func (ms milliseconds) duration() time.Duration { return time.Duration(ms) * time.Millisecond }
 
 type answer map[string]any
 
 var (
-	clients = make(map[time.Duration]*lockring.Client) // by TTL
-	cancels = make(map[int]context.CancelFunc)
-
-	running sync.WaitGroup
+	client *lockring.Client
 
 	mu     sync.Mutex
 	output = json.NewEncoder(os.Stdout)
@@ -40,121 +50,200 @@ var (
 )
 
 func main() {
+	var err error
+	client, err = lockring.New(lockring.Config{
+		Endpoints: os.Getenv("LOCKRING_ENDPOINTS"),
+		TokenFile: os.Getenv("LOCKRING_TOKEN_FILE"),
+		TLS:       tlsConfig(),
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	cancels := make(map[int]context.CancelFunc)
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
 		var c command
 		if err := json.Unmarshal(input.Bytes(), &c); err != nil {
 			log.Fatal(err)
 		}
-		switch c.Do {
-		case "lock", "campaign":
-			ctx, cancel := context.WithCancel(context.Background())
-			cancels[c.ID] = cancel
-			running.Add(1)
-			go c.lock(ctx, clientFor(c.TTL))
-		case "worker":
-			running.Add(1)
-			go c.work(clientFor(c.TTL))
-		case "cancel":
+		if c.Do == "cancel" {
 			cancels[c.Of]()
 			write(answer{"id": c.ID})
-		case "release":
-			running.Add(1)
-			go c.release()
-		case "drop":
-			mu.Lock()
-			delete(locks, c.Of)
-			mu.Unlock()
-			runtime.GC()
-			write(answer{"id": c.ID})
-		case "state":
-			write(answer{"id": c.ID, "valid": held(c.Of).Err() == nil})
+			continue
 		}
+		ctx, cancel := context.WithCancel(context.Background())
+		cancels[c.ID] = cancel
+		go c.run(ctx)
 	}
-	for _, cancel := range cancels {
-		cancel()
-	}
-	running.Wait()
-	for _, lock := range locks {
-		lock.Unlock()
+	if err := client.Close(); err != nil {
+		log.Print(err)
 	}
 }
 
-func clientFor(ttl time.Duration) *lockring.Client {
-	if clients[ttl] == nil {
-		client, err := lockring.New(lockring.Config{
-			Endpoints: os.Getenv("LOCKRING_ENDPOINTS"),
-			TTL:       ttl * time.Millisecond,
-		})
+func tlsConfig() *tls.Config {
+	config := new(tls.Config)
+	if path := os.Getenv("LOCKRING_AUTHORITY"); path != "" {
+		authority, err := os.ReadFile(path)
 		if err != nil {
 			log.Fatal(err)
 		}
-		clients[ttl] = client
+		config.RootCAs = x509.NewCertPool()
+		config.RootCAs.AppendCertsFromPEM(authority)
 	}
-	return clients[ttl]
+	if path := os.Getenv("LOCKRING_CERTIFICATE"); path != "" {
+		certificate, err := tls.LoadX509KeyPair(path, os.Getenv("LOCKRING_KEY"))
+		if err != nil {
+			log.Fatal(err)
+		}
+		config.Certificates = []tls.Certificate{certificate}
+	}
+	return config
 }
 
-func (c command) lock(ctx context.Context, client *lockring.Client) {
-	defer running.Done()
-	var options []lockring.Option
+func (c command) run(ctx context.Context) {
+	a, err := answer{"id": c.ID}, error(nil)
+	switch c.Do {
+	case "lock", "campaign":
+		var fence uint64
+		if fence, err = c.lock(ctx); err == nil {
+			a["fence"] = fence
+		}
+	case "state":
+		a["valid"] = held(c.Of).Err() == nil
+	case "release":
+		err = held(c.Of).Unlock()
+	case "complete":
+		err = held(c.Of).Complete(c.Period.duration())
+	case "drop":
+		mu.Lock()
+		delete(locks, c.Of)
+		mu.Unlock()
+		runtime.GC()
+	case "worker":
+		runtime.LockOSThread() // The thread ends with this goroutine.
+		err = c.withLock(ctx, func() {})
+	case "observe":
+		err = c.observe(ctx)
+	case "block":
+		// Go interrupts a busy goroutine, so this is the worst that it allows.
+		for begun := time.Now(); time.Since(begun) < c.MS.duration()*time.Duration(c.Steps); {
+		}
+	case "count":
+		a["overlaps"], err = c.count(ctx)
+	case "close":
+		err = client.Close()
+	default:
+		err = errors.New("unknown command " + c.Do)
+	}
+	switch {
+	case errors.Is(err, lockring.ErrHeld):
+		a["held"] = true
+	case errors.Is(err, context.Canceled):
+		a["cancelled"] = true
+	case err != nil:
+		a["error"] = err.Error()
+	}
+	write(a)
+}
+
+func (c command) lock(ctx context.Context) (fence uint64, err error) {
+	if c.Wait != nil && *c.Wait > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeoutCause(ctx, c.Wait.duration(), lockring.ErrHeld)
+		defer cancel()
+	}
+	var lock *lockring.Lock
+	switch names := append([]string{c.Name}, c.Others...); {
+	case c.Do == "campaign":
+		lock, err = client.Campaign(ctx, c.Name, c.Value, c.options()...)
+	case c.Wait != nil && *c.Wait == 0:
+		lock, err = client.TryLockAll(ctx, names, c.options()...)
+	default:
+		lock, err = client.LockAll(ctx, names, c.options()...)
+	}
+	if err != nil {
+		return 0, err
+	}
+	mu.Lock()
+	locks[c.ID] = lock
+	mu.Unlock()
+	go c.report(lock.Context(context.Background()), lock.Revoked())
+	return lock.Fence(), nil
+}
+
+func (c command) options() []lockring.Option {
+	options := []lockring.Option{
+		lockring.LockDelay(c.LockDelay.duration()),
+		lockring.MaxHold(c.MaxHold.duration()),
+	}
+	if c.TTL != 0 {
+		options = append(options, lockring.TTL(c.TTL.duration()))
+	}
 	if c.Shared {
 		options = append(options, lockring.Shared())
 	}
 	if c.Permits != nil {
 		options = append(options, lockring.Permits(c.Permits[0], c.Permits[1]))
 	}
-	take := client.Lock
-	if c.Wait != nil {
-		limited, cancel := context.WithTimeout(ctx, *c.Wait*time.Millisecond)
-		defer cancel()
-		if *c.Wait > 0 {
-			ctx = limited
-		} else {
-			take = client.TryLock
+	return options
+}
+
+// report writes what happens to a lock. It does not refer to the lock, so that "drop" works.
+func (c command) report(ctx context.Context, revoked <-chan struct{}) {
+	select {
+	case <-revoked:
+	case <-ctx.Done():
+	}
+	if lock := held(c.ID); lock != nil && !lock.Revocation().Deadline.IsZero() {
+		write(answer{"revoked": c.ID, "reason": lock.Revocation().Reason})
+	}
+	<-ctx.Done()
+	if why := context.Cause(ctx); errors.Is(why, lockring.ErrLost) {
+		write(answer{"lost": c.ID, "why": why.Error()})
+	}
+}
+
+func (c command) observe(ctx context.Context) error {
+	for leader, err := range client.Observe(ctx, c.Name) {
+		if err != nil || cmp.Or(leader, &lockring.Holder{}).Value == c.Value {
+			return err
 		}
 	}
-	lock, err := take(ctx, c.Name, options...)
-	switch {
-	case errors.Is(err, lockring.ErrHeld), errors.Is(err, context.DeadlineExceeded):
-		write(answer{"id": c.ID, "held": true})
-	case errors.Is(err, context.Canceled):
-		write(answer{"id": c.ID, "cancelled": true})
-	case err != nil:
-		write(answer{"id": c.ID, "error": err.Error()})
-	default:
-		mu.Lock()
-		locks[c.ID] = lock
-		mu.Unlock()
-		write(answer{"id": c.ID, "fence": lock.Fence()})
-		ctx := lock.Context(context.Background())
-		context.AfterFunc(ctx, func() {
-			if why := context.Cause(ctx); errors.Is(why, lockring.ErrLost) {
-				write(answer{"lost": c.ID, "why": why.Error()})
+	return nil
+}
+
+func (c command) count(ctx context.Context) (int32, error) {
+	var inside, overlaps atomic.Int32
+	work := func() {
+		if inside.Add(1) > 1 {
+			overlaps.Add(1)
+		}
+		time.Sleep(time.Millisecond)
+		inside.Add(-1)
+	}
+	results := make(chan error)
+	for range c.Tasks {
+		go func() {
+			var err error
+			for range c.Rounds {
+				err = cmp.Or(err, c.withLock(ctx, work))
 			}
-		})
+			results <- err
+		}()
 	}
-}
-
-func (c command) work(client *lockring.Client) {
-	defer running.Done()
-	runtime.LockOSThread() // The thread ends with this goroutine.
-	lock, err := client.Lock(context.Background(), c.Name)
-	if err == nil {
-		err = lock.Unlock()
+	var err error
+	for range c.Tasks {
+		err = cmp.Or(err, <-results)
 	}
-	c.done(err)
+	return overlaps.Load(), err
 }
 
-func (c command) release() {
-	defer running.Done()
-	c.done(held(c.Of).Unlock())
-}
-
-func (c command) done(err error) {
+func (c command) withLock(ctx context.Context, work func()) error {
+	lock, err := client.Lock(ctx, c.Name)
 	if err != nil {
-		write(answer{"id": c.ID, "error": err.Error()})
-		return
+		return err
 	}
-	write(answer{"id": c.ID})
+	work()
+	return lock.Unlock()
 }
 
 func held(id int) *lockring.Lock {

@@ -1,0 +1,269 @@
+package lockring
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"sync"
+	"time"
+	"unicode/utf8"
+)
+
+const (
+	// The longest wait that the cluster accepts. After that, another one begins.
+	waitMax = 24 * time.Hour
+	// Each request that may wait needs a connection. If there are so many, the next calls first try
+	// without waiting, so that a burst for free locks does not use up the descriptors.
+	tryFirstFrom = 64
+	// Calls without a slot try again so rarely that this is the average pause between two of them.
+	pollPause = 10 * time.Millisecond
+	// The most sessions that a call opens if it does not wait.
+	sessionsPerTryMax = 3
+)
+
+// waitSlots lets requests that wait in a queue use half of the descriptors of this process. The
+// other half is for renewals, and for the program.
+var waitSlots = sync.OnceValue(func() chan struct{} {
+	return make(chan struct{}, descriptorsMax()/2)
+})
+
+// An Option changes how a lock is taken.
+type Option func(*settings)
+
+type settings struct {
+	ttl, lockDelay, maxHold time.Duration
+	mode                    any
+	value                   string
+	waits                   bool
+}
+
+// Shared takes the lock together with others that use this option, as a reader.
+func Shared() Option {
+	return func(s *settings) { s.mode = "shared" }
+}
+
+// Permits takes some of the permits of a semaphore. All clients must use the same total.
+func Permits(count, total int) Option {
+	return func(s *settings) { s.mode = map[string]int{"permits": count, "of": total} }
+}
+
+// Value shows a text to others while this client has the lock, such as an address. At most 1 KiB.
+func Value(text string) Option {
+	return func(s *settings) { s.value = text }
+}
+
+// TTL replaces the TTL of the [Config] for this lock.
+func TTL(ttl time.Duration) Option {
+	return func(s *settings) { s.ttl = ttl }
+}
+
+// LockDelay keeps the lock closed for this time, at most a minute, if it is lost instead of
+// released. Writes that are on their way can end meanwhile. Use it if their receiver cannot check
+// fences.
+func LockDelay(delay time.Duration) Option {
+	return func(s *settings) { s.lockDelay = delay }
+}
+
+// MaxHold ends the lock this long after its grant, even if the client still renews it. So a holder
+// that hangs does not keep it for ever.
+func MaxHold(limit time.Duration) Option {
+	return func(s *settings) { s.maxHold = limit }
+}
+
+// Lock waits for a lock until ctx is done. The end of ctx does not release the lock later.
+//
+// Clients get the lock in the order in which they asked for it, and continue to wait during an
+// outage of any length. But if no node has ever answered this client, Lock fails after 10 s with an
+// [ErrUnavailable]. If the cluster was created anew, it fails with an [ErrOtherCluster].
+//
+// Each waiting call needs a connection. If these take half of the descriptors that the process may
+// open, further calls wait outside of the queue, and so in no certain order.
+func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
+	return c.LockAll(ctx, []string{name}, options...)
+}
+
+// TryLock takes a lock if it is free. Otherwise the error is an [ErrHeld].
+func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*Lock, error) {
+	return c.TryLockAll(ctx, []string{name}, options...)
+}
+
+// LockAll waits for 1 to 128 locks, as [Client.Lock] does for one. They are released together, and
+// all are lost if one is. The options apply to each of them.
+//
+// If they are not all free, it takes them one by one, in the order of their names. So two calls
+// never wait for each other. [MaxHold] then counts from the first grant.
+func (c *Client) LockAll(ctx context.Context, names []string, options ...Option) (*Lock, error) {
+	return c.lock(ctx, names, settings{waits: true}, options)
+}
+
+// TryLockAll takes 1 to 128 locks if all of them are free. Otherwise the error is an [ErrHeld].
+func (c *Client) TryLockAll(ctx context.Context, names []string, options ...Option) (*Lock, error) {
+	return c.lock(ctx, names, settings{}, options)
+}
+
+func (c *Client) lock(
+	ctx context.Context, names []string, settings settings, options []Option,
+) (*Lock, error) {
+	sorted := slices.Compact(slices.Sorted(slices.Values(names)))
+	isInvalid := func(name string) bool { return name == "" || !utf8.ValidString(name) }
+	if len(names) == 0 || slices.ContainsFunc(names, isInvalid) {
+		return nil, fmt.Errorf("lockring: names of locks must be non-empty UTF-8, got %q", names)
+	}
+	settings.ttl = c.config.TTL
+	for _, option := range options {
+		option(&settings)
+	}
+	ctx, cancel := either(ctx, c.active)
+	defer cancel()
+	s, err := c.acquire(ctx, sorted, settings)
+	if err != nil {
+		return nil, fmt.Errorf("lockring: lock %q: %w", label(names), err)
+	}
+	return newLock(s, names), nil
+}
+
+// acquire returns a session that has the locks. It replaces a session that ends before that, for
+// example in an outage, because a late answer could grant it a lease that has ended, too.
+func (c *Client) acquire(ctx context.Context, names []string, settings settings) (*session, error) {
+	var pause backoff
+	for count := 1; ; count++ {
+		s, err := c.open(ctx, settings)
+		if err != nil {
+			return nil, err
+		}
+		c.awaitReports(ctx, min(time.Second, s.ttl/4))
+		if err = s.acquireAll(ctx, names); err == nil {
+			return s, nil
+		}
+		// The cluster may have granted a lock in the meantime. Wait for its release, because the
+		// program may end soon, but not for long.
+		s.close(ErrUnlocked, 0)
+		select {
+		case <-s.closed:
+		case <-time.After(time.Second):
+		}
+		if !errors.Is(err, ErrLost) {
+			return nil, err
+		}
+		if !settings.waits && count == sessionsPerTryMax {
+			return nil, fmt.Errorf("%w; %v", ErrUnavailable, err)
+		}
+		pause.sleep(ctx)
+	}
+}
+
+type lease struct {
+	Lock  string
+	Fence uint64
+}
+
+type grant struct {
+	Fence        uint64  // for one lock
+	Leases       []lease // for several
+	HoldEndsInMS *int64  `json:"hold_ends_in_ms"`
+}
+
+// acquireAll gets the locks. The error is an ErrLost if the session or a lease ends first.
+func (s *session) acquireAll(ctx context.Context, names []string) error {
+	ctx, cancel := either(ctx, s.held)
+	defer cancel()
+	// The request for several locks can neither wait nor show a value.
+	if len(names) > 1 && s.value == "" {
+		var locks []any
+		for _, name := range names {
+			locks = append(locks, map[string]any{"lock": name, "mode": s.mode})
+		}
+		err := s.send(ctx, kindPlain, "", map[string]any{"locks": locks})
+		if !s.waits || !errors.Is(err, ErrHeld) {
+			return err
+		}
+	}
+	for _, name := range names {
+		if err := s.acquireOne(ctx, name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *session) acquireOne(ctx context.Context, name string) error {
+	c, body := s.client, map[string]any{}
+	if s.mode != nil {
+		body["mode"] = s.mode
+	}
+	if s.value != "" {
+		body["value"] = s.value
+	}
+	if !s.waits || c.waits.Load() >= tryFirstFrom {
+		if err := s.send(ctx, kindPlain, name, body); !s.waits || !errors.Is(err, ErrHeld) {
+			return err
+		}
+	}
+	c.waits.Add(1)
+	defer c.waits.Add(-1)
+	// This shows clients that wait for each other.
+	logHolders := time.AfterFunc(30*time.Second, func() {
+		holders, err := c.Holders(ctx, name)
+		c.cluster.log().Info("lockring: still waiting",
+			"lock", name, "holders", holders, "error", err)
+	})
+	defer logHolders.Stop()
+	for pause := backoff(0); ctx.Err() == nil; pause.sleep(ctx) {
+		if err := s.wait(ctx, name, body); !errors.Is(err, ErrHeld) {
+			return err
+		}
+	}
+	return context.Cause(ctx)
+}
+
+// wait waits in the queue of a lock. The error is an ErrHeld if it should be called again: the
+// cluster ends a wait after waitMax, or if its connection breaks.
+func (s *session) wait(ctx context.Context, name string, body map[string]any) error {
+	select {
+	case waitSlots() <- struct{}{}:
+		defer func() { <-waitSlots() }()
+		body = maps.Clone(body)
+		body["wait_ms"] = waitMax.Milliseconds()
+		return s.send(ctx, kindWait, name, body)
+	case <-time.After(time.Second + time.Duration(s.client.waits.Load())*pollPause):
+		// The calls that have the slots may wait for other locks, and even for this caller.
+		return s.send(ctx, kindPlain, name, body)
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+// send acquires the lock with this name, or else those that the body lists.
+func (s *session) send(ctx context.Context, kind kind, name string, body map[string]any) error {
+	body["session"] = s.id
+	if s.maxHold != 0 {
+		body["max_hold_ms"] = milliseconds(s.maxHold)
+	}
+	var answer grant
+	r := request{kind: kind, method: "POST", path: "/v1/acquire", body: body, answer: &answer}
+	if name != "" {
+		r.path = lockPath(name) + "/acquire"
+	}
+	if r.patience = patience; s.waits {
+		r.patience = forever
+	}
+	err := s.client.cluster.call(ctx, &r)
+	if err == nil && s.maxHold != 0 && now()-r.sent > s.maxHold/100 {
+		// The hold time counts from the request, so the wait would shorten it. A repetition with
+		// the same key is answered at once, with the time that is left.
+		err = s.client.cluster.call(ctx, &r)
+	}
+	if err != nil {
+		return err
+	}
+	if name != "" {
+		answer.Leases = []lease{{name, answer.Fence}}
+	}
+	s.granted(r.sent, answer)
+	return s.check()
+}
+
+func lockPath(name string) string { return "/v1/locks/" + url.PathEscape(name) }

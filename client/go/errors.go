@@ -1,0 +1,65 @@
+package lockring
+
+import (
+	"errors"
+	"fmt"
+)
+
+// The errors of this package wrap these, so use [errors.Is].
+var (
+	// ErrHeld says that a lock is not free: others have it, or it is closed for a while by
+	// [LockDelay] or [Lock.Complete].
+	ErrHeld = errors.New("held by others")
+	// ErrLost says that a lock has ended before its release.
+	ErrLost = errors.New("lock lost")
+	// ErrUnlocked says that this program has released a lock.
+	ErrUnlocked = errors.New("the lock was released")
+	// ErrClosed says that this program has closed the client.
+	ErrClosed = errors.New("the client is closed")
+	// ErrUnavailable says that no node has served a request in time.
+	ErrUnavailable = errors.New("the cluster is unavailable")
+	// ErrOtherCluster says that all nodes belong to another cluster than the one that this client
+	// has used. That one does not know the locks of this client. Stop the work that needs them, and
+	// create a new client.
+	ErrOtherCluster = errors.New("the cluster was created anew, so a new client is necessary")
+)
+
+var (
+	errExpired = fmt.Errorf("%w: it was not renewed in time", ErrLost)
+	errBroken  = fmt.Errorf("%w: an operator has broken it", ErrLost)
+	errMaxHold = fmt.Errorf("%w: its maximum hold time has passed", ErrLost)
+)
+
+// An Error is a refusal by the cluster.
+type Error struct {
+	Status int    `json:"status"`
+	Code   string `json:"code"`   // for programs, listed at /docs of each node
+	Detail string `json:"detail"` // for people
+	Cause  string `json:"cause"`  // with the code session_gone: why the session has ended
+}
+
+func (e *Error) Error() string { return fmt.Sprintf("%s [%s]", e.Detail, e.Code) }
+
+// Is lets [errors.Is] find [ErrHeld] and [ErrLost].
+func (e *Error) Is(target error) bool {
+	switch e.Code {
+	case "held", "delayed", "wait_timeout":
+		return target == ErrHeld
+	case "session_gone", "lease_ended", "fence_stale":
+		return target == ErrLost
+	}
+	return false
+}
+
+// isFinal reports whether this result of a request would be the same later and at other nodes.
+func isFinal(err error) bool {
+	refusal, isRefusal := err.(*Error)
+	if !isRefusal {
+		return err == nil
+	}
+	switch refusal.Status {
+	case 429, 502, 503, 504:
+		return false
+	}
+	return true
+}

@@ -1,0 +1,203 @@
+//go:build unix
+
+package lockring_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	lockring "github.com/lockring/lockring/client/go"
+)
+
+// The TTL in tests about renewals.
+const short = 3 * time.Second
+
+func isRenewal(r *http.Request) bool { return strings.HasSuffix(r.URL.Path, "/renew") }
+
+// outlive fails unless the client keeps a lock for longer than its short TTL.
+func outlive(t *testing.T, lock *lockring.Lock) {
+	t.Helper()
+	select {
+	case <-lock.Context(t.Context()).Done():
+		t.Fatal(lock.Err())
+	case <-time.After(short + short/6):
+	}
+}
+
+// warnings returns how often the clients of this test have logged a text.
+func warnings(t *testing.T, text string) (count int) {
+	logged, err := os.ReadFile(logFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for line := range strings.Lines(string(logged)) {
+		if strings.Contains(line, "test="+unique(t)+" ") {
+			count += strings.Count(line, text)
+		}
+	}
+	return count
+}
+
+func TestLapsedWaitingSessionIsReplaced(t *testing.T) {
+	t.Parallel()
+	var opened atomic.Int32
+	endpoint := intercept(t, shared.nodes[0].API,
+		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
+			if r.URL.Path == "/v1/sessions" {
+				opened.Add(1)
+			}
+			if isRenewal(r) && opened.Load() == 1 {
+				// The session lives on, but the client cannot know that.
+				forward.ServeHTTP(httptest.NewRecorder(), r)
+				panic(http.ErrAbortHandler)
+			}
+			forward.ServeHTTP(w, r)
+		})
+	lock := take(t, newClient(t, shared.endpoints, never), "lapsed")
+	next := takeLater(t, shared, newClient(t, endpoint, short), "lapsed")
+	until(t, "the session is replaced", func() bool { return opened.Load() > 1 })
+	if count := warnings(t, "cannot renew"); count != 1 {
+		t.Errorf("%d warnings for one streak of failures", count)
+	}
+	unlock(t, lock)
+	unlock(t, next())
+}
+
+func TestLockFailsIfTheClusterWasCreatedAnew(t *testing.T) {
+	t.Parallel()
+	var isNew atomic.Bool
+	endpoint := intercept(t, shared.nodes[0].API,
+		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
+			if isNew.Load() {
+				w.Header().Set("Lockring-Cluster", "0123456789abcdef-1")
+				return
+			}
+			forward.ServeHTTP(w, r)
+		})
+	client := newClient(t, endpoint+","+endpoint, never)
+	lock := take(t, client, unique(t))
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	waiting := make(chan error)
+	go func() {
+		_, err := client.Lock(ctx, unique(t))
+		waiting <- err
+	}()
+	shared.waitForQueue(t, unique(t))
+	isNew.Store(true)
+	_, err := client.Lock(ctx, "anew/other")
+	expect(t, err, lockring.ErrOtherCluster)
+	expect(t, <-waiting, lockring.ErrOtherCluster)
+	expect(t, lock.Unlock(), lockring.ErrOtherCluster)
+}
+
+func TestForgottenConnectionsCostNoLock(t *testing.T) {
+	t.Parallel()
+	const idle = 10
+	var epoch, renewals atomic.Int32
+	var epochs sync.Map // of the connections
+	var together sync.WaitGroup
+	together.Add(idle)
+	endpoint := intercept(t, shared.nodes[0].API,
+		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
+			if born, _ := epochs.LoadOrStore(r.RemoteAddr, epoch.Load()); born != epoch.Load() {
+				io.Copy(io.Discard, r.Body)
+				<-r.Context().Done()
+				return
+			}
+			if _, isRepeated := epochs.LoadOrStore(r.URL.Path, nil); !isRepeated &&
+				strings.HasPrefix(r.URL.Path, "/v1/locks/idle") {
+				together.Done()
+				together.Wait()
+			}
+			forward.ServeHTTP(w, r)
+			if isRenewal(r) {
+				renewals.Add(1)
+			}
+		})
+	client := newClient(t, endpoint, short)
+	var reads sync.WaitGroup
+	for i := range idle {
+		reads.Add(1)
+		go func() {
+			defer reads.Done()
+			client.Holders(t.Context(), fmt.Sprint("idle", i))
+		}()
+	}
+	reads.Wait()
+	lock := take(t, client, "forgotten")
+	until(t, "the lock is renewed", func() bool { return renewals.Load() > 0 })
+	epoch.Add(1)
+	outlive(t, lock)
+	unlock(t, lock)
+}
+
+func TestLateRenewalCounts(t *testing.T) {
+	t.Parallel()
+	endpoint := intercept(t, shared.nodes[0].API,
+		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
+			if isRenewal(r) {
+				time.Sleep(short / 5) // longer than the patience of the client
+			}
+			forward.ServeHTTP(w, r)
+		})
+	lock := take(t, newClient(t, endpoint, short), "late")
+	outlive(t, lock)
+	unlock(t, lock)
+}
+
+func TestEndedLeaseIsNotReturned(t *testing.T) {
+	t.Parallel()
+	var acquires atomic.Int32
+	endpoint := intercept(t, shared.nodes[0].API,
+		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
+			if strings.HasSuffix(r.URL.Path, "/acquire") && acquires.Add(1) == 1 {
+				forward.ServeHTTP(httptest.NewRecorder(), r)
+				shared.request(t, "POST", "/v1/locks/ended/break", `{"reason": "test"}`, new(any))
+				panic(http.ErrAbortHandler)
+			}
+			forward.ServeHTTP(w, r)
+		})
+	// This fails for the broken lease.
+	unlock(t, take(t, newClient(t, endpoint, never), "ended"))
+}
+
+func TestBurstNeedsFewConnections(t *testing.T) {
+	t.Parallel()
+	const count = 400
+	var running, most atomic.Int32
+	endpoint := intercept(t, shared.nodes[0].API,
+		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
+			if now := running.Add(1); now > most.Load() {
+				most.Store(now)
+			}
+			if strings.HasSuffix(r.URL.Path, "/acquire") {
+				time.Sleep(100 * time.Millisecond) // so that they would pile up
+			}
+			running.Add(-1)
+			forward.ServeHTTP(w, r)
+		})
+	client := newClient(t, endpoint, never)
+	locks := make(chan *lockring.Lock, count)
+	for i := range count {
+		go func() {
+			lock, err := client.Lock(t.Context(), fmt.Sprint("burst/", i))
+			expect(t, err, nil)
+			locks <- lock
+		}()
+	}
+	until(t, "all locks are held", func() bool { return len(locks) == count })
+	if most.Load() > count/2 {
+		t.Errorf("%d simultaneous requests", most.Load())
+	}
+	expect(t, client.Close(), nil)
+}

@@ -1,0 +1,237 @@
+package lockring
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"net/url"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	// How long a node may take to answer a request that does not wait for a lock.
+	attemptTimeout = 3 * time.Second
+	// How often a node at which a request waits for a lock must give a sign of life.
+	signEvery = time.Second
+	// No more of an answer is read. That to a renewal of 8,192 sessions usually has 1 MiB.
+	answerBytesMax = 64 << 20
+)
+
+var (
+	errNoAnswer = errors.New("no answer in time")
+	errQueued   = errors.New("the request still waits for the lock")
+)
+
+// A node is one endpoint, with the connections to it.
+type node struct {
+	url string
+	// Renewals have their own connections, so that no other request can delay them.
+	requests, renewals *http.Transport
+	// The mutex of the cluster protects these times.
+	answered, avoidedUntil time.Duration
+
+	// Held during a request for a sign of life, so that all waiting requests share it.
+	probing     sync.Mutex
+	probed      time.Duration
+	probeResult error
+}
+
+func newNode(endpoint string, config *tls.Config) (*node, error) {
+	endpoint = strings.TrimRight(strings.TrimSpace(endpoint), "/")
+	parsed, err := url.Parse(endpoint)
+	if err != nil || parsed.Hostname() == "" || strings.ContainsAny(endpoint, "?#") ||
+		parsed.Scheme != "http" && parsed.Scheme != "https" {
+		return nil, fmt.Errorf("endpoint must be http[s]://HOST[:PORT][/PATH], got %q", endpoint)
+	}
+	if config = config.Clone(); config != nil {
+		config.NextProtos = nil // With HTTP/2, a new attempt would not get a new connection.
+	}
+	d := &dialer{host: parsed.Hostname(), lookupHost: net.DefaultResolver.LookupHost}
+	d.lookUp() // so that a failover does not wait for DNS
+	transport := func() *http.Transport {
+		return &http.Transport{
+			DialContext:         d.dial,
+			TLSClientConfig:     config,
+			TLSHandshakeTimeout: attemptTimeout,
+			MaxIdleConnsPerHost: 2 * turnsMax,
+			IdleConnTimeout:     30 * time.Second,
+		}
+	}
+	return &node{url: endpoint, requests: transport(), renewals: transport()}, nil
+}
+
+// closeIdle closes the idle connections. A load balancer can forget connections without closing
+// them. So after one timeout, each of the others would probably cost another one.
+func (n *node) closeIdle() {
+	n.requests.CloseIdleConnections()
+	n.renewals.CloseIdleConnections()
+}
+
+// A kind says how a request is sent.
+type kind int
+
+const (
+	kindPlain   kind = iota
+	kindRelease      // has its own turns, so that a burst of other requests does not delay it
+	kindWait         // waits in the queue of a lock
+	kindStream
+	kindRenewal
+)
+
+// timeout returns for how long a node may be silent, from the moment that there is a connection.
+func (k kind) timeout() time.Duration {
+	switch k {
+	case kindWait, kindRenewal:
+		// A wait is answered after 25 s, also if the lock is not free. A late renewal still counts.
+		return 30 * time.Second
+	case kindStream:
+		return 4 * time.Second // An idle stream has a comment every second.
+	}
+	return attemptTimeout
+}
+
+type request struct {
+	kind         kind
+	method, path string
+	key          string // the Idempotency-Key
+	body, answer any
+	onLine       func(line []byte) // for a stream; gets nil when it begins
+	patience     time.Duration     // for all attempts together
+
+	sent time.Duration // when the last attempt was sent
+}
+
+// attempt sends a request to one node.
+func (c *cluster) attempt(ctx context.Context, n *node, r *request) error {
+	ctx, end := context.WithCancelCause(ctx)
+	defer end(nil)
+	if r.kind == kindWait {
+		go c.watch(ctx, n, end)
+	}
+	timeout := time.AfterFunc(forever, func() { end(errNoAnswer) })
+	defer timeout.Stop()
+	trace := httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) {
+		r.sent = now()
+		timeout.Reset(r.kind.timeout())
+	}}
+	response, err := c.send(httptrace.WithClientTrace(ctx, &trace), n, r)
+	if err == nil {
+		defer response.Body.Close()
+		err = r.read(response, timeout)
+	}
+	if isFinal(err) || ctx.Err() == nil {
+		return err
+	}
+	if context.Cause(ctx) == errNoAnswer {
+		n.closeIdle()
+	}
+	return context.Cause(ctx)
+}
+
+// send returns a response if it comes from the right cluster.
+func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response, error) {
+	var body []byte
+	if r.body != nil {
+		body, _ = json.Marshal(r.body) // cannot fail for the types that this package uses
+	}
+	request, err := http.NewRequestWithContext(ctx, r.method, n.url+r.path, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	request.Header.Set("Content-Type", "application/json")
+	// Without a value, this header is not sent. But it still lets net/http repeat the request if
+	// the node has just closed an idle connection.
+	request.Header["Idempotency-Key"] = strings.Fields(r.key)
+	if token := c.token.get(); token != "" {
+		request.Header.Set("Authorization", "Bearer "+token)
+	}
+	transport := n.requests
+	if r.kind == kindRenewal {
+		transport = n.renewals
+	}
+	response, err := transport.RoundTrip(request)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.heard(n, response); err != nil {
+		response.Body.Close()
+		return nil, err
+	}
+	return response, nil
+}
+
+func (r *request) read(response *http.Response, timeout *time.Timer) error {
+	if r.kind == kindStream && response.StatusCode == http.StatusOK {
+		r.onLine(nil)
+		lines := bufio.NewScanner(response.Body)
+		for lines.Scan() {
+			timeout.Reset(r.kind.timeout())
+			r.onLine(lines.Bytes())
+		}
+		return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)
+	}
+	content, err := io.ReadAll(io.LimitReader(response.Body, answerBytesMax))
+	switch {
+	case err != nil:
+		return err
+	case response.StatusCode == http.StatusAccepted:
+		return errQueued
+	case response.StatusCode < 300 && r.answer == nil:
+		return nil
+	case response.StatusCode < 300:
+		return json.Unmarshal(content, r.answer)
+	}
+	refusal := new(Error)
+	if err := json.Unmarshal(content, refusal); err != nil {
+		return err
+	}
+	return refusal
+}
+
+// watch ends an attempt that waits for a lock if its node gives no sign of life. Otherwise the
+// client could have the lock for a long time without knowing it.
+func (c *cluster) watch(ctx context.Context, n *node, end context.CancelCauseFunc) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(signEvery):
+		}
+		if err := c.probe(n); err != nil {
+			end(err)
+			return
+		}
+	}
+}
+
+// probe fails if a node gives no sign of life.
+func (c *cluster) probe(n *node) error {
+	asked := now()
+	n.probing.Lock()
+	defer n.probing.Unlock()
+	c.mu.Lock()
+	hasAnswered := asked-n.answered < signEvery
+	c.mu.Unlock()
+	if hasAnswered {
+		return nil
+	}
+	if n.probed < asked {
+		err := c.attempt(context.Background(), n, &request{method: "GET", path: "/healthz"})
+		if _, isRefusal := err.(*Error); isRefusal {
+			err = nil
+		}
+		n.probed, n.probeResult = now(), err
+	}
+	return n.probeResult
+}

@@ -1,0 +1,185 @@
+package lockring
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	// The most sessions that the cluster renews with one request.
+	sessionsPerRequestMax = 8192
+	// The longest pause after a failure. A new leader is elected within a second.
+	renewalPauseMax = 250 * time.Millisecond
+)
+
+// A renewer renews the sessions of a client, so that nothing else that the client does delays that.
+//
+//   - When a session is due, one request renews it and all others that are due soon.
+//   - The request has a connection that no other request uses, and needs no turn.
+//   - If the answer is late, the next attempt begins on a new connection, at the next node. The
+//     first attempt continues, because its answer still counts from the time of its request.
+type renewer struct {
+	cluster *cluster
+
+	mu        sync.Mutex
+	schedules map[*session]*schedule
+	timer     *time.Timer   // starts the next round
+	wakes     time.Duration // when it does that
+	// Renewals stay at one node until it fails, also if the leader changes. That needs no new
+	// connection, which matters when the process has run out of descriptors.
+	node *node
+}
+
+type schedule struct {
+	ttl       time.Duration
+	renewed   time.Duration // when the last successful request was sent
+	joins     time.Duration // from then on, the session is renewed with another one that is due
+	due       time.Duration
+	hasFailed bool // since the last success
+}
+
+func (s *schedule) succeeded(sent time.Duration) {
+	s.renewed = max(s.renewed, sent)
+	s.joins, s.due, s.hasFailed = s.renewed+s.ttl/6, s.renewed+s.ttl/3, false
+}
+
+// retryAfter adds a pause, because some errors come back at once.
+func (s *schedule) retryAfter(failure time.Duration) {
+	s.joins, s.due = failure, failure+min(s.ttl/24, renewalPauseMax)
+}
+
+func newRenewer(c *cluster) *renewer {
+	return &renewer{cluster: c, schedules: make(map[*session]*schedule), wakes: forever}
+}
+
+// add renews a session that was opened with a request at this time, until it is lost or closed.
+func (r *renewer) add(s *session, sent time.Duration) {
+	plan := &schedule{ttl: s.ttl}
+	plan.succeeded(sent)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.schedules[s] = plan
+	r.wakeBy(plan.due)
+	context.AfterFunc(s.held, func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		delete(r.schedules, s)
+	})
+}
+
+// wakeBy starts a round at this time, or earlier. The caller holds the mutex.
+func (r *renewer) wakeBy(due time.Duration) {
+	if due >= r.wakes {
+		return
+	}
+	if r.timer != nil {
+		r.timer.Stop()
+	}
+	r.wakes, r.timer = due, time.AfterFunc(min(due-now(), checkEvery), r.round)
+}
+
+// round begins the requests that are due.
+func (r *renewer) round() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var sessions []*session
+	begun, isDue, within := now(), false, attemptTimeout
+	for s, plan := range r.schedules {
+		// A session that has lapsed stays lost, also if it still waits for its lock.
+		if s.check() != nil {
+			delete(r.schedules, s)
+		} else if plan.joins <= begun {
+			sessions = append(sessions, s)
+			isDue, within = isDue || plan.due <= begun, min(within, plan.ttl/6)
+		}
+	}
+	if isDue {
+		if r.node == nil {
+			r.node = r.cluster.pick()
+		}
+		for _, s := range sessions {
+			r.schedules[s].retryAfter(begun + within)
+		}
+		for chunk := range slices.Chunk(sessions, sessionsPerRequestMax) {
+			go r.attempt(r.node, chunk, within)
+		}
+	}
+	next := forever
+	for _, plan := range r.schedules {
+		next = min(next, plan.due)
+	}
+	r.wakes = forever
+	r.wakeBy(next)
+}
+
+// The answer for one session.
+type renewal struct {
+	Session     string
+	ExpiresInMS int64  `json:"expires_in_ms"`
+	Cause       string // why the session has ended
+	Leases      *int   // older nodes do not send it
+	Revoked     []struct {
+		Reason   string
+		EndsInMS int64 `json:"ends_in_ms"`
+	}
+}
+
+// attempt sends one request. It counts as failed if it is not answered within this time.
+func (r *renewer) attempt(n *node, sessions []*session, within time.Duration) {
+	ids, leases := make([]string, len(sessions)), make([]int, len(sessions))
+	for i, s := range sessions {
+		ids[i], leases[i] = s.id, s.leases()
+	}
+	var answer struct{ Sessions []renewal }
+	request := request{
+		kind: kindRenewal, method: "POST", path: "/v1/sessions/renew",
+		body: map[string]any{"sessions": ids}, answer: &answer,
+	}
+	begun := now()
+	late := time.AfterFunc(within, func() {
+		n.closeIdle()
+		for _, other := range r.cluster.nodes {
+			other.renewals.CloseIdleConnections()
+		}
+		r.failed(n, sessions, begun, errNoAnswer)
+	})
+	err := r.cluster.attempt(context.Background(), n, &request)
+	if isInTime := late.Stop(); err != nil {
+		if isInTime {
+			r.failed(n, sessions, begun, err)
+		}
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for i, s := range sessions[:min(len(sessions), len(answer.Sessions))] {
+		if plan := r.schedules[s]; plan != nil && answer.Sessions[i].Session == s.id {
+			s.renewed(request.sent, leases[i], answer.Sessions[i])
+			plan.succeeded(request.sent)
+		}
+	}
+}
+
+// failed schedules the next attempt after one that had begun at this time.
+func (r *renewer) failed(n *node, sessions []*session, begun time.Duration, err error) {
+	r.cluster.skip(n)
+	r.mu.Lock()
+	if r.node == n {
+		r.node = nil
+	}
+	failure, isNew := now(), false
+	for _, s := range sessions {
+		if plan := r.schedules[s]; plan != nil && plan.renewed <= begun {
+			isNew, plan.hasFailed = isNew || !plan.hasFailed, true
+			plan.retryAfter(failure)
+			r.wakeBy(plan.due)
+		}
+	}
+	r.mu.Unlock()
+	if isNew {
+		r.cluster.log().Warn("lockring: cannot renew locks, trying again",
+			"sessions", len(sessions), "node", n.url, "error", err)
+	}
+}

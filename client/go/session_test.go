@@ -1,0 +1,54 @@
+package lockring
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"testing"
+	"time"
+)
+
+// waitingSession returns a session that expires after this time.
+func waitingSession(t *testing.T, left time.Duration) *session {
+	s := newSession(nil, "", settings{}, now()+left)
+	t.Cleanup(func() { s.end(context.Canceled) })
+	return s
+}
+
+func renew(t *testing.T, s *session, leases int, text string) {
+	var answer renewal
+	if err := json.Unmarshal([]byte(text), &answer); err != nil {
+		t.Fatal(err)
+	}
+	s.renewed(now(), leases, answer)
+}
+
+func TestLostStaysLost(t *testing.T) {
+	s := waitingSession(t, time.Hour)
+	s.expires = now() // as after a pause of the process, before the timer has run
+	renew(t, s, 0, `{"expires_in_ms": 3600000}`)
+	if err := s.check(); err != errExpired {
+		t.Error(err)
+	}
+}
+
+func TestRevocationBeforeTheGrantIsKept(t *testing.T) {
+	s := waitingSession(t, time.Hour)
+	renew(t, s, 0, `{"expires_in_ms": 3600000, "revoked": [{"ends_in_ms": 60000}]}`)
+	s.granted(now(), grant{Leases: []lease{{"a", 1}}})
+	renew(t, s, 1, `{"expires_in_ms": 3600000, "leases": 1}`)
+	if left := s.limit - now(); left > time.Minute || s.revocation.Deadline.IsZero() {
+		t.Error(left, s.revocation)
+	}
+}
+
+func TestRenewalFromBeforeTheGrantBreaksNoLock(t *testing.T) {
+	s := waitingSession(t, time.Hour)
+	s.granted(now(), grant{Leases: []lease{{"a", 1}}})
+	if renew(t, s, 0, `{"expires_in_ms": 3600000, "leases": 0}`); s.check() != nil {
+		t.Error(s.check())
+	}
+	if renew(t, s, 1, `{"expires_in_ms": 3600000, "leases": 0}`); !errors.Is(s.check(), ErrLost) {
+		t.Error(s.check())
+	}
+}

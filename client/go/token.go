@@ -1,0 +1,58 @@
+package lockring
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"sync"
+)
+
+// A token is the access token of a client, or the file that has it.
+type token struct {
+	file string
+
+	mu   sync.Mutex
+	last string
+}
+
+func newToken(config Config) (*token, error) {
+	t := &token{file: config.TokenFile}
+	switch {
+	case config.Token != "" && t.file != "":
+		return nil, errors.New("set either Token or TokenFile, got both")
+	case config.Token != "":
+		return t, t.set(config.Token)
+	case t.file != "":
+		text, err := os.ReadFile(t.file)
+		if err = cmp.Or(err, t.set(string(text))); err != nil {
+			return nil, fmt.Errorf("token file %s: %w", t.file, err)
+		}
+	}
+	return t, nil
+}
+
+// get returns the token, or "" if there is none. While its file is being replaced, and is missing
+// or empty, this is the token from before.
+func (t *token) get() string {
+	if t.file != "" {
+		if text, err := os.ReadFile(t.file); err == nil {
+			_ = t.set(string(text))
+		}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.last
+}
+
+func (t *token) set(text string) error {
+	text = strings.TrimSpace(text)
+	if text == "" || strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		return errors.New("the token must be non-empty visible ASCII")
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.last = text
+	return nil
+}
