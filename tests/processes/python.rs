@@ -10,8 +10,10 @@ async fn tests_of_the_python_client_pass() {
     let cluster = three_nodes().await;
     let pids = cluster.ids().map(|id| cluster.pid(id).unwrap().to_string());
     let pids: Vec<String> = pids.collect();
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("client/python");
-    let tests = Command::new("python3")
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let directory = root.join("client/python");
+    // `tests/setup` has installed gevent and pytest there.
+    let tests = Command::new(root.join("target/tools/python/bin/python"))
         .args([
             "-B",
             "-m",
@@ -23,6 +25,7 @@ async fn tests_of_the_python_client_pass() {
         .current_dir(directory)
         .env("PYTHONPATH", "src")
         .env("LOCKRING_ENDPOINTS", cluster.endpoints().join(","))
+        .env("LOCKRING_PROGRAM", env!("CARGO_BIN_EXE_lockring"))
         .env("LOCKRING_PIDS", pids.join(","))
         .output()
         .unwrap();

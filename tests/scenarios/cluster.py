@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import re
+import selectors
 import signal
 import socket
 import subprocess
@@ -22,7 +23,7 @@ class Cluster:
     """Three nodes, and the programs that use them."""
 
     def __init__(self, directory, adapter):
-        self.directory = directory
+        self.directory = self.data = directory
         self.adapter = adapter
         self.programs = []
         self.locks = []  # all that were granted
@@ -33,7 +34,7 @@ class Cluster:
     def start_nodes(self, base_port):
         options = ["--json", "--exit-with-parent", f"--base-port={base_port}"]
         self.dev = subprocess.Popen(
-            [LOCKRING, "dev", *options, f"--data-dir={self.directory}"],
+            [LOCKRING, "dev", *options, f"--data-dir={self.data}"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=(self.directory / "dev.log").open("a"),
@@ -56,11 +57,26 @@ class Cluster:
             program.process.wait()
         self.stop_nodes()
 
-    def start_program(self, endpoints=None):
-        """Starts a program that uses the client under test."""
+    def start_program(self, endpoints=None, **variables):
+        """Starts a program that uses the client under test, with more environment variables."""
         endpoints = endpoints or [node["api"] for node in self.nodes]
-        self.programs.append(Program(self, endpoints))
+        self.programs.append(Program(self, endpoints, variables))
         return self.programs[-1]
+
+    def start_balancer(self, change=lambda data: data, **options):
+        """Starts a proxy between programs and the leader."""
+
+        def rewrite(data):
+            # Without tokens, a node refuses names that it does not know.
+            data = re.sub(rb"(?i)\nhost: \w+\.test", b"\nhost: localhost", change(data))
+            # Otherwise, a client could connect to the leader without the proxy.
+            return data.replace(b"lockring-leader", b"hidden-leader")
+
+        return Proxy(self.leader()["api"].split("//")[1], rewrite, **options)
+
+    def warnings(self):
+        """What the programs have written to standard error."""
+        return (self.directory / "programs.log").read_text()
 
     def check(self):
         """Checks that no two programs had a lock at the same time, and that all locks are free."""
@@ -70,15 +86,28 @@ class Cluster:
         for name in {lock.name for lock in self.locks}:
             until(lambda: not self.fences(name) and not self.waiting(name))
 
-    def get(self, path):
+    def get(self, path, content=None):
         """Sends a request to one node after the other, until one of them answers."""
-        nodes = itertools.cycle(self.nodes)
+        nodes, headers = itertools.cycle(self.nodes), {"content-type": "application/json"}
 
         def answer():
-            with urllib.request.urlopen(next(nodes)["api"] + path, timeout=2) as response:
+            request = urllib.request.Request(next(nodes)["api"] + path, content, headers)
+            with urllib.request.urlopen(request, timeout=2) as response:
                 return json.load(response)
 
         return until(answer)
+
+    def take_away(self, lock, how):
+        """Does what an operator would: `how` is `break` or `revoke`."""
+        body = {"reason": "maintenance", **({"deadline_ms": 0} if how == "revoke" else {})}
+        self.get(f"/v1/locks/{lock}/{how}", json.dumps(body).encode())
+
+    def create_anew(self):
+        """Replaces the cluster by an empty one with the same addresses."""
+        self.stop_nodes()
+        self.locks.clear()
+        self.data = self.directory / "anew"
+        self.start_nodes(base_port=self.nodes[0]["api"].split(":")[-1])
 
     def leader(self):
         leader = until(lambda: self.get("/v1/cluster")["leader"])
@@ -139,25 +168,41 @@ class Proxy:
     `change` gets the data, and returns what arrives, or nothing to close the connection.
     """
 
-    def __init__(self, target, change):
+    def __init__(self, target, change, host="127.0.0.1", tls=None):
         self.target = target.split(":")
         self.change = change
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
+        self.tls = tls
+        self.listener = socket.create_server((host, 0), backlog=1024)
+        self.port = self.listener.getsockname()[1]
+        self.address = f"{host}:{self.port}"
+        self.url = f"http://{self.address}"
+        self.known = set()
         threading.Thread(target=self.accept, daemon=True).start()
+
+    def forget(self):
+        """Drops all further data of the present connections, without closing them."""
+        self.known = set()
 
     def accept(self):
         while True:
             near, _ = self.listener.accept()
-            with suppress(OSError):
-                far = socket.create_connection(self.target)
-                for ends in ((near, far), (far, near)):
-                    threading.Thread(target=self.forward, args=ends, daemon=True).start()
+            threading.Thread(target=self.serve, args=(near,), daemon=True).start()
 
-    def forward(self, source, target):
-        with suppress(OSError):
-            while data := self.change(source.recv(65536)):
-                target.sendall(data)
-        for end in (source, target):
-            with suppress(OSError):
-                end.shutdown(socket.SHUT_RDWR)
+    def serve(self, near):
+        with suppress(OSError), near, socket.create_connection(self.target) as far:
+            for end in (near, far):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            near = self.tls.wrap_socket(near, server_side=True) if self.tls else near
+            self.known.add(far)
+            with near, selectors.PollSelector() as ends:
+                ends.register(near, selectors.EVENT_READ, far)
+                ends.register(far, selectors.EVENT_READ, near)
+                while all(self.forward(key, far) for key, _ in ends.select()):
+                    pass
+
+    def forward(self, source, far):
+        """Returns whether the connection goes on."""
+        data = source.fileobj.recv(65536)
+        if far in self.known and (data := self.change(data)):
+            source.data.sendall(data)
+        return data

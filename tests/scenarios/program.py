@@ -9,6 +9,8 @@ from contextlib import suppress
 
 # Seconds within which a client or the cluster must react. It usually takes less than one.
 SOON = 30
+# No scenario lasts as long. So a lock with this TTL is only free if its client has released it.
+LONG_TTL = 600_000
 
 
 def until(is_true):
@@ -25,13 +27,14 @@ def until(is_true):
 class Program:
     """A process that runs commands with the client under test, see README.md."""
 
-    def __init__(self, cluster, endpoints):
+    def __init__(self, cluster, endpoints, variables):
         self.cluster = cluster
         self.commands = 0
         self.answers = {}
         self.changed = threading.Condition()
         self.process = subprocess.Popen(
-            cluster.adapter,
+            # The usual limit. Node.js would raise it if it were only the soft one.
+            ["prlimit", "--nofile=1024", *cluster.adapter],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=(cluster.directory / "programs.log").open("a"),
@@ -39,6 +42,7 @@ class Program:
                 **os.environ,
                 "LOCKRING_ENDPOINTS": ",".join(endpoints),
                 "LOCKRING_LIFE_DIR": str(cluster.directory / "life"),
+                **{name: str(value) for name, value in variables.items()},
             },
             text=True,
         )
@@ -48,8 +52,9 @@ class Program:
         for line in self.process.stdout:
             answer = json.loads(line)
             with self.changed:
-                # Only the report of a loss has no `id`.
-                self.answers[answer.get("id") or ("lost", answer["lost"])] = answer
+                # Only the reports of a loss and of a revocation have no `id`.
+                kind = "lost" if "lost" in answer else "revoked"
+                self.answers[answer.get("id") or (kind, answer[kind])] = answer
                 self.changed.notify_all()
 
     def send(self, action, **arguments):
@@ -61,11 +66,17 @@ class Program:
         return self.commands
 
     def answer(self, command):
-        """Waits for the answer to a command."""
+        """Waits for the answer to a command, for as long as the program answers others."""
         with self.changed:
-            self.changed.wait_for(lambda: command in self.answers, SOON)
-        assert command in self.answers, f"the program has not answered the command {command}"
+            while command not in self.answers:
+                assert self.changed.wait(SOON), f"the program has not answered {command}"
         return self.answers[command]
+
+    def run(self, action, **arguments):
+        """Sends a command that must succeed, and returns its answer."""
+        answer = self.answer(self.send(action, **arguments))
+        assert "error" not in answer, answer
+        return answer
 
     def request(self, name, action="lock", **settings):
         """Requests a lock, without waiting for it."""
@@ -119,20 +130,23 @@ class Lock:
         cluster.locks.append(self)
         return self
 
-    def send(self, action):
+    def send(self, action, **arguments):
         """Sends a command for this lock, and returns its id."""
-        self.is_given_up |= action in ("release", "drop")
-        return self.program.send(action, of=self.id)
+        self.is_given_up |= action in ("release", "drop", "complete")
+        return self.program.send(action, of=self.id, **arguments)
 
-    def run(self, action):
+    def run(self, action, **arguments):
         """Sends a command for this lock, and waits for the answer."""
-        return self.program.answer(self.send(action))
+        return self.program.answer(self.send(action, **arguments))
 
     def release(self):
         answer = self.run("release")
         assert "error" not in answer, answer
 
+    def is_valid(self):
+        return self.run("state")["valid"]
+
     def wait_for_loss(self):
         """Waits until the client reports that the lock is lost."""
         self.program.answer(("lost", self.id))
-        assert not self.run("state")["valid"]
+        assert not self.is_valid()

@@ -13,7 +13,9 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import features
 import scenarios
+import surroundings
 from cluster import LOCKRING, ROOT, Cluster
 
 EXAMPLES = """examples:
@@ -41,9 +43,12 @@ BUILDS = {
 }
 SCENARIOS = {
     name: scenario
-    for name, scenario in vars(scenarios).items()
-    if inspect.isfunction(scenario) and scenario.__module__ == "scenarios" and name[0] != "_"
+    for module in (scenarios, surroundings, features)
+    for name, scenario in inspect.getmembers(module, inspect.isfunction)
+    if scenario.__module__ == module.__name__ and name[0] != "_"
 }
+# These take a whole machine.
+HEAVY = {"many_locks_are_held"}
 
 
 def passes(client, scenario):
@@ -89,7 +94,9 @@ def main():
     runs = [(client, name) for client in options.clients for name in options.only or SCENARIOS]
     # The scenarios wait most of the time.
     with ThreadPoolExecutor(4) as pool:
-        results = list(pool.map(lambda run: passes(*run), runs))
+        light = [run for run in runs if run[1] not in HEAVY]
+        results = list(pool.map(lambda run: passes(*run), light))
+    results += [passes(*run) for run in runs if run[1] in HEAVY]
     sys.exit(not all(results))
 
 

@@ -7,13 +7,11 @@ the same time, and at the end, all locks are soon free, see `Lock.granted` and `
 import os
 import shutil
 import signal
+import subprocess
 import time
 
-from cluster import Proxy
-from program import SOON, until
-
-# No scenario lasts as long. So a lock with this TTL is only free if its client has released it.
-LONG_TTL = 600_000
+from cluster import LOCKRING
+from program import LONG_TTL, SOON, until
 
 
 def leader_is_killed(cluster):
@@ -39,7 +37,7 @@ def _leader_fails(cluster, fault):
     last_lock = third.wait_for("a", ttl_ms=10_000)
     with fault(cluster.leader()):
         time.sleep(12)  # longer than the TTL
-        assert lock.run("state")["valid"]
+        assert lock.is_valid()
         assert not next_lock.is_answered()
         lock.release()
         next_lock.granted()
@@ -50,33 +48,44 @@ def _leader_fails(cluster, fault):
 
 def grant_is_lost(cluster):
     """A client that does not get the answer to its request acquires the lock once."""
-    lock = _start_behind_proxy(cluster, lost_grants=1).lock("a", ttl_ms=LONG_TTL)
+    lock = _start_behind_proxy(cluster, lost_grants=[1]).lock("a", ttl_ms=LONG_TTL)
     assert cluster.fences("a") == [lock.fence]
     lock.release()
 
 
 def grant_is_lost_before_cancellation(cluster):
     """A cancelled request releases the lock that it was granted without knowing it."""
-    lock = _start_behind_proxy(cluster, lost_grants=1_000).request("a", ttl_ms=LONG_TTL)
+    lock = _start_behind_proxy(cluster, lost_grants=[1] * 1_000).request("a", ttl_ms=LONG_TTL)
     until(lambda: cluster.fences("a"))
     lock.run("cancel")
     assert "cancelled" in lock.answer()
     until(lambda: not cluster.fences("a"))
 
 
+def grant_is_lost_and_taken_away(cluster):
+    """A client that repeats its request does not get a lease that has ended meanwhile."""
+    for how in ("revoke", "break"):
+        lost_grants = [1] * 1_000
+        lock = _start_behind_proxy(cluster, lost_grants).request("a", ttl_ms=3_000)
+        until(lambda: cluster.fences("a"))
+        successor = cluster.start_program().wait_for("a")
+        cluster.take_away("a", how)
+        successor.granted()
+        lost_grants.clear()
+        until(lambda: cluster.waiting("a") or lock.is_answered())
+        assert not lock.is_answered(), lock.answer()
+        successor.release()
+        lock.granted().release()
+
+
 def _start_behind_proxy(cluster, lost_grants):
-    """Starts a program that does not get the answers to its first successful requests."""
-    lost = []
+    """Starts a program that does not get the answer to a grant, once for each item of the list."""
 
     def change(data):
-        if b'"fence"' in data and len(lost) < lost_grants:
-            lost.append(data)
-            return b""
-        # Otherwise, the client could connect to the leader without the proxy.
-        return data.replace(b"lockring-leader", b"hidden-leader")
+        is_grant = b'"fence"' in data and b'"replayed"' in data
+        return b"" if is_grant and lost_grants and lost_grants.pop() else data
 
-    proxy = Proxy(cluster.nodes[0]["api"].split("//")[1], change)
-    return cluster.start_program([f"http://{proxy.address}"])
+    return cluster.start_program([cluster.start_balancer(change).url])
 
 
 def outage_during_wait(cluster):
@@ -98,6 +107,7 @@ def outage_while_held(cluster):
     with cluster.outage():
         lock.wait_for_loss()
     cluster.start_program().lock("a").release()
+    assert "renew" in cluster.warnings() and "lost" in cluster.warnings()
     assert "error" in lock.run("release")
 
 
@@ -183,13 +193,12 @@ def worker_ends(cluster):
     """A fork or a worker can use locks, and its end does not affect those of the program."""
     program = cluster.start_program()
     lock = program.lock("a", ttl_ms=LONG_TTL)
-    answer = program.answer(program.send("worker", name="b"))
-    assert "error" not in answer, answer
+    program.run("worker", name="b")
     # A new program reports those that seem to be dead.
     next_lock = cluster.start_program().lock("b")
     assert next_lock.fence > lock.fence + 1, "the worker has not got its lock"
     next_lock.release()
-    assert cluster.fences("a") == [lock.fence] and lock.run("state")["valid"]
+    assert cluster.fences("a") == [lock.fence] and lock.is_valid()
     lock.release()
 
 
@@ -223,9 +232,32 @@ def life_files_are_forged(cluster):
     shutil.copy(real, copy)
     os.mkfifo(fifo)
     path.touch()
-    session = real.read_text().split()[0]
-    path.write_text(f"{session}?x= {path.stat().st_dev} {path.stat().st_ino}")
+    session = real.read_text().split()[2]
+    path.write_text(f"{path.stat().st_dev} {path.stat().st_ino}\n{session}?x=\n")
     # A new program looks for dead processes.
     cluster.start_program().lock("b").release()
     assert cluster.fences("a") == [lock.fence]
     lock.release()
+
+
+def witness_sees_no_death(cluster):
+    """With a witness on the machine, releases are not recorded as deaths."""
+    variables = {**os.environ, "LOCKRING_LIFE_DIR": str(cluster.directory / "life")}
+    command = [LOCKRING, "witness", "--endpoints", cluster.leader()["api"]]
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen(command, env=variables, **output) as witness:
+        try:
+            witness.stdout.readline()
+            program = cluster.start_program()
+            for _ in range(50):
+                program.lock("a").release()
+            program.process.stdin.close()
+            program.process.wait(SOON)
+            assert "died" not in str(cluster.get("/v1/locks/a/history?limit=1000"))
+            holder = cluster.start_program()
+            for name in "bc":
+                holder.lock(name, ttl_ms=LONG_TTL)
+            holder.process.kill()
+            cluster.check()
+        finally:
+            witness.kill()

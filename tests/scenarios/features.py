@@ -1,0 +1,191 @@
+"""The features that all clients have, see the table in `docs/clients`."""
+
+import os
+import re
+import signal
+import ssl
+import subprocess
+import time
+
+from program import LONG_TTL, until
+
+
+def tasks_share_a_lock(cluster):
+    """The threads or tasks of a program exclude each other."""
+    assert cluster.start_program().run("count", name="a", tasks=8, rounds=5)["overlaps"] == 0
+    assert not cluster.fences("a")
+
+
+def several_locks_are_acquired(cluster):
+    """A program gets all of several locks or none, and waits in the order of their bytes."""
+    first, second = cluster.start_program(), cluster.start_program()
+    lock = first.lock("b", ttl_ms=LONG_TTL)
+    assert "held" in second.request("c", others=["a", "b"], wait_ms=0, ttl_ms=LONG_TTL).answer()
+    until(lambda: not cluster.fences("a"))
+    wait = second.request("c", others=["b", "a"], ttl_ms=3_000)
+    until(lambda: cluster.waiting("b"))
+    assert cluster.fences("a") and not cluster.fences("c")
+    lock.release()
+    assert [wait.granted().fence] == cluster.fences("c") and cluster.fences("b")
+    cluster.take_away("a", "break")
+    wait.wait_for_loss()
+    wait.run("release")
+    until(lambda: not cluster.fences("b"))
+    # In UTF-16, these two have the opposite order.
+    lock = first.request("\U0001f512", ttl_ms=LONG_TTL)
+    lock.answer()
+    second.request("\U0001f512", others=["\uff01"])
+    until(lambda: cluster.fences("%EF%BC%81"))
+
+
+def lock_has_a_delay(cluster):
+    """A lock with a delay stays closed after a loss, but not after a release."""
+    holder, other = cluster.start_program(), cluster.start_program()
+    holder.lock("a", lock_delay_ms=60_000).release()
+    other.lock("a", wait_ms=0).release()
+    lock = holder.lock("a", ttl_ms=2_000, lock_delay_ms=60_000)
+    with cluster.outage():
+        lock.wait_for_loss()
+        release = lock.send("release")
+    assert "error" in holder.answer(release)
+    until(lambda: not cluster.fences("a"))
+    assert "held" in other.request("a", wait_ms=0).answer()
+
+
+def hold_time_is_limited(cluster):
+    """A holder stops before its maximum hold time is over. Its wait is not a part of that time."""
+    first, second = cluster.start_program(), cluster.start_program()
+    lock = first.lock("a", ttl_ms=LONG_TTL, max_hold_ms=5_000)
+    next_lock = second.wait_for("a", ttl_ms=LONG_TTL, max_hold_ms=4_000)
+    assert next_lock.granted().is_valid()
+    lock.wait_for_loss()
+    cluster.start_program().lock("a").release()
+    next_lock.wait_for_loss()
+
+
+def job_runs_once(cluster):
+    """A job that is completed does not run again in its period, unlike one that has failed."""
+    program = cluster.start_program()
+    program.lock("a").release()
+    assert "error" not in program.lock("a", wait_ms=0).run("complete", period_ms=LONG_TTL)
+    assert "held" in program.request("a", wait_ms=0).answer()
+
+
+def leader_is_observed(cluster):
+    """An observer learns of each leader, also after the failure of a node."""
+    first, second, observer = (cluster.start_program() for _ in range(3))
+    leadership = first.lock("e", action="campaign", value="one")
+    observer.run("observe", name="e", value="one")
+    candidate = second.wait_for("e", action="campaign", value="two")
+    change = observer.send("observe", name="e", value="two")
+    cluster.kill(cluster.leader())
+    leadership.release()
+    candidate.granted()
+    assert "error" not in observer.answer(change)
+    candidate.release()
+    observer.run("observe", name="e", value="")
+
+
+def lock_is_taken_away(cluster):
+    """A holder learns that an operator has revoked or broken its lock, and keeps its others."""
+    program = cluster.start_program()
+    revoked, broken, kept = (program.lock(name, ttl_ms=6_000) for name in "abc")
+    cluster.take_away("a", "revoke")
+    cluster.take_away("b", "break")
+    assert program.answer(("revoked", revoked.id))["reason"] == "maintenance"
+    cluster.start_program().lock("a").release()
+    revoked.wait_for_loss()
+    broken.wait_for_loss()
+    assert kept.is_valid()
+    kept.release()
+
+
+def each_lock_has_its_ttl(cluster):
+    """The locks of a program that has stopped expire each after its own TTL."""
+    program = cluster.start_program()
+    long, _ = program.lock("a", ttl_ms=LONG_TTL), program.lock("b", ttl_ms=2_000)
+    program.process.send_signal(signal.SIGSTOP)
+    until(lambda: not cluster.fences("b"))
+    program.process.send_signal(signal.SIGCONT)
+    assert long.is_valid()
+    long.release()
+
+
+def client_is_closed(cluster):
+    """Closing a client releases its locks, tells their holders, and ends its waits."""
+    holder, program = cluster.start_program(), cluster.start_program()
+    other = holder.lock("a", ttl_ms=LONG_TTL)
+    wait, lock = program.wait_for("a", ttl_ms=LONG_TTL), program.lock("b", ttl_ms=LONG_TTL)
+    program.run("close")
+    assert not cluster.waiting("a") and not cluster.fences("b")
+    assert "error" in wait.answer() and not lock.is_valid()
+    other.release()
+
+
+def owner_is_host_and_process(cluster):
+    """By default, others see which process has a lock."""
+    program = cluster.start_program()
+    lock = program.lock("a")
+    (holder,) = cluster.get("/v1/locks/a")["holders"]
+    assert holder["owner"] == f"{os.uname().nodename}/{program.process.pid}", holder
+    lock.release()
+
+
+def endpoint_has_a_path(cluster):
+    """A client reaches the nodes through a proxy that serves them below a path."""
+
+    def remove_path(data):
+        is_request = re.match(rb"(GET|POST|PUT|DELETE) ", data)
+        if is_request and not data.startswith(b"/lock/ring/", is_request.end()):
+            return b""
+        return data.replace(b" /lock/ring/", b" /")
+
+    program = cluster.start_program([f"{cluster.start_balancer(remove_path).url}/lock/ring/"])
+    lock = program.lock("a", action="campaign", value="one", ttl_ms=3_000)
+    program.run("observe", name="a", value="one")
+    time.sleep(4)
+    assert lock.is_valid()
+    lock.release()
+
+
+def token_is_replaced(cluster):
+    """A holder keeps its lock when its token file is replaced, and the old token stops working."""
+    file, valid = cluster.directory / "token", [b"first"]
+    file.write_text("first\n")
+
+    def check_token(data):
+        is_request = re.match(rb"(GET|POST|DELETE) /v1/", data)
+        return b"" if is_request and b"Bearer " + valid[0] + b"\r\n" not in data else data
+
+    balancer = cluster.start_balancer(check_token)
+    program = cluster.start_program([balancer.url], LOCKRING_TOKEN_FILE=file)
+    lock = program.lock("a", ttl_ms=4_000)
+    # The file is not replaced in one step.
+    file.write_text("")
+    program.lock("b").release()
+    file.write_text("second\n")
+    valid[0] = b"second"
+    time.sleep(6)
+    assert lock.is_valid()
+    lock.release()
+
+
+def client_has_a_certificate(cluster):
+    """A client proves who it is with a certificate."""
+    files = {name: cluster.directory / name for name in ("AUTHORITY", "CERTIFICATE", "KEY")}
+    authority, certificate, key = files.values()
+    create = ["openssl", "req", "-x509", "-nodes", "-newkey", "rsa:2048"]
+    for options in (
+        ["-subj", "/CN=authority", "-keyout", f"{authority}.key", "-out", authority]
+        + ["-addext", "keyUsage=keyCertSign"],
+        ["-subj", "/CN=test", "-keyout", key, "-out", certificate]
+        + ["-CA", authority, "-CAkey", f"{authority}.key"]
+        + ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"],
+    ):
+        subprocess.run([*create, *options], check=True, capture_output=True)
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority)
+    tls.verify_mode = ssl.CERT_REQUIRED
+    tls.load_cert_chain(certificate, key)
+    variables = {f"LOCKRING_{name}": path for name, path in files.items()}
+    balancer = cluster.start_balancer(tls=tls)
+    cluster.start_program([f"https://{balancer.address}"], **variables).lock("a").release()

@@ -1,0 +1,120 @@
+"""A live holder keeps its lock: behind a load balancer, with slow DNS, and in a busy program."""
+
+import socket
+import subprocess
+import time
+from pathlib import Path
+
+from program import LONG_TTL, until
+
+
+def connections_are_forgotten(cluster):
+    """A holder keeps its lock when a load balancer forgets its connections without closing them."""
+    balancer = cluster.start_balancer()
+    program = cluster.start_program([balancer.url])
+    # These leave idle connections.
+    for lock in [program.request(f"short-{n}") for n in range(20)]:
+        lock.granted().release()
+    lock = program.lock("a", ttl_ms=6_000)
+    for _ in range(2):
+        # There is a connection for renewals, too.
+        time.sleep(3)
+        balancer.forget()
+        time.sleep(7)
+        assert lock.is_valid()
+    program.lock("b").release()
+    lock.release()
+
+
+def answers_are_late(cluster):
+    """A holder keeps its lock while each renewal takes longer than the client waits for it."""
+
+    def delay(data):
+        time.sleep(1.5 if b"/renew " in data else 0)
+        return data
+
+    lock = cluster.start_program([cluster.start_balancer(delay).url]).lock("a", ttl_ms=6_000)
+    time.sleep(14)
+    assert lock.is_valid()
+    lock.release()
+
+
+def program_blocks(cluster):
+    """A holder keeps its lock while it works in blocking steps of a fifth of the TTL."""
+    program = cluster.start_program()
+    lock = program.lock("a", ttl_ms=10_000)
+    program.run("block", ms=2_000, steps=12)
+    assert lock.is_valid()
+    lock.release()
+
+
+def name_server_is_slow(cluster):
+    """A client works if each lookup of a name takes longer than it waits for a connection."""
+    _hold_through(cluster, f"http://slow.test:{cluster.start_balancer().port}")
+
+
+def first_address_is_dead(cluster):
+    """A client works if the first address of a name does not answer."""
+    port = cluster.start_balancer(host="127.0.0.2").port
+    # When its queue is full, the kernel drops requests for further connections.
+    with socket.create_server(("127.0.0.1", port), backlog=0) as dead:
+        with socket.create_connection(dead.getsockname()):
+            _hold_through(cluster, f"http://two.test:{port}")
+
+
+def _hold_through(cluster, endpoint):
+    library, source = cluster.directory / "resolver.so", Path(__file__).with_name("resolver.c")
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+    program = cluster.start_program([endpoint], LD_PRELOAD=library, GODEBUG="netdns=cgo")
+    lock = program.lock("a", ttl_ms=4_000, wait_ms=0)
+    time.sleep(6)
+    assert lock.is_valid()
+    lock.release()
+
+
+def cluster_is_created_anew(cluster):
+    """A client returns an error instead of waiting for a cluster that no longer exists."""
+    program = cluster.start_program()
+    program.lock("a").release()
+    cluster.create_anew()
+    for action in ("lock", "campaign"):
+        assert "cluster" in program.request("a", action=action).answer()["error"]
+
+
+def many_locks_are_held(cluster):
+    """A program with 1,024 descriptors requests 10,000 locks at once, and holds them for a minute."""
+    renewals = []
+
+    def count(data):
+        renewals.extend([time.monotonic()] * data.count(b"/renew HTTP/"))
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(count).url])
+    locks = [program.lock("earlier")] + [program.request(f"many/{n}") for n in range(10_000)]
+    for lock in locks:
+        assert "fence" in lock.answer(), lock.answer()
+    renewals.clear()
+    time.sleep(60)
+    # A round takes a third of the TTL, which is 10 s.
+    for begin in renewals:
+        assert sum(begin <= at < begin + 10 / 3 for at in renewals) <= 10, renewals
+    states = [lock.send("state") for lock in locks]
+    assert all(program.answer(state)["valid"] for state in states)
+    program.process.stdin.close()
+    assert program.process.wait(300) == 0
+    until(lambda: not cluster.get("/v1/locks?limit=1")["locks"])
+
+
+def many_requests_wait(cluster):
+    """A holder keeps its lock while more requests wait than its program has descriptors."""
+    busy = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
+    program = cluster.start_program()
+    lock = program.lock("a")
+    waits = [program.request("busy", shared=True, ttl_ms=LONG_TTL) for _ in range(1_100)]
+    time.sleep(12)
+    assert lock.is_valid()
+    lock.release()
+    busy.release()
+    for wait in waits:
+        assert "fence" in wait.answer(), wait.answer()
+    program.process.stdin.close()
