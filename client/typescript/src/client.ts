@@ -1,56 +1,36 @@
-/** The client: waits for locks, also if its sessions are lost in the meantime. */
+/** The client. */
 
-import { setMaxListeners } from "node:events";
-import os from "node:os";
-import { setTimeout as sleep } from "node:timers/promises";
-
+import { Acquisition } from "./acquisition.js";
 import { Cluster, TIMEOUT_MS } from "./cluster.js";
-import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
-import { findDead } from "./life.js";
+import { ClientClosedError } from "./errors.js";
+import { Life } from "./life.js";
 import { Lock } from "./lock.js";
-import { isGone, lockPath, Session, type Opened } from "./session.js";
+import { type Holder, observe, readHolders } from "./observer.js";
+import type { ClientOptions, LockOptions } from "./options.js";
+import { Renewer } from "./renewer.js";
+import type { Context } from "./session.js";
+import { tokenSource } from "./token.js";
 
-const OWNER = `${os.hostname()}/${process.pid}`;
+const emitWarning = (message: string): void => process.emitWarning(message, "LockringWarning");
 
-export interface ClientOptions {
-  /** The access token, if the cluster requires one. White space around it is ignored. */
-  token?: string;
-  /** The CA certificate of the nodes (PEM), for https:// endpoints. */
-  ca?: string | Buffer;
-}
-
-export interface LockOptions {
-  /** How long to wait for the lock. 0: do not wait. Default: without a limit. */
-  waitMs?: number;
-  /** Cancels the wait. It has no effect on a lock that was acquired. */
-  signal?: AbortSignal;
-  /** Who can hold the lock at the same time. Each holder takes some `permits` `of` all. */
-  mode?: "exclusive" | "shared" | { permits: number; of: number };
-  /** How long others wait for the lock if this machine dies. Default: 10 s. */
-  ttlMs?: number;
-  /** Shown to others. Default: the host name and the process id. */
-  owner?: string;
-  /** A text that is shown to others, such as the address of a leader. */
-  value?: string;
-}
-
-/** A holder of a lock. */
-export interface Holder {
-  owner: string;
-  value: string | null;
-  fence: number;
-}
-
-/** Connects to a cluster. One client is enough for a program. */
+/** Connects to a cluster. One client is enough for a process or a worker thread. */
 export class Client {
-  readonly #cluster: Cluster;
-  readonly #sessions = new Set<Session>();
-  #deathsReported?: Promise<void>;
+  readonly #context: Context;
+  readonly #closed = new AbortController();
 
-  /** `endpoints` are the API addresses of the nodes, in an array or separated by commas. */
+  /**
+   * `endpoints` are the API addresses of the nodes, in an array or separated by commas. An address
+   * can have a path, such as `https://gateway/lockring`.
+   */
   constructor(endpoints: string | string[] = "http://127.0.0.1:7420", options: ClientOptions = {}) {
+    const { ca, cert, key, onWarning = emitWarning } = options;
     const urls = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
-    this.#cluster = new Cluster(urls, options.token, options.ca);
+    const token = tokenSource(options.token, options.tokenFile);
+    const cluster = new Cluster(urls, token, { ca, cert, key }, this.#closed.signal);
+    // An exception of the program's function must not interrupt a renewal.
+    const warn = (message: string): void => queueMicrotask(() => onWarning(message));
+    const renewer = new Renewer(cluster, warn);
+    this.#context = { cluster, renewer, life: new Life(cluster), sessions: new Set(), warn };
   }
 
   /**
@@ -58,10 +38,18 @@ export class Client {
    *
    * Throws a `LockTimeoutError` if the lock is not free in time, and the reason of `signal` if that
    * aborts. If no node answers for 10 s at the start, this throws an `UnavailableError`. A later
-   * outage does not end the wait.
+   * outage does not end the wait, but a `ClusterChangedError` does.
    */
   lock(name: string, options: LockOptions = {}): Promise<Lock> {
-    return this.#acquire(name, options, TIMEOUT_MS);
+    return this.#acquire([name], options, TIMEOUT_MS);
+  }
+
+  /**
+   * As `lock`, for up to 128 locks, which are released and lost together. Callers that name the
+   * same locks in another order do not wait for each other for ever.
+   */
+  lockAll(names: readonly string[], options: Omit<LockOptions, "value"> = {}): Promise<Lock> {
+    return this.#acquire(names, options, TIMEOUT_MS);
   }
 
   /**
@@ -69,63 +57,46 @@ export class Client {
    * `lock`, but an outage at the start does not end the wait either.
    */
   campaign(election: string, options: LockOptions = {}): Promise<Lock> {
-    return this.#acquire(election, options, Math.max(options.waitMs ?? Infinity, TIMEOUT_MS));
+    return this.#acquire([election], options, Math.max(options.waitMs ?? Infinity, TIMEOUT_MS));
+  }
+
+  /**
+   * Yields the leader of an election, or `null` if it has none: at once, and after each change. A
+   * leader that is replaced quickly can be skipped. An outage does not end the loop.
+   *
+   * Throws the reason of `signal` if that aborts.
+   */
+  observe(
+    election: string,
+    options: { signal?: AbortSignal } = {},
+  ): AsyncGenerator<Holder | null, void> {
+    return observe(this.#context.cluster, election, options.signal);
   }
 
   /** The current holders of a lock, such as the leader of an election. */
-  async holders(name: string): Promise<Holder[]> {
-    const call = { method: "GET", path: lockPath(name) } as const;
-    const { body } = await this.#cluster.call<{ holders: Holder[] }>(call);
-    return body.holders;
+  holders(name: string): Promise<Holder[]> {
+    return readHolders(this.#context.cluster, name);
   }
 
-  /** Ends all waits, and releases all locks. Call this before `process.exit()`. */
+  /**
+   * Releases all locks. Waits and later calls throw a `ClientClosedError`. Call this before
+   * `process.exit()`.
+   */
   async close(): Promise<void> {
-    this.#cluster.close();
-    const reason = new LockringError("the client is closed");
-    await Promise.all([...this.#sessions].map((session) => session.abandon(reason)));
+    const { cluster, life, sessions } = this.#context;
+    const reason = new ClientClosedError("the client is closed");
+    this.#closed.abort(reason);
+    await Promise.all([...sessions].map((session) => session.abandon(reason)));
+    await life.deleteIfUnused();
+    for (const node of cluster.nodes) node.closeIdle();
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.close();
   }
 
-  /** `timeoutMs` is how long to search for a node that answers at the start. */
-  async #acquire(name: string, options: LockOptions, timeoutMs: number): Promise<Lock> {
-    const { waitMs = Infinity, ttlMs = 10_000, owner = OWNER, mode, value, signal } = options;
-    const endsAt = performance.now() + waitMs;
-    // Many waits can share a signal, such as that of a shutdown.
-    if (signal) setMaxListeners(0, signal);
-    const body = (): object => ({ ttl_ms: ttlMs, owner });
-    const open = { method: "POST", path: "/v1/sessions", body, once: true, signal } as const;
-    for (;;) {
-      const opened = await this.#cluster.call<Opened>({ ...open, timeoutMs });
-      const session = new Session(this.#cluster, this.#sessions, name, opened);
-      // A program that starts again after a crash gets its own old locks.
-      await (this.#deathsReported ??= this.#reportDeaths());
-      try {
-        return new Lock(await session.acquire({ mode, value }, endsAt, signal), session);
-      } catch (error) {
-        // A session that only waits has nothing to lose, so another one can continue.
-        const isLate = error instanceof LockTimeoutError || error instanceof UnavailableError;
-        const canContinue = isLate ? performance.now() < endsAt : error instanceof LockLostError;
-        if (!canContinue) throw error;
-      }
-      timeoutMs = Math.max(endsAt - performance.now(), TIMEOUT_MS);
-    }
-  }
-
-  /** Ends the sessions of dead processes on this machine. Waits for that for at most a second. */
-  async #reportDeaths(): Promise<void> {
-    const report = async (session: string): Promise<void> => {
-      const path = `/v1/sessions/${session}?died=true`;
-      await this.#cluster.call({ method: "DELETE", path, background: true }).catch((error) => {
-        if (!isGone(error)) throw error;
-      });
-    };
-    const reported = findDead(this.#cluster.number, report).catch(() => undefined);
-    const late = new AbortController();
-    await Promise.race([reported, sleep(1_000, undefined, { signal: late.signal })]);
-    late.abort();
+  async #acquire(names: readonly string[], options: LockOptions, timeoutMs: number): Promise<Lock> {
+    const [first] = names;
+    return new Lock(first, await new Acquisition(this.#context, names, options).run(timeoutMs));
   }
 }

@@ -3,18 +3,23 @@
  *
  * Every node serves every request. If one does not answer, the request is repeated at the next one,
  * with the same `Idempotency-Key`, so that it takes effect once.
+ *
+ * Requests take turns, unless they wait for a lock. So a burst of them needs few descriptors, and
+ * leaves time for renewals.
  */
 
 import { randomUUID } from "node:crypto";
-import http from "node:http";
-import { setTimeout as sleep } from "node:timers/promises";
+import type { SecureContextOptions } from "node:tls";
 
-import { LockringError, RefusedError, UnavailableError } from "./errors.js";
-import { Node, type Request, type Response, Timeout } from "./node.js";
+import { keepAlive } from "./clock.js";
+import { Timeout } from "./connector.js";
+import { ClusterChangedError, RefusedError, UnavailableError } from "./errors.js";
+import { ATTEMPT_MS, Node, type Request, type Response } from "./node.js";
+import { pause, type Signals, throwIfAborted, Turns } from "./waiting.js";
 
-/** How long a request is repeated, and how long one node can take to answer. */
+/** How long a request is repeated. */
 export const TIMEOUT_MS = 10_000;
-const ATTEMPT_MS = 3_000;
+export const TURNS = 32;
 /** A node answers a request that waits for a lock after this time, even if the lock is held. */
 const WAIT_MS_PER_ATTEMPT = 25_000;
 /** The pauses before a failed request is repeated, and before one that still waits is repeated. */
@@ -22,40 +27,57 @@ const PAUSE_MS_MIN = 20;
 const PAUSE_MS_MAX = 1_000;
 const PAUSE_MS_QUEUED = 50;
 
-export interface Call extends Omit<Request, "headers" | "content"> {
+export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "signals"> {
   /** Returns the body. This is called again if the request is sent as a new one. */
   body?: () => object;
   /** Whether the request must take effect only once. */
   once?: boolean;
   /** How long the request is repeated, in addition to `waitMs`. */
   timeoutMs?: number;
+  /** Whether the process can exit before the response has arrived. */
+  background?: boolean;
+  /** Requests that free locks have their own turns, and continue after the client is closed. */
+  frees?: boolean;
 }
 
 export interface Answer<Body> {
+  status: number;
   body: Body;
   /** When the request was sent, by `bootTime`. */
   sentAt: number;
 }
 
+/** A node belongs to another cluster than the one before. */
+class Foreign extends Error {}
+
 export class Cluster {
-  readonly #nodes: Node[];
-  readonly #headers: http.OutgoingHttpHeaders = { "content-type": "application/json" };
+  readonly nodes: Node[];
   /** The node that gets the next request: the leader, if it is known. */
-  #preferred: Node;
+  preferred: Node;
+  /** The number of calls that wait for a lock. Each has a connection. */
+  waits = 0;
+  readonly #token: () => string | undefined;
+  readonly #turns = new Turns(TURNS);
+  readonly #turnsToFree = new Turns(TURNS);
   /** The newest revision that a response has shown. It rises with each change in the cluster. */
   #revision = 0;
   /** The number and the newest generation of the cluster that has answered first. */
   #identity?: { number: string; generation: number };
-  #isClosed = false;
+  /** When the cluster has last served a request, by `performance.now()`. */
+  #answeredAt = 0;
 
-  constructor(endpoints: string[], token?: string, ca?: string | Buffer) {
-    this.#nodes = endpoints.map((endpoint) => new Node(endpoint.trim(), ca));
-    this.#preferred = this.#nodes[0];
-    if (token !== undefined) {
-      const authorization = `Bearer ${token.trim()}`;
-      http.validateHeaderValue("authorization", authorization);
-      this.#headers.authorization = authorization;
-    }
+  /** `closed` aborts when the client is closed. */
+  constructor(
+    endpoints: string[],
+    token: () => string | undefined,
+    certificates: SecureContextOptions,
+    readonly closed: AbortSignal,
+  ) {
+    if (endpoints.length === 0) throw new TypeError("there must be at least one endpoint");
+    this.nodes = endpoints.map((endpoint) => new Node(endpoint.trim(), certificates));
+    this.preferred = this.nodes[0];
+    this.#token = token;
+    for (const node of this.nodes) node.connector.lookUp();
   }
 
   /** The number of the cluster, after its first response. */
@@ -63,79 +85,110 @@ export class Cluster {
     return this.#identity?.number ?? "";
   }
 
-  /** From now on, the only calls are those that close sessions. */
-  close(): void {
-    this.#isClosed = true;
-  }
-
   /** Sends a request, and repeats it until a node answers or the time is over. */
   async call<Body>(call: Call): Promise<Answer<Body>> {
-    const { method, waitMs = 0, timeoutMs = TIMEOUT_MS, background, signal } = call;
-    const pause = (ms: number): Promise<unknown> =>
-      sleep(ms, undefined, { ref: !background, signal }).catch(() => undefined);
+    const signals = [...(call.signals ?? []), call.frees ? undefined : this.closed];
+    const allowExit = call.background ? undefined : keepAlive();
+    if (call.waitMs) this.waits++;
+    try {
+      return await this.#repeat(call, signals);
+    } finally {
+      if (call.waitMs) this.waits--;
+      allowExit?.();
+    }
+  }
+
+  async #repeat<Body>(call: Call, signals: Signals): Promise<Answer<Body>> {
+    const { waitMs = 0, timeoutMs = TIMEOUT_MS } = call;
+    const turns = waitMs ? undefined : call.frees ? this.#turnsToFree : this.#turns;
     const attemptMs = ATTEMPT_MS + Math.min(waitMs, WAIT_MS_PER_ATTEMPT);
-    const endsAt = performance.now() + waitMs + timeoutMs;
-    let request = this.#compose(call);
-    let node = this.#preferred;
-    let pauseMs = PAUSE_MS_MIN;
+    let endsAt = performance.now() + waitMs + timeoutMs;
+    let request: Request | undefined;
     // The last failure of each node.
-    const failures = new Map<Node, NodeJS.ErrnoException>();
-    for (;;) {
-      if (this.#isClosed && method !== "DELETE") throw new LockringError("the client is closed");
+    const failures = new Map<Node, Error>();
+    const mayBeOurs = (node: Node): boolean => !(failures.get(node) instanceof Foreign);
+    for (let backoffMs = PAUSE_MS_MIN; ; ) {
+      const inLineSince = performance.now();
+      await turns?.begin(signals);
+      // The time in line does not count while the cluster answers other requests.
+      endsAt += Math.max(0, this.#answeredAt - inLineSince);
+      const node = [this.preferred, ...this.nodes].find(mayBeOurs)!;
+      const leftMs = endsAt - performance.now();
+      let pauseMs = PAUSE_MS_QUEUED;
       try {
-        const response = await node.send(request, Math.min(attemptMs, endsAt - performance.now()));
-        const body = this.#read(node, response) as Body;
-        signal?.throwIfAborted();
-        if (response.status !== 202) return { body, sentAt: response.sentAt };
-        // The request still waits. Repeating it unchanged keeps its position in the queue.
-        await pause(PAUSE_MS_QUEUED);
-        node = this.#preferred;
+        if (leftMs <= 0) throw new Timeout("no answer in time");
+        request ??= this.#compose(call, signals);
+        const answer = await this.attempt<Body>(node, request, Math.min(attemptMs, leftMs));
+        throwIfAborted(signals);
+        // 202: the request still waits. Repeating it unchanged keeps its position in the queue.
+        if (answer.status !== 202) return answer;
       } catch (error) {
-        signal?.throwIfAborted();
+        throwIfAborted(signals);
         if (error instanceof RefusedError) {
           // The cluster stores such a refusal with the key. All calls of this package can be sent
           // as new ones without harm, even if an earlier attempt has had an effect.
-          if (error.code === "stale_request" || error.status === 429) request = this.#compose(call);
+          if (error.code === "stale_request" || error.status === 429) request = undefined;
           else if (![502, 503, 504].includes(error.status)) throw error;
         }
         // A timeout does not say what is wrong, and the last attempt has almost no time.
         if (!(error instanceof Timeout && failures.has(node))) failures.set(node, error as Error);
-        // Later calls start at another node, too: most have no time to wait for this one.
-        if (this.#preferred === node) this.#preferred = this.#after(node);
-        node = this.#preferred;
-        if (performance.now() + pauseMs >= endsAt) {
-          const texts = [...failures].map(([{ url }, it]) => `${url}: ${it.message || it.code}`);
-          const [cause] = failures.values();
-          const message = `no node has answered in time: ${texts.join("; ")}`;
-          throw new UnavailableError(message, { cause });
+        if (leftMs > 0) this.avoid(node);
+        if (!this.nodes.some(mayBeOurs)) {
+          throw new ClusterChangedError("the cluster was created anew; create a new client");
         }
-        await pause(pauseMs * (0.5 + Math.random() / 2));
-        pauseMs = Math.min(2 * pauseMs, PAUSE_MS_MAX);
+        if (performance.now() + backoffMs >= endsAt) throw unavailable(failures);
+        pauseMs = backoffMs * (0.5 + Math.random() / 2);
+        backoffMs = Math.min(2 * backoffMs, PAUSE_MS_MAX);
+      } finally {
+        turns?.end();
       }
+      await pause(pauseMs, signals);
     }
   }
 
-  #compose(call: Call): Request {
-    const headers = { ...this.#headers };
-    if (call.once) {
+  /** Sends a request once, and remembers what the response says about the cluster. */
+  async attempt<Body>(node: Node, request: Request, timeoutMs: number): Promise<Answer<Body>> {
+    const { status, headers, content, sentAt } = await this.send(node, request, timeoutMs);
+    const [number, generation] = String(headers["lockring-cluster"] ?? "").split("-");
+    if (number) this.#identify(number, Number(generation));
+    let body;
+    try {
+      body = JSON.parse(content);
+    } catch {
+      throw new Error(`the response has the status ${status}, and is not JSON`);
+    }
+    this.#revision = Math.max(this.#revision, Number(headers["lockring-revision"] ?? 0));
+    // The token must only be sent to addresses that the user has given.
+    const leader = this.nodes.find(({ url }) => url === headers["lockring-leader"]);
+    // A renewal can be very late, and then its node is not the best one.
+    this.preferred = leader ?? (request.isRenewal ? this.preferred : node);
+    if (status < 500 && status !== 429) this.#answeredAt = performance.now();
+    if (status >= 400) throw new RefusedError(status, body);
+    return { status, body, sentAt };
+  }
+
+  /** Sends a request once, with the current token. */
+  send(node: Node, request: Request, timeoutMs: number): Promise<Response> {
+    const headers: Request["headers"] = { ...request.headers, "content-type": "application/json" };
+    const token = this.#token();
+    if (token) headers.authorization = `Bearer ${token}`;
+    return node.send({ ...request, headers }, timeoutMs);
+  }
+
+  /** Lets later calls start at another node: most have no time to wait for one that has failed. */
+  avoid(node: Node): void {
+    if (this.preferred !== node) return;
+    this.preferred = this.nodes[(this.nodes.indexOf(node) + 1) % this.nodes.length];
+  }
+
+  #compose({ method, path, waitMs, once, body }: Call, signals: Signals): Request {
+    const headers: Request["headers"] = {};
+    if (once) {
       headers["idempotency-key"] = randomUUID();
       // With this header, the cluster rejects a repetition that it may not recognize.
       if (this.#revision > 0) headers["lockring-seen"] = this.#revision;
     }
-    return { ...call, headers, content: call.body && JSON.stringify(call.body()) };
-  }
-
-  /** Returns the body of a response, and remembers what the headers say about the cluster. */
-  #read(node: Node, { status, headers, content }: Response): unknown {
-    const body = JSON.parse(content);
-    const [number, generation] = String(headers["lockring-cluster"] ?? "").split("-");
-    if (number) this.#identify(number, Number(generation));
-    this.#revision = Math.max(this.#revision, Number(headers["lockring-revision"] ?? 0));
-    // The token must only be sent to addresses that the user has given.
-    const leader = this.#nodes.find(({ url }) => url === headers["lockring-leader"]);
-    this.#preferred = leader ?? node;
-    if (status >= 400) throw new RefusedError(status, body);
-    return body;
+    return { method, path, waitMs, signals, headers, content: body && JSON.stringify(body()) };
   }
 
   /**
@@ -145,12 +198,20 @@ export class Cluster {
   #identify(number: string, generation: number): void {
     const known = this.#identity;
     if (known && (known.number !== number || known.generation > generation)) {
-      throw new Error("this node belongs to another cluster than the one before");
+      throw new Foreign("this node belongs to another cluster than the one before");
     }
     this.#identity = { number, generation };
   }
+}
 
-  #after(node: Node): Node {
-    return this.#nodes[(this.#nodes.indexOf(node) + 1) % this.#nodes.length];
-  }
+function unavailable(failures: Map<Node, Error>): UnavailableError {
+  const texts = [...failures].map(([{ url }, error]) => `${url}: ${error.message}`);
+  const [cause] = failures.values();
+  return new UnavailableError(`no node has answered in time: ${texts.join("; ")}`, { cause });
+}
+
+export const lockPath = (name: string): string => `/v1/locks/${encodeURIComponent(name)}`;
+
+export function isRefused(error: unknown, ...codes: string[]): error is RefusedError {
+  return error instanceof RefusedError && codes.includes(error.code);
 }

@@ -12,12 +12,35 @@ export class LockTimeoutError extends LockringError {
 
 /** The lease has ended, or may have ended: another client can have the lock. */
 export class LockLostError extends LockringError {
-  override readonly name = "LockLostError";
+  override readonly name: string = "LockLostError";
+}
+
+/** An operator has asked the holder to release the lock. The lease ends at the `deadline`. */
+export class LockRevokedError extends LockLostError {
+  override readonly name = "LockRevokedError";
+
+  constructor(
+    lock: string,
+    readonly reason: string,
+    readonly deadline: Date,
+  ) {
+    super(`the lock "${lock}" is revoked: ${reason}`);
+  }
 }
 
 /** No node has answered in time. The request may have had an effect. */
 export class UnavailableError extends LockringError {
   override readonly name = "UnavailableError";
+}
+
+/** All nodes belong to another cluster than before, which does not know the client's locks. */
+export class ClusterChangedError extends LockringError {
+  override readonly name = "ClusterChangedError";
+}
+
+/** The program has closed the client. */
+export class ClientClosedError extends LockringError {
+  override readonly name = "ClientClosedError";
 }
 
 /** The cluster has refused a request. `/docs` on each node lists the codes. */

@@ -1,5 +1,7 @@
 /** Client for lockring, a distributed lock service with fencing tokens. */
 
-export { Client, type ClientOptions, type Holder, type LockOptions } from "./client.js";
+export { Client } from "./client.js";
 export * from "./errors.js";
 export type { Lock } from "./lock.js";
+export type { Holder } from "./observer.js";
+export type { ClientOptions, LockOptions, ReleaseOptions } from "./options.js";

@@ -3,129 +3,199 @@
  * are free before their TTL has passed. See `docs/clients`.
  *
  * Node.js has no `flock`. So the program of this name locks a descriptor that it inherits, and the
- * lock stays as long as this process has the file open. That takes milliseconds, so a file stays
- * locked after its session, and the next session uses it again.
+ * lock stays as long as this process has the file open. That takes milliseconds, so a client keeps
+ * its file for a while after its last session.
  *
  * If anything fails, the session has no life file, and the TTL decides.
  */
 
 import { spawn } from "node:child_process";
-import { randomUUID } from "node:crypto";
+import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import fs from "node:fs";
 
-/** Further sessions have no life file, so that a burst of them does not start as many programs. */
-const FILES_MAX = 64;
-/** The name of a file without a session. Witnesses ignore this extension. */
-const SPARE = /^node-.*\.new$/;
-const OWN_SPARES = `node-${randomUUID()}`;
+import { keepAlive } from "./clock.js";
+import { type Cluster, isRefused, TURNS } from "./cluster.js";
+import { pause } from "./waiting.js";
 
-const spares: { path: string; descriptor: number }[] = [];
-let files = 0;
+/** How long a file without sessions is kept. A client that is never closed leaves nothing open. */
+const UNUSED_MS_MAX = 30_000;
+/** How long the first sessions of a client wait until the deaths of others are reported. */
+const REPORT_MS_MAX = 1_000;
+const ID_BYTES = 32;
+const READ_BYTES_MAX = 16 << 20;
 
-process.once("exit", () => spares.forEach(({ path }) => fs.rmSync(path, { force: true })));
+/** The files that this thread has open. */
+const files = new Set<LifeFile>();
+process.once("exit", () => files.forEach((file) => file.isEmpty && file.delete()));
 
-/** Creates the life file of a session. Call the result after the end of the session. */
-export async function beginLife(cluster: string, session: string): Promise<() => void> {
-  let spare;
-  try {
-    const own = (spare = spares.pop() ?? (await createSpare()));
-    const path = `${directory()}/${cluster}-${session.slice(0, 8)}`;
-    fs.writeSync(own.descriptor, text(session, own.descriptor), 0);
-    // From now on, witnesses see the file.
-    fs.renameSync(own.path, path);
-    return () => {
-      try {
-        fs.renameSync(path, own.path);
-        spares.push(own);
-      } catch {
-        close(own.descriptor);
-      }
-    };
-  } catch {
-    if (spare) close(spare.descriptor);
-    return () => undefined;
+/** The life file of a client, while it needs one. */
+export class Life {
+  readonly #cluster: Cluster;
+  readonly #sessions = new Set<string>();
+  #file?: Promise<LifeFile | undefined>;
+  #deathsReported?: Promise<void>;
+  #timer?: NodeJS.Timeout;
+
+  constructor(cluster: Cluster) {
+    this.#cluster = cluster;
+  }
+
+  /**
+   * Adds a session to the file. The first call also ends the sessions of dead processes, so that a
+   * program that starts again after a crash gets its own old locks. This never fails.
+   */
+  async add(session: string): Promise<void> {
+    this.#sessions.add(session);
+    clearTimeout(this.#timer);
+    const cluster = this.#cluster;
+    this.#deathsReported ??= pause(REPORT_MS_MAX, [], reportDeaths(cluster)).finally(keepAlive());
+    this.#file ??= LifeFile.create(cluster.number).catch(() => undefined);
+    (await this.#file)?.add(session);
+    await this.#deathsReported;
+  }
+
+  /** Removes a session that has ended. */
+  remove(session: string): void {
+    void this.#file?.then((file) => file?.remove(session));
+    if (!this.#sessions.delete(session) || this.#sessions.size > 0) return;
+    this.#timer = setTimeout(() => this.deleteIfUnused(), UNUSED_MS_MAX).unref();
+  }
+
+  async deleteIfUnused(): Promise<void> {
+    if (this.#sessions.size > 0) return;
+    clearTimeout(this.#timer);
+    const file = this.#file;
+    this.#file = undefined;
+    (await file)?.delete();
   }
 }
 
-/** Calls `report` with the session of each dead process, and then deletes its life file. */
-export async function findDead(
-  cluster: string,
-  report: (session: string) => Promise<unknown>,
-): Promise<void> {
-  const parent = directory();
-  for (const name of fs.readdirSync(parent)) {
-    const isSession = name.startsWith(`${cluster}-`) && !name.includes(".");
-    if (!(isSession || SPARE.test(name)) || name.startsWith(OWN_SPARES)) continue;
-    const path = `${parent}/${name}`;
-    // Opening a FIFO would wait for a writer.
-    const flags = fs.constants.O_RDONLY | fs.constants.O_NOFOLLOW | fs.constants.O_NONBLOCK;
-    const file = await fs.promises.open(path, flags).catch(() => undefined);
+/** A locked file with a line for each session. */
+class LifeFile {
+  readonly #path: string;
+  readonly #descriptor: number;
+  /** Where the line of each session begins. */
+  readonly #offsets = new Map<string, number>();
+  /** The offsets of lines that can be used again. */
+  readonly #free: number[] = [];
+  #end: number;
+
+  static async create(cluster: string): Promise<LifeFile> {
+    const path = `${directory()}/${cluster}-${randomBytes(4).toString("hex")}`;
+    const descriptor = fs.openSync(`${path}.new`, "wx", 0o600);
     try {
-      if (!file || !fs.fstatSync(file.fd).isFile()) continue;
-      // Locking takes milliseconds, so garbage is skipped first.
-      if (isSession && !sessionIn(file.fd)) continue;
-      if (!(await flock(file.fd))) continue;
-      // Until then, its process could use the file for another session.
-      const session = isSession && sessionIn(file.fd);
-      if (session) await report(session);
-      fs.rmSync(path, { force: true });
-    } catch {
-      // The file remains for the next witness.
-    } finally {
-      await file?.close();
+      if (!(await flock(descriptor))) throw new Error("cannot lock the file");
+      const end = fs.writeSync(descriptor, firstLine(descriptor));
+      // From now on, witnesses see the file.
+      fs.renameSync(`${path}.new`, path);
+      return new LifeFile(path, descriptor, end);
+    } catch (error) {
+      fs.closeSync(descriptor);
+      fs.rmSync(`${path}.new`, { force: true });
+      throw error;
     }
   }
-}
 
-/** What a life file contains. A copy, which nobody has locked, has another inode. */
-function text(session: string, descriptor: number): string {
-  const { dev, ino } = fs.fstatSync(descriptor, { bigint: true });
-  return `${session} ${dev} ${ino}`;
-}
-
-/** The session in a life file, unless the file contains something else. */
-function sessionIn(descriptor: number): string | undefined {
-  const bytes = Buffer.alloc(128);
-  const found = bytes.toString("utf8", 0, fs.readSync(descriptor, bytes, 0, bytes.length, 0));
-  const session = /^[0-9a-f]{32}/.exec(found)?.[0];
-  return session && found === text(session, descriptor) ? session : undefined;
-}
-
-async function createSpare(): Promise<(typeof spares)[number]> {
-  if (files >= FILES_MAX) throw new Error("too many life files");
-  const path = `${directory()}/${OWN_SPARES}-${randomUUID()}.new`;
-  const descriptor = fs.openSync(path, "wx", 0o600);
-  files++;
-  if (await flock(descriptor)) return { path, descriptor };
-  // It still counts, so a system without `flock` soon stops trying.
-  fs.closeSync(descriptor);
-  fs.rmSync(path, { force: true });
-  throw new Error("cannot lock the file");
-}
-
-function close(descriptor: number): void {
-  files--;
-  fs.closeSync(descriptor);
-}
-
-/** Locks a file exclusively, without waiting. */
-async function flock(descriptor: number): Promise<boolean> {
-  try {
-    const program = spawn("flock", ["-n", "0"], { stdio: [descriptor, "ignore", "ignore"] });
-    return (await once(program, "exit"))[0] === 0;
-  } catch {
-    return false;
+  private constructor(path: string, descriptor: number, end: number) {
+    this.#path = path;
+    this.#descriptor = descriptor;
+    this.#end = end;
+    files.add(this);
   }
+
+  get isEmpty(): boolean {
+    return this.#offsets.size === 0;
+  }
+
+  add(session: string): void {
+    const offset = this.#free.pop() ?? this.#end;
+    this.#end = Math.max(this.#end, offset + ID_BYTES + 1);
+    this.#offsets.set(session, offset);
+    ignoreError(() => fs.writeSync(this.#descriptor, `${session}\n`, offset));
+  }
+
+  remove(session: string): void {
+    const offset = this.#offsets.get(session);
+    if (offset === undefined) return;
+    this.#offsets.delete(session);
+    this.#free.push(offset);
+    ignoreError(() => fs.writeSync(this.#descriptor, " ".repeat(ID_BYTES), offset));
+  }
+
+  delete(): void {
+    if (!files.delete(this)) return;
+    ignoreError(() => fs.unlinkSync(this.#path));
+    ignoreError(() => fs.closeSync(this.#descriptor));
+  }
+}
+
+/** Ends the sessions of each dead process, and then deletes its life file. */
+async function reportDeaths(cluster: Cluster): Promise<void> {
+  const parent = directory();
+  for (const name of fs.readdirSync(parent)) {
+    if (!name.startsWith(`${cluster.number}-`) || name.endsWith(".new")) continue;
+    // After an error, the file remains for the next witness.
+    await reportIfDead(cluster, `${parent}/${name}`).catch(() => undefined);
+  }
+}
+
+async function reportIfDead(cluster: Cluster, path: string): Promise<void> {
+  const report = async (session: string): Promise<void> => {
+    const path = `/v1/sessions/${session}?died=true`;
+    await cluster.call({ method: "DELETE", path, frees: true, background: true }).catch((error) => {
+      if (!isRefused(error, "session_gone")) throw error;
+    });
+  };
+  // Opening a FIFO would wait for a writer.
+  const { O_RDONLY, O_NOFOLLOW, O_NONBLOCK } = fs.constants;
+  const descriptor = fs.openSync(path, O_RDONLY | O_NOFOLLOW | O_NONBLOCK);
+  try {
+    if (!fs.fstatSync(descriptor).isFile()) return;
+    // Locking takes milliseconds, so garbage and copies are skipped first.
+    const first = firstLine(descriptor);
+    if (read(descriptor, first.length) !== first || !(await flock(descriptor))) return;
+    const lines = read(descriptor, READ_BYTES_MAX).split("\n");
+    const sessions = lines.filter((line) => /^[0-9a-f]{32}$/.test(line));
+    while (sessions.length > 0) await Promise.all(sessions.splice(-TURNS).map(report));
+    fs.rmSync(path, { force: true });
+  } finally {
+    fs.closeSync(descriptor);
+  }
+}
+
+/** A copy of a life file, which nobody has locked, has another inode. */
+function firstLine(descriptor: number): string {
+  const { dev, ino } = fs.fstatSync(descriptor, { bigint: true });
+  return `${dev} ${ino}\n`;
+}
+
+function read(descriptor: number, bytesMax: number): string {
+  const bytes = Buffer.alloc(Math.min(fs.fstatSync(descriptor).size, bytesMax));
+  return bytes.toString("latin1", 0, fs.readSync(descriptor, bytes, 0, bytes.length, 0));
+}
+
+/** Locks a file exclusively, without waiting. Fails if the program cannot be started. */
+async function flock(descriptor: number): Promise<boolean> {
+  const program = spawn("flock", ["-n", "0"], { stdio: [descriptor, "ignore", "ignore"] });
+  return (await once(program, "exit"))[0] === 0;
 }
 
 /** Fails if other users have access: everyone can create files in /dev/shm, also with this name. */
 function directory(): string {
   const user = process.geteuid?.();
   const path = process.env.LOCKRING_LIFE_DIR ?? `/dev/shm/lockring-${user}`;
-  if (process.platform !== "linux") throw new Error("only Linux has life files");
+  if (process.platform !== "linux" || path === "") throw new Error("there are no life files");
   fs.mkdirSync(path, { recursive: true, mode: 0o700 });
   const found = fs.lstatSync(path);
   if (found.isDirectory() && found.uid === user && !(found.mode & 0o077)) return path;
   throw new Error(`other users have access to ${path}`);
+}
+
+function ignoreError(change: () => unknown): void {
+  try {
+    change();
+  } catch {
+    // The file system may be full. Then the TTL decides.
+  }
 }

@@ -1,13 +1,10 @@
 /** A lock that this program holds. */
 
 import { LockLostError } from "./errors.js";
+import type { ReleaseOptions } from "./options.js";
 import type { Session } from "./session.js";
 
-const forgotten = new FinalizationRegistry<Session>((session) => {
-  const why = `the lock "${session.name}" is released, because nothing refers to it any more`;
-  if (!session.signal.aborted) process.emitWarning(why, "LockringWarning");
-  void session.abandon(new LockLostError(why));
-});
+const forgotten = new FinalizationRegistry<Session>((session) => session.onForgotten());
 
 /**
  * A lock that this program holds, until it is released or lost.
@@ -16,20 +13,24 @@ const forgotten = new FinalizationRegistry<Session>((session) => {
  * released, with a warning.
  */
 export class Lock {
+  /** After `lockAll`, `name` and `fence` belong to the first name in its list. */
   readonly name: string;
   /**
    * A number that is higher for each later holder. Send it with each write, so that the receiver
    * can reject the writes of a holder that has lost the lock without noticing it.
    */
   readonly fence: number;
+  /** The fence for each name of `lockAll`. */
+  readonly fences: ReadonlyMap<string, number>;
   readonly #session: Session;
   /** Whether the program can learn of a loss before the end of an `await using` block. */
   #isWatched = false;
 
   /** `Client.lock` creates this object. */
-  constructor(fence: number, session: Session) {
-    this.name = session.name;
-    this.fence = fence;
+  constructor(name: string, session: Session) {
+    this.name = name;
+    this.fence = session.fences.get(name)!;
+    this.fences = new Map(session.fences);
     this.#session = session;
     forgotten.register(this, session, this);
   }
@@ -47,8 +48,8 @@ export class Lock {
   }
 
   /**
-   * Aborts when an operator asks the holder to release the lock. `signal` aborts when the time for
-   * that is over.
+   * Aborts with a `LockRevokedError` when an operator asks the holder to release the lock. That can
+   * be before the program gets this object. `signal` aborts when the time for the release is over.
    */
   get revoked(): AbortSignal {
     return this.#session.revoked;
@@ -60,10 +61,10 @@ export class Lock {
    * Throws a `LockLostError` if the lock was lost before, or an `UnavailableError` if no node has
    * confirmed the release. Then the lock is free as soon as its TTL has passed.
    */
-  async release(): Promise<void> {
+  async release(options: ReleaseOptions = {}): Promise<void> {
     this.#isWatched = true;
     forgotten.unregister(this);
-    await this.#session.release();
+    await this.#session.release(options.oncePerMs);
   }
 
   /**

@@ -8,19 +8,24 @@
  */
 
 import http from "node:http";
-import https from "node:https";
 import type { Socket } from "node:net";
-import { text } from "node:stream/consumers";
-import { setTimeout as sleep } from "node:timers/promises";
+import type { SecureContextOptions } from "node:tls";
 
-import { bootTime } from "./clock.js";
+import { bootTime, startTimeout } from "./clock.js";
+import { Connector, Timeout } from "./connector.js";
+import { abortable, pause, type Signals, throwIfAborted } from "./waiting.js";
 
-/** A node that takes longer to accept a connection is not available. */
-const CONNECT_MS_MAX = 1_000;
+/** How long a node can take to answer, and how long a request waits for a connection before. */
+export const ATTEMPT_MS = 3_000;
 /** Idle connections are closed after this time, because a firewall may have dropped them. */
 const IDLE_MS_MAX = 30_000;
+const IDLE_CONNECTIONS_MAX = 64;
 const PING_INTERVAL_MS = 1_000;
-const PING_MS_MAX = 3_000;
+/** Enough for a lookup, and for attempts at several addresses. */
+const DESCRIPTORS_TO_CONNECT = 4;
+
+/** The connections of all requests of this thread that wait for a lock, oldest first. */
+const waitingSockets = new Set<Socket>();
 
 export interface Request {
   method: "DELETE" | "GET" | "POST";
@@ -29,9 +34,11 @@ export interface Request {
   content?: string;
   /** How long the request waits for a lock. */
   waitMs?: number;
-  /** Whether the process can exit before the response has arrived. */
-  background?: boolean;
-  signal?: AbortSignal;
+  /** Renewals have connections that nothing else uses. */
+  isRenewal?: boolean;
+  /** Gets the parts of a stream, the first of which is empty. Each part restarts the timeout. */
+  onPart?: (part: string) => void;
+  signals?: Signals;
 }
 
 export interface Response {
@@ -42,71 +49,144 @@ export interface Response {
   sentAt: number;
 }
 
-/** A node has not answered, or not accepted a connection. */
-export class Timeout extends Error {}
-
 export class Node {
   readonly url: string;
-  readonly #request: typeof http.request;
-  readonly #agent: http.Agent;
-  readonly #waiting = new Set<http.ClientRequest>();
+  readonly connector: Connector;
+  readonly #host: string;
+  /** What comes before the path of each request. Usually empty. */
+  readonly #prefix: string;
+  readonly #requests: Pool;
+  readonly renewals: Pool;
+  /** For each request that waits for a lock, a function that lets it fail. */
+  readonly #waiting = new Set<(error: unknown) => void>();
   #isWatched = false;
 
-  constructor(endpoint: string, ca?: string | Buffer) {
-    const { protocol, origin } = new URL(endpoint);
-    if (protocol !== "http:" && protocol !== "https:") {
+  constructor(endpoint: string, certificates: SecureContextOptions) {
+    const url = URL.canParse(endpoint) ? new URL(endpoint) : undefined;
+    if (url?.protocol !== "http:" && url?.protocol !== "https:") {
       const expected = "endpoint must be http://HOST:PORT or https://HOST:PORT";
       throw new TypeError(`${expected}, got ${endpoint}`);
     }
-    const { Agent, request } = protocol === "https:" ? https : http;
-    this.url = origin;
-    this.#request = request;
-    this.#agent = new Agent({ keepAlive: true, timeout: IDLE_MS_MAX, ca });
+    if (url.protocol === "http:" && Object.values(certificates).some(Boolean)) {
+      throw new TypeError(`${endpoint} is not encrypted, but a certificate is set; use https://`);
+    }
+    this.#host = url.host;
+    this.#prefix = url.pathname.replace(/\/+$/, "");
+    this.url = url.origin + this.#prefix;
+    this.connector = new Connector(url, certificates);
+    this.#requests = new Pool(this.connector);
+    this.renewals = new Pool(this.connector);
   }
 
-  /** Sends a request once. */
-  send(request: Request, timeoutMs: number): Promise<Response> {
-    const { method, path, headers, content, waitMs, background, signal } = request;
-    return new Promise((resolve, reject) => {
-      const sentAt = bootTime();
-      const options = { method, path, headers, signal, agent: this.#agent };
-      const sent = this.#request(this.url, options, (response) => {
-        const { statusCode: status = 0, headers } = response;
-        text(response).then((content) => resolve({ status, headers, content, sentAt }), reject);
-      });
-      const timer = setTimeout(() => sent.destroy(new Timeout("no answer in time")), timeoutMs);
-      timer.unref();
-      sent.on("close", () => clearTimeout(timer));
-      sent.on("error", reject);
+  /** Sends a request once. `timeoutMs` begins when it has a connection. */
+  async send(request: Request, timeoutMs: number): Promise<Response> {
+    try {
+      return await this.#exchange(request, timeoutMs);
+    } catch (error) {
+      if (request.waitMs || !lacksDescriptor(error)) throw error;
+      // Renewals and releases matter more than the newest waits, which are repeated later.
+      for (const socket of [...waitingSockets].slice(-DESCRIPTORS_TO_CONNECT)) socket.destroy();
+      return await this.#exchange(request, timeoutMs);
+    }
+  }
+
+  async #exchange(request: Request, timeoutMs: number): Promise<Response> {
+    const { method, content, waitMs, onPart, signals = [] } = request;
+    throwIfAborted(signals);
+    const agent = request.isRenewal ? this.renewals : this.#requests;
+    const headers = { ...request.headers, host: this.#host };
+    const sent = http.request({ method, path: this.#prefix + request.path, headers, agent });
+    let fail!: (error: unknown) => void;
+    let cancelTimeout = (): void => undefined;
+    const limit = (ms: number, why: string): void => {
+      cancelTimeout();
+      if (!sent.destroyed) cancelTimeout = startTimeout(ms, () => fail(new Timeout(why)));
+    };
+    const response = new Promise<Response>((resolve, reject) => {
+      let sentAt: number;
+      sent.on("error", (fail = reject));
+      limit(Math.min(timeoutMs, ATTEMPT_MS), "no address or no connection in time");
       sent.on("socket", (socket) => {
-        if (background) socket.unref();
-        if (socket.connecting) limitConnecting(socket);
+        socket.unref();
+        if (waitMs) {
+          waitingSockets.add(socket);
+          sent.on("close", () => waitingSockets.delete(socket));
+        }
+        limit(timeoutMs, "no answer in time");
+        sentAt = bootTime();
+        sent.end(content);
       });
-      sent.end(content);
-      if (waitMs) void this.#watch(sent);
+      sent.on("response", (body) => {
+        const { statusCode: status = 0, headers } = body;
+        let content = "";
+        onPart?.("");
+        body.setEncoding("utf8").on("error", reject);
+        body.on("data", (part: string) => {
+          if (!onPart) return void (content += part);
+          limit(timeoutMs, "the stream is silent");
+          onPart(part);
+        });
+        body.on("end", () => resolve({ status, headers, content, sentAt }));
+      });
     });
+    if (waitMs) void this.#watch(fail);
+    try {
+      return await abortable(response, signals);
+    } catch (error) {
+      sent.destroy();
+      if (error instanceof Timeout) this.closeIdle();
+      throw error;
+    } finally {
+      cancelTimeout();
+      this.#waiting.delete(fail);
+    }
   }
 
-  /** Lets a waiting request fail when the node gives no sign of life. */
-  async #watch(request: http.ClientRequest): Promise<void> {
-    this.#waiting.add(request);
-    request.on("close", () => this.#waiting.delete(request));
+  /** A load balancer that has forgotten one connection has forgotten all idle ones. */
+  closeIdle(): void {
+    this.#requests.closeIdle();
+    this.renewals.closeIdle();
+  }
+
+  /** Calls `fail` when the node gives no sign of life. */
+  async #watch(fail: (error: unknown) => void): Promise<void> {
+    this.#waiting.add(fail);
     if (this.#isWatched) return;
     this.#isWatched = true;
     for (;;) {
-      await sleep(PING_INTERVAL_MS, undefined, { ref: false });
+      await pause(PING_INTERVAL_MS, []);
       if (this.#waiting.size === 0) break;
-      const ping = this.send({ method: "GET", path: "/healthz", background: true }, PING_MS_MAX);
-      await ping.catch((error: Error) => {
-        for (const silent of this.#waiting) silent.destroy(error);
+      await this.#exchange({ method: "GET", path: "/healthz" }, ATTEMPT_MS).catch((error) => {
+        if (!lacksDescriptor(error)) for (const fail of this.#waiting) fail(error);
       });
     }
     this.#isWatched = false;
   }
 }
 
-function limitConnecting(socket: Socket): void {
-  const error = new Timeout("no connection in time");
-  const timer = setTimeout(() => socket.destroy(error), CONNECT_MS_MAX).unref();
-  socket.once("connect", () => clearTimeout(timer));
+function lacksDescriptor(error: unknown): boolean {
+  return (error as NodeJS.ErrnoException).code === "EMFILE";
+}
+
+/** Connections to a node, which are used again. */
+class Pool extends http.Agent {
+  constructor(connector: Connector) {
+    super({ keepAlive: true, timeout: IDLE_MS_MAX, maxFreeSockets: IDLE_CONNECTIONS_MAX });
+    this.createConnection = (_, done) => {
+      connector.connect().then((socket) => done?.(null, socket), done as (error: Error) => void);
+      return undefined;
+    };
+  }
+
+  get hasIdle(): boolean {
+    return this.#idle.some((socket) => !socket.destroyed);
+  }
+
+  closeIdle(): void {
+    for (const socket of this.#idle) socket.destroy();
+  }
+
+  get #idle() {
+    return Object.values(this.freeSockets).flatMap((sockets) => sockets ?? []);
+  }
 }

@@ -1,41 +1,46 @@
 // Runs the commands that a test harness writes to standard input, one JSON object per line.
 
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import v8 from "node:v8";
 import vm from "node:vm";
-import { Worker } from "node:worker_threads";
+import { isMainThread, Worker, workerData } from "node:worker_threads";
 
 import { Client, LockTimeoutError } from "lockring";
 
-v8.setFlagsFromString("--expose-gc");
-const collectGarbage = vm.runInNewContext("gc");
-
-const client = new Client(process.env.LOCKRING_ENDPOINTS);
+const { env } = process;
+const read = (path) => (path ? readFileSync(path) : undefined);
+const client = new Client(env.LOCKRING_ENDPOINTS, {
+  tokenFile: env.LOCKRING_TOKEN_FILE || undefined,
+  ca: read(env.LOCKRING_AUTHORITY),
+  cert: read(env.LOCKRING_CERTIFICATE),
+  key: read(env.LOCKRING_KEY),
+});
 const waits = new Map();
 const locks = new Map();
 
 const write = (answer) => process.stdout.write(`${JSON.stringify(answer)}\n`);
 
 // A function of its own: a listener that refers to the lock would keep it from being collected.
-function reportLoss(id, signal) {
-  signal.addEventListener("abort", () => {
-    if (locks.has(id)) write({ lost: id, why: signal.reason.message });
-  });
+function report(id, signal, describe) {
+  const listener = () => locks.has(id) && write(describe(id, signal.reason));
+  if (signal.aborted) listener();
+  else signal.addEventListener("abort", listener);
 }
 
-async function acquire({ id, do: call, name, ttl_ms: ttlMs, wait_ms: waitMs, shared, permits }) {
+const describeLoss = (id, error) => ({ lost: id, why: error.message });
+const describeRevocation = (id, error) => ({ revoked: id, reason: error.reason });
+
+/** Calls `wait` with a signal, which the command `cancel` aborts. */
+async function cancellable(id, wait) {
   const cancellation = new AbortController();
-  const { signal } = cancellation;
-  const mode = shared ? "shared" : permits && { permits: permits[0], of: permits[1] };
   waits.set(id, cancellation);
   try {
-    const lock = await client[call](name, { ttlMs, waitMs, mode, signal });
-    locks.set(id, lock);
-    reportLoss(id, lock.signal);
-    return { fence: lock.fence };
+    return await wait(cancellation.signal);
   } catch (error) {
-    if (signal.aborted) return { cancelled: true };
+    if (cancellation.signal.aborted) return { cancelled: true };
     if (error instanceof LockTimeoutError) return { held: true };
     throw error;
   } finally {
@@ -43,33 +48,93 @@ async function acquire({ id, do: call, name, ttl_ms: ttlMs, wait_ms: waitMs, sha
   }
 }
 
+async function acquire(command, signal) {
+  const { id, name, others, shared, permits } = command;
+  const options = {
+    ttlMs: command.ttl_ms,
+    waitMs: command.wait_ms,
+    lockDelayMs: command.lock_delay_ms,
+    maxHoldMs: command.max_hold_ms,
+    mode: shared ? "shared" : permits && { permits: permits[0], of: permits[1] },
+    value: command.value,
+    signal,
+  };
+  const lock = await (others
+    ? client.lockAll([name, ...others], options)
+    : client[command.do](name, options));
+  locks.set(id, lock);
+  report(id, lock.revoked, describeRevocation);
+  report(id, lock.signal, describeLoss);
+  return { fence: lock.fence };
+}
+
+async function release({ of, period_ms: oncePerMs }) {
+  const lock = locks.get(of);
+  locks.delete(of);
+  await lock.release({ oncePerMs });
+}
+
+async function observe({ name, value }, signal) {
+  for await (const leader of client.observe(name, { signal })) {
+    if (value === "" ? leader === null : leader?.value === value) return;
+  }
+}
+
+async function block({ ms, steps }) {
+  for (let step = 0; step < steps; step++) {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+    await nextTurn();
+  }
+}
+
+async function count({ name, tasks, rounds }) {
+  let [inside, overlaps] = [0, 0];
+  const task = async () => {
+    for (let round = 0; round < rounds; round++) {
+      const lock = await client.lock(name);
+      if (inside++ > 0) overlaps++;
+      await sleep(1);
+      inside--;
+      await lock.release();
+    }
+  };
+  await Promise.all(Array.from({ length: tasks }, task));
+  return { overlaps };
+}
+
 const commands = {
-  lock: acquire,
-  campaign: acquire,
-  worker: async ({ name }) => {
-    await once(new Worker(new URL("worker.mjs", import.meta.url), { workerData: name }), "exit");
-  },
+  lock: (command) => cancellable(command.id, (signal) => acquire(command, signal)),
+  campaign: (command) => commands.lock(command),
+  observe: (command) => cancellable(command.id, (signal) => observe(command, signal)),
   cancel: ({ of }) => waits.get(of)?.abort(),
-  release: async ({ of }) => {
-    const lock = locks.get(of);
-    locks.delete(of);
-    await lock.release();
+  release,
+  complete: release,
+  block,
+  count,
+  worker: async ({ name }) => {
+    await once(new Worker(new URL(import.meta.url), { workerData: name }), "exit");
   },
   drop: ({ of }) => {
     locks.delete(of);
+    v8.setFlagsFromString("--expose-gc");
     // The engine keeps an object until the end of the task that has used it.
-    setImmediate(collectGarbage);
+    setImmediate(vm.runInNewContext("gc"));
   },
   state: ({ of }) => ({ valid: locks.get(of)?.signal.aborted === false }),
+  close: () => client.close(),
 };
 
-for await (const line of createInterface({ input: process.stdin })) {
-  const command = JSON.parse(line);
-  const run = async () => commands[command.do](command);
-  run().then(
-    (answer) => write({ id: command.id, ...answer }),
-    (error) => write({ id: command.id, error: error.message }),
-  );
+if (isMainThread) {
+  for await (const line of createInterface({ input: process.stdin })) {
+    const command = JSON.parse(line);
+    const run = async () => commands[command.do](command);
+    run().then(
+      (answer) => write({ id: command.id, ...answer }),
+      (error) => write({ id: command.id, error: error.message }),
+    );
+  }
+  locks.clear();
+  await client.close();
+} else {
+  await (await client.lock(workerData)).release();
 }
-locks.clear();
-await client.close();

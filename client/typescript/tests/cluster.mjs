@@ -2,7 +2,10 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
+import { mkdtempSync, rmSync } from "node:fs";
 import http from "node:http";
+import https from "node:https";
+import { tmpdir } from "node:os";
 import { createInterface } from "node:readline";
 import { buffer } from "node:stream/consumers";
 import { after } from "node:test";
@@ -11,7 +14,8 @@ import { fileURLToPath } from "node:url";
 
 /** The directory of the package. */
 export const directory = fileURLToPath(new URL("..", import.meta.url));
-const program = process.env.LOCKRING ?? `${directory}../../target/debug/lockring`;
+export const program = process.env.LOCKRING ?? `${directory}../../target/debug/lockring`;
+process.env.LOCKRING_PROGRAM = program;
 
 const options = ["dev", "--ephemeral", "--base-port", "0", "--restart", "--json"];
 const dev = spawn(program, options, { stdio: ["ignore", "pipe", "ignore"] });
@@ -48,15 +52,28 @@ export async function until(isTrue) {
 
 export const isWaitedFor = async (name) => (await call(`/v1/locks/${name}`)).queue_total > 0;
 
+/** Creates a folder that is deleted after the tests. */
+export function temporaryFolder() {
+  const folder = mkdtempSync(`${tmpdir()}/lockring-test-`);
+  process.once("exit", () => rmSync(folder, { recursive: true, force: true }));
+  return folder;
+}
+
+/** A response that never arrives. */
+export const silence = () => new Promise(() => {});
+
 /**
  * Starts a proxy of a node. `respond(request, forward)` returns the response to each request, or
- * `null` to close the connection. `forward()` returns the response of the node.
+ * `null` to close the connection. `forward()` returns the response of the node. `request.content`
+ * is the body. `certificates` are the options for an HTTPS server.
  */
-export async function startProxy(node, respond) {
-  const server = http.createServer(async (request, response) => {
-    const { method, url: path, headers } = request;
-    const content = await buffer(request);
+export async function startProxy(node, respond, certificates) {
+  const protocol = certificates ? https : http;
+  const server = protocol.createServer({ ...certificates }, async (request, response) => {
+    const content = (request.content = await buffer(request).catch(silence));
     const forward = async () => {
+      const { method, url: path } = request;
+      const headers = { ...request.headers, host: new URL(node).host };
       const forwarded = http.request(node, { method, path, headers }).end(content);
       const [answer] = await once(forwarded, "response");
       return { status: answer.statusCode, headers: answer.headers, body: await buffer(answer) };
@@ -67,7 +84,7 @@ export async function startProxy(node, respond) {
   });
   after(() => server.close().closeAllConnections());
   await once(server.listen(0, "127.0.0.1"), "listening");
-  return `http://127.0.0.1:${server.address().port}`;
+  return `${certificates ? "https" : "http"}://127.0.0.1:${server.address().port}`;
 }
 
 /** Starts a program with a `client`. */

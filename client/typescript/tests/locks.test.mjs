@@ -9,7 +9,13 @@ import { describe, it } from "node:test";
 import v8 from "node:v8";
 import vm from "node:vm";
 
-import { Client, LockLostError, LockTimeoutError, UnavailableError } from "lockring";
+import {
+  Client,
+  ClientClosedError,
+  LockLostError,
+  LockTimeoutError,
+  UnavailableError,
+} from "lockring";
 
 import {
   call,
@@ -89,7 +95,8 @@ describe("client", { concurrency: true }, () => {
     const lock = await own.lock("closed", { ttlMs: LONG_MS });
     const wait = own.lock("closed");
     await until(() => isWaitedFor("closed"));
-    await Promise.all([own.close(), assert.rejects(wait, /the client is closed/)]);
+    await Promise.all([own.close(), assert.rejects(wait, ClientClosedError)]);
+    await assert.rejects(own.lock("closed"), ClientClosedError);
     assert.ok(lock.signal.aborted);
     assert.deepEqual(await client.holders("closed"), []);
   });
@@ -97,13 +104,14 @@ describe("client", { concurrency: true }, () => {
   it("releases a lock whose object was forgotten, and warns", async () => {
     v8.setFlagsFromString("--expose-gc");
     const collectGarbage = vm.runInNewContext("gc");
-    const warned = once(process, "warning");
+    const warnings = [];
+    process.on("warning", ({ name, message }) => warnings.push(`${name}: ${message}`));
     await client.lock("forgotten", { ttlMs: LONG_MS });
     await until(async () => {
       collectGarbage();
       return (await client.holders("forgotten")).length === 0;
     });
-    assert.match((await warned)[0].message, /the lock "forgotten" is released/);
+    assert.match(warnings.join(), /LockringWarning: the lock "forgotten" is released/);
   });
 
   it("loses a revoked lock before the next client gets it", async () => {
@@ -111,7 +119,8 @@ describe("client", { concurrency: true }, () => {
     await call("/v1/locks/revoked/revoke", { reason: "maintenance", deadline_ms: 0 });
     const next = client.lock("revoked").then((next) => [next, lock.signal.aborted]);
     await until(() => lock.revoked.aborted);
-    assert.match(lock.revoked.reason.message, /maintenance/);
+    assert.equal(lock.revoked.reason.reason, "maintenance");
+    assert.ok(lock.revoked.reason.deadline < Date.now() + 3_000);
     const [nextLock, wasLost] = await next;
     assert.ok(wasLost);
     await assert.rejects(lock.release(), LockLostError);
@@ -250,7 +259,8 @@ describe("client", { concurrency: true }, () => {
     const pages = ["README.md", "guide.md"].map((name) => readFile(directory + name, "utf8"));
     const readme = (await Promise.all(pages)).join("");
     const [first, ...others] = Array.from(readme.matchAll(/```ts\n(.*?)```/gs), ([, code]) => code);
-    const examples = [first, ...others.map((code) => `{\n${code}}`)].join("\n");
+    const blocks = others.map((code) => code.replace(/^((?:import .*\n)*)([^]*)/, "$1{\n$2}"));
+    const examples = [first, ...blocks].join("\n");
     const program = examples.replace(/"http:[^"]*:7420[^"]*"/, JSON.stringify(endpoints.join()));
     const folder = await mkdtemp(`${directory}tests/readme-`);
     try {

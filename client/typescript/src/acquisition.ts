@@ -1,0 +1,200 @@
+/** Waits for locks, also if sessions are lost in the meantime. */
+
+import os from "node:os";
+import { debuglog } from "node:util";
+
+import { bootTime } from "./clock.js";
+import { type Answer, isRefused, lockPath, TIMEOUT_MS } from "./cluster.js";
+import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
+import type { RefusedError } from "./errors.js";
+import { readHolders } from "./observer.js";
+import type { LockOptions } from "./options.js";
+import { type Context, endOf, type Opened, Session } from "./session.js";
+import { abortable, pause, type Signals, throwIfAborted } from "./waiting.js";
+
+const debug = debuglog("lockring");
+/** When a wait has lasted this long, the client logs who holds the lock. */
+const LONG_WAIT_MS = 30_000;
+/** The longest wait that the cluster accepts. */
+const WAIT_MS_MAX = 86_400_000;
+/** With so many waits, the client first tries without one, because that needs no new connection. */
+const WAITS_MANY = 64;
+/** How many lost sessions are still replaced when the time of the wait is over. */
+const LATE_REPLACEMENTS_MAX = 2;
+/** How long a failed acquisition waits until the locks that it has got are free again. */
+const UNDO_MS_MAX = 1_000;
+const OWNER_BYTES_MAX = 128;
+const OWNER = defaultOwner();
+
+interface Granted {
+  fence: number;
+  hold_ends_in_ms?: number | null;
+}
+
+interface GrantedAll extends Omit<Granted, "fence"> {
+  leases: { lock: string; fence: number }[];
+}
+
+export class Acquisition {
+  readonly #context: Context;
+  /** In the order of their bytes. If all clients wait in this order, none waits for ever. */
+  readonly #names: string[];
+  readonly #options: LockOptions;
+  /** The end of the wait, by `performance.now()`. */
+  readonly #endsAt: number;
+
+  constructor(context: Context, names: readonly string[], options: LockOptions) {
+    if (Number.isNaN(options.waitMs)) throw new TypeError("waitMs must be a number, got NaN");
+    this.#context = context;
+    this.#names = [...new Set(names)].sort(compareBytes);
+    this.#options = options;
+    this.#endsAt = performance.now() + (options.waitMs ?? Infinity);
+  }
+
+  get #leftMs(): number {
+    return Math.max(0, this.#endsAt - performance.now());
+  }
+
+  /** Returns a session with all locks. `timeoutMs` is how long to search for a node at first. */
+  async run(timeoutMs: number): Promise<Session> {
+    for (let replacements = LATE_REPLACEMENTS_MAX; ; ) {
+      const session = await this.#open(timeoutMs);
+      try {
+        await this.#acquireIn(session);
+        throwIfAborted(this.#signals(session));
+        session.isHeld = true;
+        return session;
+      } catch (failure) {
+        const error = explain(failure, session);
+        // The cluster may have granted a lock nevertheless.
+        const closed = session.abandon(error);
+        if (session.leases > 0) await pause(UNDO_MS_MAX, [], closed);
+        const isLost = error instanceof LockLostError;
+        const isLate = error instanceof LockTimeoutError || error instanceof UnavailableError;
+        const canContinue = this.#leftMs > 0 ? isLost || isLate : isLost && replacements-- > 0;
+        if (!canContinue) throw error;
+        debug("replacing a session: %s", error);
+      }
+      timeoutMs = Math.max(this.#leftMs, TIMEOUT_MS);
+    }
+  }
+
+  async #open(timeoutMs: number): Promise<Session> {
+    const { ttlMs = 10_000, lockDelayMs = 0, owner = OWNER, signal } = this.#options;
+    const opened = await this.#context.cluster.call<Opened>({
+      method: "POST",
+      path: "/v1/sessions",
+      body: () => ({ ttl_ms: ttlMs, lock_delay_ms: lockDelayMs, owner }),
+      once: true,
+      timeoutMs,
+      signals: [signal],
+    });
+    return new Session(this.#context, this.#names, lockDelayMs, opened);
+  }
+
+  async #acquireIn(session: Session): Promise<void> {
+    await abortable(this.#context.life.add(session.id), this.#signals(session));
+    if (this.#names.length !== 1) {
+      try {
+        return await this.#requestAll(session);
+      } catch (error) {
+        if (!isHeld(error) || this.#leftMs === 0) throw error;
+      }
+    }
+    for (const name of this.#names) {
+      const timer = debug.enabled ? setTimeout(() => this.#log(name), LONG_WAIT_MS) : undefined;
+      await this.#acquireOne(session, name).finally(() => clearTimeout(timer));
+    }
+  }
+
+  async #requestAll(session: Session): Promise<void> {
+    const { mode, maxHoldMs } = this.#options;
+    const locks = this.#names.map((lock) => ({ lock, mode }));
+    const begunAt = bootTime();
+    const { body, sentAt } = await this.#context.cluster.call<GrantedAll>({
+      method: "POST",
+      path: "/v1/acquire",
+      body: () => ({ session: session.id, locks, max_hold_ms: maxHoldMs }),
+      once: true,
+      signals: this.#signals(session),
+    });
+    for (const { lock, fence } of body.leases) session.fences.set(lock, fence);
+    // The answer has no time if an attempt with another key has got the leases.
+    if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
+    else if (maxHoldMs !== undefined) session.limitHold(begunAt, maxHoldMs);
+  }
+
+  async #acquireOne(session: Session, name: string): Promise<void> {
+    let answer;
+    if (this.#context.cluster.waits >= WAITS_MANY) {
+      answer = await this.#request(session, name, 0).catch((error) => {
+        if (!isHeld(error) || this.#leftMs === 0) throw error;
+      });
+    }
+    answer ??= await this.#request(session, name, WAIT_MS_MAX);
+    // The hold time counts from the request, which would subtract the wait from it.
+    if (bootTime() - answer.sentAt > (answer.body.hold_ends_in_ms ?? Infinity) / 100) {
+      answer = await this.#request(session, name, 0);
+    }
+    const { body, sentAt } = answer;
+    session.fences.set(name, body.fence);
+    if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
+  }
+
+  #request(session: Session, name: string, waitMsMax: number): Promise<Answer<Granted>> {
+    const { mode, value, maxHoldMs } = this.#options;
+    const settings = { session: session.id, mode, value, max_hold_ms: maxHoldMs };
+    const waitMs = (): number => Math.ceil(Math.min(this.#leftMs, waitMsMax));
+    return this.#context.cluster.call<Granted>({
+      method: "POST",
+      path: `${lockPath(name)}/acquire`,
+      body: () => ({ ...settings, wait_ms: waitMs() }),
+      once: true,
+      waitMs: waitMs(),
+      signals: this.#signals(session),
+    });
+  }
+
+  #signals(session: Session): Signals {
+    return [this.#options.signal, this.#context.cluster.closed, session.signal];
+  }
+
+  /** Shows programs that wait for each other. */
+  async #log(name: string): Promise<void> {
+    const read = readHolders(this.#context.cluster, name, { background: true });
+    const holders = await read.catch(String);
+    debug("still waiting for the lock %j, held by %O", name, holders);
+  }
+}
+
+function limitHold(session: Session, sentAt: number, ms: number): void {
+  // Otherwise, the client would acquire the lock again and again.
+  if (!session.signal.aborted && endOf(sentAt, ms) <= bootTime()) {
+    throw new LockringError("maxHoldMs was over before the lock could be used; set a longer time");
+  }
+  session.limitHold(sentAt, ms);
+}
+
+function isHeld(error: unknown): error is RefusedError {
+  return isRefused(error, "held", "wait_timeout", "delayed");
+}
+
+/** Turns the refusals that a program can expect into errors with their own classes. */
+function explain(cause: unknown, session: Session): unknown {
+  if (isRefused(cause, "session_gone", "lease_ended")) {
+    return new LockLostError(cause.message, { cause });
+  }
+  if (!isHeld(cause)) return cause;
+  const { detail } = cause.problem;
+  return new LockTimeoutError(`${session.label} was not free in time: ${detail}`, { cause });
+}
+
+function compareBytes(a: string, b: string): number {
+  return Buffer.compare(Buffer.from(a), Buffer.from(b));
+}
+
+function defaultOwner(): string {
+  const [host, suffix] = [os.hostname(), `/${process.pid}`];
+  const room = new Uint8Array(OWNER_BYTES_MAX - suffix.length);
+  return host.slice(0, new TextEncoder().encodeInto(host, room).read) + suffix;
+}

@@ -1,0 +1,100 @@
+/**
+ * Finds the addresses of a node, and connects to one of them.
+ *
+ * A lookup can take longer than the attempt of a request. So it continues by itself, and the next
+ * attempt uses its result. While it is slow or fails, the addresses of the one before are used.
+ *
+ * The option `autoSelectFamily` of Node.js is not enough: it gives up an address when it tries the
+ * next one, even if only the program was busy.
+ */
+
+import dns from "node:dns/promises";
+import { once } from "node:events";
+import net from "node:net";
+import tls from "node:tls";
+
+import { startTimeout } from "./clock.js";
+import { pause } from "./waiting.js";
+
+/** How long to wait for a lookup or an address before an alternative is tried, as in RFC 8305. */
+const ALTERNATIVE_AFTER_MS = 250;
+/** A node that takes longer to accept a connection is not available. */
+const CONNECT_MS_MAX = 1_000;
+const HANDSHAKE_MS_MAX = 3_000;
+
+/** A node has not answered, or not accepted a connection. */
+export class Timeout extends Error {}
+
+export class Connector {
+  readonly #host: string;
+  readonly #port: number;
+  readonly #secureContext?: tls.SecureContext;
+  /** The result of the last lookup that has succeeded. */
+  #addresses: string[] = [];
+  /** The running lookup. `doneOrSlow` never fails. */
+  #lookup?: { done: Promise<void>; doneOrSlow: Promise<void> };
+
+  constructor(url: URL, certificates: tls.SecureContextOptions) {
+    const isSecure = url.protocol === "https:";
+    this.#host = url.hostname.replace(/^\[|\]$/g, "");
+    this.#port = Number(url.port || (isSecure ? 443 : 80));
+    if (isSecure) this.#secureContext = tls.createSecureContext(certificates);
+    if (net.isIP(this.#host)) this.#addresses = [this.#host];
+  }
+
+  /** Begins a lookup, unless one is running. */
+  lookUp(): void {
+    if (this.#lookup || net.isIP(this.#host)) return;
+    const done = dns
+      .lookup(this.#host, { all: true })
+      .then((found) => void (this.#addresses = found.map(({ address }) => address)))
+      .finally(() => (this.#lookup = undefined));
+    this.#lookup = { done, doneOrSlow: pause(ALTERNATIVE_AFTER_MS, [], done) };
+  }
+
+  /** Returns a connection that is ready for a request. */
+  async connect(): Promise<net.Socket> {
+    this.lookUp();
+    await (this.#addresses.length > 0 ? this.#lookup?.doneOrSlow : this.#lookup?.done);
+    const socket = await connectToAny(this.#addresses, this.#port);
+    if (!this.#secureContext) return socket;
+    const host = this.#host;
+    const servername = net.isIP(host) ? undefined : host;
+    const secure = tls.connect({ socket, host, servername, secureContext: this.#secureContext });
+    const expire = (): void => void secure.destroy(new Timeout("no TLS handshake in time"));
+    await once(secure, "secureConnect").finally(startTimeout(HANDSHAKE_MS_MAX, expire));
+    return secure;
+  }
+}
+
+/** Connects to the first address that accepts. One that is silent delays the next only briefly. */
+function connectToAny(addresses: string[], port: number): Promise<net.Socket> {
+  return new Promise((resolve, reject) => {
+    const untried = [...addresses];
+    const connecting = new Set<net.Socket>();
+    let cancelTimeout = (): void => undefined;
+    const finish = (result: net.Socket | Error): void => {
+      cancelTimeout();
+      for (const socket of connecting) if (socket !== result) socket.destroy();
+      connecting.clear();
+      if (result instanceof net.Socket) resolve(result);
+      else reject(result);
+    };
+    const tryNext = (): void => {
+      const socket = net.connect({ host: untried.shift(), port, noDelay: true }).unref();
+      connecting.add(socket);
+      socket.once("connect", () => finish(socket));
+      socket.on("error", (error) => {
+        if (!connecting.delete(socket)) return;
+        if (untried.length > 0) tryNext();
+        else if (connecting.size === 0) finish(error);
+      });
+      cancelTimeout();
+      cancelTimeout =
+        untried.length > 0
+          ? startTimeout(ALTERNATIVE_AFTER_MS, tryNext, 1)
+          : startTimeout(CONNECT_MS_MAX, () => finish(new Timeout("no connection in time")));
+    };
+    tryNext();
+  });
+}

@@ -1,0 +1,86 @@
+/**
+ * Reads the holders of a lock, and follows the leader of an election.
+ *
+ * An observer reads the lock after each of its events. It also reads it every two seconds, because
+ * a proxy can hold back the event stream. So a stream that begins anew has nothing to catch up on.
+ */
+
+import { keepAlive } from "./clock.js";
+import { type Call, type Cluster, lockPath } from "./cluster.js";
+import { pause, type Signals } from "./waiting.js";
+
+const READ_INTERVAL_MS = 2_000;
+/** A stream has a comment every second. */
+const SILENCE_MS_MAX = 4_000;
+const RECONNECT_PAUSE_MS = 1_000;
+
+/** A holder of a lock. */
+export interface Holder {
+  owner: string;
+  value: string | null;
+  fence: number;
+}
+
+export async function readHolders(
+  cluster: Cluster,
+  name: string,
+  settings?: Partial<Call>,
+): Promise<Holder[]> {
+  const call = { ...settings, method: "GET", path: lockPath(name) } as const;
+  return (await cluster.call<{ holders: Holder[] }>(call)).body.holders;
+}
+
+export async function* observe(
+  cluster: Cluster,
+  name: string,
+  signal?: AbortSignal,
+): AsyncGenerator<Holder | null, void> {
+  const ended = new AbortController();
+  const signals = [signal, cluster.closed, ended.signal];
+  let notify = (): void => undefined;
+  // This only fails when a signal aborts.
+  followEvents(cluster, name, signals, () => notify()).catch(() => undefined);
+  try {
+    for (let last: Holder | null | undefined; ; ) {
+      const changed = new Promise<void>((resolve) => (notify = resolve));
+      const [leader = null] = await readHolders(cluster, name, { signals, timeoutMs: Infinity });
+      if (last === undefined || last?.fence !== leader?.fence || last?.value !== leader?.value) {
+        yield (last = leader);
+      }
+      await pause(READ_INTERVAL_MS, signals, changed).finally(keepAlive());
+    }
+  } finally {
+    ended.abort();
+  }
+}
+
+/** Calls `notify` whenever the lock may have changed. */
+async function followEvents(
+  cluster: Cluster,
+  name: string,
+  signals: Signals,
+  notify: () => void,
+): Promise<never> {
+  const path = `/v1/events?prefix=${encodeURIComponent(name)}`;
+  for (;;) {
+    let rest = "";
+    const onPart = (part: string): void => {
+      const lines = (rest + part).split("\n");
+      rest = lines.pop()!;
+      if (part === "" || lines.some((line) => concerns(line, name))) notify();
+    };
+    // If the node has failed, the next read of the lock finds a better one.
+    const request = { method: "GET", path, signals, onPart } as const;
+    await cluster.send(cluster.preferred, request, SILENCE_MS_MAX).catch(() => undefined);
+    await pause(RECONNECT_PAUSE_MS, signals);
+  }
+}
+
+/** Whether a line of the stream has a gap, or an event of this lock and not of a longer name. */
+function concerns(line: string, name: string): boolean {
+  try {
+    return line.startsWith("data:") && (JSON.parse(line.slice(5)).lock ?? name) === name;
+  } catch {
+    return true;
+  }
+}

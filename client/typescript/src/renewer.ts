@@ -1,0 +1,174 @@
+/**
+ * Renews the sessions of a client, so that nothing else that the client does can delay that.
+ *
+ * - When a session is due, one request renews it and all others that are due soon.
+ * - The request has a connection that no other request uses. This is opened with the first session:
+ *   connecting takes several turns of the event loop, and a busy program has few of them in a TTL.
+ * - If the answer is late, the next attempt begins on a new connection, at the next node. The first
+ *   attempt continues, because its answer still counts from the time of its request.
+ */
+
+import { bootTime, checkAt, startTimeout } from "./clock.js";
+import type { Cluster } from "./cluster.js";
+import { ATTEMPT_MS, type Node } from "./node.js";
+
+const SESSIONS_PER_REQUEST_MAX = 8_192;
+/** The longest pause after a failure. A new leader is elected within a second. */
+const PAUSE_MS_MAX = 250;
+/** For how long an attempt continues after the next one has begun. */
+const LATE_MS_MAX = 30_000;
+
+/** The result of a renewal for one session. */
+export interface Renewal {
+  expires_in_ms: number;
+  /** The number of leases of the session. */
+  leases: number;
+  /** Leases that end earlier, because an operator has revoked them. */
+  revoked?: { lock: string; ends_in_ms: number; reason: string }[];
+  /** Why the session has ended, if it has. Then the other fields mean nothing. */
+  cause?: string;
+}
+
+export interface Renewable {
+  readonly id: string;
+  readonly ttlMs: number;
+  /** The number of leases that the session is known to have. */
+  readonly leases: number;
+  /** `leases` is what was known before the request was sent. */
+  onRenewal(renewal: Renewal, sentAt: number, leases: number): void;
+}
+
+/** Times by `bootTime`. */
+interface Schedule {
+  readonly session: Renewable;
+  renewedAt: number;
+  /** From then on, the session is renewed together with another one that is due. */
+  joinsAt: number;
+  dueAt: number;
+}
+
+export class Renewer {
+  /** Those that have sessions. */
+  static readonly #active = new Set<Renewer>();
+
+  readonly #cluster: Cluster;
+  readonly #warn: (message: string) => void;
+  readonly #schedules = new Map<Renewable, Schedule>();
+  #timer?: NodeJS.Timeout;
+  /** No session is due before this time. */
+  #wakesAt = Infinity;
+  #isFailing = false;
+
+  constructor(cluster: Cluster, warn: (message: string) => void) {
+    this.#cluster = cluster;
+    this.#warn = warn;
+  }
+
+  /** Renews all sessions that this thread has in the cluster with this number. For tests. */
+  static async renewAll(cluster: string): Promise<void> {
+    const renewers = [...Renewer.#active].filter((it) => it.#cluster.number === cluster);
+    await Promise.all(renewers.map((it) => it.#renew([...it.#schedules.values()])));
+  }
+
+  /** Renews a session from now on. Its TTL has begun at `openedAt`. */
+  add(session: Renewable, openedAt: number): void {
+    const schedule = { session, renewedAt: openedAt, joinsAt: 0, dueAt: 0 };
+    // The first renewal opens the connection, so it is due at once.
+    const isFirst = this.#schedules.size === 0 && !this.#connectedNode();
+    if (isFirst) this.#wakeAt(0);
+    else this.#succeeded(schedule, openedAt);
+    this.#schedules.set(session, schedule);
+    Renewer.#active.add(this);
+  }
+
+  remove(session: Renewable): void {
+    this.#schedules.delete(session);
+    if (this.#schedules.size === 0) Renewer.#active.delete(this);
+  }
+
+  #wakeAt(time: number): void {
+    if (time >= this.#wakesAt) return;
+    this.#wakesAt = time;
+    clearTimeout(this.#timer);
+    this.#timer = checkAt(time, () => this.#wake());
+  }
+
+  #wake(): void {
+    const now = bootTime();
+    const schedules = [...this.#schedules.values()];
+    if (schedules.some(({ dueAt }) => dueAt <= now)) {
+      void this.#renew(schedules.filter(({ joinsAt }) => joinsAt <= now));
+    }
+    this.#wakesAt = Infinity;
+    this.#wakeAt(schedules.reduce((first, { dueAt }) => Math.min(first, dueAt), Infinity));
+  }
+
+  async #renew(schedules: Schedule[]): Promise<void> {
+    const node = this.#connectedNode() ?? this.#cluster.preferred;
+    for (const schedule of schedules) schedule.joinsAt = schedule.dueAt = Infinity;
+    const attempts = [];
+    for (let start = 0; start < schedules.length; start += SESSIONS_PER_REQUEST_MAX) {
+      attempts.push(this.#attempt(node, schedules.slice(start, start + SESSIONS_PER_REQUEST_MAX)));
+    }
+    await Promise.all(attempts);
+  }
+
+  /** A node to which renewals have a connection. That is better than a new one to the leader. */
+  #connectedNode(): Node | undefined {
+    const { preferred, nodes } = this.#cluster;
+    return [preferred, ...nodes].find((node) => node.renewals.hasIdle);
+  }
+
+  /** Sends one request, and plans the next attempt if it fails or is late. */
+  async #attempt(node: Node, schedules: Schedule[]): Promise<void> {
+    const begunAt = bootTime();
+    const ttlMs = Math.min(...schedules.map(({ session }) => session.ttlMs));
+    const failure = await new Promise<string | undefined>((resolve) => {
+      const expire = (): void => {
+        node.closeIdle();
+        resolve("no answer in time");
+      };
+      this.#send(node, schedules)
+        .finally(startTimeout(Math.min(ttlMs / 6, ATTEMPT_MS), expire, 1))
+        .then(() => resolve(undefined))
+        .catch((error: Error) => resolve(error.message));
+    });
+    if (failure === undefined) return void (this.#isFailing = false);
+    this.#cluster.avoid(node);
+    for (const { renewals } of this.#cluster.nodes) renewals.closeIdle();
+    const now = bootTime();
+    for (const schedule of schedules) {
+      if (!this.#schedules.has(schedule.session) || schedule.renewedAt > begunAt) continue;
+      // Some errors come back immediately, so the next attempt follows after a pause.
+      schedule.joinsAt = now;
+      schedule.dueAt = now + Math.min(schedule.session.ttlMs / 24, PAUSE_MS_MAX);
+      this.#wakeAt(schedule.dueAt);
+      if (!this.#isFailing) this.#warn(`a renewal failed, trying again: ${node.url}: ${failure}`);
+      this.#isFailing = true;
+    }
+  }
+
+  async #send(node: Node, schedules: Schedule[]): Promise<void> {
+    const leases = schedules.map(({ session }) => session.leases);
+    const ttlMs = Math.max(...schedules.map(({ session }) => session.ttlMs));
+    const content = JSON.stringify({ sessions: schedules.map(({ session }) => session.id) });
+    // This needs no key, because it does no harm to renew a session twice.
+    const { body, sentAt } = await this.#cluster.attempt<{ sessions: Renewal[] }>(
+      node,
+      { method: "POST", path: "/v1/sessions/renew", content, isRenewal: true },
+      Math.min(ttlMs, LATE_MS_MAX),
+    );
+    for (const [index, schedule] of schedules.entries()) {
+      if (!this.#schedules.has(schedule.session)) continue;
+      schedule.session.onRenewal(body.sessions[index], sentAt, leases[index]);
+      this.#succeeded(schedule, sentAt);
+    }
+  }
+
+  #succeeded(schedule: Schedule, sentAt: number): void {
+    schedule.renewedAt = Math.max(schedule.renewedAt, sentAt);
+    schedule.joinsAt = schedule.renewedAt + schedule.session.ttlMs / 6;
+    schedule.dueAt = schedule.renewedAt + schedule.session.ttlMs / 3;
+    this.#wakeAt(schedule.dueAt);
+  }
+}

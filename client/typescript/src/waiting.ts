@@ -1,0 +1,77 @@
+/** Waits that several signals can abort. */
+
+export type Signals = readonly (AbortSignal | undefined)[];
+type Listener = (reason: unknown) => void;
+
+/** Thousands of waits can share a signal, and `addEventListener` takes longer with each one. */
+const listeners = new WeakMap<AbortSignal, Set<Listener>>();
+
+function listenersOf(signal: AbortSignal): Set<Listener> {
+  const known = listeners.get(signal);
+  if (known) return known;
+  const added = new Set<Listener>();
+  listeners.set(signal, added);
+  signal.addEventListener("abort", () => added.forEach((listener) => listener(signal.reason)));
+  return added;
+}
+
+export function throwIfAborted(signals: Signals): void {
+  for (const signal of signals) signal?.throwIfAborted();
+}
+
+/** Waits for `work`, or throws the reason of a signal. The work itself continues. */
+export async function abortable<T>(work: Promise<T>, signals: Signals): Promise<T> {
+  const sets = signals.flatMap((signal) => (signal ? [listenersOf(signal)] : []));
+  let abort: Listener;
+  try {
+    return await new Promise<T>((resolve, reject) => {
+      work.then(resolve, (abort = reject));
+      throwIfAborted(signals);
+      for (const set of sets) set.add(abort);
+    });
+  } finally {
+    for (const set of sets) set.delete(abort!);
+  }
+}
+
+/** Waits for `ms`, or `until` something has happened. This does not keep the process alive. */
+export async function pause(ms: number, signals: Signals, until?: Promise<void>): Promise<void> {
+  let timer;
+  const over = new Promise<void>((resolve) => {
+    timer = setTimeout(resolve, Math.ceil(ms)).unref();
+    until?.then(resolve, () => resolve());
+  });
+  try {
+    await abortable(over, signals);
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+/** Limits how many tasks do something at the same time. The others wait in line. */
+export class Turns {
+  readonly #line: (() => void)[] = [];
+  #free: number;
+
+  constructor(count: number) {
+    this.#free = count;
+  }
+
+  /** Waits for a turn. Call `end` afterwards, unless this fails. */
+  async begin(signals: Signals): Promise<void> {
+    if (this.#free > 0) return void this.#free--;
+    const turn = new Promise<void>((resolve) => this.#line.push(resolve));
+    try {
+      await abortable(turn, signals);
+    } catch (error) {
+      void turn.then(() => this.end());
+      throw error;
+    }
+  }
+
+  end(): void {
+    const next = this.#line.shift();
+    if (next) next();
+    else this.#free++;
+  }
+}
