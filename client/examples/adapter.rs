@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
+use lockring_client::wire::ErrorCode;
 use lockring_client::{
     Client, ClientBuilder, Error, Leadership, LockGuard, LostCause, Mode, MultiGuard,
 };
@@ -169,7 +170,9 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
     };
     let lock = match acquired {
         Ok(lock) => lock,
-        Err(error) if error.is_held() => return answer(id, json!({ "held": true })),
+        Err(error) if error.is_held() || error.code() == Some(ErrorCode::Delayed) => {
+            return answer(id, json!({ "held": true }));
+        }
         Err(error) => return answer(id, json!({ "error": error.to_string() })),
     };
     answer(id, json!({ "fence": lock.fence() }));

@@ -10,8 +10,7 @@ use crate::wire::{Certainty, Problem};
 /// The response to a successful request.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer<T> {
-    /// A timestamp from just before the request was sent or queued. The expiry of a session is
-    /// counted from then.
+    /// A timestamp from just before the request was sent. The expiry of a session counts from then.
     pub(crate) sent: BootTime,
     /// The revision that the response reflects.
     pub(crate) revision: Option<u64>,

@@ -45,9 +45,9 @@ struct State {
     queue: VecDeque<(BatchRequest, Caller)>,
 }
 
-/// The response to a request, and whether an earlier attempt to send its batch may have had an
-/// effect.
-type BatchedResponse = (Result<BatchResponse, Error>, Certainty);
+/// When a batch was sent, the response to one of its requests, and whether an earlier attempt to
+/// send it may have had an effect.
+type BatchedResponse = (Result<(BootTime, BatchResponse), Error>, Certainty);
 /// Sends the response to the task that made the request.
 type Caller = oneshot::Sender<BatchedResponse>;
 type Response = oneshot::Receiver<BatchedResponse>;
@@ -169,7 +169,6 @@ impl Client {
         if !request.fits_in_a_batch() {
             return self.send(server, request, decode, certainty).await;
         }
-        let sent = BootTime::now();
         let batcher = server.batcher();
         let response = match batcher.enter(request.wait, || request.batch_entry()) {
             SendMode::Unbatched(_unbatched) => {
@@ -189,7 +188,7 @@ impl Client {
         if before == Certainty::Unknown {
             *certainty = before;
         }
-        let response = response?;
+        let (sent, response) = response?;
         Ok(Answer {
             sent,
             revision: Some(response.revision),
@@ -215,9 +214,10 @@ impl Client {
             });
             let responses: Vec<_> = match answer {
                 Ok(Answer {
+                    sent,
                     body: BatchResponses { responses },
                     ..
-                }) => responses.into_iter().map(Ok).collect(),
+                }) => responses.into_iter().map(|it| Ok((sent, it))).collect(),
                 Err(error) => callers.iter().map(|_| Err(error.clone())).collect(),
             };
             for (caller, response) in callers.into_iter().zip(responses) {

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -39,7 +40,11 @@ pub(crate) type Attempted = Result<Answer<Renewed>, Error>;
 
 /// The sessions that a client renews.
 #[derive(Debug, Default)]
-pub(crate) struct Renewals(Mutex<BTreeMap<SessionId, Schedule>>);
+pub(crate) struct Renewals {
+    schedules: Mutex<BTreeMap<SessionId, Schedule>>,
+    /// When the last round has begun, as [`BootTime::nanos`].
+    last_round: AtomicU64,
+}
 
 #[derive(Debug)]
 struct Schedule {
@@ -66,7 +71,7 @@ impl Renewal<'_> {
     /// has ended.
     pub(crate) async fn next(&mut self) -> Attempted {
         loop {
-            let due = || self.client.inner.renewals.schedules()[&self.session].due;
+            let due = || self.client.inner.renewals.due(self.session);
             tokio::select! {
                 biased;
                 Some(result) = self.results.recv() => return *result,
@@ -109,6 +114,7 @@ impl Client {
     fn begin_round(&self) {
         let (now, mut sessions) = (BootTime::now(), Vec::new());
         let mut schedules = self.inner.renewals.schedules();
+        self.inner.renewals.last_round.store(now.nanos(), Relaxed);
         let joins = |schedule: &Schedule| schedule.joins_at <= now;
         let ttls = schedules.values().filter(|it| joins(it)).map(|it| it.ttl);
         let shortest = ttls.min().unwrap_or_default();
@@ -192,6 +198,14 @@ impl Client {
 }
 
 impl Renewals {
+    /// When a session begins a round. In a busy program, thousands can be overdue as soon as they
+    /// are open. The pause collects them in one request.
+    fn due(&self, session: SessionId) -> BootTime {
+        let schedule = &self.schedules()[&session];
+        let last_round = BootTime::from_nanos(self.last_round.load(Relaxed));
+        schedule.due.max(last_round.plus(schedule.pause()))
+    }
+
     fn answered(&self, sessions: &[SessionId], results: Vec<Attempted>) {
         let mut schedules = self.schedules();
         for (session, result) in sessions.iter().zip(results) {
@@ -222,7 +236,9 @@ impl Renewals {
 
     /// Ignores poisoning, because no panic can leave a schedule half-changed.
     fn schedules(&self) -> MutexGuard<'_, BTreeMap<SessionId, Schedule>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.schedules
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -237,6 +253,10 @@ impl Schedule {
     /// Some errors come back immediately, so the next attempt follows after a pause.
     fn retry_after(&mut self, failure: BootTime) {
         self.joins_at = failure;
-        self.due = failure.plus((self.ttl / 24).min(PAUSE_MAX));
+        self.due = failure.plus(self.pause());
+    }
+
+    fn pause(&self) -> Duration {
+        (self.ttl / 24).min(PAUSE_MAX)
     }
 }

@@ -7,7 +7,7 @@ from pathlib import Path
 import django
 from celery import Celery
 from django.conf import settings
-from django.db import connection
+from django.db import connections
 
 from lockring import Client
 
@@ -31,7 +31,7 @@ def increment(seconds):
         time.sleep(0.01)
         while time.monotonic() < end:
             pass
-        connection.cursor().execute("SELECT 1")
+        connections.create_connection("default").cursor().execute("SELECT 1")
         counter.with_suffix(".new").write_text(str(count + 1))
         counter.with_suffix(".new").rename(counter)
 

@@ -82,7 +82,7 @@ def cluster_is_created_anew(cluster):
 
 
 def many_locks_are_held(cluster):
-    """A program with 1,024 descriptors requests 10,000 locks at once, and holds them for a minute."""
+    """A program with 1,024 descriptors requests 10,000 locks at once, and keeps them for 60 s."""
     renewals = []
 
     def count(data):

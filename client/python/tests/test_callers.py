@@ -7,6 +7,7 @@ import tempfile
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 from pathlib import Path
 
 from cluster import ENDPOINTS, LONG, call, in_thread, wait_until
@@ -144,7 +145,7 @@ class CallersTest(unittest.TestCase):
         lock.acquire()
         self.assertEqual(list(lock.fences), ["one", "other"])
         leaders = self.client.observe("one")
-        self.assertEqual(getattr(next(leaders), "fence"), lock.fence)
+        self.assertEqual([leader and leader.fence for leader in islice(leaders, 1)], [lock.fence])
         self.client.close()
         self.assertEqual((lock.lost.reason, list(leaders)), ("the client was closed", []))
         self.assertEqual(call("GET", "/v1/locks/other")["holders"], [])

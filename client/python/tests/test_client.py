@@ -17,7 +17,6 @@ import unittest
 from collections.abc import AsyncIterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import closing
-from typing import Callable
 from unittest import mock
 
 from cluster import ENDPOINTS, LONG, call, in_thread, wait_until

@@ -1,10 +1,10 @@
 """Client for lockring, a distributed lock service with fencing tokens.
 
-    from lockring import Client
+from lockring import Client
 
-    client = Client("http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440")
-    with client.lock("invoices/7", ttl=10) as lock:
-        write_invoice(fence=lock.fence)
+client = Client("http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440")
+with client.lock("invoices/7", ttl=10) as lock:
+    write_invoice(fence=lock.fence)
 """
 
 from ._background import Notice

@@ -16,6 +16,7 @@ import atexit
 import importlib
 import os
 import sys
+import time
 from collections.abc import Awaitable, Generator
 from concurrent.futures import CancelledError
 from contextlib import suppress
@@ -30,8 +31,9 @@ T = TypeVar("T")
 _EXIT_WITHIN = 3.0
 # The longest timer. A longer wait is made of several.
 _TIMER_MAX = 24 * 3600.0
-# After a timeout, the loop has this long to read what has arrived while it could not run.
-_GRACE = 0.01
+# After a timeout, the loop has this long to read what has arrived while it could not run. If it is
+# stopped again meanwhile, it gets this time again.
+_GRACE, _GRACES_MAX = 0.01, 3
 
 
 def original(module: str, name: str) -> Any:
@@ -224,9 +226,13 @@ async def ends_within(seconds: float, task: "asyncio.Future[Any]") -> bool:
     while not task.done() and seconds > 0.0:
         await asyncio.wait({task}, timeout=min(seconds, _TIMER_MAX))
         seconds -= _TIMER_MAX
-    if not task.done():
-        await asyncio.wait({task}, timeout=_GRACE)
-    return task.done()
+    for _ in range(_GRACES_MAX):
+        begun = time.monotonic()
+        if task.done() or (await asyncio.wait({task}, timeout=_GRACE))[0]:
+            return True
+        if time.monotonic() < begun + 10 * _GRACE:
+            break
+    return False
 
 
 async def within(seconds: float, coroutine: Awaitable[T]) -> T:

@@ -63,6 +63,13 @@ class Renewals:
             self._planned = at
             self._timer = asyncio.get_running_loop().call_later(seconds, self._tick)
 
+    async def connect(self, seconds: float) -> None:
+        """Opens the connection before the first lock is used. Then the work may keep the GIL."""
+        node = self._cluster.preferred
+        if len(self._sessions) == 1:
+            with suppress(*FAILURES):
+                node.keep("renewals", await within(seconds, node.connect("renewals")))
+
     def _tick(self) -> None:
         self._planned, now = math.inf, boot_time()
         sessions = [session for session in list(self._sessions) if session.check()]

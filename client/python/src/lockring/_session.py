@@ -19,6 +19,8 @@ _DRIFT = 0.01
 # How long the client tries to close a session, in seconds. This can be longer than the TTL, because
 # the cluster does not count the time of an outage.
 _CLOSE_WITHIN = 3600.0
+# The most leases that the response to that lists.
+_LISTED_MAX = 100
 
 
 def _end(sent: float, left_ms: float) -> float:
@@ -129,7 +131,7 @@ class Session:
                 return False
             path, call = f"/v1/sessions/{self.id}", self._sessions.cluster.call
             body = (await call("DELETE", path, once=True, timeout=_CLOSE_WITHIN)).body
-            return bool(len(body["released"]) >= self.leases or body["replayed"])
+            return bool(len(body["released"]) >= min(self.leases, _LISTED_MAX) or body["replayed"])
         except Refused as refused:
             if refused.code != "session_gone":
                 raise

@@ -13,8 +13,9 @@ from ._renewals import Renewals
 from ._session import Session
 from ._settings import Settings
 
-# How long the first sessions wait at most until the deaths of other processes are reported.
-_LOOKS_WITHIN = 1.0
+# How long the first session waits at most until the deaths of other processes are reported, and
+# for the connection for renewals.
+_PREPARES_WITHIN = 1.0
 # Simultaneous reports, so that other requests get their turns in between.
 _REPORTS_MAX = 16
 _CLOSED = "the client was closed"
@@ -65,7 +66,8 @@ class Sessions:
         try:
             # So a program that starts again after a crash gets its own old locks.
             self._look = self._look or create(self._report_deaths())
-            await ends_within(min(_LOOKS_WITHIN, ttl / 4), self._look)
+            await ends_within(min(_PREPARES_WITHIN, ttl / 4), self._look)
+            await self.renewals.connect(min(_PREPARES_WITHIN, ttl / 4))
             self.check_open()
         except BaseException:
             session.close()
