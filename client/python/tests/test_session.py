@@ -21,6 +21,7 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
     def setUp(self) -> None:
         self.sessions = Sessions(Settings("http://127.0.0.1:1", None, None, None, None, None, LONG))
         self.sessions.cluster.send = self.send  # type: ignore[method-assign]
+        self.sessions.renewals.connect = mock.AsyncMock()  # type: ignore[method-assign]
         self.addAsyncCleanup(self.close)
         self.ids = itertools.count(1)
         self.clock: Callable[[], float] = boot_time

@@ -253,9 +253,11 @@ class Cluster:
         lock long before the client learns of it. This keeps a connection of its own, so that it
         also notices when a load balancer has forgotten its connections.
         """
-        while node.waiting:
+        while True:
+            await asyncio.sleep(_ALIVE_INTERVAL)
+            if not node.waiting:
+                return
             try:
-                await asyncio.sleep(_ALIVE_INTERVAL)
                 await within(ANSWER_WITHIN, self.send(node, _PROBE, pool="probes"))
             except (*FAILURES, ClusterChanged):
                 for connection in node.waiting:

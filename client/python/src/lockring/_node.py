@@ -18,6 +18,8 @@ _ALTERNATIVE_AFTER = 0.25
 _CONNECT_WITHIN = 1.0
 # How long an idle connection is kept.
 _IDLE_WITHIN = 30.0
+# A timer that is so late was held up by the program.
+_LATE = 0.05
 
 
 class Node:
@@ -56,14 +58,20 @@ class Node:
         )
         return Connection(self._parts, reader, transport)
 
+    def has_idle(self, pool: str) -> bool:
+        return any(connection.is_open() for connection in self._idle[pool])
+
     def keep(self, pool: str, connection: Connection) -> None:
         """Keeps a connection for another request, but not for long: a firewall may drop it."""
+        loop = asyncio.get_running_loop()
 
         def close() -> None:
-            del self._idle[pool][connection]
+            if loop.time() > self._idle[pool].pop(connection).when() + _LATE:
+                # The program keeps the GIL, so renewals need all the time that the loop gets.
+                return self.keep(pool, connection)
             connection.close()
 
-        self._idle[pool][connection] = asyncio.get_running_loop().call_later(_IDLE_WITHIN, close)
+        self._idle[pool][connection] = loop.call_later(_IDLE_WITHIN, close)
 
     def close_idle(self) -> None:
         for idle in self._idle.values():

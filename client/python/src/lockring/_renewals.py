@@ -64,11 +64,14 @@ class Renewals:
             self._timer = asyncio.get_running_loop().call_later(seconds, self._tick)
 
     async def connect(self, seconds: float) -> None:
-        """Opens the connection before the first lock is used. Then the work may keep the GIL."""
+        """Opens the connection before the first lock is used. Then the work may keep the GIL.
+
+        This sends a renewal, because a node soon closes a connection without a request.
+        """
         node = self._cluster.preferred
-        if len(self._sessions) == 1:
-            with suppress(*FAILURES):
-                node.keep("renewals", await within(seconds, node.connect("renewals")))
+        if len(self._sessions) == 1 and not node.has_idle("renewals"):
+            with suppress(*_FAILURES):
+                await within(seconds, self._renew(node, list(self._sessions)))
 
     def _tick(self) -> None:
         self._planned, now = math.inf, boot_time()

@@ -144,3 +144,6 @@ class Session:
         self._expires = _end(sent, left_ms)
         self.renewed = sent
         self.joins, self.due = sent + left_ms / 6000, sent + left_ms / 3000
+        if boot_time() > self.joins:
+            # The next answer will probably take as long, so there is no time for a pause.
+            self.due = self.joins
