@@ -113,7 +113,9 @@ mod tests {
 
     #[test]
     fn first_attempt_has_exit_code_5_only_if_the_cluster_is_unavailable() {
-        for code in ErrorCode::ALL {
+        // Only a repetition can get this code.
+        let is_possible = |code: &ErrorCode| *code != ErrorCode::LeaseEnded;
+        for code in ErrorCode::ALL.into_iter().filter(is_possible) {
             let error = Error::Refused {
                 problem: Box::new(Problem::new(code, "")),
                 certainty: code.certainty(),
