@@ -131,6 +131,10 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 	var pause backoff
 	for count := 1; ; count++ {
 		s, err := c.open(ctx, settings)
+		for errors.Is(err, ErrLost) {
+			// The answer to an earlier attempt was lost, and its session has expired since.
+			s, err = c.open(ctx, settings)
+		}
 		if err != nil {
 			return nil, err
 		}

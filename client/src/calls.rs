@@ -19,7 +19,7 @@ use crate::wire::{
     RingChanged, RingList, Session, SessionPage, SessionsQuery, SetValue, TransferLeader, ValueSet,
     route,
 };
-pub(crate) use acquire::{Grant, waits_max};
+pub(crate) use acquire::Grant;
 
 /// Declares methods of [`Client`]: `fn name(arguments) -> Response = Method(path, body);`
 macro_rules! calls {

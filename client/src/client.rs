@@ -66,8 +66,6 @@ pub(crate) struct Inner {
     revision: AtomicU64,
     pub(crate) renewals: Renewals,
     pub(crate) streams: Semaphore,
-    /// A permit for each connection on which a request may wait for a lock.
-    pub(crate) waits: Semaphore,
     pub(crate) lives: Lives,
 }
 
@@ -168,7 +166,6 @@ impl ClientBuilder {
             revision: AtomicU64::new(0),
             renewals: Renewals::default(),
             streams: Semaphore::new(STREAMS_MAX),
-            waits: Semaphore::new(crate::calls::waits_max()),
             lives: Lives::default(),
             settings: self,
         };

@@ -148,15 +148,15 @@ async fn slow_reader_gets_all_events() {
     // The session must outlive the acquires on a slow machine.
     let opened = node.post("/v1/sessions", r#"{"ttl_ms":60000}"#).await;
     let session = opened.success(201)["session"].clone();
-    let body = format!(r#"{{"session":{session}}}"#);
-    let paths: Vec<_> = (0..LOCKS)
-        .map(|nth| format!("/v1/locks/s{nth}/acquire"))
-        .collect();
-    for chunk in paths.chunks(100) {
-        let acquires = chunk.iter().map(|path| node.post(path, &body));
-        for lease in futures_util::future::join_all(acquires).await {
-            lease.success(200);
-        }
+    // Batches, because a reader that pauses for too long is disconnected.
+    for first in (0..LOCKS).step_by(250) {
+        let acquire = |nth| {
+            let path = format!("/v1/locks/s{nth}/acquire");
+            serde_json::json!({ "path": path, "body": { "session": session } })
+        };
+        let requests: Vec<_> = (first..first + 250).map(acquire).collect();
+        let batch = serde_json::json!({ "requests": requests }).to_string();
+        node.post("/v1/batch", &batch).await.success(200);
     }
     let seen = read_events(&mut slow, LOCKS).await;
     assert!(seen.is_sorted_by(|a, b| revision(a) < revision(b)));

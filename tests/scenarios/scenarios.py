@@ -78,6 +78,20 @@ def grant_is_lost_and_taken_away(cluster):
         lock.granted().release()
 
 
+def session_expires_before_its_answer(cluster):
+    """A client opens another session if the first one has expired when it learns of it."""
+    delays = [3]
+
+    def change(data):
+        if b" 201 " in data and delays:
+            time.sleep(delays.pop())
+            return b""
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(change).url])
+    program.lock("a", action="campaign", ttl_ms=2_000).release()
+
+
 def _start_behind_proxy(cluster, lost_grants):
     """Starts a program that does not get the answer to a grant, once for each item of the list."""
 

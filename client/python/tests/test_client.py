@@ -94,7 +94,7 @@ class ClientTest(unittest.TestCase):
         ):
             with self.assertLogs("lockring", "INFO") as logs:
                 self.assertFalse(in_thread(self.client.lock("slow", timeout=2).acquire))
-        self.assertIn("'slow', held by: billing", logs.output[0])
+                wait_until(lambda: "'slow', held by: billing" in str(logs.output))
 
     def test_shared_locks_have_several_holders(self) -> None:
         with self.client.lock("s", shared=True), self.client.lock("s", shared=True, timeout=0):
@@ -335,7 +335,7 @@ class ClientTest(unittest.TestCase):
         with self.assertLogs("lockring", "WARNING") as logs:
             del lock
             self.assertTrue(self.client.lock("forgotten", timeout=30).acquire())
-        self.assertIn("'forgotten' is released", logs.output[0])
+            wait_until(lambda: "'forgotten' is released" in str(logs.output))
 
     def test_program_gets_its_own_lock_after_a_crash(self) -> None:
         program = HOLDER.replace("ttl=3", f"ttl={LONG}")

@@ -55,8 +55,9 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
     async def test_session_is_lost_if_another_service_answers_the_renewal(self) -> None:
         self.row = dict
         with self.assertLogs("lockring", "WARNING") as logs:
-            await within(60, (await self.open(2.0)).lost)
-        self.assertLessEqual(len(logs.output), 1)
+            await within(60, (await self.open(3.0)).lost)
+            await self.until(lambda: logs.output)
+        self.assertEqual(sum("a renewal has failed" in line for line in logs.output), 1)
 
     async def test_session_that_expires_before_its_response_is_replaced(self) -> None:
         gone = Answer(410, {"code": "session_gone", "cause": "expired"}, 0.0)

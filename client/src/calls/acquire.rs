@@ -1,9 +1,11 @@
 //! Acquire requests. They may wait in the queue for longer than one HTTP request can last.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::{to_json, valid};
@@ -23,11 +25,12 @@ const POLL_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// `HOLD_DIVISOR`, the request is repeated, see [`Client::acquire`].
 const HOLD_DIVISOR: u32 = 50;
 
-/// Waits may take half of the descriptors. The others are for renewals, and for the program.
-pub(crate) fn waits_max() -> usize {
+/// A permit for each connection on which a request may wait for a lock. Waits may take half of the
+/// descriptors of the process. The others are for renewals, and for the program.
+static WAITS: LazyLock<Semaphore> = LazyLock::new(|| {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    (descriptors / 2).min(1 << 20) as usize
-}
+    Semaphore::new((descriptors / 2).min(1 << 20) as usize)
+});
 
 /// The grant of one lock, or of several.
 pub(crate) trait Grant: DeserializeOwned {
@@ -114,13 +117,13 @@ impl Client {
         let poll = wait.min(Duration::from_millis(POLL_WINDOW_MS));
         request.attempt_timeout = request.attempt_timeout.saturating_add(poll);
         let deadline = Instant::now() + request.timeout.saturating_add(wait);
-        let (waits, wait_ends) = (&self.inner.waits, Instant::now() + wait);
+        let wait_ends = Instant::now() + wait;
         loop {
             let turn = match request.wait {
-                Wait::IfHeld => waits.try_acquire().ok(),
+                Wait::IfHeld => WAITS.try_acquire().ok(),
                 // After the end of the wait, the response comes at once.
                 Wait::Queued => {
-                    (timeout_at(wait_ends, waits.acquire()).await.ok()).and_then(Result::ok)
+                    (timeout_at(wait_ends, WAITS.acquire()).await.ok()).and_then(Result::ok)
                 }
                 Wait::No | Wait::InBatch => None,
             };

@@ -3,8 +3,9 @@
 import os from "node:os";
 import { debuglog } from "node:util";
 
-import { bootTime } from "./clock.js";
+import { bootTime, keepAlive } from "./clock.js";
 import { type Answer, isRefused, lockPath, TIMEOUT_MS } from "./cluster.js";
+import { reserveDescriptor } from "./descriptors.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
 import type { RefusedError } from "./errors.js";
 import { readHolders } from "./observer.js";
@@ -17,14 +18,19 @@ const debug = debuglog("lockring");
 const LONG_WAIT_MS = 30_000;
 /** The longest wait that the cluster accepts. */
 const WAIT_MS_MAX = 86_400_000;
-/** With so many waits, the client first tries without one, because that needs no new connection. */
-const WAITS_MANY = 64;
+/** With more waits, the client first tries without one, and looks whether it has descriptors. */
+const WAITS_FEW = 16;
+/** Without a descriptor, a call tries again after 1 s, and so much later for each other one. */
+const POLL_PAUSE_MS = 10;
 /** How many lost sessions are still replaced when the time of the wait is over. */
 const LATE_REPLACEMENTS_MAX = 2;
 /** How long a failed acquisition waits until the locks that it has got are free again. */
 const UNDO_MS_MAX = 1_000;
 const OWNER_BYTES_MAX = 128;
 const OWNER = defaultOwner();
+
+/** The number of calls that pause before they try again. */
+let polling = 0;
 
 interface Granted {
   fence: number;
@@ -81,15 +87,21 @@ export class Acquisition {
 
   async #open(timeoutMs: number): Promise<Session> {
     const { ttlMs = 10_000, lockDelayMs = 0, owner = OWNER, signal } = this.#options;
-    const opened = await this.#context.cluster.call<Opened>({
-      method: "POST",
-      path: "/v1/sessions",
-      body: () => ({ ttl_ms: ttlMs, lock_delay_ms: lockDelayMs, owner }),
-      once: true,
-      timeoutMs,
-      signals: [signal],
-    });
-    return new Session(this.#context, this.#names, lockDelayMs, opened);
+    try {
+      const opened = await this.#context.cluster.call<Opened>({
+        method: "POST",
+        path: "/v1/sessions",
+        body: () => ({ ttl_ms: ttlMs, lock_delay_ms: lockDelayMs, owner }),
+        once: true,
+        timeoutMs,
+        signals: [signal],
+      });
+      return new Session(this.#context, this.#names, lockDelayMs, opened);
+    } catch (error) {
+      if (!isRefused(error, "session_gone")) throw error;
+      // The answer to an earlier attempt was lost, and its session has expired since.
+      return this.#open(timeoutMs);
+    }
   }
 
   async #acquireIn(session: Session): Promise<void> {
@@ -125,13 +137,7 @@ export class Acquisition {
   }
 
   async #acquireOne(session: Session, name: string): Promise<void> {
-    let answer;
-    if (this.#context.cluster.waits >= WAITS_MANY) {
-      answer = await this.#request(session, name, 0).catch((error) => {
-        if (!isHeld(error) || this.#leftMs === 0) throw error;
-      });
-    }
-    answer ??= await this.#request(session, name, WAIT_MS_MAX);
+    let answer = await this.#waitFor(session, name);
     // The hold time counts from the request, which would subtract the wait from it.
     if (bootTime() - answer.sentAt > (answer.body.hold_ends_in_ms ?? Infinity) / 100) {
       answer = await this.#request(session, name, 0);
@@ -139,6 +145,28 @@ export class Acquisition {
     const { body, sentAt } = answer;
     session.fences.set(name, body.fence);
     if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
+  }
+
+  async #waitFor(session: Session, name: string): Promise<Answer<Granted>> {
+    const { cluster } = this.#context;
+    for (let isFirst = true; ; isFirst = false) {
+      if (cluster.waits >= WAITS_FEW || !isFirst) {
+        try {
+          return await this.#request(session, name, 0);
+        } catch (error) {
+          if (!isHeld(error) || this.#leftMs === 0) throw error;
+        }
+      }
+      if (cluster.waits < WAITS_FEW || reserveDescriptor()) {
+        return this.#request(session, name, WAIT_MS_MAX);
+      }
+      const allowExit = keepAlive();
+      const pauseMs = Math.min(this.#leftMs, 1_000 + POLL_PAUSE_MS * polling++);
+      await pause(pauseMs, this.#signals(session)).finally(() => {
+        polling--;
+        allowExit();
+      });
+    }
   }
 
   #request(session: Session, name: string, waitMsMax: number): Promise<Answer<Granted>> {

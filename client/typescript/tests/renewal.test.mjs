@@ -154,7 +154,7 @@ describe("renewal", { concurrency: true }, () => {
       const own = new Client("${node}", { onWarning: () => {} });
       const lock = await own.lock("crowded-out", { ttlMs: ${TTL_MS} });
       execFileSync("prlimit", ["--nofile=128", "--pid", String(process.pid)]);
-      for (let n = 0; n < 32; n++) own.lock("crowded", { ttlMs: ${LONG_MS} }).catch(() => {});
+      for (let n = 0; n < 12; n++) own.lock("crowded", { ttlMs: ${LONG_MS} }).catch(() => {});
       await once(process.stdin, "data");
       setInterval(() => {
         try {
@@ -162,7 +162,7 @@ describe("renewal", { concurrency: true }, () => {
         } catch {}
       }, 20);
       setTimeout(() => console.log(lock.signal.aborted), ${TTL_MS * 1.25});`);
-    await until(async () => (await call("/v1/locks/crowded")).queue_total === 32);
+    await until(async () => (await call("/v1/locks/crowded")).queue_total === 12);
     child.stdin.write("take all descriptors");
     assert.equal(await line(), "false");
     child.kill();

@@ -19,7 +19,7 @@ FENCE=$(echo "$LEASE" | jq .fence)
 
 ### renew_session
 curl -X POST http://127.0.0.1:7420/v1/sessions/$SESSION/renew
-#> {"expires_in_ms": 600000}
+#> {"expires_in_ms": 600000, "leases": 1}
 
 ### release
 curl http://127.0.0.1:7420/v1/locks/nightly-report/release \
@@ -40,7 +40,7 @@ SESSION=$(curl -s http://127.0.0.1:7420/v1/sessions \
 curl http://127.0.0.1:7420/v1/sessions/renew --json '{"sessions": ["'$SESSION'"]}'
 #> {
 #>   "sessions": [
-#>     {"session": "7795cb3cb5e3e7fce8aa4f838fd561ee", "expires_in_ms": 600000}
+#>     {"session": "7795cb3cb5e3e7fce8aa4f838fd561ee", "expires_in_ms": 600000, "leases": 0}
 #>   ]
 #> }
 

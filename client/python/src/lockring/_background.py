@@ -14,6 +14,7 @@ time. Nothing relies on the hooks of `os.fork`, because uWSGI does not call them
 import asyncio
 import atexit
 import importlib
+import logging
 import os
 import sys
 import time
@@ -23,9 +24,11 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, Callable, Generic, Optional, TypeVar
 
+from ._errors import Error
 from ._gil import Selector
 
 T = TypeVar("T")
+LOGGER = logging.getLogger("lockring")
 
 # How long the program waits at its end for releases that are in progress, in seconds.
 _EXIT_WITHIN = 3.0
@@ -54,7 +57,7 @@ class Notice:
     def __init__(self) -> None:
         #: Why it has happened. `None` until then.
         self.reason: Optional[str] = None
-        self._callbacks: list[Callable[[], object]] = []
+        self._callbacks: dict[Callable[[], object], None] = {}
 
     def is_set(self) -> bool:
         """Whether it has happened."""
@@ -63,7 +66,7 @@ class Notice:
     def wait(self, timeout: Optional[float] = None) -> bool:
         """Blocks until it happens, or for `timeout` seconds. Returns `is_set()`."""
         monkey = sys.modules.get("gevent.monkey")
-        if monkey and monkey.is_module_patched("threading"):
+        if monkey and monkey.is_anything_patched():
             self._wait_in_greenlet(timeout)
             return self.is_set()
         waiter = original("_thread", "allocate_lock")()
@@ -110,19 +113,18 @@ class Notice:
             self.reason = reason
         while True:
             try:
-                callback = self._callbacks.pop()
-            except IndexError:
+                callback, _ = self._callbacks.popitem()
+            except KeyError:
                 return
             callback()
 
     def _add(self, callback: Callable[[], object]) -> None:
-        self._callbacks.append(callback)
+        self._callbacks[callback] = None
         if self.is_set():
             self._set()
 
     def _remove(self, callback: Callable[[], object]) -> None:
-        with suppress(ValueError):
-            self._callbacks.remove(callback)
+        self._callbacks.pop(callback, None)
 
 
 class _Thread:
@@ -133,6 +135,8 @@ class _Thread:
         self.ready = Notice()
         #: What continues without its caller.
         self.kept: set[asyncio.Task[Any]] = set()
+        #: Calls of the logger. A second thread makes them, because a handler can block.
+        self.to_log: Any = None
 
     def run(self) -> None:
         try:
@@ -151,8 +155,36 @@ class _Thread:
 _threads: dict[int, _Thread] = {}
 
 
+def can_wait() -> bool:
+    """False where the garbage collector can call the client: in its own thread, and after that."""
+    if sys.is_finalizing():
+        return False
+    thread = _threads.get(os.getpid())
+    return thread is None or thread.loop is None or asyncio._get_running_loop() is not thread.loop
+
+
+def log(level: int, text: str, *values: object) -> None:
+    """Logs without waiting for the handlers. Call it in the thread."""
+    thread = _threads[os.getpid()]
+
+    def write(calls: Any) -> None:
+        while True:
+            call = calls.get()
+            with suppress(Exception):
+                call()
+
+    with suppress(RuntimeError):  # No thread can be started.
+        if thread.to_log is None:
+            calls = original("queue", "SimpleQueue")()
+            start_thread(lambda: write(calls))
+            thread.to_log = calls
+        thread.to_log.put(lambda: LOGGER.log(level, text, *values))
+
+
 def soon(function: Callable[[], object]) -> None:
     """Calls a function in the thread, without waiting for that."""
+    if sys.is_finalizing():
+        return
     thread = _threads.get(os.getpid())
     if thread is None:
         new = _Thread()
@@ -186,6 +218,8 @@ class Call(Generic[T]):
 
     def result(self) -> T:
         try:
+            if not can_wait():
+                raise Error("the client cannot wait for a result during a garbage collection")
             self._done.wait()
         finally:
             self.cancel()
@@ -235,6 +269,18 @@ async def ends_within(seconds: float, task: "asyncio.Future[Any]") -> bool:
     return False
 
 
+async def unless(notice: Notice, coroutine: Awaitable[T]) -> Optional[T]:
+    """Cancels a coroutine when something happens, and then returns `None`."""
+    task = create(coroutine)
+    notice._add(task.cancel)
+    try:
+        await asyncio.wait({task})
+        return None if task.cancelled() else task.result()
+    finally:
+        task.cancel()
+        notice._remove(task.cancel)
+
+
 async def within(seconds: float, coroutine: Awaitable[T]) -> T:
     """Cancels a coroutine after this time, and then raises a `TimeoutError`.
 
@@ -259,3 +305,7 @@ def _finish() -> None:
 
     if thread := _threads.get(os.getpid()):
         run(finish(thread.kept))
+        if thread.to_log is not None:
+            logged = Notice()
+            thread.to_log.put(logged._set)
+            logged.wait(_EXIT_WITHIN)

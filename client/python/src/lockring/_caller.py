@@ -5,6 +5,7 @@ import os
 import threading
 import weakref
 from collections.abc import Iterator
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Optional
 
@@ -61,9 +62,11 @@ class Caller:
 
     def remove(self, hold: Hold) -> None:
         for name in hold.terms.names:
-            self.holds[name].remove(hold)
-            if not self.holds[name]:
-                del self.holds[name]
+            # A signal may have interrupted `add`.
+            with suppress(KeyError, ValueError):
+                self.holds[name].remove(hold)
+                if not self.holds[name]:
+                    del self.holds[name]
 
     def _is_this_thread(self) -> bool:
         return self._thread == (os.getpid(), threading.get_ident())

@@ -4,7 +4,7 @@ import os
 from typing import Any, Callable, Optional, Union
 from urllib.parse import quote
 
-from ._background import Call, run
+from ._background import Call, can_wait, keep, run, soon
 from ._election import Observer
 from ._hold import Terms, path_of
 from ._lock import Lock
@@ -63,7 +63,7 @@ class Client:
         - `permits`: with `(1, 3)`, each holder takes 1 of 3 permits.
         - `lock_delay`: if the lock is lost instead of released, nobody gets it for this time.
         - `max_hold`: the lock is lost after this time, even though it is renewed.
-        - `reentrant`: a thread or task that has the same lock already may acquire it again.
+        - `reentrant`: a thread or task that has acquired the lock with this may acquire it again.
         - `owner` and `value` are shown to others. The default owner is `HOST/PID`.
         """
         mode: object = "shared" if shared else "exclusive"
@@ -93,7 +93,9 @@ class Client:
         Their holders learn that they are lost, and later calls raise `Closed`. If no node answers
         within the `timeout`, the releases continue in the background.
         """
-        run(self._sessions().close())
+        if can_wait():
+            return run(self._sessions().close())
+        soon(lambda: keep(self._sessions().close()))
 
     def __enter__(self) -> "Client":
         return self

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 import random
 import time
 import uuid
@@ -61,14 +60,6 @@ def describe(node: Node, error: BaseException) -> str:
     return f"{node.url}: {str(error) or type(error).__name__}"
 
 
-def _waits_max() -> int:
-    """Waits may take half of the descriptors. The others are for renewals, and for the program."""
-    with suppress(AttributeError):  # Windows
-        if (limit := os.sysconf("SC_OPEN_MAX")) > 0:
-            return limit // 2
-    return 400
-
-
 class Cluster:
     """Sends the requests of one process. All coroutines run in the thread of `_background`."""
 
@@ -80,7 +71,6 @@ class Cluster:
         #: The number of requests that wait for a lock.
         self.waits = 0
         self._turns, self._release_turns = Turns(_TURNS), Turns(_TURNS)
-        self._wait_turns = Turns(_waits_max())
         # When a request has last succeeded.
         self._succeeded = 0.0
 
@@ -113,7 +103,6 @@ class Cluster:
     async def _repeat(self, request: Request, wait: float, timeout: float) -> Answer:
         end, pause = time.monotonic() + wait + timeout, _PAUSE_MIN
         turns = self._release_turns if request.method == "DELETE" else self._turns
-        turns = self._wait_turns if wait else turns
         # The last failure of each node.
         failures: dict[Node, str] = {}
 
@@ -127,11 +116,17 @@ class Cluster:
         while end > time.monotonic():
             node = self.preferred
             try:
-                async with turns.take(left_in_line):
+                if not wait and not await turns.begin(left_in_line):
+                    failures.setdefault(node, f"{node.url}: no answer to earlier requests")
+                    break
+                try:
                     node = self.preferred
                     seconds = min(left_in_line(), ANSWER_WITHIN + min(wait, _WAIT_MAX))
                     self.settings.refresh_token()
                     answer = await within(seconds, self.send(node, request, waits=wait > 0.0))
+                finally:
+                    if not wait:
+                        turns.end()
                 if answer.status == 202:
                     # The request still waits. The same key keeps its position in the queue.
                     await asyncio.sleep(_PAUSE_QUEUED)

@@ -61,9 +61,9 @@ class Observer:
             events = self._sessions.cluster.events(path)
             try:
                 with suppress(Unavailable):
-                    while not self._sessions.is_closed and not await self._has_changed():
+                    while not self._sessions.closed.is_set() and not await self._has_changed():
                         await events.asend(None)
-                    return not self._sessions.is_closed
+                    return not self._sessions.closed.is_set()
             finally:
                 await events.aclose()
             await asyncio.sleep(_PAUSE)

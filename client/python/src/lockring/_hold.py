@@ -6,15 +6,16 @@ import math
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, Optional
 from urllib.parse import quote
 
-from ._background import Call, create, ends_within, soon
+from ._background import LOGGER, Call, can_wait, create, ends_within, log, soon, unless
 from ._clock import boot_time
 from ._errors import Deadlock, Error, LockLost, LockTimeout, Refused, Unavailable
 from ._session import Session
 from ._sessions import Sessions
+from ._turns import Turns
 
 # The longest wait that the server accepts. After that, a new one begins.
 _WAIT_MAX = 24 * 3600.0
@@ -25,7 +26,11 @@ _WAITS_MANY = 64
 # If a grant comes later, the client asks again how much of the maximum hold time is left.
 _FRESH_WITHIN = 0.1
 _NOT_FREE = ("held", "wait_timeout", "delayed")
-_log = logging.getLogger("lockring")
+# An acquisition that has no connection for its wait tries again after a second, and after this time
+# more for each other one.
+_POLL_PAUSE = 0.01
+# The turns of waits, by process id.
+_wait_turns: dict[int, Turns] = {}
 
 
 class Terms(NamedTuple):
@@ -51,6 +56,16 @@ def path_of(name: str) -> str:
     return f"/v1/locks/{quote(name, safe='')}"
 
 
+def _turns_of_waits() -> Turns:
+    """Waits may take half of the descriptors. The others are for renewals, and for the program."""
+    if (process := os.getpid()) not in _wait_turns:
+        descriptors = 0
+        with suppress(AttributeError):  # Windows
+            descriptors = os.sysconf("SC_OPEN_MAX")
+        _wait_turns[process] = Turns(descriptors // 2 if descriptors > 0 else 400)
+    return _wait_turns[process]
+
+
 @contextmanager
 def _or_wait(end: float) -> Iterator[None]:
     """Goes on after the block if a lock is not free, and there is time to wait for it."""
@@ -64,72 +79,89 @@ def _or_wait(end: float) -> Iterator[None]:
 class Hold:
     """An acquisition, which has a session of its own. It runs in the thread of `_background`."""
 
-    def __init__(self, sessions: Sessions, terms: Terms) -> None:
+    def __init__(self, sessions: Sessions, terms: Terms, gate: Optional[Turns]) -> None:
         self.sessions = sessions
         self.terms = terms
+        #: The acquisitions with the same one exclude each other also after one of them is lost.
+        self.gate = gate
         self.process = os.getpid()
         #: The session and the fences, from the grant on.
         self.session: Optional[Session] = None
         self.fences: dict[str, int] = {}
+        self.is_abandoned = False
+        self._is_past_gate = False
+        self._acquiring: Optional[asyncio.Task[Any]] = None
         self._call = sessions.cluster.call
 
     def remaining(self) -> float:
         return 0.0 if self.session is None else self.session.remaining()
 
-    async def acquire(self, own: list["Hold"]) -> Session:
+    async def acquire(self, own: list["Hold"]) -> None:
         """Waits for the lock. It must not wait for `own`: the caller could not release those."""
-        terms, settings = self.terms, self.sessions.cluster.settings
-        end = math.inf if terms.timeout is None else time.monotonic() + terms.timeout
-        log = asyncio.get_running_loop().call_later(_LONG_WAIT, lambda: create(self._log_holder()))
-        is_patient = terms.is_patient
+        if self.is_abandoned:
+            raise asyncio.CancelledError
+        self._acquiring = asyncio.current_task()
+        end = math.inf if self.terms.timeout is None else time.monotonic() + self.terms.timeout
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(_LONG_WAIT, lambda: create(self._log_holder()))
         try:
-            while True:
-                extra = max(0.0, end - time.monotonic()) if is_patient else 0.0
-                session = await self.sessions.open(
-                    terms.ttl,
-                    terms.owner,
-                    lock_delay=terms.lock_delay,
-                    timeout=settings.timeout + extra,
-                )
-                own = [it for it in own if it.sessions.cluster.settings.cluster == settings.cluster]
-                refusal = await self._attempt(session, 0.0 if own else end)
-                if refusal is None:
-                    return session
-                self.sessions.check_open()
-                if end <= time.monotonic() and (refusal in _NOT_FREE or is_patient):
-                    raise LockTimeout(f"{terms} was not free within {terms.timeout} s")
-                if own and refusal in _NOT_FREE:
-                    raise Deadlock(
-                        f"{terms} would wait for its own thread or task: "
-                        "release it first, or use reentrant=True"
-                    )
-                # The session was lost, for example in an outage. Another one can continue to wait.
-                is_patient = True
+            await unless(self.sessions.closed, self._pass_gate(own, end))
+            await self._acquire(own, end)
         finally:
-            log.cancel()
+            self._acquiring = None
+            timer.cancel()
+            if self.session is None:
+                self.abandon()
+
+    async def _pass_gate(self, own: list["Hold"], end: float) -> None:
+        if self.gate is not None:
+            until = 0.0 if any(hold.gate is self.gate for hold in own) else end
+            self._is_past_gate = await self.gate.begin(lambda: until - time.monotonic())
+            if not self._is_past_gate:
+                raise self._not_free(end)
+
+    async def _acquire(self, own: list["Hold"], end: float) -> None:
+        terms, settings = self.terms, self.sessions.cluster.settings
+        is_patient = terms.is_patient
+        while True:
+            extra = max(0.0, end - time.monotonic()) if is_patient else 0.0
+            timeout, delay = settings.timeout + extra, terms.lock_delay
+            session = await self.sessions.open(
+                terms.ttl, terms.owner, lock_delay=delay, timeout=timeout
+            )
+            clusters = [it.sessions.cluster.settings.cluster for it in own if it.remaining() > 0.0]
+            may_wait = settings.cluster not in clusters
+            refusal = await self._attempt(session, end if may_wait else 0.0)
+            if refusal is None:
+                return
+            self.sessions.check_open()
+            is_over = end <= time.monotonic()
+            if (is_over or not may_wait) if refusal in _NOT_FREE else (is_over and is_patient):
+                raise self._not_free(end)
+            # The session was lost, for example in an outage. Another one can continue to wait.
+            is_patient = True
+
+    def _not_free(self, end: float) -> Error:
+        if end <= time.monotonic():
+            return LockTimeout(f"{self.terms} was not free within {self.terms.timeout} s")
+        advice = "release it first, or use reentrant=True"
+        return Deadlock(f"{self.terms} would wait for its own thread or task: {advice}")
 
     async def _attempt(self, session: Session, end: float) -> Optional[str]:
         """Acquires all locks in this session, or closes it and returns the reason."""
-        taking = create(self._take(session, end))
-        session.lost._add(taking.cancel)
         try:
-            await asyncio.wait({taking})
-            if taking.cancelled():
-                return "session_gone"
-            fences = taking.result()
-            if not session.check():
+            fences = await unless(session.lost, self._take(session, end))
+            if fences is None or not session.check():
                 return "session_gone"
             self.session, self.fences = session, fences
-            terms = self.terms
-            session.lost._add(lambda: _log.warning("%s is lost: %s", terms, session.lost.reason))
+            lost, terms = session.lost, self.terms
+            lost._add(lambda: log(logging.WARNING, "%s is lost: %s", terms, lost.reason))
             return None
         except Refused as refused:
             if refused.code not in (*_NOT_FREE, "session_gone", "lease_ended"):
                 raise
             return refused.code
         finally:
-            taking.cancel()
-            session.lost._remove(taking.cancel)
             if self.session is None:
                 # No work was done with these leases, so they need no lock delay.
                 session.leases = 0
@@ -154,11 +186,21 @@ class Hold:
     async def _take_one(self, session: Session, name: str, end: float) -> dict[str, Any]:
         path = f"{path_of(name)}/acquire"
         body = {"mode": self.terms.mode, "value": self.terms.value}
-        if self.sessions.cluster.waits >= _WAITS_MANY:
-            with _or_wait(end):
-                return await self._request(session, path, body)
-        wait = min(max(0.0, end - time.monotonic()), _WAIT_MAX)
-        return await self._request(session, path, body, wait)
+        turns, tries_first = _turns_of_waits(), self.sessions.cluster.waits >= _WAITS_MANY
+        while True:
+            if tries_first or end <= time.monotonic():
+                with _or_wait(end):
+                    return await self._request(session, path, body)
+            # Those that have the turns may wait for other locks, and even for this caller.
+            until = min(end, time.monotonic() + 1.0 + turns.waiting * _POLL_PAUSE)
+            if await turns.begin(lambda: until - time.monotonic()):
+                break
+            tries_first = True
+        try:
+            wait = min(max(0.0, end - time.monotonic()), _WAIT_MAX)
+            return await self._request(session, path, body, wait)
+        finally:
+            turns.end()
 
     async def _request(
         self, session: Session, path: str, body: dict[str, Any], wait: float = 0.0
@@ -179,25 +221,33 @@ class Hold:
 
     async def _log_holder(self) -> None:
         """Logs who holds the lock. This shows clients that wait for each other."""
-        for name in self.terms.names if _log.isEnabledFor(logging.INFO) else ():
+        for name in self.terms.names if LOGGER.isEnabledFor(logging.INFO) else ():
             try:
                 lock = (await self._call("GET", path_of(name))).body
                 holders = [holder["owner"] or "?" for holder in lock["holders"]]
             except Error as error:
                 holders = [f"unknown: {error}"]
-            _log.info("still waiting for the lock %r, held by: %s", name, ", ".join(holders))
+            log(
+                logging.INFO, "still waiting for the lock %r, held by: %s", name, ", ".join(holders)
+            )
 
     def abandon(self) -> None:
-        """Releases the lock in the background."""
+        """Ends the wait, or releases the lock in the background."""
+        self.is_abandoned = True
+        if self._acquiring is not None:
+            self._acquiring.cancel()
         if self.session is not None:
             self.session.check()
             self.session.close()
+        if self.gate is not None and self._is_past_gate:
+            self._is_past_gate = False
+            self.gate.end()
 
-    def release(self) -> Call[None]:
+    def release(self) -> Optional[Call[None]]:
         """Any thread can call this. The release continues if the result is cancelled."""
         left = self.remaining()
         soon(self.abandon)
-        return Call(self._confirm_release(left))
+        return Call(self._confirm_release(left)) if can_wait() else None
 
     async def _confirm_release(self, left: float) -> None:
         assert self.session is not None, "only granted locks are released"

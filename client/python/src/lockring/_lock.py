@@ -6,17 +6,20 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Callable, Optional
 
-from ._background import Call, Notice, run, soon
+from ._background import Call, Notice, log, run, soon
 from ._caller import Caller
 from ._errors import Error, LockLost, LockTimeout
 from ._hold import Hold, Terms
-from ._session import Session
 from ._sessions import Sessions
+from ._turns import Turns
 
-_log = logging.getLogger("lockring")
+# The reentrant acquisitions of this context. Tasks can get the same `Caller`, if a library such as
+# asgiref copies it from a thread that they share.
+_reentrant: ContextVar[tuple[Hold, ...]] = ContextVar("lockring.reentrant", default=())
 
 
 class _Use:
@@ -33,18 +36,29 @@ class _Use:
 
     def end(self) -> bool:
         """Returns whether this was the last use, so that the lock must be released."""
-        if self.has_ended:
-            return False
-        self.has_ended = True
-        self.caller.remove(self.hold)
-        return self.hold not in self.caller.holds.get(self.hold.terms.names[0], [])
+        if not self.has_ended:
+            self.has_ended = True
+            self.caller.remove(self.hold)
+        is_last = self.hold not in self.caller.holds.get(self.hold.terms.names[0], [])
+        return is_last and self.hold.process == os.getpid()
+
+    def __del__(self) -> None:
+        # Its `Lock` is garbage, or the exception of a signal handler has interrupted a method.
+        if not hasattr(self, "interruption"):
+            return
+        hold, is_forgotten = self.hold, not self.has_ended and self.hold.remaining() > 0.0
+        if not sys.is_finalizing() and self.end() and not hold.is_abandoned:
+            soon(hold.abandon)
+            if is_forgotten:
+                text = "%s is released, because nothing refers to it"
+                soon(lambda: log(logging.WARNING, text, hold.terms))
 
 
 class Lock:
     """A lock. `Client.lock` creates it.
 
-    Threads and tasks can share this object. They exclude each other, as with `threading.Lock`, and
-    each sees its own fence. One that has not acquired the lock sees that of the earliest holder.
+    Threads and tasks can share this object. They exclude each other, as with `threading.Lock`, also
+    after a loss: the next one gets the lock only when the holder has released it.
 
     Check `is_valid()` before each step of your work, or pass `fence` to the resource that you
     change: it can then reject a client that has lost the lock without noticing it.
@@ -56,7 +70,8 @@ class Lock:
         self._sessions = sessions
         self._terms = terms
         self._uses: list[_Use] = []
-        self._waits: list[Call[Session]] = []
+        self._gates: dict[int, Turns] = {}  # by process id
+        self._waits: list[Call[None]] = []
         # The notices of the last acquisition. Those before the first one are never set.
         self._lost, self._revoked = Notice(), Notice()
 
@@ -174,14 +189,6 @@ class Lock:
             if call := self._end(use):
                 await call
 
-    def __del__(self) -> None:
-        # At the end of the program, the thread has ended.
-        for use in self._uses if not sys.is_finalizing() else ():
-            if use.hold.process == os.getpid() and use.end():
-                if use.hold.remaining() > 0.0:
-                    _log.warning("%s is released, because nothing refers to it", self._terms)
-                soon(use.hold.abandon)
-
     def _acquire(self, is_block: bool) -> None:
         with self._attempt(is_block, blocks=True) as (_, wait):
             if wait:
@@ -190,36 +197,44 @@ class Lock:
     @contextmanager
     def _attempt(
         self, is_block: bool, blocks: bool
-    ) -> Iterator[tuple[_Use, "Optional[Call[Session]]"]]:
+    ) -> Iterator[tuple[_Use, "Optional[Call[None]]"]]:
         """Requests the lock. If the caller stops waiting, this ends the wait, or the lease."""
         caller, sessions = Caller.current(), self._sessions()
         if hold := self._reentered(caller, sessions):
             use = _Use(caller, hold, is_block)
             yield use, None
             return self._uses.append(use)
-        own, hold = self._in_the_way(blocks), Hold(sessions, self._terms)
-        wait = Call(hold.acquire(own))
-        use = _Use(caller, hold, is_block)
+        for lost in [use for use in list(self._uses) if use.caller is caller and not use.is_block]:
+            if lost.hold.remaining() == 0.0:
+                with suppress(LockLost):
+                    self._end(lost)
+        is_exclusive = self._terms.mode == "exclusive"
+        gate = self._gates.setdefault(os.getpid(), Turns(1)) if is_exclusive else None
+        own, hold = self._in_the_way(blocks), Hold(sessions, self._terms, gate)
+        use, wait = _Use(caller, hold, is_block), None
         try:
-            self._waits.append(wait)
+            self._waits.append(wait := Call(hold.acquire(own)))
             yield use, wait
+            if self._terms.reentrant:
+                _reentrant.set((*(it for it in _reentrant.get() if not it.is_abandoned), hold))
+            assert hold.session is not None, "the lock was granted"
+            self._lost, self._revoked = hold.session.lost, hold.session.revoked
+            self._waits.remove(wait)
             self._uses.append(use)
         except BaseException:
-            use.end()
-            wait.cancel()
             # The lock may have been granted at the same moment.
             soon(hold.abandon)
+            self._forget(use)
+            use.end()
+            if wait in self._waits:
+                self._waits.remove(wait)
             raise
-        finally:
-            self._waits.remove(wait)
-        assert hold.session is not None, "the lock was granted"
-        self._lost, self._revoked = hold.session.lost, hold.session.revoked
 
     def _reentered(self, caller: Caller, sessions: Sessions) -> Optional[Hold]:
         """The acquisition that a reentrant lock can use again."""
         for hold in caller.holds.get(self.name, []) if self._terms.reentrant else ():
             is_same = (hold.terms.names, hold.terms.mode) == (self._terms.names, self._terms.mode)
-            if is_same and hold.sessions is sessions:
+            if is_same and hold.sessions is sessions and hold in _reentrant.get():
                 if hold.remaining() == 0.0:
                     raise hold.loss()
                 return hold
@@ -230,8 +245,8 @@ class Lock:
         callers = {*Caller.lineage(), *(use.caller for use in list(self._uses))}
         stopped = [caller for caller in callers if caller.is_stopped_by_a_wait(blocks)]
         lists = [caller.holds.get(name, []) for caller in stopped for name in self._terms.names]
-        holds = {hold for found in lists for hold in found if hold.remaining() > 0.0}
-        modes = [self._terms.mode, *(hold.terms.mode for hold in holds)]
+        holds = {hold for found in lists for hold in found}
+        modes = [self._terms.mode, *(hold.terms.mode for hold in holds if hold.remaining() > 0.0)]
         if all(isinstance(mode, dict) for mode in modes):
             if sum(mode["permits"] for mode in modes) <= modes[0]["of"]:
                 # Others have the permits that are missing.
@@ -246,7 +261,7 @@ class Lock:
                 if use.caller is caller:
                     return use
         ours = (use for use in uses if use.hold.process == os.getpid())
-        return next(ours, None)
+        return min(ours, key=lambda use: use.has_ended and not only_blocks, default=None)
 
     def _held(self) -> _Use:
         use = self._find()
@@ -275,7 +290,7 @@ class Lock:
             self._forget(use)
         if use.has_ended:
             return None
-        if use.end() and use.hold.process == os.getpid():
+        if use.end():
             return use.hold.release()
         if use.hold.remaining() == 0.0:
             raise use.hold.loss()

@@ -15,7 +15,7 @@ import weakref
 from contextlib import suppress
 from typing import Optional
 
-from ._background import create, ends_within, within
+from ._background import create, ends_within, log, within
 from ._clock import boot_time
 from ._cluster import ANSWER_WITHIN, FAILURES, Cluster, Request, describe
 from ._errors import Error, Refused
@@ -31,7 +31,6 @@ _LATE_MAX = 30.0
 _CHECK_INTERVAL = 5.0
 # `LookupError` and `TypeError`: the response is that of another service.
 _FAILURES = (*FAILURES, Error, LookupError, TypeError)
-_log = logging.getLogger("lockring")
 
 
 class Renewals:
@@ -125,7 +124,7 @@ class Renewals:
         self._cluster.settings.refresh_token()
         if sessions and not self._is_failing:
             self._is_failing = True
-            _log.warning("a renewal has failed, trying again: %s", why)
+            log(logging.WARNING, "a renewal has failed, trying again: %s", why)
 
 
 _all: "weakref.WeakSet[Renewals]" = weakref.WeakSet()

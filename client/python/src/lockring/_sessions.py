@@ -5,7 +5,7 @@ import os
 from contextlib import suppress
 from typing import Optional
 
-from ._background import create, ends_within
+from ._background import Notice, create, ends_within
 from ._cluster import Cluster
 from ._errors import Closed, Error, Refused
 from ._life import LifeFile, dead
@@ -27,14 +27,14 @@ class Sessions:
     def __init__(self, settings: Settings) -> None:
         self.cluster = Cluster(settings)
         self.renewals = Renewals(self.cluster)
-        self.is_closed = False
+        self.closed = Notice()
         # Those that the cluster may still have.
         self._open: set[Session] = set()
         self._life = LifeFile()
         self._look: Optional[asyncio.Task[None]] = None
 
     def check_open(self) -> None:
-        if self.is_closed:
+        if self.closed.is_set():
             raise Closed(_CLOSED)
 
     async def open(
@@ -81,7 +81,7 @@ class Sessions:
 
     async def close(self) -> None:
         """Closes all sessions. If no node answers in time, this continues in the background."""
-        self.is_closed = True
+        self.closed._set(_CLOSED)
         in_use = [session for session in self._open if not session.has_ended()]
         closing = [session.close() for session in self._open]
         for session in in_use:

@@ -1,9 +1,7 @@
-"""Limits the number of simultaneous requests, because each takes a descriptor."""
+"""Limits how many callers do something at the same time."""
 
 import asyncio
-from collections import deque
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections import OrderedDict
 from typing import Callable
 
 from ._background import ends_within
@@ -14,35 +12,34 @@ class Turns:
 
     def __init__(self, count: int) -> None:
         self._free = count
-        self._line: deque[asyncio.Future[None]] = deque()
+        self._line: OrderedDict[asyncio.Future[None], None] = OrderedDict()
 
-    @asynccontextmanager
-    async def take(self, left: Callable[[], float]) -> AsyncIterator[None]:
-        """Waits for a turn. Raises a `TimeoutError` when `left` returns no more time."""
+    async def begin(self, left: Callable[[], float]) -> bool:
+        """Waits for a turn while `left` returns a time. After a success, call `end`."""
         if self._free > 0:
             self._free -= 1
-        else:
-            await self._wait(left)
-        try:
-            yield
-        finally:
-            self._pass_on()
-
-    async def _wait(self, left: Callable[[], float]) -> None:
+            return True
         turn = asyncio.get_running_loop().create_future()
-        self._line.append(turn)
+        self._line[turn] = None
         try:
             while not await ends_within(left(), turn):
                 if left() <= 0.0:
-                    raise TimeoutError("too many other requests of this client wait")
+                    return False
+            return True
         except BaseException:
-            if not turn.cancel():
-                self._pass_on()
+            if turn.done():
+                self.end()
             raise
+        finally:
+            self._line.pop(turn, None)
 
-    def _pass_on(self) -> None:
-        while self._line:
-            turn = self._line.popleft()
-            if not turn.cancelled():
-                return turn.set_result(None)
-        self._free += 1
+    @property
+    def waiting(self) -> int:
+        return len(self._line)
+
+    def end(self) -> None:
+        if self._line:
+            turn, _ = self._line.popitem(last=False)
+            turn.set_result(None)
+        else:
+            self._free += 1

@@ -1,0 +1,34 @@
+/**
+ * Waits get a connection only while the process uses less than half of its descriptors. The others
+ * are for renewals, and for the program. This asks the kernel, because worker threads share them.
+ */
+
+import { readdirSync, readFileSync } from "node:fs";
+
+/** The number of free ones is read again after this time. */
+const KNOWN_MS = 100;
+
+let free = 0;
+let reserved = 0;
+let readAt = -Infinity;
+
+/** Returns whether a wait may open a connection. */
+export function reserveDescriptor(): boolean {
+  if (performance.now() > readAt + KNOWN_MS) {
+    // Those that were reserved last may not be open yet.
+    [free, reserved, readAt] = [readFree() - reserved, 0, performance.now()];
+  }
+  if (reserved >= free) return false;
+  reserved++;
+  return true;
+}
+
+function readFree(): number {
+  try {
+    const limit = /^Max open files +(\d+)/m.exec(readFileSync("/proc/self/limits", "utf8"));
+    return Number(limit?.[1] ?? Infinity) / 2 - readdirSync("/proc/self/fd").length;
+  } catch (error) {
+    // Only Linux has these files.
+    return (error as NodeJS.ErrnoException).code === "EMFILE" ? 0 : Infinity;
+  }
+}
