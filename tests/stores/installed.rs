@@ -114,6 +114,8 @@ impl Server {
                 user,
             ])
             .arg(format!("--datadir={}", dir.path().display()))
+            // A server that starts deletes the temporary tables of all others in this folder.
+            .env("TMPDIR", dir.path())
             .output()
             .expect("MariaDB is not installed: apt-get install -y mariadb-server");
         assert!(
@@ -129,6 +131,7 @@ impl Server {
                 .args(["--server-id=1", "--log-bin", "--binlog-format=ROW"])
                 .arg("--innodb-flush-log-at-trx-commit=0")
                 .arg(format!("--datadir={}", dir.display()))
+                .env("TMPDIR", dir)
                 .arg(format!("--socket={}", dir.join("socket").display()));
             command
         })

@@ -278,10 +278,11 @@ class ClientTest(unittest.TestCase):
     def test_lease_counts_from_the_first_attempt(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0])
         proxy.is_silent = True
-        lock = Client([proxy.url, ENDPOINTS[0]]).lock("late", ttl=10)
-        lock.acquire()
+        lock = Client([proxy.url, ENDPOINTS[0]]).lock("late", ttl=LONG)
+        with mock.patch("lockring._renewals.Renewals.connect"):
+            lock.acquire()
         # The first attempt opened the session, and the client waited 3 s for the response.
-        self.assertLess(lock.remaining(), 8.5)
+        self.assertLess(lock.remaining(), LONG * 0.99 - 2.5)
         lock.release()
 
     def test_waiting_request_is_repeated_unchanged(self) -> None:
