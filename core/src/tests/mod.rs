@@ -3,6 +3,7 @@
 mod audit;
 mod bounds;
 mod fairness;
+mod formats;
 mod naive;
 mod random;
 mod replays;
