@@ -34,6 +34,8 @@ pub enum Plant {
     RenewalsMoveRevocations,
     /// Quotas are not checked when a command is applied.
     NoQuotaCheck,
+    /// A repeated acquire gets its lease again, although that has ended.
+    GrantOfEndedLease,
     /// Applying a release panics. This tests how a node stops if it cannot apply an entry.
     PanicInApply,
     /// Not a bug: the node behaves like the next version of lockring, with a higher feature level.
@@ -42,7 +44,7 @@ pub enum Plant {
 
 impl Plant {
     /// All planted bugs.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -54,6 +56,7 @@ impl Plant {
         Self::RevokedTooEarly,
         Self::RenewalsMoveRevocations,
         Self::NoQuotaCheck,
+        Self::GrantOfEndedLease,
         Self::PanicInApply,
         Self::NextLevel,
     ];
@@ -73,6 +76,7 @@ impl Plant {
             Self::RevokedTooEarly => "revoked-too-early",
             Self::RenewalsMoveRevocations => "renewals-move-revocations",
             Self::NoQuotaCheck => "no-quota-check",
+            Self::GrantOfEndedLease => "grant-of-ended-lease",
             Self::PanicInApply => "panic-in-apply",
             Self::NextLevel => "next-level",
         }

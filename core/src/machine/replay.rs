@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use crate::fence::Fence;
 use crate::name::LockName;
 use crate::outcome::{GrantedAll, LeaseRow, Outcome, Queued, Refusal, Reply};
+use crate::planted::{self, Plant};
 use crate::replay::CallId;
 use crate::usage::Usage;
 
@@ -105,6 +106,7 @@ impl Machine {
         *expires_at = session.expires_at;
         let has_ended = |(lock, fence): &(&LockName, Fence)| !self.is_in_force(lock, *fence);
         let ended = match &outcome {
+            _ if planted::is(Plant::GrantOfEndedLease) => None,
             Outcome::Granted(grant) => {
                 let mut leases = locks.iter().map(|lock| (*lock, grant.fence));
                 leases.find(has_ended)
