@@ -16,6 +16,7 @@ use stateright::{Checker, Expectation, HasDiscoveries, Model};
 ///
 /// # Panics
 /// If all guarantees hold, but only because the world never reaches a situation that it should.
+#[expect(clippy::print_stderr, reason = "shows the size of each world")]
 fn search<M>(world: M) -> Option<(&'static str, Vec<M::Action>)>
 where
     M: Model + Debug + Send + Sync + 'static,
