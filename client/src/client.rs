@@ -439,7 +439,7 @@ impl Client {
         let (status, revision) = (response.status, response.revision);
         let known = self.inner.endpoints.responded(server, response.cluster);
         known.map_err(|why| match self.inner.endpoints.are_all_foreign() {
-            // The cluster was created anew, so no later attempt can succeed.
+            // The cluster was created again, so no later attempt can succeed.
             true => Error::Distrusted {
                 why: format!("{}: {why}", server.endpoint.url()),
                 certainty: Certainty::Unknown,

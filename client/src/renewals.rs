@@ -67,7 +67,7 @@ pub(crate) struct Renewal<'a> {
 }
 
 impl Renewal<'_> {
-    /// Waits for the result of the next attempt. [`Error::session_lost`] tells whether the session
+    /// Waits for the result of the next attempt. [`Error::session_lost`] shows whether the session
     /// has ended.
     pub(crate) async fn next(&mut self) -> Attempted {
         loop {

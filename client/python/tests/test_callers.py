@@ -65,7 +65,7 @@ def test_job(lockring_node):
             lockring_node.take_away("job")
             is_valid = lock.is_valid()
     assert not is_valid
-    with pytest.raises(lockring.Error, match="nobody has"):
+    with pytest.raises(lockring.Error, match="is not held"):
         lockring_node.take_away("job")
 """
 

@@ -141,7 +141,6 @@ class ClientTest(unittest.TestCase):
             self.assertFalse(lock.is_valid())
             self.assertGreater(next_lock.fence, lock.fence)
         self.assertTrue(lock.lost.wait(10))
-        self.assertEqual(lock.revoked.reason, "maintenance")
         with self.assertRaises(LockLost):
             lock.release()
 

@@ -52,12 +52,16 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
 
         await within(60, wait())
 
-    async def test_session_is_lost_if_another_service_answers_the_renewal(self) -> None:
+    async def test_answer_of_another_service_renews_nothing_and_is_logged_once(self) -> None:
         self.row = dict
-        with self.assertLogs("lockring", "WARNING") as logs:
-            await within(60, (await self.open(3.0)).lost)
-            await self.until(lambda: logs.output)
-        self.assertEqual(sum("a renewal has failed" in line for line in logs.output), 1)
+        session = await self.open(LONG)
+        renewed = session.renewed
+        with mock.patch("lockring._renewals.log") as log:
+            for _ in range(3):
+                await Call(self.sessions.renewals._attempt([session]))
+        # The clients of earlier tests can log, too.
+        own = [call for call in log.call_args_list if "127.0.0.1:1:" in str(call)]
+        self.assertEqual((session.renewed, len(own)), (renewed, 1))
 
     async def test_session_that_expires_before_its_response_is_replaced(self) -> None:
         gone = Answer(410, {"code": "session_gone", "cause": "expired"}, 0.0)
@@ -92,6 +96,7 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         await Call(renew())
         self.assertLessEqual(session.remaining(), 0.1)
         await within(60, session.lost)
+        self.assertEqual(session.revoked.reason, "why")
         self.assertEqual(session.lost.reason, "it was revoked: why")
 
     async def test_only_leases_that_were_known_before_and_after_a_renewal_are_missed(self) -> None:

@@ -49,14 +49,14 @@ class Node:
         self.client = Client(self.endpoint)
 
     def take_away(self, name: str) -> None:
-        """Breaks a lock, as an operator would. Raises `Error` if nobody has it.
+        """Breaks a lock, as an operator would. Raises `Error` if it is not held.
 
         A holder in this process knows of its loss when this returns. One in another process learns
         of it at its next renewal.
         """
         call, body = self.client._sessions().cluster.call, {"reason": "taken away by a test"}
         if not run(call("POST", f"{path_of(name)}/break", body, once=True)).body["leases"]:
-            raise Error(f"nobody has the lock {name!r}")
+            raise Error(f"the lock {name!r} is not held")
         run(renew_all())
 
     def close(self) -> None:
