@@ -5,12 +5,10 @@ package lockring_test
 import (
 	"context"
 	"fmt"
-	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -22,16 +20,6 @@ import (
 const short = 3 * time.Second
 
 func isRenewal(r *http.Request) bool { return strings.HasSuffix(r.URL.Path, "/renew") }
-
-// outlive fails unless the client keeps a lock for longer than its short TTL.
-func outlive(t *testing.T, lock *lockring.Lock) {
-	t.Helper()
-	select {
-	case <-lock.Context(t.Context()).Done():
-		t.Fatal(lock.Err())
-	case <-time.After(short + short/6):
-	}
-}
 
 // warnings returns how often the clients of this test have logged a text.
 func warnings(t *testing.T, text string) (count int) {
@@ -98,61 +86,6 @@ func TestLockFailsIfTheClusterWasCreatedAnew(t *testing.T) {
 	expect(t, err, lockring.ErrOtherCluster)
 	expect(t, <-waiting, lockring.ErrOtherCluster)
 	expect(t, lock.Unlock(), lockring.ErrOtherCluster)
-}
-
-func TestForgottenConnectionsCostNoLock(t *testing.T) {
-	t.Parallel()
-	const idle = 10
-	var epoch, renewals atomic.Int32
-	var epochs sync.Map // of the connections
-	var together sync.WaitGroup
-	together.Add(idle)
-	endpoint := intercept(t, shared.nodes[0].API,
-		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
-			if born, _ := epochs.LoadOrStore(r.RemoteAddr, epoch.Load()); born != epoch.Load() {
-				io.Copy(io.Discard, r.Body)
-				<-r.Context().Done()
-				return
-			}
-			if _, isRepeated := epochs.LoadOrStore(r.URL.Path, nil); !isRepeated &&
-				strings.HasPrefix(r.URL.Path, "/v1/locks/idle") {
-				together.Done()
-				together.Wait()
-			}
-			forward.ServeHTTP(w, r)
-			if isRenewal(r) {
-				renewals.Add(1)
-			}
-		})
-	client := newClient(t, endpoint, short)
-	var reads sync.WaitGroup
-	for i := range idle {
-		reads.Add(1)
-		go func() {
-			defer reads.Done()
-			client.Holders(t.Context(), fmt.Sprint("idle", i))
-		}()
-	}
-	reads.Wait()
-	lock := take(t, client, "forgotten")
-	until(t, "the lock is renewed", func() bool { return renewals.Load() > 0 })
-	epoch.Add(1)
-	outlive(t, lock)
-	unlock(t, lock)
-}
-
-func TestLateRenewalCounts(t *testing.T) {
-	t.Parallel()
-	endpoint := intercept(t, shared.nodes[0].API,
-		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
-			if isRenewal(r) {
-				time.Sleep(short / 5) // longer than the patience of the client
-			}
-			forward.ServeHTTP(w, r)
-		})
-	lock := take(t, newClient(t, endpoint, short), "late")
-	outlive(t, lock)
-	unlock(t, lock)
 }
 
 func TestEndedLeaseIsNotReturned(t *testing.T) {

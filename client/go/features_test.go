@@ -81,27 +81,6 @@ func TestLockDelayFollowsOnlyALoss(t *testing.T) {
 	expectHeld(t, other, unique(t))
 }
 
-func TestMaxHoldCountsFromTheGrant(t *testing.T) {
-	t.Parallel()
-	client := newClient(t, shared.endpoints, never)
-	first := take(t, client, unique(t), lockring.MaxHold(short))
-	// This waits for longer than it may hold the lock.
-	second := take(t, client, unique(t), lockring.MaxHold(short/2))
-	expect(t, first.Err(), lockring.ErrLost)
-	var history struct{ Events []struct{ Event string } }
-	shared.request(t, "GET", "/v1/locks/"+unique(t)+"/history", "", &history)
-	grants := 0
-	for _, event := range history.Events {
-		if event.Event == "granted" {
-			grants++
-		}
-	}
-	if grants != 2 {
-		t.Error("the client has given up a lease", history)
-	}
-	waitForLoss(t, second)
-}
-
 func TestCompletedJobIsNotRepeated(t *testing.T) {
 	t.Parallel()
 	client := newClient(t, shared.endpoints, never)

@@ -1,4 +1,5 @@
 // A live holder keeps its lock, whatever the network and the rest of its program do.
+// Cases that depend on the speed of the machine are in `tests/scenarios`.
 
 import assert from "node:assert/strict";
 import dns from "node:dns/promises";
@@ -78,45 +79,6 @@ describe("requests", { concurrency: true }, () => {
 });
 
 describe("renewal", { concurrency: true }, () => {
-  it("keeps a lock when a load balancer forgets all connections", async () => {
-    const sockets = new Set();
-    let forgotten = new Set();
-    const client = await behindProxy(({ socket }, forward) => {
-      sockets.add(socket);
-      return forgotten.has(socket) ? silence() : forward();
-    });
-    const lock = await client.lock("forgetful", { ttlMs: TTL_MS });
-    await Promise.all(Array.from({ length: 10 }, () => client.holders("forgetful")));
-    forgotten = new Set(sockets);
-    await sleep(TTL_MS);
-    await lock.release();
-  });
-
-  it("counts late answers, and warns once", async () => {
-    const warnings = [];
-    const respond = async (request, forward) => {
-      const response = await forward();
-      return isRenewal(request) ? sleep(TTL_MS / 5, response) : response;
-    };
-    const client = await behindProxy(respond, { onWarning: (text) => warnings.push(text) });
-    const lock = await client.lock("late", { ttlMs: TTL_MS });
-    await sleep(TTL_MS);
-    await lock.release();
-    assert.equal(warnings.length, 1);
-    assert.match(warnings[0], /a renewal failed.*no answer in time/);
-  });
-
-  it("keeps a lock while the program works in blocking steps", async () => {
-    const { line } = run(`
-      const lock = await client.lock("blocking", { ttlMs: ${TTL_MS} });
-      for (let step = 0; step < 6; step++) {
-        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ${TTL_MS / 5});
-        await new Promise(setImmediate);
-      }
-      console.log(lock.signal.aborted);`);
-    assert.equal(await line(), "false");
-  });
-
   it("renews sessions together, on its own connection, while all turns are taken", async () => {
     const [renewing, others] = [new Set(), new Set()];
     let sessionsMax = 0;
