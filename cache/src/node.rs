@@ -43,7 +43,8 @@ const REPLY_SIZE_MAX: usize = 64 << 20;
 const TOO_LARGE: &str = "ERR the reply is too large";
 /// How long a command about all keys can lock the store.
 const LOCKED_MAX: Duration = Duration::from_millis(2);
-/// It runs for about this many slots in any case, because a busy machine can need longer for one.
+/// It runs for this many slots with keys in any case, because a busy machine can need longer for
+/// one, and each further attempt costs time for all slots that remain.
 const SLOTS_LEAST: usize = 100;
 /// How long expired values are kept for the case that the origin fails, in milliseconds.
 const KEEPS_EXPIRED_MS: u64 = 60_000;
@@ -369,15 +370,16 @@ impl Node {
                     }
                 }
                 Slots::Whole(slots) => {
-                    let (mut others, mut done) = (Vec::new(), None);
-                    for (nth, slot) in slots.iter().enumerate() {
+                    let (mut others, mut done, mut with_keys) = (Vec::new(), None, 0);
+                    for slot in slots {
                         if is_over || !serves(*slot) {
                             others.push(*slot);
                             continue;
                         }
+                        with_keys += runner.store.entries(*slot, None, 0).take(1).count();
                         let reply = runner.run(part, *slot);
                         size += reply.size();
-                        let is_late = (nth + 1) % SLOTS_LEAST == 0 && begun.elapsed() >= LOCKED_MAX;
+                        let is_late = with_keys >= SLOTS_LEAST && begun.elapsed() >= LOCKED_MAX;
                         is_over = size >= REPLY_SIZE || is_late;
                         done = Some(match done {
                             None => reply,

@@ -159,11 +159,11 @@ async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() 
             let _ = stream.write_all(request.as_bytes()).await;
             open.push(stream);
         }
-        let is_full =
-            async || (metric(&api, "closed_connections_total").await > before).then_some(());
-        wait_for("a closed connection", TIMEOUT, is_full)
-            .await
-            .unwrap();
+        // A third of them have room. Until the others are closed, the node is still reading.
+        let closed = async || metric(&api, "closed_connections_total").await - before;
+        let are_idle = async || (closed().await >= 67).then_some(());
+        let are_idle = wait_for("closed connections", TIMEOUT, are_idle);
+        are_idle.await.unwrap();
         assert!(metric(&api, "in_flight_bytes").await <= 128 << 20);
         let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
         let sessions = vec![opened.unwrap().body["session"].take(); 8_192];
