@@ -37,11 +37,23 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} has not finished a write for {{ $value }} s"
           action: Check the disk. The cluster has one copy less until it writes again.
+      - alert: LockringDiskSlow
+        expr: histogram_quantile(0.5, rate(lockring_disk_sync_seconds_bucket{job="lockring"}[5m])) > 0.1
+        for: 10m
+        annotations:
+          summary: "A sync of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+          action: Check whether the volume is throttled. If most nodes are this slow, so is every acquire.
+      - alert: LockringHistoryStopped
+        expr: lockring_history_up{job="lockring"} == 0
+        for: 10m
+        annotations:
+          summary: "The event history of {{ $labels.instance }} has stopped after an error"
+          action: Read the log of the node, and free some space. The history starts again by itself; locks are not affected.
       - alert: LockringManyElections
         expr: changes(lockring_term{job="lockring"}[10m]) > 5
         annotations:
           summary: More than five elections in ten minutes
-          action: Check the network between the nodes and the load of their disks.
+          action: Check the network between the nodes, and whether their processes are paused or starved.
       - alert: LockringStateAlmostFull
         expr: lockring_stored_bytes{job="lockring"} > 0.8 * lockring_stored_limit_bytes{job="lockring"}
         for: 5m

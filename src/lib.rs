@@ -10,6 +10,7 @@ mod duration;
 mod program;
 mod step;
 pub mod clock;
+pub mod latency;
 pub mod config;
 pub mod consensus;
 pub mod http;

@@ -7,11 +7,12 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::distance::{REGIONS, ZONES, port_to};
 use crate::servers::first_line;
 
 /// Properties of the machine, and the commit, by name. Results can only be added to those of the
@@ -30,6 +31,10 @@ pub(crate) fn describe(data: &Path) -> Result<Machine> {
         (
             "Disk",
             first_line("findmnt", &["-no", "SOURCE,FSTYPE", "--target", &data])?,
+        ),
+        (
+            "Build",
+            std::env::var("LOCKRING_BUILD").unwrap_or_else(|_| "unknown".to_owned()),
         ),
         ("Kernel", first_line("uname", &["-sr"])?),
         (
@@ -60,6 +65,9 @@ pub(crate) struct Floor {
     pub(crate) sync_us: f64,
     /// One byte to another thread and back, over TCP.
     pub(crate) round_trip_us: f64,
+    /// The same between zones, and between regions.
+    pub(crate) zones_us: f64,
+    pub(crate) regions_us: f64,
 }
 
 impl Floor {
@@ -69,7 +77,9 @@ impl Floor {
         let _may_not_exist = fs::remove_file(&path);
         Ok(Self {
             sync_us: sync_us.with_context(|| format!("cannot write to {}", data.display()))?,
-            round_trip_us: round_trip_us().context("cannot connect over loopback")?,
+            round_trip_us: round_trip_us(Duration::ZERO, 5000)?,
+            zones_us: round_trip_us(ZONES, 100)?,
+            regions_us: round_trip_us(REGIONS, 5)?,
         })
     }
 }
@@ -82,9 +92,10 @@ fn sync_us(path: &Path) -> std::io::Result<f64> {
     })
 }
 
-fn round_trip_us() -> std::io::Result<f64> {
+fn round_trip_us(distance: Duration, times: usize) -> std::io::Result<f64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let mut near = TcpStream::connect(listener.local_addr()?)?;
+    let port = port_to(listener.local_addr()?.port(), distance)?;
+    let mut near = TcpStream::connect(("127.0.0.1", port))?;
     let (mut far, _) = listener.accept()?;
     for stream in [&near, &far] {
         stream.set_nodelay(true)?;
@@ -98,7 +109,7 @@ fn round_trip_us() -> std::io::Result<f64> {
             .is_ok()
         {}
     });
-    median_us(5000, || {
+    median_us(times, || {
         near.write_all(&[1])?;
         near.read_exact(&mut [0])
     })

@@ -4,7 +4,7 @@
 //! main        rounds: in each of them, every system runs its workloads
 //!  ├─ workload   what the clients do, with the load generator in `load/`
 //!  │   └─ systems    starts the servers of a system, and sends its requests
-//!  │       └─ servers    processes
+//!  │       └─ servers    processes, and the `distance` between them
 //!  ├─ machine    the machine, and what a sync and a round trip cost on it
 //!  └─ results    the figures of all rounds, and the pages with tables and plots
 //!      ├─ table
@@ -14,6 +14,7 @@
 //! All clients run on one thread, so that they leave the other CPUs to the servers. Only one system
 //! runs at a time, and each round starts it with empty data.
 
+mod distance;
 mod machine;
 mod plots;
 mod results;
@@ -51,8 +52,9 @@ Examples:
   LOCKRING=/tmp/lockring-before bench/run --systems lockring --out /tmp/before
 
 Environment:
-  LOCKRING  lockring binary to measure [default: built from this directory]
-  ETCD      etcd binary [default: the one in PATH, or a package from PyPI]"
+  LOCKRING        lockring binary to measure [default: built from this directory]
+  LOCKRING_BUILD  how that binary was built, for the page with the results
+  ETCD            etcd binary [default: built from its Go module]"
 )]
 struct Options {
     /// Check all workloads in less than a minute. The figures mean little
@@ -216,13 +218,13 @@ impl Options {
                 is_chosen && !is_done && system.supports(*workload)
             });
         let (alone, together): (Vec<_>, Vec<_>) = chosen.partition(|one| one.needs_own_cluster());
-        let mut clusters = vec![together];
+        let together = together.chunk_by(|one, next| one.round_trip() == next.round_trip());
+        let mut clusters: Vec<_> = together.map(<[_]>::to_vec).collect();
         for workload in alone {
             let is_repeated = workload == Workload::Failover && !self.quick;
             let times = if is_repeated { KILLS } else { 1 };
             clusters.extend(std::iter::repeat_n(vec![workload], times));
         }
-        clusters.retain(|workloads| !workloads.is_empty());
         clusters
     }
 
@@ -265,7 +267,7 @@ async fn measure<C: Cluster>(
     scale: Scale,
     data: &Path,
 ) -> Result<Vec<(Workload, Figures)>> {
-    let mut servers = Servers::new(data)?;
+    let mut servers = Servers::new(data, workloads[0].round_trip())?;
     let cluster = C::start(&mut servers).await?;
     servers.wait(async || cluster.leader().await).await?;
     let mut all = Vec::new();

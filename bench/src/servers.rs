@@ -19,29 +19,36 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The servers of one cluster. Dropping them kills the processes and deletes their data.
 pub(crate) struct Servers {
-    /// The processes that were started here: the nodes, or `lockring dev`, which starts the nodes.
     children: Vec<Child>,
     /// The process IDs of the nodes, in the order of their addresses.
     pub(crate) pids: Vec<u32>,
     /// Deletes the data when it is dropped. By then, `Servers::drop` has killed the processes.
     directory: TempDir,
+    /// What the distance adds to a round trip between nodes.
+    round_trip: Duration,
 }
 
 impl Servers {
     /// No servers yet, and an empty directory for their data.
-    pub(crate) fn new(data: &Path) -> Result<Self> {
+    pub(crate) fn new(data: &Path, round_trip: Duration) -> Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("lockring-bench-")
             .tempdir_in(data);
         Ok(Self {
             children: Vec::new(),
             pids: Vec::new(),
+            round_trip,
             directory: directory.with_context(|| format!("cannot write to {}", data.display()))?,
         })
     }
 
     pub(crate) fn directory(&self) -> &Path {
         self.directory.path()
+    }
+
+    /// The port at which other nodes reach a node that listens on `port`.
+    pub(crate) fn peer_port(&self, port: u16) -> Result<u16> {
+        Ok(crate::distance::port_to(port, self.round_trip)?)
     }
 
     /// Starts a server. Its output goes to a file, which error messages quote.
@@ -64,7 +71,7 @@ impl Servers {
     }
 
     /// The file with the output of a server.
-    pub(crate) fn output(&self, nth: usize) -> PathBuf {
+    fn output(&self, nth: usize) -> PathBuf {
         self.directory().join(format!("{nth}.log"))
     }
 
@@ -107,7 +114,6 @@ impl Drop for Servers {
         for pid in &self.pids {
             let _already_gone = kill(*pid);
         }
-        // This also works for `lockring dev`, which exits after the last of its nodes.
         for child in &mut self.children {
             let _already_gone = child.wait();
         }

@@ -6,64 +6,35 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 
+use crate::distance::REGIONS;
 use crate::machine::Floor;
 use crate::results::{Metric, Results, Summary, thousands};
 use crate::systems::System;
 use crate::workload::Workload;
 
-/// The rows of the main table.
-const ROWS: [(&str, Workload, Metric); 10] = [
-    (
-        "1 client: median acquire, ms",
-        Workload::Clients1,
-        Metric::Latency,
-    ),
-    (
-        "64 clients: operations/s",
-        Workload::Clients64,
-        Metric::Throughput,
-    ),
-    (
-        "256 clients: operations/s",
-        Workload::Clients256,
-        Metric::Throughput,
-    ),
-    (
-        "256 tasks with one client: operations/s",
-        Workload::SharedClient,
-        Metric::Throughput,
-    ),
-    (
-        "64 clients: server CPU, s per 1,000 operations",
-        Workload::Clients64,
-        Metric::ServerCpu,
-    ),
-    (
-        "1 client: server CPU, s per 1,000 operations",
-        Workload::Clients1,
-        Metric::ServerCpu,
-    ),
-    (
-        "16 clients want one lock: grants/s",
-        Workload::HotLock,
-        Metric::Grants,
-    ),
-    (
-        "64 clients: linearizable reads/s",
-        Workload::Reads,
-        Metric::Throughput,
-    ),
-    (
-        "{leases} held leases: memory of a node, MiB",
-        Workload::Leases,
-        Metric::Memory,
-    ),
-    (
-        "Leader killed: time without a grant, ms",
-        Workload::Failover,
-        Metric::Gap,
-    ),
-];
+/// The rows of the main table. `{floor}` is what a round trip and a sync allow.
+#[rustfmt::skip]
+const ROWS: [(&str, Workload, Metric); 16] = {
+    use {Metric::*, Workload::*};
+    [
+        ("1 client: median acquire, ms", Clients1, Latency),
+        ("64 clients at the leader: operations/s", Clients64, Throughput),
+        ("64 clients at all nodes: operations/s", Spread64, Throughput),
+        ("256 clients at the leader: operations/s", Clients256, Throughput),
+        ("256 clients at all nodes: operations/s", Spread256, Throughput),
+        ("256 tasks with one client: operations/s", SharedClient, Throughput),
+        ("64 clients: server CPU, s per 1,000 operations", Clients64, ServerCpu),
+        ("1 client: server CPU, s per 1,000 operations", Clients1, ServerCpu),
+        ("16 clients want one lock: grants/s", HotLock, Grants),
+        ("64 clients: linearizable reads/s", Reads, Throughput),
+        ("Zones, 100 acquires/s: median, ms (floor: {floor})", ZonesPaced, Latency),
+        ("Zones, 256 clients: operations/s (floor: {floor})", Zones256, Throughput),
+        ("Regions, 100 acquires/s: median, ms (floor: {floor})", RegionsPaced, Latency),
+        ("Regions, 256 clients: operations/s (floor: {floor})", Regions256, Throughput),
+        ("{leases} held leases: memory of a node, MiB", Leases, Memory),
+        ("Leader killed: time without a grant, ms", Failover, Gap),
+    ]
+};
 
 /// The README has the main table between these lines.
 const MARKERS: [&str; 2] = [
@@ -130,7 +101,8 @@ fn main_table(results: &Results, systems: &[System]) -> String {
     header.push("lockring : etcd".to_owned());
     let rows = ROWS.into_iter().map(|(title, workload, metric)| {
         let median = |system| Some(results.summary(system, workload, metric)?.median);
-        let mut row = vec![title.replace("{leases}", &thousands(results.leases as f64))];
+        let title = title.replace("{leases}", &thousands(results.leases as f64));
+        let mut row = vec![title.replace("{floor}", &cell(floor(results, workload, metric)))];
         let values = systems
             .iter()
             .map(|system| median(*system).map(|value| metric.format(value)));
@@ -140,6 +112,19 @@ fn main_table(results: &Results, systems: &[System]) -> String {
         row
     });
     markdown(&header, rows)
+}
+
+/// The figure of a system that needs only a round trip between nodes and a sync for an operation.
+fn floor(results: &Results, workload: Workload, metric: Metric) -> Option<String> {
+    let us = |floor: &Floor| match workload.round_trip() {
+        REGIONS => floor.regions_us + floor.sync_us,
+        _ => floor.zones_us + floor.sync_us,
+    };
+    let us = Summary::of(results.floor.iter().map(us).collect())?.median;
+    Some(metric.format(match metric {
+        Metric::Throughput => workload.clients() as f64 * 1e6 / us,
+        _ => us / 1e3,
+    }))
 }
 
 /// How many times as good the first value is.

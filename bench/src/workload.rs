@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::distance::{REGIONS, ZONES};
 use crate::servers::Servers;
 use crate::systems::Cluster;
 
@@ -33,12 +34,30 @@ pub(crate) enum Workload {
     #[value(name = "clients-256")]
     #[serde(rename = "clients-256")]
     Clients256,
+    /// The same, with a third of the clients at each node
+    #[value(name = "spread-64")]
+    #[serde(rename = "spread-64")]
+    Spread64,
+    #[value(name = "spread-256")]
+    #[serde(rename = "spread-256")]
+    Spread256,
     /// 256 tasks share one client, and each acquires and releases its own lock
     SharedClient,
     /// 16 clients wait for the same lock
     HotLock,
     /// 64 clients read who holds a lock
     Reads,
+    /// 100 acquires a second arrive at random times; the round trip between nodes is 2 ms
+    ZonesPaced,
+    /// As clients-256, with that round trip
+    #[value(name = "zones-256")]
+    #[serde(rename = "zones-256")]
+    Zones256,
+    /// The same two with a round trip of 80 ms
+    RegionsPaced,
+    #[value(name = "regions-256")]
+    #[serde(rename = "regions-256")]
+    Regions256,
     /// 100 clients acquire many locks and keep them
     Leases,
     /// The leader is killed while 4 clients acquire locks
@@ -72,9 +91,10 @@ impl Workload {
             Self::Clients1 => 1,
             Self::Clients4 | Self::Failover => 4,
             Self::Clients16 | Self::HotLock => 16,
-            Self::Clients64 | Self::Reads => 64,
-            Self::Clients256 | Self::SharedClient => 256,
-            Self::Leases => 100,
+            Self::Clients64 | Self::Spread64 | Self::Reads => 64,
+            Self::Leases | Self::ZonesPaced | Self::RegionsPaced => 100,
+            Self::Clients256 | Self::Spread256 | Self::SharedClient => 256,
+            Self::Zones256 | Self::Regions256 => 256,
         }
     }
 
@@ -84,6 +104,20 @@ impl Workload {
             self,
             Self::Clients1 | Self::Clients4 | Self::Clients16 | Self::Clients64 | Self::Clients256
         )
+    }
+
+    /// Whether the clients use all nodes, and not only the leader.
+    pub(crate) fn is_spread(self) -> bool {
+        matches!(self, Self::Spread64 | Self::Spread256)
+    }
+
+    /// What the distance adds to a round trip between nodes.
+    pub(crate) fn round_trip(self) -> Duration {
+        match self {
+            Self::ZonesPaced | Self::Zones256 => ZONES,
+            Self::RegionsPaced | Self::Regions256 => REGIONS,
+            _ => Duration::ZERO,
+        }
     }
 
     /// Whether it leaves a cluster that cannot be used for another workload.
@@ -100,7 +134,8 @@ impl Workload {
     ) -> Result<Figures> {
         let leader = cluster.leader().await?;
         let clients = async || {
-            let clients = (0..self.clients()).map(|_| cluster.connect(leader));
+            let node = |nth| if self.is_spread() { nth % 3 } else { leader };
+            let clients = (0..self.clients()).map(|nth| cluster.connect(node(nth)));
             try_join_all(clients).await.context("cannot connect")
         };
         match self {
@@ -109,6 +144,7 @@ impl Workload {
                 self.repeat(tasks, servers, scale).await
             }
             Self::Leases => hold(clients().await?, servers, scale.leases).await,
+            Self::ZonesPaced | Self::RegionsPaced => pace(clients().await?, servers, scale).await,
             Self::Failover => kill_leader(cluster, servers, self.clients()).await,
             _ => self.repeat(clients().await?, servers, scale).await,
         }
@@ -129,6 +165,23 @@ impl Workload {
         let prefix = format!("{self:?}-");
         lockring_load::measure(clients, work, &prefix, &servers.pids, scale.measured).await
     }
+}
+
+/// Each client acquires one lock in each second, at a random time.
+async fn pace<T: Client>(clients: Vec<T>, servers: &Servers, scale: Scale) -> Result<Figures> {
+    let (tally, start) = (Tally::new(&servers.pids)?, Instant::now());
+    let clients = (0..).zip(clients).map(async |(nth, mut client): (u32, T)| {
+        for second in 0..=scale.measured.as_secs() {
+            let due = Duration::from_secs(second) + Duration::from_millis(fastrand::u64(..1000));
+            sleep(due.saturating_sub(start.elapsed())).await;
+            let began = Instant::now();
+            client.acquire(&format!("paced-{nth}-{second}")).await?;
+            tally.time(began);
+        }
+        anyhow::Ok(())
+    });
+    try_join_all(clients).await?;
+    tally.figures(&servers.pids)
 }
 
 /// The clients acquire many locks and keep them.

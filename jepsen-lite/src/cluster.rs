@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::api::Api;
 use crate::link::Mesh;
 use crate::node::Node;
-use crate::options::{Options, TOKEN, Wiring};
+use crate::options::{Options, Surroundings, TOKEN, Wiring};
 use crate::ports;
 use crate::wait::wait_for;
 
@@ -103,6 +103,7 @@ impl Cluster {
         let mut node = Node::new(id, &self.options.binary, dir, api, peer);
         node.redis = format!("127.0.0.1:{redis}");
         node.environment = environment.collect();
+        node.sync = self.options.surroundings.sync;
         self.nodes.push(node);
         Ok(id)
     }
@@ -111,6 +112,10 @@ impl Cluster {
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
+    }
+
+    pub(crate) const fn surroundings(&self) -> Surroundings {
+        self.options.surroundings
     }
 
     /// The directory with the cluster's files.

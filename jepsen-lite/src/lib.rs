@@ -33,6 +33,6 @@ mod workload;
 
 pub use api::{Api, ApiResponse};
 pub use cluster::Cluster;
-pub use options::{Options, Public, TOKEN, Wiring};
+pub use options::{Options, Public, Surroundings, TOKEN, Wiring};
 pub use ports::own_ports;
 pub use wait::{Progress, wait_for, wait_with_progress};

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use anyhow::Context;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
@@ -38,6 +39,8 @@ pub(crate) struct Node {
     pub(crate) redis: String,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) binary: PathBuf,
+    /// See [`Surroundings::sync`](crate::Surroundings::sync).
+    pub(crate) sync: Duration,
     dir: PathBuf,
     process: Option<Child>,
     /// The last lines of the log.
@@ -55,6 +58,7 @@ impl Node {
             redis: String::new(),
             environment: Vec::new(),
             binary: binary.to_owned(),
+            sync: Duration::ZERO,
             dir: dir.to_owned(),
             process: None,
             log: Arc::default(),
@@ -75,11 +79,19 @@ impl Node {
         anyhow::ensure!(self.process.is_none(), "node {} is running", self.id);
         let binary = self.binary.display();
         anyhow::ensure!(self.binary.exists(), "binary not found: {binary}");
+        // With `-D`, the node is the child of this process, as without strace.
+        let slowly = match self.sync.as_micros() {
+            0 => String::new(),
+            us => format!(
+                "strace -D -f -qq --seccomp-bpf -o /dev/null -e trace=fdatasync,fsync \
+                 -e inject=fdatasync,fsync:delay_enter={us}"
+            ),
+        };
         // `fill_disk` sets a file-size limit of 0. By default, the signal XFSZ kills a process that
         // exceeds its limit. The shell ignores this signal, and the node inherits that. So a write
         // of the node fails with an error instead.
         let mut process = Command::new("sh")
-            .args(["-c", "trap '' XFSZ; exec \"$0\" \"$@\""])
+            .args(["-c", &format!("trap '' XFSZ; exec {slowly} \"$0\" \"$@\"")])
             .arg(&self.binary)
             .args(["serve", "--exit-with-parent", "--config"])
             .arg(self.config_path())

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 
@@ -32,6 +33,28 @@ pub struct Options {
     /// Environment variables for each node. In their values, `{node}` is replaced by the node's ID,
     /// and `{dir}` by the directory of the cluster.
     pub environment: Vec<(String, String)>,
+    /// The links, disks and processors of the nodes.
+    pub surroundings: Surroundings,
+}
+
+/// The links, disks and processors of the nodes. Unlike faults, they do not change.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Surroundings {
+    /// Added to each round trip between nodes. Needs [`Wiring::Proxied`].
+    pub round_trip: Duration,
+    /// Added to each sync of a disk. Needs `strace`.
+    pub sync: Duration,
+    /// The worker threads of each node.
+    pub workers: Option<u64>,
+}
+
+impl Surroundings {
+    /// The worker threads of a node. By default they differ, because a node with one runs other
+    /// code than a node with several, and the cores of the machine should not decide what is
+    /// tested.
+    pub(crate) fn workers_of(&self, id: u64) -> u64 {
+        self.workers.unwrap_or([4, 2, 1][id as usize % 3])
+    }
 }
 
 /// How nodes and clients are connected.
@@ -98,6 +121,7 @@ impl Options {
             wiring: Wiring::Direct,
             public: None,
             environment: Vec::new(),
+            surroundings: Surroundings::default(),
         }
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use lockring_client::Endpoint;
 use lockring_load::{Direct, Figures, Work};
 use tokio::task::LocalSet;
@@ -51,6 +52,8 @@ enum Workload {
 
 /// The sessions are not renewed. If the program is killed, they end this long after its last work.
 const TTL_RESERVE: Duration = Duration::from_secs(60);
+/// So many sessions are opened or closed at once. Each takes a commit.
+const AT_ONCE: usize = 64;
 
 impl Bench {
     pub(super) fn run(self) -> anyhow::Result<()> {
@@ -69,11 +72,12 @@ impl Bench {
         let nodes = nodes.map(|url| Endpoint::parse_with(url, tls.as_ref()));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
         let time = Duration::from_secs(self.seconds);
-        let mut workers = Vec::new();
-        for _ in 0..self.workers {
+        let open = async |_| {
             let connection = lockring_load::connect(&nodes, token.as_deref()).await?;
-            workers.push(Direct::open(connection, time + TTL_RESERVE).await?);
-        }
+            Direct::open(connection, time + TTL_RESERVE).await
+        };
+        let workers = stream::iter(0..self.workers).map(open).buffered(AT_ONCE);
+        let workers: Vec<_> = workers.try_collect().await?;
         let sessions: Vec<_> = workers.iter().map(Direct::session).collect();
         let work = match self.workload {
             Workload::Distinct => Work::OwnLocks,
@@ -83,10 +87,10 @@ impl Bench {
         let prefix = format!("bench/{}/", std::process::id());
         let figures = lockring_load::measure(workers, work, &prefix, &self.pids, time).await;
         let client = self.options.client()?;
-        for session in sessions {
-            let closed = client.close_session(session).await;
-            closed.context("cannot close the sessions")?;
-        }
+        let close = async |session| client.close_session(session).await.map(drop);
+        let closed = stream::iter(sessions).map(close).buffered(AT_ONCE);
+        let closed = closed.try_collect::<()>().await;
+        closed.context("cannot close the sessions")?;
         figures
     }
 }

@@ -242,16 +242,27 @@ fn print_cluster(cluster: &wire::Cluster, json: bool) -> anyhow::Result<()> {
             node.peer.clone(),
             or_unknown(node.matched),
             or_unknown(node.lag),
+            latency(node.sync),
+            latency(node.round_trip),
+            or_unknown(node.leader_priority.map(u64::from)),
             node.version.clone().unwrap_or_else(|| "?".to_owned()),
         ]
     });
-    print::table("NODE  ROLE  STATE  API  PEER  MATCHED  LAG  VERSION", rows)?;
+    let head = "NODE  ROLE  STATE  API  PEER  MATCHED  LAG  SYNC_MS  RTT_MS  PRIORITY  VERSION";
+    print::table(head, rows)?;
     for node in &cluster.nodes {
         if let Some(reason) = &node.unreachable_reason {
             print::line(format_args!("node {}: {reason}", node.id))?;
         }
     }
     Ok(())
+}
+
+/// The median and the longest time, in milliseconds.
+fn latency(latency: Option<wire::Latency>) -> String {
+    let ms = |us| us as f64 / 1000.0;
+    let both = |it: wire::Latency| format!("{:.1}/{:.1}", ms(it.median_us), ms(it.max_us));
+    latency.map_or_else(|| "-".to_owned(), both)
 }
 
 /// Fails if there is no majority, or no leader that can be reached.
@@ -264,7 +275,7 @@ pub(super) fn require_leader(cluster: &wire::Cluster) -> Result<(), Exit> {
     Err(Exit {
         code: UNAVAILABLE,
         message: "no leader; until one is elected, the cluster grants no locks. An election takes \
-                  less than a second. If it fails, see the logs of the nodes"
+                  less than a second, unless disks or links are slow. If it fails, see the logs of the nodes"
             .to_owned(),
     })
 }

@@ -147,7 +147,9 @@ impl Settings {
         }
         set(&mut draft.cluster.id, &self.cluster_id);
         // Not an option, because other users can see the options of a process.
-        set(&mut draft.cluster.secret, &secret_from_environment()?);
+        set(&mut draft.cluster.secret, &secret_in("LOCKRING_SECRET")?);
+        let previous = secret_in("LOCKRING_PREVIOUS_SECRET")?;
+        set(&mut draft.cluster.previous_secret, &previous);
         set(&mut draft.node.id, &self.id);
         set(&mut draft.node.api_listen, &self.api_listen);
         set(&mut draft.node.peer_listen, &self.peer_listen);
@@ -164,16 +166,16 @@ impl Settings {
     }
 }
 
-/// The variable `LOCKRING_SECRET`, if it is set.
-fn secret_from_environment() -> Result<Option<String>, ConfigError> {
-    match env::var("LOCKRING_SECRET") {
+/// The value of an environment variable, if it is set.
+fn secret_in(variable: &str) -> Result<Option<String>, ConfigError> {
+    match env::var(variable) {
         Ok(secret) => Ok(Some(secret)),
         Err(VarError::NotPresent) => Ok(None),
         Err(VarError::NotUnicode(_)) => Err(ConfigError::Invalid {
             location: "command line or environment".to_owned(),
-            message: "LOCKRING_SECRET must be text in UTF-8, such as the output of `openssl rand \
-                      -hex 32`"
-                .to_owned(),
+            message: format!(
+                "{variable} must be text in UTF-8, such as the output of `openssl rand -hex 32`"
+            ),
         }),
     }
 }

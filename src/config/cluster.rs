@@ -26,6 +26,9 @@ pub struct ClusterConfig {
     pub id: String,
     /// The secret with which nodes authenticate each other, if there is one.
     pub secret: Option<Secret>,
+    /// A second secret, for nodes that do not have the first one yet. If it is empty, they have
+    /// none.
+    pub previous_secret: Option<Secret>,
     /// The members of a new cluster, sorted by ID.
     pub members: Vec<Member>,
     /// The shortest TTL that a session can have.
@@ -36,8 +39,8 @@ pub struct ClusterConfig {
     pub ttl_ms_default: u64,
     /// The number of outcomes that the cluster remembers for repeated requests.
     pub outcomes_max: u32,
-    /// A follower starts an election if it receives nothing from the leader for a random time
-    /// between this and twice this.
+    /// A follower starts an election if it receives nothing from the leader for up to twice this
+    /// time. It may differ between the nodes.
     pub election_ms: u64,
 }
 
@@ -132,8 +135,7 @@ pub(crate) fn is_host_and_port(address: &str) -> bool {
 }
 
 impl ClusterConfig {
-    /// A hash of these settings without the secret and the members. Nodes compare it when they
-    /// connect.
+    /// A hash of the settings that must be equal. Nodes compare it when they connect.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let digest = Sha256::digest(self.settings().as_bytes());
@@ -141,28 +143,26 @@ impl ClusterConfig {
         u64::from_be_bytes(*first)
     }
 
-    /// The key with which nodes prove to each other that they belong to the cluster. Without a
-    /// secret, it is derived from the other settings, which an attacker may know or guess.
+    /// The keys with which nodes prove to each other that they belong to the cluster: the current
+    /// one, and the previous one or the same again. Without a secret, a key is derived from the
+    /// other settings, which an attacker may know or guess.
     #[must_use]
-    pub fn peer_key(&self) -> [u8; 32] {
-        let text = match &self.secret {
-            Some(Secret(secret)) => format!("lockring secret\n{secret}"),
-            None => self.settings(),
-        };
-        Sha256::digest(text.as_bytes()).into()
+    pub fn peer_keys(&self) -> [[u8; 32]; 2] {
+        let previous = self.previous_secret.as_ref().or(self.secret.as_ref());
+        [self.secret.as_ref(), previous].map(|secret| {
+            let text = match secret {
+                Some(Secret(secret)) if !secret.is_empty() => format!("lockring secret\n{secret}"),
+                _ => self.settings(),
+            };
+            Sha256::digest(text.as_bytes()).into()
+        })
     }
 
-    /// All settings but the secret and the members. The text must not change between versions.
+    /// The settings that must be equal. The text must not change between versions.
     fn settings(&self) -> String {
         format!(
-            "lockring cluster configuration 1\nid {}\nttl_ms {} {} {}\noutcomes_max {}\n\
-             election_ms {}\n",
-            self.id,
-            self.ttl_ms_min,
-            self.ttl_ms_max,
-            self.ttl_ms_default,
-            self.outcomes_max,
-            self.election_ms,
+            "lockring cluster configuration 1\nid {}\nttl_ms {} {} {}\noutcomes_max {}\n",
+            self.id, self.ttl_ms_min, self.ttl_ms_max, self.ttl_ms_default, self.outcomes_max,
         )
     }
 
@@ -175,7 +175,7 @@ impl ClusterConfig {
 
 /// Shorter secrets can be found by trying all.
 const SECRET_CHARS_MIN: usize = 16;
-/// With a shorter time, a busy disk would look like a dead leader.
+/// With a shorter time, a busy machine would look like a dead leader.
 const ELECTION_MS_MIN: u64 = 30;
 const ELECTION_MS_MAX: u64 = 60_000;
 /// More members would only make each commit slower.
@@ -217,6 +217,7 @@ pub(super) fn resolve(draft: &Draft) -> Result<ClusterConfig, ConfigError> {
     Ok(ClusterConfig {
         id: cluster_id(draft)?,
         secret: secret(draft)?,
+        previous_secret: (settings.previous_secret.as_ref()).map(|it| Secret(it.value.clone())),
         members: members(draft)?,
         ttl_ms_min,
         ttl_ms_max,

@@ -64,6 +64,7 @@ pub struct Draft {
 pub struct ClusterDraft {
     pub id: Option<Setting<String>>,
     pub secret: Option<Setting<String>>,
+    pub previous_secret: Option<Setting<String>>,
     pub members: Option<Setting<Vec<MemberDraft>>>,
     pub ttl_ms_min: Option<Setting<u64>>,
     pub ttl_ms_max: Option<Setting<u64>>,
@@ -90,6 +91,7 @@ pub struct NodeDraft {
     pub redis_port: Option<Setting<u64>>,
     pub data_dir: Option<Setting<PathBuf>>,
     pub workers: Option<Setting<u64>>,
+    pub leader_priority: Option<Setting<u64>>,
     pub insecure: Option<Setting<bool>>,
     pub dial: Option<Setting<BTreeMap<String, String>>>,
 }

@@ -28,6 +28,8 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// The number of worker threads; 0 means half of the cores.
     pub workers: usize,
+    /// Leadership moves to the healthy node with the highest priority.
+    pub leader_priority: u8,
     /// Whether to listen beyond loopback without TLS and tokens.
     pub insecure: bool,
     /// Replacements for addresses of peers, for example to connect through a tunnel.
@@ -233,6 +235,12 @@ pub(super) fn resolve(draft: &Draft, cluster: &ClusterConfig) -> Result<NodeConf
                 option: "--data-dir",
             })?,
         workers: source.number("node.workers", settings.workers.as_ref(), 0, 0..=256)?,
+        leader_priority: source.number(
+            "node.leader_priority",
+            settings.leader_priority.as_ref(),
+            0,
+            0..=100,
+        )?,
         insecure: settings
             .insecure
             .as_ref()

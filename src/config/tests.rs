@@ -87,19 +87,15 @@ fn listening_beyond_loopback_requires_tls_and_tokens_or_insecure() {
 #[test]
 fn fingerprint_depends_only_on_cluster_settings() {
     let one = resolve(MINIMAL).unwrap();
-    let other = MINIMAL.replace("[node]\nid = 1", "[node]\nworkers = 2\nid = 2");
+    let other = MINIMAL.replace("[node]\nid = 1", "election_ms = 700\n[node]\nid = 2");
     let other = resolve(&other).unwrap();
     assert_eq!(one.cluster.fingerprint(), other.cluster.fingerprint());
     assert_eq!(
         one.cluster.fingerprint(),
-        6_841_566_132_300_535_955,
+        600_453_215_040_181_199,
         "the format has changed: nodes of different versions would reject each other"
     );
-    for change in [
-        "ttl_ms_max = 1000000",
-        "outcomes_max = 20000",
-        "election_ms = 700",
-    ] {
+    for change in ["ttl_ms_max = 1000000", "outcomes_max = 20000"] {
         let changed = resolve(&MINIMAL.replace("[node]", &format!("{change}\n[node]"))).unwrap();
         assert_ne!(
             one.cluster.fingerprint(),
@@ -110,7 +106,7 @@ fn fingerprint_depends_only_on_cluster_settings() {
     // The members of a cluster change, so `members` can differ between its nodes.
     let moved = resolve(&MINIMAL.replace("7431", "7432")).unwrap();
     assert_eq!(one.cluster.fingerprint(), moved.cluster.fingerprint());
-    assert_eq!(one.cluster.peer_key(), moved.cluster.peer_key());
+    assert_eq!(one.cluster.peer_keys(), moved.cluster.peer_keys());
 }
 
 #[test]

@@ -2,30 +2,25 @@
 //!
 //! A replica must have applied everything that was committed before a read began. Only the leader
 //! knows the last committed entry, and it must first confirm that it still leads, with a round of
-//! heartbeats to a majority (ReadIndex). Then the replica waits until it has applied that entry.
+//! pings to a majority (ReadIndex). Then the replica waits until it has applied that entry.
 //!
 //! **Why openraft's own round is not used:** it also counts replies on the log stream. Such a reply
 //! may have been sent before another leader was elected, and arrive afterwards. A deposed leader
-//! could then return old data. Here, a node counts only if it accepts a heartbeat of this term that
-//! was sent after the read began.
+//! could then return old data. Here, a node counts only if it answers a ping that was sent after
+//! the read began, and has stored no vote for a later term. So a read waits for no disk, either.
 //!
 //! One round serves all reads that were waiting when it began, and reads that arrive during a round
 //! share the next one. A follower sends one request to the leader for all its readers.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use lockring_core::{ClusterTime, NodeId};
+use lockring_core::ClusterTime;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use tokio::sync::oneshot;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout_at;
 
-use super::raft::{Types, Vote, check_majority};
 use super::replica::{Parts, Replica};
 use super::role::{PAUSE_MIN, wait_for_new_leader};
 use super::status::ProposeError;
@@ -39,10 +34,10 @@ const ROUND_WITHIN: Duration = Duration::from_millis(500);
 impl Replica {
     /// Waits until this replica has applied everything that was committed when the call was made,
     /// and returns the cluster time of the leader. After that, `view` is linearizable. This is
-    /// Raft's ReadIndex; concurrent calls share one round of heartbeats.
+    /// Raft's ReadIndex; concurrent calls share one round of pings.
     pub async fn read_barrier(&self, within: Duration) -> Result<ClusterTime, ProposeError> {
         let parts = &self.parts;
-        let deadline = clock::now() + within;
+        let deadline = parts.deadline(within);
         let mut role = self.role();
         let mut pause = PAUSE_MIN;
         loop {
@@ -85,7 +80,8 @@ impl Parts {
             if reads.is_empty() {
                 continue;
             }
-            let point = timeout(ROUND_WITHIN, self.round()).await.ok().flatten();
+            let point = timeout_at(self.deadline(ROUND_WITHIN), self.round());
+            let point = point.await.ok().flatten();
             for read in reads {
                 // The reader may have timed out.
                 let _ = read.send(point);
@@ -122,45 +118,10 @@ impl Parts {
         Some(ReadPoint { next_index, now })
     }
 
-    /// Whether a majority accepts a new heartbeat of this node as the leader of `term`. Then no
-    /// leader of a later term had been elected when this was called.
+    /// Whether a majority has not voted in a later term than `term`. Then no leader of a later term
+    /// had been elected when this was called.
     async fn still_leads(&self, term: u64) -> bool {
-        let Some(membership) = self.links.membership() else {
-            return false;
-        };
-        let mut accepted = BTreeSet::from([self.id]);
-        let voters = membership.voter_ids().filter(|voter| *voter != self.id);
-        let mut replies: FuturesUnordered<_> =
-            voters.map(|voter| self.accepts(voter, term)).collect();
-        while check_majority(&membership, None, |id| accepted.contains(&id)).is_err() {
-            match replies.next().await {
-                Some(accepting) => accepted.extend(accepting),
-                None => return false,
-            }
-        }
-        true
-    }
-
-    /// Sends a heartbeat to a voter, and returns the voter if it accepts.
-    async fn accepts(&self, voter: NodeId, term: u64) -> Option<NodeId> {
-        let member = self.links.member(voter)?;
-        let heartbeat = AppendEntriesRequest::<Types> {
-            vote: Vote::new_committed(term, self.id),
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        let calls = self.links.calls(voter, &member, wire::CONTROL);
-        let body = wire::encode(&heartbeat);
-        let reply = calls.call(wire::HEARTBEAT, body, ROUND_WITHIN).await.ok()?;
-        let reply: Result<AppendEntriesResponse<Types>, String> = wire::decode(&reply).ok()?;
-        match reply.ok()? {
-            AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {
-                Some(voter)
-            }
-            // The voter accepts the leader, although its log differs.
-            AppendEntriesResponse::Conflict => Some(voter),
-            AppendEntriesResponse::HigherVote(_) => None,
-        }
+        let accepts = async |voter| self.ping(voter).await.is_some_and(|it| it.term <= term);
+        self.stored_term() <= term && self.links.majority_says(accepts).await
     }
 }

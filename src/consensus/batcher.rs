@@ -1,9 +1,10 @@
 //! Puts commands into log entries, on the leader.
 //!
 //! An entry contains all commands that are queued when it is written, as far as
-//! [`super::queue`] allows. So one disk sync and one message to each node serve many callers. Only
-//! two entries are in flight at a time; meanwhile, further commands are queued for the next one. So
-//! entries grow with the load, and a single caller does not wait for others.
+//! [`super::queue`] allows. So one disk sync and one message to each node serve many callers. On a
+//! fast network, only two entries are in flight at a time; meanwhile, further commands are queued
+//! for the next one. So entries grow with the load, and a single caller does not wait for others.
+//! If links or disks are slow, more entries are in flight, see [`Window`].
 //!
 //! The batcher also writes entries without commands while a lease or another deadline of the state
 //! machine is pending: when it is due, because the state machine has no clock, and regularly before
@@ -20,8 +21,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use lockring_core::{ClusterTime, Command, Deadline, Entry, NodeId, Op, Renew, Reply, TokenId};
-use openraft::async_runtime::watch::WatchReceiver;
+use lockring_core::{ClusterTime, Command, Deadline, Entry, Op, Renew, Reply, TokenId};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use parking_lot::Mutex;
@@ -31,16 +31,22 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::applier::{AppliedState, Raft};
+use super::links::Links;
 use super::queue::{CREDIT_EVERY, Claim, FairQueue, Place};
-use super::raft::{EncodedEntry, check_majority, is_alive};
+use super::raft::{EncodedEntry, check_majority};
 use super::settings::RaftSettings;
 use super::status::Role;
 use crate::clock::{self, now};
 use crate::planted::{self, Plant};
 
-/// One entry is made durable while the next is being sent. More entries in flight would only be
-/// smaller.
-const ENTRIES_IN_FLIGHT: usize = 2;
+/// One entry is made durable while the next is being sent. If the processor is the limit, more
+/// entries in flight would only be smaller.
+const ENTRIES_IN_FLIGHT: u32 = 2;
+/// The most further entries. With a message about its commit for each entry, they fill a log
+/// stream.
+const FURTHER_ENTRIES_MAX: u32 = 30;
+/// The least time between further entries. Each entry costs all nodes some work.
+const GAP_MIN: Duration = Duration::from_millis(4);
 
 /// How often the leader checks for due deadlines.
 const DUE_EVERY: Duration = Duration::from_millis(20);
@@ -49,9 +55,6 @@ const DUE_EVERY: Duration = Duration::from_millis(20);
 /// bounds, the limit is 1 % of the time until the deadline, so that a lock that stays closed for 20
 /// hours causes only a few thousand entries.
 const ENTRY_AGE_MS: RangeInclusive<u64> = 1_000..=10_000;
-
-/// The time limit for an entry before a planned change of the leader.
-const COMMIT_TIME_WITHIN: Duration = Duration::from_millis(500);
 
 /// Entries count as stuck if none has been applied for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
@@ -154,15 +157,39 @@ impl Batcher {
 
     /// Commits the current cluster time, if this node is the leader. The next leader then continues
     /// from there. If it fails, deadlines are as late as after the failure of a leader.
-    pub(super) async fn commit_time(&self) {
+    pub(super) async fn commit_time(&self, deadline: Instant) {
         if planted::is(Plant::IdleTimeLost) {
             return;
         }
         // A renewal of no session changes nothing, but its entry has the time.
         let sessions = Vec::new();
         let command = Op::Renew(Renew { sessions }).into();
-        let deadline = now() + COMMIT_TIME_WITHIN;
         let _ = self.commit(Claim::default(), command, deadline).await;
+    }
+}
+
+/// How many entries can be in flight.
+///
+/// While entries only wait for links and disks, further ones follow at regular gaps, so that a
+/// command need not wait for a round trip before it is even sent. If they take longer than that, a
+/// processor is the limit, and the window is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Window {
+    entries: u32,
+    gap: Duration,
+}
+
+impl Window {
+    fn new(flight: Duration) -> Self {
+        let gap = GAP_MIN.max(flight / FURTHER_ENTRIES_MAX);
+        let entries = ENTRIES_IN_FLIGHT + flight.div_duration_f64(gap) as u32;
+        Self { entries, gap }
+    }
+
+    /// When the next entry can follow the `last` one. `None` if the window is full.
+    fn opens_at(self, in_flight: usize, last: Instant) -> Option<Instant> {
+        let gap = self.gap * u32::from(in_flight >= ENTRIES_IN_FLIGHT as usize);
+        (in_flight < self.entries as usize).then(|| last + gap)
     }
 }
 
@@ -172,6 +199,7 @@ pub(super) struct Writer {
     pub(super) role: watch::Receiver<Role>,
     pub(super) raft: Raft,
     pub(super) applied: Arc<AppliedState>,
+    pub(super) links: Arc<Links>,
     pub(super) settings: RaftSettings,
     /// Whether to check for due deadlines before the next entry. This is set regularly, and after
     /// each applied entry, because more deadlines may be due than one entry handles. It is not set
@@ -186,7 +214,7 @@ impl Writer {
         let mut timer = interval(DUE_EVERY);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut term = 0;
-        let mut stuck_at = now();
+        let (mut stuck_at, mut written_at) = (now(), now());
         loop {
             let role = self.role.borrow_and_update().clone();
             if role.term != term {
@@ -196,21 +224,28 @@ impl Writer {
                 self.applied.level.store(0, Ordering::Relaxed);
                 term = role.term;
             }
-            while role.leads
-                && in_flight.len() < ENTRIES_IN_FLIGHT
-                && let Some(written) = self.write(term).await
-            {
+            // Without a majority, commands stay in the queue, and so are known to have no effect.
+            let window = (role.leads && self.links.has_majority())
+                .then(|| Window::new(self.links.health.flight()));
+            let (opens_at, can_write) = loop {
+                let opens_at = window.and_then(|it| it.opens_at(in_flight.len(), written_at));
+                if opens_at.is_none_or(|at| now() < at) {
+                    break (opens_at, false);
+                }
+                let Some(written) = self.write(term).await else {
+                    break (None, true);
+                };
+                written_at = now();
                 if in_flight.is_empty() {
-                    stuck_at = now() + STUCK_AFTER;
+                    stuck_at = self.stuck_at();
                 }
                 in_flight.push(written);
-            }
-            let can_write = role.leads && in_flight.len() < ENTRIES_IN_FLIGHT;
+            };
             let needs_credit = can_write && !self.queue.commands.lock().is_empty();
             tokio::select! {
                 biased;
                 Some(applied) = in_flight.next() => {
-                    stuck_at = now() + STUCK_AFTER;
+                    stuck_at = self.stuck_at();
                     self.check_deadlines |= applied;
                 }
                 () = self.queue.arrived.notified(), if can_write => {
@@ -219,6 +254,7 @@ impl Writer {
                     yield_now().await;
                 }
                 () = sleep(CREDIT_EVERY), if needs_credit => {}
+                () = sleep_until(opens_at.unwrap_or(stuck_at)), if opens_at.is_some() => {}
                 changed = self.role.changed() => if changed.is_err() { return },
                 _ = timer.tick(), if role.leads => {
                     // An entry in flight causes a check when it is applied.
@@ -226,10 +262,14 @@ impl Writer {
                 }
                 () = sleep_until(stuck_at), if role.leads && !in_flight.is_empty() => {
                     self.give_up_leadership(term).await;
-                    stuck_at = now() + STUCK_AFTER;
+                    stuck_at = self.stuck_at();
                 }
             }
         }
+    }
+
+    fn stuck_at(&self) -> Instant {
+        now() + STUCK_AFTER + self.links.health.slack()
     }
 
     /// Writes an entry if there is anything to write. Returns a future that waits until the entry
@@ -284,15 +324,11 @@ impl Writer {
     /// Transfers leadership, if a majority of the voters is running without this node. Otherwise no
     /// other node could be elected.
     async fn give_up_leadership(&self, term: u64) {
-        let next = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let alive = |id: NodeId| id != metrics.id && is_alive(&metrics, id);
-            let members = &metrics.membership_config;
-            let next = members.voter_ids().find(|id| alive(*id));
-            next.filter(|_| check_majority(members, None, alive).is_ok())
-        };
-        if let Some(next) = next {
+        let members = self.links.membership().unwrap_or_default();
+        let is_other = |id| self.links.health.of(id).is_some();
+        if let Some(next) = members.voter_ids().find(|id| is_other(*id))
+            && check_majority(&members, None, is_other).is_ok()
+        {
             tracing::error!(term, "entries cannot be committed, giving up leadership");
             // If openraft has stopped, so does this task.
             let _ = self.raft.trigger().transfer_leader(next).await;
@@ -363,6 +399,15 @@ mod tests {
         let hours = 3_600_000;
         assert!((7_000..8_000).contains(&entries_until(ClusterTime(20 * hours))));
         assert_eq!(entries_until(Deadline::NEVER), 0);
+    }
+
+    #[test]
+    fn window_grows_with_the_time_in_flight() {
+        let window = |flight_ms| {
+            let Window { entries, gap } = Window::new(Duration::from_millis(flight_ms));
+            (entries, gap.as_millis())
+        };
+        assert_eq!([2, 82, 1_500].map(window), [(2, 4), (22, 4), (32, 50)]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -31,7 +31,7 @@ impl Parts {
     /// Checks the contact until the replica stops. [`Self::watch_role`] owns `role`, and drops it
     /// when openraft has stopped.
     pub(super) async fn check_contact(self: Arc<Self>, role: Weak<watch::Sender<Role>>) {
-        let election = Duration::from_millis(self.settings.election_ms_max);
+        let election = Duration::from_millis(2 * self.settings.election_ms);
         let (limit, current_for) = (LIMIT_MIN.max(3 * election), CURRENT_FOR_MIN.max(election));
         let mut roles = self.role.clone();
         let mut next_at = clock::now();
@@ -45,17 +45,18 @@ impl Parts {
             // afterwards, the node gets a chance to catch up.
             let fails_at =
                 *failing_until.get_or_insert_with(|| (next_at + limit).max(asked_at + INTERVAL));
-            let in_time = timeout_at(fails_at.max(asked_at + INTERVAL), self.catch_up());
+            let slack = self.links.health.slack();
+            let in_time = timeout_at(fails_at.max(asked_at + INTERVAL) + slack, self.catch_up());
             let is_reached = in_time.await.unwrap_or(false);
             if is_reached {
-                *self.current_until.lock() = Some(asked_at + current_for);
+                *self.current_until.lock() = Some(asked_at + current_for + slack);
             }
             if is_reached || !is_in_cluster {
                 failing_until = None;
             }
             is_in_cluster |= roles.borrow().leader.is_some();
             if let Some(role) = role.upgrade()
-                && (is_reached || (is_in_cluster && clock::now() >= fails_at))
+                && (is_reached || (is_in_cluster && clock::now() >= fails_at + slack))
             {
                 let in_touch = is_reached || planted::is(Plant::KeepsClients);
                 role.send_if_modified(|role| {

@@ -163,6 +163,7 @@ impl Parts {
         if *identity.lineage.get_or_init(|| lineage) != lineage {
             return Err(refused("another cluster has just added this node"));
         }
+        self.expect_election(self.id, 1);
         // In a task of its own, because the caller may disconnect.
         let raft = self.raft.clone();
         let created = tokio::spawn(async move { raft.initialize(members).await }).await;

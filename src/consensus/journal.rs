@@ -196,6 +196,11 @@ impl Journal {
         wal.purge_up_to(last.index, encode(&last))
     }
 
+    /// The entry that was appended last.
+    pub(super) fn last(&self) -> Option<LogId> {
+        self.state.lock().last
+    }
+
     /// Watches the index after the entry that was appended last.
     pub(super) fn end(&self) -> watch::Receiver<u64> {
         self.end.subscribe()

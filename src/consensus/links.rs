@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use lockring_core::{NodeId, level};
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -16,8 +18,9 @@ use tokio::time::timeout;
 
 use super::admission::Claims;
 use super::applier::Raft;
+use super::health::Health;
 use super::pace::CommitInterest;
-use super::raft::{Member, Membership};
+use super::raft::{Member, Membership, check_majority};
 use super::wire;
 use crate::clock;
 use crate::network::{
@@ -25,7 +28,7 @@ use crate::network::{
 };
 use crate::planted::{self, Plant};
 
-/// How long to wait for a member's reply to a handshake or a query.
+/// How long to wait for a member's reply to a query.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a voter may take to notice that the process of the leader has ended.
@@ -77,6 +80,10 @@ pub(super) struct Links {
     open: Mutex<BTreeMap<(NodeId, u8), (Target, Calls)>>,
     commit_interest: Mutex<BTreeMap<NodeId, Arc<CommitInterest>>>,
     pub(super) claims: Claims,
+    pub(super) health: Health,
+    /// The last term in which this node has begun to transfer its leadership. openraft accepts no
+    /// more writes in that term, even if the transfer fails.
+    pub(super) resigned_term: AtomicU64,
     /// The first log entry that may be sent. A member that needs earlier ones gets a snapshot.
     pub(super) first_sendable: AtomicU64,
     /// See [`Replica::answer_with`](super::Replica::answer_with).
@@ -102,6 +109,8 @@ impl Links {
             open: Mutex::default(),
             commit_interest: Mutex::default(),
             claims: Claims::new(),
+            health: Health::new(id),
+            resigned_term: AtomicU64::new(0),
             first_sendable: AtomicU64::new(0),
             answer: OnceLock::new(),
         })
@@ -159,11 +168,7 @@ impl Links {
         let members = membership.membership().nodes();
         let replies = members
             .filter(|(id, _)| **id != self.id)
-            .map(|(id, member)| async {
-                let target = target(*id, member);
-                let completed = timeout(REPLY_TIMEOUT, self.dialer.handshake(&target)).await;
-                completed.unwrap_or(Err(CallError::TimedOut))
-            });
+            .map(async |(id, member)| self.dialer.handshake(&target(*id, member)).await);
         join_all(replies).await
     }
 
@@ -172,6 +177,31 @@ impl Links {
         let metrics = self.members.0.get()?.server_metrics();
         let membership = Arc::clone(&metrics.borrow_watched().membership_config);
         Some(membership)
+    }
+
+    /// Whether the voters that are alive are a majority.
+    pub(super) fn has_majority(&self) -> bool {
+        let membership = self.membership();
+        membership.is_some_and(|membership| self.health.has_majority(&membership))
+    }
+
+    /// Asks all other voters at once, until this node and those that say yes are a majority.
+    pub(super) async fn majority_says<F>(&self, says: impl Fn(NodeId) -> F) -> bool
+    where
+        F: Future<Output = bool>,
+    {
+        let membership = self.membership().unwrap_or_default();
+        let others = membership.voter_ids().filter(|id| *id != self.id);
+        let answers = others.map(|id| says(id).map(move |is_yes| is_yes.then_some(id)));
+        let mut answers: FuturesUnordered<_> = answers.collect();
+        let mut ayes = vec![self.id];
+        while check_majority(&membership, None, |id| ayes.contains(&id)).is_err() {
+            match answers.next().await {
+                Some(answer) => ayes.extend(answer),
+                None => return false,
+            }
+        }
+        true
     }
 
     /// The addresses and the incarnation of a node, if it is in the newest membership that this
@@ -236,7 +266,8 @@ impl Links {
         Some(self.calls(id, &member, wire::WORK))
     }
 
-    /// Sends a question to a member, and waits for the answer. `kind` is one of those in [`wire`].
+    /// Sends a question to a member, and waits for the answer for `within` and the slack. `kind` is
+    /// one of those in [`wire`].
     pub(super) async fn ask<T: DeserializeOwned>(
         &self,
         id: NodeId,
@@ -244,10 +275,11 @@ impl Links {
         question: &impl Serialize,
         within: Duration,
     ) -> Result<T, CallError> {
+        let within = within + self.health.slack();
         self.ask_holding(id, kind, question, within, None).await
     }
 
-    /// As [`Self::ask`], with [`Calls::call_holding`].
+    /// As [`Self::ask`], with [`Calls::call_holding`] and without the slack.
     pub(super) async fn ask_holding<T: DeserializeOwned>(
         &self,
         id: NodeId,
@@ -299,7 +331,7 @@ impl Links {
     }
 
     /// The connection for urgent calls to a member. If it is down, it is tried at once.
-    fn control(&self, id: NodeId) -> Option<Calls> {
+    pub(super) fn control(&self, id: NodeId) -> Option<Calls> {
         let calls = self.calls(id, &self.member(id)?, wire::CONTROL);
         if matches!(*calls.link().borrow(), Link::Down { .. }) {
             calls.hint_reachable();
@@ -307,33 +339,24 @@ impl Links {
         Some(calls)
     }
 
-    /// Waits until the process of a running member ends.
+    /// Waits until the process of a member has ended.
     pub(super) async fn end_of(&self, id: NodeId) {
-        if let Some(calls) = self.control(id) {
-            let mut link = calls.link();
-            // Before the link is up, its state may be that of an earlier process.
-            let is_up = |link: &Link| matches!(link, Link::Up(_));
-            if link.wait_for(is_up).await.is_ok() && link.wait_for(has_ended).await.is_ok() {
-                return;
-            }
+        if let Some(calls) = self.control(id)
+            && calls.link().wait_for(has_ended).await.is_ok()
+        {
+            return;
         }
         // The connection was closed, because the member was removed or its address has changed. So
         // this node cannot notice the end of its process.
         std::future::pending().await
     }
 
-    /// Whether this node has noticed, or notices within a moment, that a member's process has
-    /// ended.
-    pub(super) async fn notices_end(&self, id: NodeId) -> bool {
-        let Some(calls) = self.control(id) else {
-            return false;
-        };
-        let mut link = calls.link();
-        let noticed = timeout(NOTICED_WITHIN, link.wait_for(has_ended)).await;
-        matches!(noticed, Ok(Ok(_)))
+    /// Gives this node a moment to notice that a member's process has ended.
+    pub(super) async fn notice_end(&self, id: NodeId) {
+        let _ = timeout(NOTICED_WITHIN, self.end_of(id)).await;
     }
 
-    /// As [`Self::notices_end`], without waiting.
+    /// Whether this node has noticed that a member's process has ended.
     pub(super) fn has_ended(&self, id: NodeId) -> bool {
         let open = self.open.lock();
         let calls = open.get(&(id, wire::CONTROL));
@@ -345,21 +368,6 @@ impl Links {
         let open = self.open.lock();
         let calls = open.get(&(id, wire::CONTROL));
         calls.is_some_and(|(_, calls)| matches!(*calls.link().borrow(), Link::Down { .. }))
-    }
-
-    /// Asks a voter whether the process of the leader has ended.
-    pub(super) async fn confirms_end(&self, voter: NodeId, leader: NodeId) -> bool {
-        let Some(calls) = self.control(voter) else {
-            return false;
-        };
-        let mut link = calls.link();
-        let up = link.wait_for(|link| matches!(link, Link::Up(_)));
-        if !matches!(timeout(NOTICED_WITHIN, up).await, Ok(Ok(_))) {
-            return false;
-        }
-        let body = wire::encode(&leader);
-        let reply = calls.call(wire::HAS_ENDED, body, NOTICED_WITHIN * 2).await;
-        reply.is_ok_and(|reply| wire::decode(&reply) == Ok(true))
     }
 
     /// The ids of the voters.

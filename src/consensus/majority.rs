@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use lockring_core::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout_at};
 
-use super::raft::{NoMajority, check_majority, is_alive};
+use super::raft::{NoMajority, check_majority};
 use super::replica::Parts;
 use super::status::MembershipError;
 use crate::clock;
@@ -53,7 +53,7 @@ impl Parts {
     }
 
     async fn wait_majority(&self, without: Option<NodeId>) -> Result<(), NoMajority> {
-        let deadline = clock::now() + MAJORITY_WITHIN;
+        let deadline = self.deadline(MAJORITY_WITHIN);
         loop {
             match self.majority(without) {
                 Err(_) if clock::now() < deadline => sleep(CHECK_EVERY).await,
@@ -65,13 +65,10 @@ impl Parts {
     /// Whether this leader and the voters that reply to it are a majority, if `without` is not
     /// counted.
     fn majority(&self, without: Option<NodeId>) -> Result<(), NoMajority> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        // The connection shows at once that a process has ended, and the replies show that it is
+        // The connection shows at once that a process has ended, and the pings show that it is
         // paused.
-        let replies = |id| is_alive(&metrics, id) && !self.links.is_down(id);
-        let is_up = |id| id == self.id || replies(id);
-        check_majority(&metrics.membership_config, without, is_up)
+        let is_up = |id| self.links.health.is_alive(id) && !self.links.is_down(id);
+        check_majority(&self.links.membership().unwrap_or_default(), without, is_up)
     }
 
     /// Waits until there has been no majority for a while. Counts checks instead of time, because
@@ -94,7 +91,8 @@ impl Parts {
                 sleep(CHECK_EVERY).await;
             }
         };
-        timeout(COMMITTED_WITHIN, committed).await.map_err(|_| {
+        let committed = timeout_at(self.deadline(COMMITTED_WITHIN), committed);
+        committed.await.map_err(|_| {
             let why = "an earlier change of the members is not committed yet, and may take effect";
             MembershipError::Indeterminate(why.into())
         })

@@ -51,6 +51,9 @@ const CAUGHT_UP_LAG: u64 = 64;
 /// How long a change may take, including the time to catch up.
 const CHANGE_WITHIN: Duration = Duration::from_secs(75);
 
+/// The time limit for an entry before a planned change of the leader.
+const COMMIT_TIME_WITHIN: Duration = Duration::from_millis(500);
+
 /// The time limit of a transfer of leadership.
 const TRANSFER_WITHIN: Duration = Duration::from_secs(3);
 
@@ -297,8 +300,9 @@ impl Parts {
         }
         let leader = self.transfer(None).await?;
         let removal = Change::Remove { id };
-        // For one second: the new leader may not accept changes at once.
-        for _ in 0..50 {
+        // The new leader may not accept changes at once.
+        let deadline = self.deadline(TRANSFER_WITHIN);
+        while now() < deadline {
             let made = self
                 .links
                 .ask(leader, wire::CHANGE, &removal, CHANGE_WITHIN)
@@ -362,11 +366,12 @@ impl Parts {
             })
     }
 
-    async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
+    pub(super) async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let id = self.id;
         let to = self.possible_leader(to);
         // Also if no other node can lead. This one may be about to restart, and to lead again.
-        self.batcher.commit_time().await;
+        let deadline = self.deadline(COMMIT_TIME_WITHIN);
+        self.batcher.commit_time(deadline).await;
         let to = to?;
         if to == id {
             return Ok(id);
@@ -381,9 +386,10 @@ impl Parts {
                 sleep(CHECK_EVERY).await;
             }
         };
+        let within = TRANSFER_WITHIN + self.links.health.slack();
         let moved = tokio::select! {
             biased;
-            moved = timeout(TRANSFER_WITHIN, moved) => moved,
+            moved = timeout(within, moved) => moved,
             () = ended => {
                 let why = format!("node {to} has stopped");
                 return Err(MembershipError::Indeterminate(why));
@@ -398,7 +404,7 @@ impl Parts {
             Ok(Err(_)) => Err(MembershipError::Unready),
             Err(_) => Err(MembershipError::Indeterminate(format!(
                 "node {to} has not taken over within {} ms",
-                TRANSFER_WITHIN.as_millis()
+                within.as_millis()
             ))),
         }
     }
@@ -422,14 +428,17 @@ impl Parts {
         }
     }
 
-    /// The most up-to-date of the other voters that can be reached. The log index alone is not
-    /// enough: in an idle cluster, a node that is down is as up to date as the others.
+    /// The best of the other voters that can be reached: of those that have caught up, the one with
+    /// the highest priority, and then the most up-to-date one.
     fn next_leader(&self) -> Option<NodeId> {
         let members = self.status().members.into_iter();
         let others = members.filter(|member| member.role == MemberRole::Voter);
         others
             .filter(|member| !self.links.is_down(member.id))
-            .max_by_key(|member| member.matched)
+            .max_by_key(|member| {
+                let ping = self.links.health.of(member.id);
+                (ping.map(|it| (it.is_current, it.priority)), member.matched)
+            })
             .map(|member| member.id)
     }
 }

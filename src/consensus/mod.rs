@@ -11,6 +11,9 @@
 //!
 //! **Reads** do not use the log; see `barrier`.
 //!
+//! **Failures and time limits:** the nodes `ping` each other. From the answers, `health` knows who
+//! is alive and how long to wait for anything, and `election` when to replace the leader.
+//!
 //! A file imports only from those before it in the list below, so read them in this order.
 //!
 //! Only this module uses openraft. The state machine reads no clock: each entry contains its time,
@@ -20,30 +23,33 @@ mod settings;
 mod status;
 mod raft;
 mod wire;
+mod health;
 mod journal;
 mod snapshot;
 mod applier;
 mod rebuild;
 mod queue;
-mod batcher;
 mod pace;
 mod admission;
 mod links;
+mod batcher;
 mod snapshot_stream;
 mod peers;
 mod tasks;
 mod replica;
 mod role;
 mod propose;
+mod ping;
 mod barrier;
 mod contact;
 mod backup;
 mod compaction;
 mod compare;
 mod stall;
-mod takeover;
+mod election;
 mod majority;
 mod membership;
+mod priority;
 mod init;
 mod join_status;
 mod serve;

@@ -52,8 +52,6 @@ pub struct Options {
 /// Why a replica could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("invalid timing: {0}")]
-    Timing(String),
     #[error("cannot read the data directory: {0}")]
     Storage(#[source] io::Error),
     #[error("cannot start a thread: {0}")]
@@ -81,7 +79,6 @@ impl Replica {
     /// Opens a replica in the current runtime, continues its log, and starts to serve other nodes.
     pub async fn open(options: Options) -> Result<Self, OpenError> {
         let (identity, settings) = (Arc::clone(&options.identity), options.raft_settings);
-        let config = raft::config(&settings).map_err(OpenError::Timing)?;
         let position = Arc::clone(&identity.position);
         let journal = Journal::open(options.wal.clone(), &options.recovered, position);
         let journal = journal.map_err(OpenError::Storage)?;
@@ -109,7 +106,8 @@ impl Replica {
             links: Arc::clone(&links),
             log_end: journal.end(),
         };
-        let raft = Raft::new(id, Arc::new(config), peers, journal, applier);
+        let config = Arc::new(raft::config(&settings));
+        let raft = Raft::new(id, config, peers, journal.clone(), applier);
         let raft = raft::Runtime::scope(random::draw(), raft).await;
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
         // openraft replies when it has published the state that it has read from the disk.
@@ -126,6 +124,7 @@ impl Replica {
             settings,
             raft,
             wal: options.wal.clone(),
+            journal,
             snapshots,
             applied,
             links,
@@ -141,6 +140,7 @@ impl Replica {
             differing_replicas: 0.into(),
             stalled_ms: 0.into(),
             current_until: Mutex::default(),
+            ballot: Mutex::default(),
         });
         let tasks = start(&parts, &options, role_sender, states).await?;
         Ok(Self {
@@ -178,6 +178,7 @@ async fn start(
         check_deadlines: true,
         raft: raft.clone(),
         applied: Arc::clone(&parts.applied),
+        links: Arc::clone(&parts.links),
     };
     let mut others = JoinSet::new();
     others.spawn(own().watch_join_status());
@@ -194,7 +195,9 @@ async fn start(
     others.spawn(own().trim_log());
     let role = AbortOnDropHandle::new(tokio::spawn(own().watch_role(role)));
     let writer = AbortOnDropHandle::new(tokio::spawn(writer.run()));
-    others.spawn(own().take_over());
+    others.spawn(own().ping_members());
+    others.spawn(own().replace_leaders());
+    others.spawn(own().prefer_leaders());
     Ok(Tasks {
         listener,
         role,

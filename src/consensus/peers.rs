@@ -13,7 +13,7 @@
 //! prevents openraft from retrying in a busy loop.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
@@ -55,8 +55,11 @@ const LOG_PAUSE: Duration = Duration::from_millis(25);
 /// cause may be a full disk.
 const SNAPSHOT_RETRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// A log stream is closed if there is no reply within this time.
+/// A log stream is closed if there is no reply within this time. If the node is alive, its disk or
+/// its link is slow, and the time doubles. It shrinks again when that has not happened for a while.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT_MAX: Duration = Duration::from_secs(48);
+const GROWN_FOR: Duration = Duration::from_secs(300);
 
 type Appended = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
@@ -85,6 +88,23 @@ pub(super) struct Peer {
     /// `Sync`, which openraft requires.
     idle: Mutex<Option<FrameStream>>,
     log_end: watch::Receiver<u64>,
+    patience: Patience,
+}
+
+/// How long to wait for a reply on the log stream, if it has grown, and until when that applies.
+#[derive(Debug, Default)]
+struct Patience(Option<(Duration, Instant)>);
+
+impl Patience {
+    fn length(&self) -> Duration {
+        let grown = self.0.filter(|(_, until)| clock::now() < *until);
+        grown.map_or(REPLY_TIMEOUT, |(length, _)| length)
+    }
+
+    fn grow(&mut self) {
+        let length = REPLY_TIMEOUT_MAX.min(self.length() * 2);
+        self.0 = Some((length, clock::now() + GROWN_FOR));
+    }
 }
 
 impl Peers {
@@ -96,6 +116,7 @@ impl Peers {
             control: self.links.calls(id, member, wire::CONTROL),
             idle: Mutex::new(None),
             log_end: self.log_end.clone(),
+            patience: Patience::default(),
         }
     }
 }
@@ -153,8 +174,10 @@ impl Peer {
             input: Some(input),
             stream: Some(stream),
             in_flight: 0,
-            reply_by: clock::now() + REPLY_TIMEOUT,
-            first_sendable: &self.links.first_sendable,
+            reply_by: clock::now(),
+            patience: &mut self.patience,
+            links: &self.links,
+            to: self.target.id,
             idle: self.idle.get_mut(),
         };
         stream::unfold(pipeline, Pipeline::next).boxed()
@@ -219,19 +242,13 @@ impl RaftNetworkV2<Types> for Peer {
         self.call(wire::VOTE, request, option).await
     }
 
-    async fn pre_vote(
-        &mut self,
-        request: VoteRequest<Types>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(wire::PRE_VOTE, request, option).await
-    }
-
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        let term = request.from_leader().leader_id.term;
+        self.links.resigned_term.fetch_max(term, Ordering::Relaxed);
         self.call(wire::TRANSFER, request, option).await
     }
 
@@ -277,8 +294,9 @@ struct Pipeline<'s, S> {
     in_flight: usize,
     /// The deadline of the next reply, if a request is in flight. After that, the stream is closed.
     reply_by: Instant,
-    /// See [`Links::first_sendable`].
-    first_sendable: &'s AtomicU64,
+    patience: &'s mut Patience,
+    links: &'s Links,
+    to: NodeId,
     /// Receives the stream when all requests have replies.
     idle: &'s mut Option<FrameStream>,
 }
@@ -296,9 +314,13 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
             tokio::select! {
                 biased;
                 frame = receive(receiver, (self.in_flight > 0).then_some(self.reply_by)) => {
+                    let is_late = self.in_flight > 0 && clock::now() >= self.reply_by;
+                    if is_late && frame.is_err() && self.links.health.is_alive(self.to) {
+                        self.patience.grow();
+                    }
                     let appended = frame.and_then(|frame| decode_reply(&frame));
                     self.in_flight = self.in_flight.saturating_sub(1);
-                    self.reply_by = clock::now() + REPLY_TIMEOUT;
+                    self.reply_by = clock::now() + self.patience.length();
                     // After a rejection, the peer closes the stream and ignores later requests.
                     if matches!(appended, Ok(Ok(_))) {
                         self.stream = Some(stream);
@@ -313,7 +335,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
                         continue;
                     };
                     let first = request.entries.first().map(|entry| entry.index());
-                    let first_sendable = self.first_sendable.load(Ordering::Relaxed);
+                    let first_sendable = self.links.first_sendable.load(Ordering::Relaxed);
                     if first.is_some_and(|first| first < first_sendable) {
                         let why = "the member lags too far behind, and needs a snapshot";
                         return Some((Err(unreachable(why)), self));
@@ -324,7 +346,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
                         return Some((Err(unreachable(error)), self));
                     }
                     if self.in_flight == 0 {
-                        self.reply_by = clock::now() + REPLY_TIMEOUT;
+                        self.reply_by = clock::now() + self.patience.length();
                     }
                     self.in_flight += 1;
                 }
@@ -376,11 +398,18 @@ mod tests {
     use super::*;
     use crate::network::{Dialer, Duplex, Identity, Memory, PeerLimits};
 
+    fn links() -> Arc<Links> {
+        let identity = Arc::new(Identity::new("test", 1, 7));
+        let dialer = Dialer::new(Arc::new(Memory::new()), identity, PeerLimits::default());
+        Links::new(1, dialer)
+    }
+
     /// Sends requests to a member that never replies, and returns the time until the stream is
     /// closed.
     async fn closed_after(
         requests: impl Stream<Item = AppendEntriesRequest<Types>> + Send + 'static,
-        first_sendable: u64,
+        links: &Links,
+        patience: &mut Patience,
     ) -> Duration {
         let (near, _silent) = tokio::io::duplex(1 << 20);
         let limits = PeerLimits::default();
@@ -394,8 +423,10 @@ mod tests {
                 limits.body_bytes_max,
             )),
             in_flight: 0,
-            reply_by: clock::now() + REPLY_TIMEOUT,
-            first_sendable: &AtomicU64::new(first_sendable),
+            reply_by: clock::now(),
+            patience,
+            links,
+            to: 2,
             idle: &mut None,
         };
         let started = Instant::now();
@@ -410,22 +441,40 @@ mod tests {
             sleep(REPLY_TIMEOUT / 2).await;
             Some((request(0..0), ()))
         });
-        assert!(closed_after(requests, 0).await < 2 * REPLY_TIMEOUT);
+        let closed_after = closed_after(requests, &links(), &mut Patience::default()).await;
+        assert!(closed_after < 2 * REPLY_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn member_that_is_alive_gets_more_time_for_a_while() {
+        let (links, mut patience) = (links(), Patience::default());
+        let mut waited = async || {
+            let requests = stream::iter([request(0..1)]).chain(stream::pending());
+            let waited = closed_after(requests, &links, &mut patience).await;
+            waited.as_secs()
+        };
+        assert_eq!([waited().await, waited().await], [3, 3]);
+        let now = clock::instant();
+        links.health.answered(2, wire::Ping::default(), now, now);
+        assert_eq!([waited().await, waited().await, waited().await], [3, 6, 12]);
+        sleep(GROWN_FOR).await;
+        assert_eq!(waited().await, 3);
     }
 
     #[tokio::test(start_paused = true)]
     async fn stream_to_a_member_that_lags_too_far_is_closed_at_once() {
-        let requests = || stream::iter([request(4..6)]).chain(stream::pending());
-        assert!(closed_after(requests(), 4).await >= REPLY_TIMEOUT);
-        assert!(closed_after(requests(), 5).await < REPLY_TIMEOUT);
+        for (first_sendable, is_at_once) in [(4, false), (5, true)] {
+            let (links, patience) = (links(), &mut Patience::default());
+            (links.first_sendable).store(first_sendable, Ordering::Relaxed);
+            let requests = stream::iter([request(4..6)]).chain(stream::pending());
+            let waited = closed_after(requests, &links, patience).await;
+            assert_eq!(waited < REPLY_TIMEOUT, is_at_once);
+        }
     }
 
     #[tokio::test]
     async fn rejected_snapshot_is_not_sent_again_at_once() {
-        let identity = Arc::new(Identity::new("test", 1, 7));
-        let dialer = Dialer::new(Arc::new(Memory::new()), identity, PeerLimits::default());
-        let (_grow, log_end) = watch::channel(0);
-        let links = Links::new(1, dialer);
+        let ((_grow, log_end), links) = (watch::channel(0), links());
         let mut peers = Peers { links, log_end };
         let peer = peers.new_snapshot_client(2, &Member::default()).await;
         let pause = peer.backoff().unwrap().next().unwrap();

@@ -25,8 +25,8 @@ use super::status::{ProposeError, Role};
 use super::wire;
 use crate::{clock, trace};
 
-/// The cost of the commands of one token that can be on their way: two entries in flight, for the
-/// round trip of the commit and for that of the call.
+/// The cost of the commands of one token that can be on their way: two full entries, for the round
+/// trip of the commit and for that of the call.
 const WINDOW: u32 = 4 * ENTRY_COST;
 
 impl Replica {
@@ -45,7 +45,7 @@ impl Replica {
         within: Duration,
     ) -> Result<Reply, ProposeError> {
         let parts = &self.parts;
-        let deadline = clock::now() + within;
+        let deadline = parts.deadline(within);
         let mut role = self.role();
         let mut in_doubt = false;
         let mut pause = PAUSE_MIN;
@@ -76,7 +76,7 @@ impl Replica {
 
     /// Waits until this replica has applied this revision.
     pub async fn wait_applied(&self, revision: u64, within: Duration) -> Result<(), ProposeError> {
-        let deadline = clock::now() + within;
+        let deadline = self.parts.deadline(within);
         self.parts
             .wait_progress(deadline, |progress| progress.revision >= revision)
             .await

@@ -2,12 +2,9 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use lockring_core::{Entry, Machine, NodeId, Reply};
-use openraft::RaftMetrics;
 use openraft::impls::{TokioRuntime, leader_id_std};
-use openraft_rt::Instant as _;
 use openraft_rt::deterministic_rng::DeterministicRng;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -71,9 +68,6 @@ pub(super) fn lineage(members: &openraft::Membership<u64, Member>) -> Option<Lin
     nodes.next().map(|(_, member)| member.lineage)
 }
 
-/// A voter that has replied within this time is running.
-const ALIVE_WITHIN: Duration = Duration::from_secs(1);
-
 /// How much higher a received term may be than that of this node. A term above that is an error or
 /// an attack: if a node accepted the highest possible term, no leader could be elected any more.
 const TERM_LEAP_MAX: u64 = 1 << 32;
@@ -100,18 +94,6 @@ pub(super) fn check_majority(
         }
     }
     Ok(())
-}
-
-/// Whether this leader and the voters that have replied to it lately are a majority.
-pub(super) fn has_majority(metrics: &RaftMetrics<Types>) -> bool {
-    let is_up = |id| id == metrics.id || is_alive(metrics, id);
-    check_majority(&metrics.membership_config, None, is_up).is_ok()
-}
-
-/// Whether a voter has replied to this leader lately.
-pub(super) fn is_alive(metrics: &RaftMetrics<Types>, id: NodeId) -> bool {
-    let replied = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
-    replied.is_some_and(|at| at.elapsed() < ALIVE_WITHIN)
 }
 
 impl Role {
@@ -193,25 +175,15 @@ impl<'de> Deserialize<'de> for EncodedEntry {
 
 /// Creates the configuration of openraft.
 ///
-/// In openraft, a follower first waits for the end of the leader's lease (`election_timeout_max`),
-/// and then for its own timeout (from `election_timeout_min` to `election_timeout_max`), before it
-/// starts an election. `RaftSettings` limits the sum of both times, so its values are halved here.
-pub(super) fn config(settings: &RaftSettings) -> Result<openraft::Config, String> {
-    // openraft requires that `heartbeat_ms < shortest < lease`.
-    let lease = (settings.election_ms_max / 2).max(settings.heartbeat_ms + 2);
-    let shortest = (settings.election_ms_min / 2)
-        .max(settings.heartbeat_ms + 1)
-        .min(lease - 1);
+/// Its timers cannot adapt, so `ping` and `election` do their work. But openraft also takes its
+/// time limits from them: for a heartbeat, for a vote, and for how long ago a majority may have
+/// replied to a leader that accepts a write. So they are longer than any sync that a node survives.
+pub(super) fn config(settings: &RaftSettings) -> openraft::Config {
     openraft::Config {
         cluster_name: "lockring".into(),
-        heartbeat_interval: settings.heartbeat_ms,
-        election_timeout_min: shortest,
-        election_timeout_max: lease,
-        // A leader without a quorum must stop its heartbeats. Otherwise, a node that still receives
-        // them would never vote for another leader.
-        quorum_loss_probe_interval: Some(lease * 4),
-        enable_pre_vote: Some(true),
-        // `RoleWatcher` enables elections when this node is a member.
+        heartbeat_interval: 20_000,
+        election_timeout_min: 60_000,
+        election_timeout_max: 120_000,
         enable_elect: false,
         // A restarted leader must be elected again, because it has to apply its log first.
         enable_leader_restore: Some(false),
@@ -224,7 +196,7 @@ pub(super) fn config(settings: &RaftSettings) -> Result<openraft::Config, String
         ..openraft::Config::default()
     }
     .validate()
-    .map_err(|error| error.to_string())
+    .expect("the checked values are constants")
 }
 
 #[cfg(test)]
@@ -252,14 +224,5 @@ mod tests {
         let back: EncodedEntry = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(back, proposal);
         assert_eq!(back.entry(), proposal.entry());
-    }
-
-    #[test]
-    fn default_timing_allows_an_election_within_a_second() {
-        let config = config(&RaftSettings::default()).unwrap();
-        // The leader's lease and the follower's own timeout. The rest of the second is for the
-        // votes.
-        let longest_wait = config.election_timeout_max * 2;
-        assert!(longest_wait <= 600, "{longest_wait}");
     }
 }

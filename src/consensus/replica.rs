@@ -17,8 +17,9 @@ use tokio::time::Instant;
 
 use super::applier::{AppliedState, Raft};
 use super::batcher::Batcher;
+use super::journal::Journal;
 use super::links::{Answer, Links};
-use super::raft::{Member, has_majority};
+use super::raft::Member;
 use super::settings::RaftSettings;
 use super::snapshot::SnapshotStore;
 use super::status::{
@@ -27,6 +28,7 @@ use super::status::{
 };
 use super::tasks::{OwnThread, Tasks};
 use super::wire::{self, ReadPoint};
+use crate::latency::Spread;
 use crate::network::Lineage;
 use crate::storage::wal::Wal;
 
@@ -46,6 +48,7 @@ pub(super) struct Parts {
     pub(super) settings: RaftSettings,
     pub(super) raft: Raft,
     pub(super) wal: Wal,
+    pub(super) journal: Journal,
     pub(super) snapshots: Arc<SnapshotStore>,
     pub(super) applied: Arc<AppliedState>,
     pub(super) links: Arc<Links>,
@@ -71,6 +74,26 @@ pub(super) struct Parts {
     pub(super) stalled_ms: AtomicU64,
     /// Until when this node counts as current, see `contact.rs`.
     pub(super) current_until: Mutex<Option<Instant>>,
+    pub(super) ballot: Mutex<Ballot>,
+}
+
+/// What this node knows about elections, see `election.rs`.
+#[derive(Debug, Default)]
+pub(super) struct Ballot {
+    /// The last election that has begun.
+    pub(super) election: Option<Candidacy>,
+    /// An election to which this node has agreed in a pre-vote.
+    pub(super) yielded: Option<Candidacy>,
+    /// Whether this node waits for the answers to its own pre-vote, and has agreed to no other.
+    pub(super) is_asking: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidacy {
+    pub(super) candidate: NodeId,
+    pub(super) term: u64,
+    /// When it began.
+    pub(super) tick: u64,
 }
 
 impl std::fmt::Debug for Replica {
@@ -186,6 +209,17 @@ impl Replica {
         self.parts.is_current()
     }
 
+    /// What slow links and disks add to each time limit. The methods of a replica add it
+    /// themselves.
+    pub fn slack(&self) -> Duration {
+        self.parts.links.health.slack()
+    }
+
+    /// The recent round trips from this node to another member.
+    pub fn round_trip(&self, id: NodeId) -> Option<Spread> {
+        self.parts.links.health.round_trip(id)
+    }
+
     /// Values for the metrics.
     pub fn metrics(&self) -> ReplicaMetrics {
         let parts = &self.parts;
@@ -195,7 +229,7 @@ impl Replica {
         ReplicaMetrics {
             term: role.term,
             // Without a majority, openraft still reports a leader, but it cannot commit anything.
-            leads: role.leads && has_majority(&metrics),
+            leads: role.leads && parts.links.has_majority(),
             last_log_index: parts.wal.written_end().checked_sub(1),
             committed_index: metrics.local_committed.index(),
             applied_index: metrics.last_applied.index(),
@@ -205,6 +239,8 @@ impl Replica {
             level: parts.applied.machine.read().level(),
             differing_replicas: parts.differing_replicas.load(Ordering::Relaxed),
             disk_stalled: Duration::from_millis(parts.stalled_ms.load(Ordering::Relaxed)),
+            syncs: parts.wal.sync_histogram(),
+            round_trips: parts.links.health.round_trip_histograms(),
         }
     }
 
@@ -225,6 +261,11 @@ impl Replica {
 }
 
 impl Parts {
+    /// The end of a time limit that begins now, with the slack.
+    pub(super) fn deadline(&self, within: Duration) -> Instant {
+        crate::clock::now() + within + self.links.health.slack()
+    }
+
     /// Reports why this replica has failed.
     pub(super) fn fail(&self, reason: String, untrusted: bool) {
         // The server logs the reason when it stops.
@@ -236,6 +277,8 @@ impl Parts {
         NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             last_log_index: self.wal.written_end().checked_sub(1),
+            sync: self.wal.recent_syncs(),
+            leader_priority: self.settings.leader_priority,
         }
     }
 

@@ -60,7 +60,6 @@ impl Parts {
                 differs
             });
             self.links.close_removed();
-            self.raft.runtime_config().elect(self.links.is_member());
             tokio::select! {
                 biased;
                 changed = metrics.changed() => if changed.is_err() { break },

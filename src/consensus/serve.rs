@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
-use lockring_core::Command;
+use lockring_core::{Command, NodeId};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -20,7 +20,7 @@ use crate::network::{
     Rejection,
 };
 use crate::storage::wal::Wal;
-use crate::{clock, random, trace};
+use crate::{random, trace};
 
 /// The longest time that a forwarded command waits until it is committed.
 const COMMIT_WITHIN: Duration = Duration::from_secs(10);
@@ -67,6 +67,18 @@ impl Parts {
 }
 
 impl Parts {
+    async fn vote(&self, from: NodeId, mut request: VoteRequest<Types>) -> Result<Bytes, String> {
+        self.role.borrow().check_term(&request.vote)?;
+        let term = request.vote.leader_id.term;
+        if term > self.stored_term() && request.last_log_id >= self.journal.last() {
+            self.expect_election(from, term);
+        }
+        // Without this, openraft would reject candidates for as long as its own timers run. A
+        // majority has agreed already that the leader is lost, see `election`.
+        request.leadership_transfer = true;
+        Ok(reply(self.raft.vote(request).await))
+    }
+
     /// Answers a question that is not about consensus.
     fn answer(&self, body: &[u8]) -> Result<Bytes, String> {
         let question: Vec<u8> = wire::decode(body)?;
@@ -82,8 +94,7 @@ fn reply_frame(reply: &openraft::raft::StreamAppendResult<Types>) -> crate::netw
 
 /// The requests on a log stream, until it is closed or a request is invalid.
 ///
-/// If the disk is too slow, the stream waits. openraft answers a heartbeat only when the entries
-/// before it are on disk, so these must not be many.
+/// If the disk is too slow, the stream waits. Otherwise the log would block this thread.
 fn requests(
     receiver: FrameReceiver,
     wal: Wal,
@@ -153,19 +164,16 @@ impl PeerHandler for Parts {
 
     async fn call(&self, from: ConnectedPeer, kind: u8, body: Bytes) -> Result<Bytes, String> {
         match kind {
-            wire::VOTE | wire::PRE_VOTE => {
-                let mut request: VoteRequest<Types> = wire::decode(&body)?;
-                self.role.borrow().check_term(&request.vote)?;
-                // openraft rejects candidates while it has heard from the leader recently, unless
-                // the leader has transferred its leadership. A leader whose process has ended needs
-                // no such protection, so its replacement is treated like a transfer.
-                let leader = self.role.borrow().leader;
-                request.leadership_transfer |= leader.is_some_and(|id| self.links.has_ended(id));
-                Ok(match kind {
-                    wire::VOTE => reply(self.raft.vote(request).await),
-                    _ => reply(self.raft.pre_vote(request).await),
-                })
+            wire::PING => {
+                let health = &self.links.health;
+                health.heard(from.id, &wire::decode(&body)?, self.stored_term());
+                Ok(wire::encode(&self.own_ping()))
             }
+            wire::PRE_VOTE => {
+                let agrees = self.answer_pre_vote(from.id, wire::decode(&body)?);
+                Ok(wire::encode(&agrees.await))
+            }
+            wire::VOTE => self.vote(from.id, wire::decode(&body)?).await,
             wire::HEARTBEAT => {
                 let request: AppendEntriesRequest<Types> = wire::decode(&body)?;
                 self.role.borrow().check_term(&request.vote)?;
@@ -174,13 +182,15 @@ impl PeerHandler for Parts {
             wire::TRANSFER => {
                 let request: TransferLeaderRequest<Types> = wire::decode(&body)?;
                 self.role.borrow().check_term(request.from_leader())?;
+                let term = request.from_leader().leader_id.term + 1;
+                self.expect_election(*request.to_node_id(), term);
                 Ok(reply(self.raft.handle_transfer_leader(request).await))
             }
             wire::PROPOSE => {
                 // The node waits until it has applied the command, so report commits to it at once.
                 self.links.commit_interest(from.id).need_all();
                 // The call is also dropped at the caller's deadline, which may be earlier.
-                let deadline = clock::now() + COMMIT_WITHIN;
+                let deadline = self.deadline(COMMIT_WITHIN);
                 let (context, token_id, command): (Option<&str>, _, Command) = wire::decode(&body)?;
                 let span = tracing::trace_span!(target: "trace", "commit", from = from.id);
                 trace::continue_from(&span, context);
@@ -210,10 +220,6 @@ impl PeerHandler for Parts {
             }
             wire::REPORT => Ok(wire::encode(&self.report())),
             wire::MEMBERSHIP => Ok(wire::encode(&self.links.membership())),
-            wire::HAS_ENDED => {
-                let leader = wire::decode(&body)?;
-                Ok(wire::encode(&self.links.notices_end(leader).await))
-            }
             wire::CHECKSUM => Ok(wire::encode(&self.checksum_at(wire::decode(&body)?))),
             wire::OTHER => self.answer(&body),
             unknown => Err(format!("unknown kind of call: {unknown}")),

@@ -1,16 +1,14 @@
 //! The settings of Raft.
 
-/// The settings of Raft. They are equal on all nodes, except for those that begin with
-/// `snapshot_`, `kept_` or `stored_`.
+use std::time::Duration;
+
+/// The settings of Raft. Only `outcomes_max` and `compare_every_ms` must be equal on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftSettings {
-    /// How often the leader sends heartbeats.
-    pub heartbeat_ms: u64,
-    /// A follower starts an election after a random time without heartbeats. This time is in the
-    /// upper half of the range from `election_ms_min` to `election_ms_max`.
-    pub election_ms_min: u64,
-    /// See `election_ms_min`.
-    pub election_ms_max: u64,
+    /// This node starts an election if the leader is silent for up to twice this time.
+    pub election_ms: u64,
+    /// Leadership moves to the healthy voter with the highest priority.
+    pub leader_priority: u8,
     /// A snapshot is taken when this many entries, or `snapshot_bytes`, have been applied since the
     /// last one.
     pub snapshot_entries: u64,
@@ -30,12 +28,18 @@ pub struct RaftSettings {
     pub stall_ms_max: u64,
 }
 
+impl RaftSettings {
+    /// How often this node pings the others.
+    pub(super) const fn tick(&self) -> Duration {
+        Duration::from_millis(self.election_ms / 3)
+    }
+}
+
 impl Default for RaftSettings {
     fn default() -> Self {
         Self {
-            heartbeat_ms: 100,
-            election_ms_min: 300,
-            election_ms_max: 600,
+            election_ms: 300,
+            leader_priority: 0,
             snapshot_entries: 50_000,
             snapshot_bytes: 128 << 20,
             kept_entries: 5_000,

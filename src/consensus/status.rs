@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use lockring_core::{Event, Message, NodeId};
+use prometheus_client::metrics::histogram::Histogram;
 use serde::{Deserialize, Serialize};
+
+use crate::latency::Spread;
 
 /// The role of this node in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,6 +106,9 @@ pub struct NodeReport {
     pub version: String,
     /// The newest log entry on its disk. `None` if there is none.
     pub last_log_index: Option<u64>,
+    /// The recent syncs of its log.
+    pub sync: Spread,
+    pub leader_priority: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,7 +131,7 @@ pub struct ClusterStatus {
 }
 
 /// Values for the metrics. Indexes are those of log entries, and `None` if there is none.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct ReplicaMetrics {
     pub term: u64,
     pub leads: bool,
@@ -142,6 +148,10 @@ pub struct ReplicaMetrics {
     pub differing_replicas: usize,
     /// For how long the disk has not finished a write to the log.
     pub disk_stalled: Duration,
+    /// How long the writes to the log have taken, with their syncs.
+    pub syncs: Histogram,
+    /// The round trips to each other member.
+    pub round_trips: Vec<(NodeId, Histogram)>,
 }
 
 /// Why the members or the leader could not be changed.

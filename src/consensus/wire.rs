@@ -7,6 +7,9 @@ use bytes::Bytes;
 use lockring_core::{ClusterTime, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::raft::LogId;
+use crate::latency::Spread;
+
 /// The connection for calls that must not be delayed, such as votes and heartbeats.
 pub(super) const CONTROL: u8 = 1;
 /// The connection for all other calls: commands, read barriers, changes of the membership.
@@ -14,6 +17,7 @@ pub(super) const WORK: u8 = 2;
 
 // Kinds of calls.
 pub(super) const VOTE: u8 = 1;
+/// Asks a voter whether it agrees to a [`PreVote`].
 pub(super) const PRE_VOTE: u8 = 2;
 pub(super) const HEARTBEAT: u8 = 3;
 /// The leader transfers its leadership to another node.
@@ -30,8 +34,8 @@ pub(super) const REPORT: u8 = 8;
 pub(super) const CHECKSUM: u8 = 9;
 /// Asks for the members that a node knows.
 pub(super) const MEMBERSHIP: u8 = 10;
-/// Asks a voter whether the process of the leader has ended.
-pub(super) const HAS_ENDED: u8 = 11;
+/// Exchanges a [`Ping`].
+pub(super) const PING: u8 = 11;
 /// Asks the member with the lowest id to create a cluster.
 pub(super) const INIT: u8 = 12;
 /// Asks a node whether it can become a member of a new cluster.
@@ -43,7 +47,31 @@ pub(super) const OTHER: u8 = 14;
 pub(super) const APPEND: u8 = 1;
 pub(super) const SNAPSHOT: u8 = 2;
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
+
+/// What a node says about itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ping {
+    /// The term of the vote on its disk.
+    pub(super) term: u64,
+    /// Whether it leads this term, reaches a majority, and is not transferring its leadership.
+    pub(super) leads: bool,
+    /// The index after the last entry that it has applied.
+    pub(super) applied_end: u64,
+    /// See [`Replica::is_current`](super::Replica::is_current).
+    pub(super) is_current: bool,
+    pub(super) priority: u8,
+    pub(super) sync: Spread,
+}
+
+/// A node wants to become a candidate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PreVote {
+    /// The term of its election.
+    pub(super) term: u64,
+    pub(super) last_log_id: Option<LogId>,
+    pub(super) priority: u8,
+}
 
 /// What a linearizable read must wait for, and the time of the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,7 @@ use super::error_sets;
 use super::extract::{Json, Nothing, Path, RequestKey};
 use super::success::{REVISION, Success};
 use crate::config::is_host_and_port;
+use crate::latency::Spread;
 use crate::service::{Answer, ClusterView, MemberRole, NodeView, Service};
 
 /// List the nodes
@@ -158,6 +159,12 @@ pub(super) async fn get_backup(State(service): State<Service>) -> Result<Success
         .header(REVISION, answer.revision))
 }
 
+fn latency(spread: Spread) -> wire::Latency {
+    let [median_us, max_us] = [spread.median, spread.max]
+        .map(|length| u64::try_from(length.as_micros()).unwrap_or(u64::MAX));
+    wire::Latency { median_us, max_us }
+}
+
 fn cluster(answer: Answer<ClusterView>) -> Success {
     let node = |node: NodeView| wire::Node {
         id: node.status.id,
@@ -175,7 +182,10 @@ fn cluster(answer: Answer<ClusterView>) -> Success {
         unreachable_ms: node
             .unreachable_for
             .map(|length| u64::try_from(length.as_millis()).unwrap_or(u64::MAX)),
-        version: node.version,
+        leader_priority: node.report.as_ref().map(|report| report.leader_priority),
+        sync: node.report.as_ref().map(|report| latency(report.sync)),
+        round_trip: node.round_trip.map(latency),
+        version: node.report.map(|report| report.version),
     };
     Success::answer(answer, |cluster, _| wire::Cluster {
         cluster: cluster.cluster,

@@ -19,15 +19,10 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::access::{Access, Account, Tenant};
+use crate::consensus::ReplicaMetrics;
+use crate::latency::BUCKET_SECONDS;
 use crate::service::Service;
 use crate::step::LONG_STEPS;
-
-/// The bounds of the histogram's buckets: from 100 µs, a fast commit, to 30 s, a request that waits
-/// for a lock.
-const LATENCY_SECONDS: [f64; 16] = [
-    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
-    15.0, 30.0,
-];
 
 /// The metrics of the HTTP API.
 #[derive(Debug)]
@@ -65,7 +60,7 @@ impl Metrics {
         let mut registry = Registry::default();
         let ready: Gauge = Gauge::default();
         let latency =
-            Family::<ByCall, Histogram>::new_with_constructor(|| Histogram::new(LATENCY_SECONDS));
+            Family::<ByCall, Histogram>::new_with_constructor(|| Histogram::new(BUCKET_SECONDS));
         let problems = Family::<ByCode, Counter>::default();
         registry.register(
             "lockring_ready",
@@ -170,6 +165,8 @@ impl Collector for NodeCollector {
                 replica.differing_replicas as u64;
             disk_stalled_seconds: "Time for which the disk has not finished a write to the log",
                 replica.disk_stalled.as_secs();
+            history_up: "1 if the event history works; after an error, it starts again by itself",
+                now.is_history_up.map(u64::from);
         }
         let proposals = ConstCounter::new(now.proposals);
         let proposed = to.encode_descriptor(
@@ -179,8 +176,19 @@ impl Collector for NodeCollector {
             proposals.metric_type(),
         )?;
         proposals.encode(proposed)?;
+        encode_latencies(replica, &mut to)?;
         self.encode_tokens(&mut to)
     }
+}
+
+fn encode_latencies(replica: &ReplicaMetrics, to: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+    let (name, kind) = ("lockring_disk_sync_seconds", MetricType::Histogram);
+    let help = "Time to write a batch to the log and to sync it";
+    (replica.syncs).encode(to.encode_descriptor(name, help, None, kind)?)?;
+    let name = "lockring_peer_round_trip_seconds";
+    let mut family = to.encode_descriptor(name, "Round trip to another node", None, kind)?;
+    let mut peers = replica.round_trips.iter();
+    peers.try_for_each(|(peer, trips)| trips.encode(family.encode_family(&[("peer", *peer)])?))
 }
 
 impl NodeCollector {

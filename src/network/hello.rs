@@ -11,12 +11,13 @@
 //!
 //! ```text
 //! listener: magic (8 bytes) │ format u32 │ nonce (16 bytes)
-//! dialer:   magic           │ format     │ proof (32 bytes) │ postcard of (nonce, Hello)
-//! listener: magic           │ format     │ proof            │ postcard of Welcome or Rejection
-//! ```
-//! A proof is an HMAC of the kind of the frame, the other side's nonce, and the bytes after the
-//! proof. The format is the version of the protocol. The frames of all future versions also begin
-//! with magic and format, so that nodes of different versions can report the difference.
+//! dialer:   magic           │ format     │ 2 proofs (32 bytes each) │ postcard of (nonce, Hello)
+//! listener: magic           │ format     │ 2 proofs                 │ postcard of Welcome or
+//! Rejection ``` A proof is an HMAC of the kind of the frame, the other side's nonce, and the bytes
+//! after the proofs. There is one for each of the sender's two keys, and one that is valid is
+//! enough. So the key can be replaced node by node. The format is the version of the protocol. The
+//! frames of all future versions also begin with magic and format, so that nodes of different
+//! versions can report the difference.
 //!
 //! Later frames have no proof. Without TLS, an attacker who can modify the traffic between nodes
 //! can insert frames.
@@ -44,7 +45,7 @@ use crate::random;
 const MAGIC: [u8; 8] = *b"lockring";
 
 /// The version of the frames and of the handshake. The bodies of calls have versions of their own.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 
 /// The longest body of a frame during the handshake, while the peer is not authenticated.
 const HELLO_BYTES_MAX: usize = 1024;
@@ -61,8 +62,8 @@ type Nonce = [u8; 16];
 /// The identity of this node, which its peers check in the handshake.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The secret that all nodes of the cluster share.
-    pub key: [u8; 32],
+    /// Any two nodes of the cluster must have one of these secrets in common.
+    pub keys: [[u8; 32]; 2],
     /// The name of the cluster.
     pub cluster: String,
     /// Fingerprint of the settings that all nodes must share.
@@ -327,7 +328,7 @@ impl Identity {
     #[must_use]
     pub fn new(cluster: &str, id: NodeId, incarnation: u64) -> Self {
         Self {
-            key: [0; 32],
+            keys: [[0; 32]; 2],
             cluster: cluster.to_owned(),
             fingerprint: 0,
             id,
@@ -337,24 +338,26 @@ impl Identity {
         }
     }
 
-    /// The MAC of a frame that replies to a nonce.
-    fn mac(&self, kind: u8, nonce: &[u8], content: &[u8]) -> Hmac<Sha256> {
-        let mac = Hmac::<Sha256>::new_from_slice(&self.key);
-        let mut mac = mac.expect("a key may have any length");
-        // The nonce has a fixed length, so the parts cannot be confused.
-        mac.update(&[kind]);
-        mac.update(nonce);
-        mac.update(content);
-        mac
+    /// The MACs of a frame that replies to a nonce, one for each key.
+    fn macs(&self, kind: u8, nonce: &[u8], content: &[u8]) -> [Hmac<Sha256>; 2] {
+        self.keys.map(|key| {
+            let mut mac = Hmac::<Sha256>::new_from_slice(&key).expect("a key may have any length");
+            // The nonce has a fixed length, so the parts cannot be confused.
+            mac.update(&[kind]);
+            mac.update(nonce);
+            mac.update(content);
+            mac
+        })
     }
 
     /// Creates a frame with a proof that this node has the key.
     fn prove(&self, kind: u8, nonce: &[u8], content: &impl Serialize) -> Frame {
         let content = postcard::to_allocvec(content);
         let content = content.expect("these types have no content that postcard cannot write");
-        let proof = self.mac(kind, nonce, &content).finalize().into_bytes();
         let body = begin(|body| {
-            body.put_slice(&proof);
+            for mac in self.macs(kind, nonce, &content) {
+                body.put_slice(&mac.finalize().into_bytes());
+            }
             body.put_slice(&content);
         });
         Frame::new(kind, body)
@@ -368,14 +371,16 @@ impl Identity {
         nonce: &[u8],
     ) -> Result<T, Rejection> {
         let mut content = open(frame, kind)?;
-        if content.len() < PROOF_BYTES {
+        if content.len() < 2 * PROOF_BYTES {
             return Err(Rejection::Unauthenticated);
         }
-        let proof = content.split_to(PROOF_BYTES);
-        let mac = self.mac(kind, nonce, &content);
-        // This comparison takes constant time.
-        mac.verify_slice(&proof)
-            .map_err(|_| Rejection::Unauthenticated)?;
+        let proofs = content.split_to(2 * PROOF_BYTES);
+        let macs = self.macs(kind, nonce, &content);
+        // Each comparison takes constant time.
+        let is_valid = |proof| macs.iter().any(|it| it.clone().verify_slice(proof).is_ok());
+        if !proofs.chunks(PROOF_BYTES).any(is_valid) {
+            return Err(Rejection::Unauthenticated);
+        }
         postcard::from_bytes(&content).map_err(|_| Rejection::Malformed)
     }
 

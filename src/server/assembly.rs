@@ -127,7 +127,7 @@ impl Node {
             snapshots,
             history: Some(Arc::clone(&history)),
             transport,
-            limits: network::PeerLimits::default(),
+            limits: peer_limits(&cluster),
             clock: ClusterClock::default(),
             listen: node.peer_listen.to_string(),
         })
@@ -251,7 +251,8 @@ impl Node {
         if self.replica.role().borrow().leader != Some(self.replica.id()) {
             return;
         }
-        match timeout(TRANSFER_TIMEOUT, self.replica.transfer(None)).await {
+        let within = TRANSFER_TIMEOUT + self.replica.slack();
+        match timeout(within, self.replica.transfer(None)).await {
             Ok(Ok(to)) => info!(to, "transferred leadership"),
             Ok(Err(error)) => info!(%error, "cannot transfer leadership"),
             Err(_) => info!("transfer of leadership timed out"),
@@ -322,9 +323,18 @@ fn refuse(identity: &mut IdentityFile, data_dir: &Path, why: &str) {
 /// The identity that this node uses in handshakes with other nodes.
 fn peer_identity(cluster: &ClusterConfig, identity: &IdentityFile) -> network::Identity {
     network::Identity {
-        key: cluster.peer_key(),
+        keys: cluster.peer_keys(),
         fingerprint: cluster.fingerprint(),
         ..network::Identity::new(&cluster.id, identity.node, identity.incarnation)
+    }
+}
+
+/// No round trip is known before the first handshake, so its time limit depends on the setting.
+fn peer_limits(cluster: &ClusterConfig) -> network::PeerLimits {
+    let limits = network::PeerLimits::default();
+    network::PeerLimits {
+        handshake_ms_max: limits.handshake_ms_max.max(4 * cluster.election_ms),
+        ..limits
     }
 }
 
@@ -358,11 +368,10 @@ async fn open_wal(node: &NodeConfig, poison: Poison) -> Result<(Wal, wal::Recove
 }
 
 fn raft_settings(cluster: &ClusterConfig, node: &NodeConfig) -> RaftSettings {
-    let (election_ms, every_entries) = (cluster.election_ms, node.snapshots.every_entries);
+    let every_entries = node.snapshots.every_entries;
     RaftSettings {
-        heartbeat_ms: election_ms / 3,
-        election_ms_min: election_ms,
-        election_ms_max: election_ms * 2,
+        election_ms: cluster.election_ms,
+        leader_priority: node.leader_priority,
         snapshot_entries: every_entries,
         kept_entries: every_entries / 10,
         outcomes_max: cluster.outcomes_max,

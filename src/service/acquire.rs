@@ -97,7 +97,7 @@ impl Service {
         // but the commit and a change of the leader take time, too.
         let window = match keyed || exceeds_window {
             true => poll_window,
-            false => poll_window + COMMIT_WITHIN,
+            false => poll_window + COMMIT_WITHIN + self.inner.replica.slack(),
         };
         call.run(window).await
     }
@@ -208,7 +208,7 @@ impl AcquireCall<'_> {
         // of its own.
         let end_of = |wait: &Queued| {
             let left = Duration::from_millis(wait.until.ms_since(service.now()));
-            latest.min(clock::instant() + left + COMMIT_WITHIN)
+            latest.min(clock::instant() + left + COMMIT_WITHIN + service.inner.replica.slack())
         };
         let mut end = end_of(&wait);
         loop {

@@ -8,6 +8,7 @@ use lockring_core::NodeId;
 
 use super::{Answer, READ_WITHIN, Service, ServiceError};
 use crate::consensus::{ClusterStatus, DiskStream, MemberStatus, NewCluster, NodeReport};
+use crate::latency::Spread;
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,8 +35,10 @@ pub struct NodeView {
     /// Time since the node that returns this view lost its connection to this member. `None` if
     /// they are connected.
     pub unreachable_for: Option<Duration>,
-    /// The node's version, if it answered.
-    pub version: Option<String>,
+    /// The recent round trips from the node that returns this view.
+    pub round_trip: Option<Spread>,
+    /// What the node says about itself, if it answered.
+    pub report: Option<NodeReport>,
 }
 
 /// How long a node may take to report. If its machine has just failed, each request for the
@@ -64,6 +67,7 @@ impl Service {
         let nodes = status.members.into_iter().zip(reports);
         let nodes = nodes.map(|(status, report)| NodeView {
             unreachable_for: replica.unreachable_for(status.id),
+            round_trip: replica.round_trip(status.id).filter(|_| report.is_ok()),
             ..node(status, report, newest)
         });
         Answer::new(
@@ -252,6 +256,7 @@ fn node(
         status,
         unreachable_reason: report.as_ref().err().cloned(),
         unreachable_for: None,
-        version: report.ok().map(|report| report.version),
+        round_trip: None,
+        report: report.ok(),
     }
 }

@@ -169,6 +169,8 @@ pub struct NodeMetrics {
     pub parked: usize,
     /// Free bytes on the disk of the data directory.
     pub disk_free: Option<u64>,
+    /// Whether the event history works, if there is one.
+    pub is_history_up: Option<bool>,
 }
 
 impl Service {
@@ -331,6 +333,7 @@ impl Service {
             proposals: self.inner.proposals.load(Ordering::Relaxed),
             parked: self.inner.waiters.count(),
             disk_free: self.inner.settings.disk.as_ref().map(|disk| disk.free()),
+            is_history_up: self.inner.settings.history.as_ref().map(|it| it.is_up()),
         }
     }
 

@@ -104,3 +104,31 @@ async fn change_of_members_without_a_majority_is_refused() {
         assert!(error.contains("only 1 of 3 voters"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn secret_is_replaced_node_by_node() {
+    let mut cluster = three_nodes().await;
+    let (old, new) = ("the-old-secret-of-all", "the-new-secret-of-all");
+    // At first, the cluster has no secret.
+    for (secret, previous) in [(old, ""), (new, old), (new, new)] {
+        for id in 1..=3 {
+            cluster.kill(id).unwrap();
+            cluster.set_variable(id, "LOCKRING_SECRET", secret);
+            cluster.set_variable(id, "LOCKRING_PREVIOUS_SECRET", previous);
+            cluster.restart(id).unwrap();
+            let is_complete = async || {
+                let status = cluster.api(id).get("/v1/cluster").await.ok()?.body;
+                let mut nodes = status["nodes"].as_array()?.iter();
+                (status["leader"].is_u64() && nodes.all(|it| it["reachable"] == true)).then_some(())
+            };
+            wait_for("all nodes", TIMEOUT, is_complete).await.unwrap();
+        }
+    }
+    cluster.kill(3).unwrap();
+    cluster.set_variable(3, "LOCKRING_SECRET", old);
+    cluster.set_variable(3, "LOCKRING_PREVIOUS_SECRET", old);
+    cluster.restart(3).unwrap();
+    let reason = "the nodes have different secrets";
+    let logged = async || cluster.log_tail(3).contains(reason).then_some(());
+    wait_for(reason, TIMEOUT, logged).await.unwrap();
+}

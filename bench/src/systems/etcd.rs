@@ -26,7 +26,11 @@ impl Cluster for Etcd {
     async fn start(servers: &mut Servers) -> Result<Self> {
         let ports: [u16; 6] = free_ports()?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let members = (0..3).map(|node| format!("{node}={}", url(ports[node + 3])));
+        let peers = ports[3..]
+            .iter()
+            .map(|port| servers.peer_port(*port).map(url));
+        let peers = peers.collect::<Result<Vec<_>>>()?;
+        let members = (0..3).map(|node| format!("{node}={}", peers[node]));
         let members = members.collect::<Vec<_>>().join(",");
         for node in 0..3 {
             let (client, peer) = (url(ports[node]), url(ports[node + 3]));
@@ -43,7 +47,7 @@ impl Cluster for Etcd {
                 "--listen-peer-urls",
                 &peer,
                 "--initial-advertise-peer-urls",
-                &peer,
+                &peers[node],
             ]);
             command.args(["--initial-cluster", &members, "--log-level", "error"]);
             // The default is too small for a million leases.

@@ -1,14 +1,13 @@
-//! lockring: `lockring dev` starts three nodes.
+//! lockring: three nodes with the default settings.
 
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use lockring_client::{Endpoint, LockGuard, Session};
 use lockring_load::{Client, Direct};
-use serde::Deserialize;
 
 use super::{Cluster, TTL};
-use crate::servers::Servers;
+use crate::servers::{Servers, first_line, free_ports};
 
 pub(super) fn program() -> String {
     super::program("LOCKRING", "lockring")
@@ -21,38 +20,30 @@ pub(crate) struct Lockring {
     pub(super) redis: Vec<String>,
 }
 
-/// What `lockring dev --json` prints.
-#[derive(Deserialize)]
-struct Ready {
-    nodes: Vec<Node>,
-}
-
-#[derive(Deserialize)]
-struct Node {
-    api: String,
-    redis: String,
-    pid: u32,
-}
-
 impl Cluster for Lockring {
     type Client = Direct;
     type SharedClient = Shared;
 
     async fn start(servers: &mut Servers) -> Result<Self> {
-        let mut command = Command::new(program());
-        command.args(["dev", "--json", "--base-port", "0", "--data-dir", "data"]);
-        servers.start(&command)?;
-        let output = servers.output(0);
-        let ready: Ready = servers
-            .wait(async || {
-                let output = std::fs::read_to_string(&output)?;
-                let line = output.lines().find(|line| line.starts_with('{'));
-                Ok(serde_json::from_str(line.context("no addresses yet")?)?)
-            })
-            .await?;
-        servers.pids = ready.nodes.iter().map(|node| node.pid).collect();
-        let nodes = ready.nodes.into_iter().map(|node| (node.api, node.redis));
-        let (nodes, redis) = nodes.unzip();
+        let ports: [u16; 9] = free_ports()?;
+        let (ports, _) = ports.as_chunks::<3>();
+        let address = |port: u16| format!("127.0.0.1:{port}");
+        let (mut nodes, mut members) = (Vec::new(), Vec::new());
+        for (id, [api, peer, _]) in (1..).zip(ports) {
+            let (api, peer) = (address(*api), address(servers.peer_port(*peer)?));
+            members.push(format!("--member={id}=http://{api},{peer}"));
+            nodes.push(format!("http://{api}"));
+        }
+        for (id, [_, peer, redis]) in (1..).zip(ports) {
+            let mut command = Command::new(program());
+            command.args(["serve", "--cluster-id=bench"]).args(&members);
+            command.args([format!("--id={id}"), format!("--data-dir=data-{id}")]);
+            command.args(["--peer-listen", &address(*peer)]);
+            servers.start(command.args(["--redis-listen", &address(*redis)]))?;
+        }
+        let init = ["cluster", "init", "--endpoints", &nodes[0]];
+        servers.wait(async || first_line(&program(), &init)).await?;
+        let redis = ports.iter().map(|[.., redis]| address(*redis)).collect();
         Ok(Self { nodes, redis })
     }
 

@@ -90,9 +90,13 @@ impl System {
 
     pub(crate) fn supports(self, workload: Workload) -> bool {
         match self {
-            Self::Lockring | Self::Etcd | Self::ZooKeeper => true,
-            // Redlock has no leader to kill, and does not define how to read who holds a lock.
-            Self::Redlock => !matches!(workload, Workload::Reads | Workload::Failover),
+            Self::Lockring | Self::Etcd => true,
+            _ if !workload.round_trip().is_zero() => false,
+            Self::ZooKeeper => true,
+            // Redlock has no leader, and does not define how to read who holds a lock.
+            Self::Redlock => {
+                !workload.is_spread() && !matches!(workload, Workload::Reads | Workload::Failover)
+            }
             Self::Redis | Self::RedisProtocol | Self::Handler => workload.is_basic(),
         }
     }

@@ -39,8 +39,8 @@ pub struct Node {
     /// Number of log entries that this node is behind the leader; null if unknown.
     #[serde(default)]
     pub lag: Option<u64>,
-    /// Whether this node can be reached: it answered within 500 ms when the server that sent this
-    /// response asked it.
+    /// Whether this node can be reached: it answered within 500 ms, or more on a slow network,
+    /// when the server that sent this response asked it.
     pub reachable: bool,
     /// Milliseconds since the server that sent this response lost its connection to this node; null
     /// if they are connected.
@@ -53,6 +53,26 @@ pub struct Node {
     /// Version of lockring on this node; null if it did not answer.
     #[serde(default)]
     pub version: Option<String>,
+    /// Leadership moves to the healthy node with the highest priority; null if it did not answer.
+    #[serde(default)]
+    pub leader_priority: Option<u8>,
+    /// How long this node takes to write to its log and to sync it; null if it did not answer.
+    #[serde(default)]
+    pub sync: Option<Latency>,
+    /// The round trip from the server that sent this response to this node; null for that server
+    /// itself, and if the node did not answer.
+    #[serde(default)]
+    pub round_trip: Option<Latency>,
+}
+
+/// How long something took in the last two seconds in which it happened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Latency {
+    /// The median, in microseconds.
+    pub median_us: u64,
+    /// The longest time, in microseconds.
+    pub max_us: u64,
 }
 
 /// Role of a node in the cluster.

@@ -4,6 +4,7 @@ mod host;
 mod isolation;
 mod plant;
 mod run;
+mod surroundings;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

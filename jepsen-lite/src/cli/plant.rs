@@ -11,6 +11,7 @@ use anyhow::{bail, ensure};
 
 use super::{run::say_results, say, selection};
 use crate::checker::Verdict;
+use crate::options::Surroundings;
 use crate::run::{self, Plan, Results, worst};
 
 #[derive(clap::Args, Clone, Debug)]
@@ -110,6 +111,7 @@ async fn attempt(
     });
     run::run(&Plan {
         binary: args.binary.clone(),
+        surroundings: Surroundings::default(),
         workloads: selection("workload", &workloads)?,
         nemeses: selection("nemesis", &nemeses)?,
         nodes: 3,

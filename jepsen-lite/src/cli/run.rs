@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::ensure;
 
-use super::{choices, default_binary, duration, say, say_faults, say_properties, selection};
+use super::{
+    choices, default_binary, duration, say, say_faults, say_properties, selection, surroundings,
+};
 use crate::checker::Verdict;
 use crate::nemesis::Nemesis;
 use crate::run::{self, Plan, Results, worst};
@@ -25,9 +27,11 @@ pub(super) struct Args {
     /// Duration of the run
     #[arg(long, default_value = "60s", value_parser = duration)]
     time: Duration,
-    /// TTL of the sessions
-    #[arg(long, default_value = "2s", value_parser = duration)]
-    ttl: Duration,
+    /// TTL of the sessions [default: 2s, plus 10 round trips and syncs]
+    #[arg(long, value_parser = duration)]
+    ttl: Option<Duration>,
+    #[command(flatten)]
+    surroundings: surroundings::Args,
     /// Random seed [default: a new one]
     #[arg(long)]
     seed: Option<u64>,
@@ -57,13 +61,16 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     let mut nemeses: Vec<Nemesis> = selection("nemesis", &args.nemesis)?;
     // With `all`.
     nemeses.retain(|nemesis| *nemesis != Nemesis::Crash);
+    let surroundings = args.surroundings.resolve();
+    let ttl = Duration::from_secs(2) + (surroundings.round_trip + surroundings.sync) * 10;
     let plan = Plan {
         binary: args.binary.unwrap_or_else(default_binary),
         workloads: selection("workload", &args.workload)?,
         nemeses,
         nodes: args.nodes,
         time: args.time,
-        ttl: args.ttl,
+        ttl: args.ttl.unwrap_or(ttl),
+        surroundings,
         seed,
         out,
         plant: args.plant,

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::time::Duration;
 
 use anyhow::Context;
 
@@ -40,7 +41,12 @@ impl Cluster {
                 _ => listeners.next().context("too few ports")?,
             };
             let target = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            self.mesh.add(from, End::Node(to), listener, target)?;
+            let delay = match from {
+                End::Node(_) => self.options.surroundings.round_trip / 2,
+                End::Worker(_) | End::Redis => Duration::ZERO,
+            };
+            let proxy = Proxy::open(listener, target, delay)?;
+            self.mesh.add(from, End::Node(to), proxy);
         }
         Ok(())
     }
@@ -84,7 +90,7 @@ impl Cluster {
         let (id, data, api, peer) = (node.id, node.data_dir(), node.api.address(), &node.peer);
         let redis = &node.redis;
         let (cluster, sections) = (&self.options.cluster, self.options.sections());
-        let dial = self.dial(id);
+        let (dial, workers) = (self.dial(id), self.options.surroundings.workers_of(id));
         let redis_link = self.mesh.link(End::Redis, End::Node(id));
         let redis_port = redis_link.map_or(String::new(), |link| {
             format!("redis_port = {}\n", link.address().port())
@@ -92,7 +98,8 @@ impl Cluster {
         write!(
             text,
             "]\n{cluster}\n[node]\nid = {id}\ndata_dir = {data:?}\napi_listen = {api:?}\n\
-             peer_listen = {peer:?}\nredis_listen = {redis:?}\n{redis_port}{dial}\n{sections}\n"
+             peer_listen = {peer:?}\nredis_listen = {redis:?}\nworkers = {workers}\n\
+             {redis_port}{dial}\n{sections}\n"
         )?;
         Ok(fs::write(node.config_path(), text)?)
     }

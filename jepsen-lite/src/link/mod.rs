@@ -14,7 +14,6 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 pub use proxy::Proxy;
@@ -86,20 +85,9 @@ pub struct Mesh {
 }
 
 impl Mesh {
-    /// Adds a link. Its proxy accepts connections from `listener`, and forwards them to `target`.
-    ///
-    /// # Errors
-    /// If the listener cannot be used.
-    pub fn add(
-        &mut self,
-        from: End,
-        to: End,
-        listener: TcpListener,
-        target: SocketAddr,
-    ) -> anyhow::Result<()> {
-        let proxy = Proxy::open(listener, target)?;
+    /// Adds a link.
+    pub fn add(&mut self, from: End, to: End, proxy: Proxy) {
         self.links.insert((from, to), proxy);
-        Ok(())
     }
 
     /// The link between these ends in this direction, if there is one.

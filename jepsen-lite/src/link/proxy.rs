@@ -8,7 +8,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use rustix::net::sockopt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
@@ -21,6 +23,8 @@ use super::{Conditions, Connections, Flow};
 
 /// Maximum bytes per read.
 const CHUNK_BYTES: usize = 16 * 1024;
+/// The most reads whose data is delayed at the same time.
+const UNDER_WAY_MAX: usize = 256;
 
 /// A running proxy. Dropping it closes all its connections.
 #[derive(Debug)]
@@ -39,16 +43,26 @@ impl Drop for Proxy {
 
 impl Proxy {
     /// Accepts connections from `listener`, and forwards them to `target`, which need not run yet.
+    /// Data takes `delay` in each direction, also without a fault.
     ///
     /// # Errors
     /// If the listener cannot be used.
-    pub fn open(listener: std::net::TcpListener, target: SocketAddr) -> anyhow::Result<Self> {
+    pub fn open(
+        listener: std::net::TcpListener,
+        target: SocketAddr,
+        delay: Duration,
+    ) -> anyhow::Result<Self> {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let listen = listener.local_addr()?;
         let (conditions, seen) = watch::channel(Conditions::default());
         let affected = Arc::<AtomicU64>::default();
-        let accepting = tokio::spawn(accept(listener, target, seen, Arc::clone(&affected)));
+        let accepting = tokio::spawn(accept(
+            listener,
+            (target, delay),
+            seen,
+            Arc::clone(&affected),
+        ));
         Ok(Self {
             listen,
             conditions,
@@ -77,7 +91,7 @@ impl Proxy {
 
 async fn accept(
     listener: TcpListener,
-    target: SocketAddr,
+    target: (SocketAddr, Duration),
     conditions: watch::Receiver<Conditions>,
     affected: Arc<AtomicU64>,
 ) {
@@ -97,7 +111,7 @@ async fn accept(
 /// Serves a connection. `near` is the connection from the client, and `far` the one to the target.
 async fn serve(
     mut near: TcpStream,
-    target: SocketAddr,
+    (target, delay): (SocketAddr, Duration),
     mut conditions: watch::Receiver<Conditions>,
     affected: Arc<AtomicU64>,
 ) {
@@ -142,8 +156,8 @@ async fn serve(
         _ = cut.wait_for(is_cut) => {}
         // It has ended, or must be reset.
         _ = async { tokio::try_join!(
-            carry(near_read, far_write, there, conditions.clone(), &affected),
-            carry(far_read, near_write, back, conditions.clone(), &affected),
+            carry(delayed(near_read, delay), far_write, there, conditions.clone(), &affected),
+            carry(delayed(far_read, delay), near_write, back, conditions.clone(), &affected),
         ) } => return,
     }
     affected.fetch_add(1, Ordering::Relaxed);
@@ -164,19 +178,36 @@ async fn closed(stream: &TcpStream) {
     }
 }
 
+/// The pieces of data that arrive, each after a delay. An empty one is the end.
+fn delayed(from: ReadHalf<'_>, delay: Duration) -> impl Stream<Item = io::Result<Vec<u8>>> {
+    let pieces = stream::unfold(from, async |mut from| {
+        let mut bytes = Vec::with_capacity(CHUNK_BYTES);
+        let read = from.read_buf(&mut bytes).await;
+        Some((read.map(|_| bytes), from))
+    });
+    let arrive = move |piece| async move {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        piece
+    };
+    let under_way_max = if delay.is_zero() { 1 } else { UNDER_WAY_MAX };
+    pieces.map(arrive).buffered(under_way_max)
+}
+
 /// Forwards one direction until the sender closes it. An error means that the connection must be
 /// reset, because data was lost or one end is gone.
 async fn carry(
-    mut from: ReadHalf<'_>,
+    from: impl Stream<Item = io::Result<Vec<u8>>>,
     mut to: WriteHalf<'_>,
     flow: fn(&Conditions) -> Flow,
     mut conditions: watch::Receiver<Conditions>,
     affected: &AtomicU64,
 ) -> io::Result<()> {
-    let mut bytes = vec![0; CHUNK_BYTES];
+    let mut from = std::pin::pin!(from);
     loop {
         // The close of a connection is subject to the same conditions as its data.
-        let read = from.read(&mut bytes).await?;
+        let bytes = from.try_next().await?.unwrap_or_default();
         let now = flow(&conditions.borrow_and_update());
         if now != Flow::Clear {
             affected.fetch_add(1, Ordering::Relaxed);
@@ -194,11 +225,11 @@ async fn carry(
         if is_lost {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        if read == 0 {
+        if bytes.is_empty() {
             // Close normally, so that the data in the socket's buffer is still delivered.
             sockopt::set_socket_linger(to.as_ref(), None)?;
             return to.shutdown().await;
         }
-        to.write_all(&bytes[..read]).await?;
+        to.write_all(&bytes).await?;
     }
 }

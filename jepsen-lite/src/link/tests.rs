@@ -26,7 +26,7 @@ impl Ends {
     async fn open() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = listener.local_addr().unwrap();
-        let link = Proxy::open(new_listener(), target).unwrap();
+        let link = Proxy::open(new_listener(), target, Duration::ZERO).unwrap();
         let near = TcpStream::connect(link.address()).await.unwrap();
         let (far, _) = listener.accept().await.unwrap();
         Self {
@@ -202,7 +202,8 @@ async fn a_fault_affects_one_direction_of_all_connections() {
     for (from, to) in [(one, other), (other, one)] {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = server.local_addr().unwrap();
-        mesh.add(from, to, new_listener(), target).unwrap();
+        let proxy = Proxy::open(new_listener(), target, Duration::ZERO);
+        mesh.add(from, to, proxy.unwrap());
         let link = mesh.link(from, to).unwrap();
         let client = TcpStream::connect(link.address()).await.unwrap();
         ends.push((client, server.accept().await.unwrap().0));

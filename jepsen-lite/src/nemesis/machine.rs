@@ -27,7 +27,9 @@ impl Faults<'_> {
     /// Slows down the flushes of all nodes, or makes the writes of one node fail.
     pub(super) async fn slow_or_broken_disk(&mut self, hold: Duration) -> anyhow::Result<String> {
         let target = self.target;
-        if self.rng.random_ratio(2, 3) {
+        // A process can have only one tracer.
+        let is_traced = !target.cluster().surroundings().sync.is_zero();
+        if self.rng.random_ratio(2, 3) && !is_traced {
             return slow_disk(target, hold).await;
         }
         let id = target.victims(&mut self.rng).await[0];

@@ -16,7 +16,7 @@ use crate::clock;
 use crate::history::History;
 use crate::nemesis::{Fault, Nemesis, Target, clock_environment, inject, sections};
 use crate::node::log_files;
-use crate::options::{Options, Wiring};
+use crate::options::{Options, Surroundings, Wiring};
 use crate::report;
 use crate::workload::Workload;
 use observer::Observer;
@@ -38,6 +38,8 @@ pub(crate) struct Plan {
     pub(crate) nemeses: Vec<Nemesis>,
     /// The number of nodes.
     pub(crate) nodes: u64,
+    /// Their links, disks and processors.
+    pub(crate) surroundings: Surroundings,
     /// How long to inject faults.
     pub(crate) time: Duration,
     /// The TTL of sessions.
@@ -81,6 +83,7 @@ impl Plan {
                 spares: u64::from(self.nemeses.contains(&Nemesis::Member)),
             },
             environment,
+            surroundings: self.surroundings,
             ..Options::new(&self.binary)
         }
     }

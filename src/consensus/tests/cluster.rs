@@ -135,8 +135,7 @@ impl Cluster {
         };
         // Large messages keep a busy machine from sending heartbeats in time.
         let raft_settings = RaftSettings {
-            election_ms_min: 1_500,
-            election_ms_max: 3_000,
+            election_ms: 1_500,
             ..RaftSettings::default()
         };
         Self::begin_on(&[1, 2, 3], raft_settings, BTreeMap::new(), limits).await

@@ -35,8 +35,7 @@ async fn another_node_takes_over_when_the_leader_stops() {
 #[tokio::test]
 async fn stopped_leader_is_replaced_before_the_election_timeout() {
     let raft_settings = RaftSettings {
-        election_ms_min: 2_000,
-        election_ms_max: 4_000,
+        election_ms: 2_000,
         ..RaftSettings::default()
     };
     let mut cluster = Cluster::begin(&[1, 2, 3], raft_settings).await;

@@ -72,13 +72,16 @@ const nodeState = ({ reachable, role, lag }) => {
   return lag > LAG_MAX ? ["warn", `${number(lag)} entries behind`] : ["good", ROLES[role]];
 };
 const isHere = (node) => node.api === location.origin;
+const took = (what, times) => (times ? [`${what} ${(times.median_us / 1000).toFixed(1)} ms`] : []);
 const showNodes = () => show("nodes", cluster.nodes.map((node) => {
   const [level, state] = nodeState(node);
   const version = node.version ? `version ${node.version}` : node.unreachable_reason;
+  const times = [...took("sync", node.sync), ...took("round trip", node.round_trip)];
   return h("li", { class: level },
     h("strong", {}, `Node ${node.id}`), h("span", { class: "state" }, state),
     h("a", { href: `${node.api}/ui` }, node.api.split("//")[1]),
-    h("small", {}, isHere(node) ? "this page" : version));
+    h("small", {}, isHere(node) ? "this page" : version),
+    h("small", {}, times.join(", ")));
 }));
 const showCluster = async () => {
   cluster = await read("/v1/cluster");

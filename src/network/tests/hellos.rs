@@ -136,7 +136,7 @@ async fn too_many_connections_are_refused() {
 
 #[tokio::test]
 async fn node_with_another_key_is_refused() {
-    let change_key = |identity: &mut Identity| identity.key = [1; 32];
+    let change_key = |identity: &mut Identity| identity.keys = [[1; 32]; 2];
     let refused = Err(CallError::Refused(Rejection::Unauthenticated));
     assert_eq!(handshake_after(change_key).await, refused);
 }

@@ -14,6 +14,7 @@
 //!   oldest ones first, so that a busy lock does not displace the events of all others. So do
 //!   groups of locks with more than a quarter of all events, such as those of one team.
 //! - A corrupt database is renamed to `….damaged-<n>` and replaced by an empty one.
+//! - After an error, such as a full disk, the history stops. It starts again by itself, with a gap.
 //!
 //! The history is not replicated, and differs between nodes. Do not derive decisions from it.
 
@@ -86,7 +87,7 @@ impl HistoryError {
 /// take about 100 MB.
 const QUEUED_EVENTS_MAX: usize = 128 * 1024;
 /// How long to wait for the thread. If it takes longer, the disk has failed, and sled may wait for
-/// it forever. The history then stays unavailable until the next start.
+/// it forever. The history stays unavailable until the thread goes on.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait before trying to send to a full queue again.
 const QUEUE_FULL_PAUSE: Duration = Duration::from_millis(1);
@@ -198,6 +199,11 @@ impl History {
     pub fn gaps(&self) -> Result<Vec<Gap>, HistoryError> {
         let store = self.store_with_all_records()?;
         Ok(self.missing(&store, None, 0))
+    }
+
+    /// Whether the history works, or is being opened.
+    pub fn is_up(&self) -> bool {
+        self.shared.check().is_ok()
     }
 
     /// Makes all recorded events durable, and returns the last recorded revision. Call this before

@@ -1,17 +1,18 @@
 //! The thread of the history, which opens the database and writes rows.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use lockring_core::Event;
 use parking_lot::Mutex;
 
 use super::store::{Store, StoreError};
 use super::{Events, HistoryError, Options};
+use crate::clock;
 
 /// A row is written when this many events or this many records have been collected. A record may
 /// contain no events.
@@ -25,6 +26,14 @@ const ROWS_PER_FLUSH: u64 = 64;
 const SET_ASIDE: &str = "damaged-";
 /// How many replaced databases are kept for analysis.
 const SET_ASIDE_MAX: u32 = 3;
+
+/// How often a history that has stopped checks whether it can start again.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The pause after an attempt to start again. It doubles, because each failure leaks some memory.
+const RESTART_PAUSE_FIRST: Duration = Duration::from_secs(2);
+const RESTART_PAUSE_MAX: Duration = Duration::from_secs(3600);
+/// How much space a new start must leave to the log.
+const FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// The events of the revisions `after + 1 ..= up_to`.
 pub(super) struct Recorded {
@@ -61,7 +70,7 @@ enum State {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
-    /// The database is renamed when the thread ends, and the next start creates an empty one.
+    /// The database is renamed, and replaced by an empty one.
     CorruptDatabase,
     /// A failure of the disk, or the end of the thread.
     Other,
@@ -87,7 +96,7 @@ impl Shared {
         }
     }
 
-    /// Stops the history after an error. The next start replaces the database if it is damaged.
+    /// Stops the history after an error, until its thread starts it again.
     pub(super) fn fail(&self, error: &StoreError) -> HistoryError {
         tracing::warn!(%error, "event history stopped after an error");
         let failure = HistoryError(error.to_string());
@@ -116,8 +125,7 @@ impl Shared {
         }
         let before = std::mem::replace(&mut *state, State::Failed(failure.clone(), cause));
         if let State::Open(store) = before {
-            // After a failure, sled may wait forever in its destructor. Leaking the store is
-            // harmless: it happens once in a process.
+            // After a failure, sled may wait forever in its destructor. So the store is leaked.
             std::mem::forget(store);
         }
         failure
@@ -139,6 +147,10 @@ pub(super) struct Worker {
     waiting: Vec<Recorded>,
     waiting_events: usize,
     rows: u64,
+    /// The last revision that was written or dropped.
+    up_to: u64,
+    /// When the history may start again, and the pause after that.
+    restart: (Instant, Duration),
 }
 
 impl Worker {
@@ -150,6 +162,8 @@ impl Worker {
             waiting: Vec::new(),
             waiting_events: 0,
             rows: 0,
+            up_to: 0,
+            restart: (clock::instant(), RESTART_PAUSE_FIRST),
         }
     }
 
@@ -159,8 +173,9 @@ impl Worker {
             Err(error) => drop(self.shared.fail(&error)),
         }
         let done = loop {
+            self.restart_if_stopped();
             let job = if self.waiting.is_empty() {
-                queue.recv().map_err(|_| RecvTimeoutError::Disconnected)
+                queue.recv_timeout(CHECK_EVERY)
             } else {
                 self.next_within_pause(queue)
             };
@@ -213,6 +228,7 @@ impl Worker {
     fn write(&mut self) {
         let waiting = std::mem::take(&mut self.waiting);
         self.waiting_events = 0;
+        self.up_to = waiting.last().map_or(self.up_to, |last| last.up_to);
         let Ok(store) = self.shared.store() else {
             return;
         };
@@ -233,6 +249,34 @@ impl Worker {
                 return;
             }
         }
+    }
+
+    /// Opens the database again after a failure, when the disk has room.
+    fn restart_if_stopped(&mut self) {
+        let cause = match &*self.shared.state.lock() {
+            State::Failed(_, cause) if clock::instant() >= self.restart.0 => *cause,
+            _ => return,
+        };
+        let needed = bytes_in(&self.dir).unwrap_or(0) + FREE_BYTES_MIN;
+        let disk = rustix::fs::statvfs(self.dir.parent().unwrap_or(&self.dir));
+        if !disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= needed) {
+            self.restart.0 = clock::instant() + CHECK_EVERY;
+            return;
+        }
+        let prepared = match cause {
+            Cause::CorruptDatabase => set_aside(&self.dir),
+            Cause::Other => replace_by_copy(&self.dir),
+        };
+        match (prepared.map_err(StoreError::Io)).and_then(|()| open(&self.dir, self.options)) {
+            Ok(store) => {
+                tracing::info!("event history started again");
+                self.shared.note_dropped(self.up_to);
+                *self.shared.state.lock() = State::Open(Arc::new(store));
+            }
+            Err(error) => tracing::warn!(%error, "cannot start the event history again"),
+        }
+        let pause = self.restart.1;
+        self.restart = (clock::instant() + pause, RESTART_PAUSE_MAX.min(pause * 2));
     }
 
     fn end(self) {
@@ -268,6 +312,38 @@ fn open(dir: &Path, options: Options) -> Result<Store, StoreError> {
     }
 }
 
+/// Replaces the database by a copy. The leaked store still has its files open and locked.
+fn replace_by_copy(dir: &Path) -> io::Result<()> {
+    let (new, old) = (beside(dir, "new"), beside(dir, "old"));
+    // Either may be left from an earlier attempt.
+    let _ = (fs::remove_dir_all(&new), fs::remove_dir_all(&old));
+    if !dir.exists() {
+        return Ok(());
+    }
+    copy_all(dir, &new).inspect_err(|_| drop(fs::remove_dir_all(&new)))?;
+    fs::rename(dir, &old)?;
+    fs::rename(&new, dir)?;
+    // A file that is open would keep its space.
+    fs::File::create(old.join("db"))?;
+    fs::remove_dir_all(old)
+}
+
+fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.is_dir() {
+        return fs::copy(from, to).map(drop);
+    }
+    fs::create_dir(to)?;
+    let copy = |entry: fs::DirEntry| copy_all(&entry.path(), &to.join(entry.file_name()));
+    fs::read_dir(from)?.try_for_each(|entry| copy(entry?))
+}
+
+fn bytes_in(path: &Path) -> io::Result<u64> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.map(|entry| bytes_in(&entry?.path())).sum(),
+        Err(_) => Ok(path.metadata()?.len()),
+    }
+}
+
 /// Renames the database, so that an empty one can replace it. Only the newest renamed ones are
 /// kept.
 fn set_aside(dir: &Path) -> io::Result<()> {
@@ -276,13 +352,13 @@ fn set_aside(dir: &Path) -> io::Result<()> {
     }
     let number = 1 + set_aside_numbers(dir)?.into_iter().max().unwrap_or(0);
     let named = |number: u32| beside(dir, &format!("{SET_ASIDE}{number}"));
-    std::fs::rename(dir, named(number))?;
+    fs::rename(dir, named(number))?;
     tracing::warn!(path = %named(number).display(), "moved the unreadable event history aside");
     for old in set_aside_numbers(dir)?
         .into_iter()
         .filter(|old| old + SET_ASIDE_MAX <= number)
     {
-        std::fs::remove_dir_all(named(old))?;
+        fs::remove_dir_all(named(old))?;
     }
     Ok(())
 }
@@ -291,7 +367,7 @@ fn set_aside(dir: &Path) -> io::Result<()> {
 fn set_aside_numbers(dir: &Path) -> io::Result<Vec<u32>> {
     let prefix = beside(dir, SET_ASIDE);
     let mut numbers = Vec::new();
-    for entry in std::fs::read_dir(prefix.parent().unwrap_or(Path::new(".")))? {
+    for entry in fs::read_dir(prefix.parent().unwrap_or(Path::new(".")))? {
         let path = entry?.path();
         let number = path
             .to_str()

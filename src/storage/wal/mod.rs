@@ -51,6 +51,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::Histogram;
 
 use self::maintenance::Maintainer;
 use self::queue::{Request, Shared};
@@ -59,6 +60,7 @@ use self::view::{View, read_sources};
 use self::writer::{Failure, Writer};
 use super::disk::Disk;
 use super::poison::Poison;
+use crate::latency::Spread;
 
 pub use self::queue::Done;
 pub use self::recover::ReadOnlyLog;
@@ -345,6 +347,18 @@ impl Wal {
         self.shared.state.lock().unfinished
     }
 
+    /// How long the last batches took to become durable. The longest may be the unfinished one.
+    #[must_use]
+    pub fn recent_syncs(&self) -> Spread {
+        self.shared.recent_syncs()
+    }
+
+    /// The same for all batches.
+    #[must_use]
+    pub fn sync_histogram(&self) -> Histogram {
+        self.shared.state.lock().syncs.histogram.clone()
+    }
+
     /// Stops the log because the disk hangs, as after a failed write. Does not wait for the thread
     /// that writes: it may be blocked until the process ends.
     pub fn abandon(&self, why: &str) {
@@ -407,6 +421,14 @@ impl Wal {
     pub fn turn(&self) {
         if let Some(WriterHandle::InTurns(writer)) = &mut *self.guard.handle.lock() {
             writer.turn(&self.shared);
+        }
+    }
+
+    /// Leaves later requests out of the next [`Self::turn`]. Returns whether it has any.
+    pub fn begin_turn(&self) -> bool {
+        match &mut *self.guard.handle.lock() {
+            Some(WriterHandle::InTurns(writer)) => writer.begin_turn(&self.shared),
+            _ => false,
         }
     }
 

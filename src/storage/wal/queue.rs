@@ -4,12 +4,15 @@
 
 use std::io;
 use std::mem;
+use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
 use super::record::Record;
 use super::view::View;
+use crate::clock;
+use crate::latency::{Latencies, Spread};
 use crate::storage::poison::Poison;
 
 /// Called once, when a request is durable or has failed.
@@ -46,6 +49,11 @@ pub(super) struct State {
     batches: u64,
     /// The batch that the writer has taken and not finished.
     pub(super) unfinished: Option<u64>,
+    /// Since when the next batch is waited for: the later of its first request and the end of the
+    /// batch before it.
+    busy_since: Option<Instant>,
+    /// How long the batches have taken from then on.
+    pub(super) syncs: Latencies,
     closing: bool,
 }
 
@@ -58,6 +66,8 @@ impl Shared {
             committed: None,
             batches: 0,
             unfinished: None,
+            busy_since: None,
+            syncs: Latencies::default(),
             closing: false,
         };
         Self {
@@ -118,15 +128,13 @@ impl Shared {
         self.take_from(&mut state, requests, records)
     }
 
-    /// Like [`Self::take`], but returns `None` instead of waiting.
-    pub(super) fn try_take(
-        &self,
-        requests: &mut Vec<Request>,
-        records: &mut Vec<Record>,
-    ) -> Option<bool> {
+    /// Like [`Self::take`], but does not wait. Returns whether there were requests.
+    pub(super) fn try_take(&self, requests: &mut Vec<Request>, records: &mut Vec<Record>) -> bool {
         let mut state = self.state.lock();
-        let idle = state.queue.is_empty() && !state.closing;
-        (!idle).then(|| self.take_from(&mut state, requests, records))
+        if !state.queue.is_empty() {
+            self.take_from(&mut state, requests, records);
+        }
+        !requests.is_empty()
     }
 
     fn take_from(
@@ -148,7 +156,21 @@ impl Shared {
 
     /// Notes that the writer has finished the requests that it had taken.
     pub(super) fn finish(&self) {
-        self.state.lock().unfinished = None;
+        let (now, mut state) = (clock::instant(), self.state.lock());
+        state.unfinished = None;
+        if let Some(since) = state.busy_since {
+            state.syncs.add(since, now);
+        }
+        state.busy_since = (!state.queue.is_empty()).then_some(now);
+    }
+
+    /// See [`super::Wal::recent_syncs`].
+    pub(super) fn recent_syncs(&self) -> Spread {
+        let (now, state) = (clock::instant(), self.state.lock());
+        let mut spread = state.syncs.spread().unwrap_or_default();
+        let since = state.busy_since.unwrap_or(now);
+        spread.max = spread.max.max(now.saturating_duration_since(since));
+        spread
     }
 
     /// Ends the writer after it has written the queued requests.
@@ -180,6 +202,7 @@ impl Shared {
 
 impl State {
     pub(super) fn push(&mut self, request: Request) {
+        self.busy_since.get_or_insert_with(clock::instant);
         self.queue.push(request);
     }
 }

@@ -27,7 +27,6 @@ pub(super) struct Failure {
     pub(super) error: io::Error,
 }
 
-#[derive(Debug)]
 pub(super) struct Writer {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -40,6 +39,8 @@ pub(super) struct Writer {
     vote: Option<Bytes>,
     committed: Option<Bytes>,
     purged: Option<(u64, Bytes)>,
+    /// The requests of a turn that has begun.
+    taken: Vec<Request>,
     /// Records that were taken from the queue and are not written yet.
     records: Vec<Record>,
     buffer: Vec<u8>,
@@ -98,6 +99,7 @@ impl Writer {
             vote: replay.recovered.vote.clone(),
             committed: replay.recovered.committed.clone(),
             purged: replay.recovered.purged.clone(),
+            taken: Vec::new(),
             records: Vec::new(),
             buffer: Vec::new(),
             locations: Vec::new(),
@@ -138,6 +140,7 @@ impl Writer {
     /// Writes requests until the log is closed.
     pub(super) fn run(mut self, shared: &Shared) {
         let _watch = PanicWatch(shared);
+        self.turn(shared);
         let mut requests = Vec::new();
         loop {
             let open = shared.take(&mut requests, &mut self.records);
@@ -149,11 +152,16 @@ impl Writer {
         self.maintainer.stop();
     }
 
+    /// Takes the requests for the next [`Self::turn`]. Returns whether there are any.
+    pub(super) fn begin_turn(&mut self, shared: &Shared) -> bool {
+        !self.taken.is_empty() || shared.try_take(&mut self.taken, &mut self.records)
+    }
+
     /// Runs one step of [`Self::run`], if there are requests.
     pub(super) fn turn(&mut self, shared: &Shared) {
-        let mut requests = Vec::new();
-        if let Some(open) = shared.try_take(&mut requests, &mut self.records) {
-            self.process(shared, &mut requests, open);
+        if self.begin_turn(shared) {
+            let mut requests = std::mem::take(&mut self.taken);
+            self.process(shared, &mut requests, true);
         }
     }
 

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::history::{Fresh, Request, Response, Table};
 
-/// The client's timeout.
+/// The client's timeout on a fast network.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Runs a call. Dropping the future disconnects the client.
@@ -24,16 +24,17 @@ pub async fn call(
     allowance: Allowance,
     request: Request,
 ) -> Response {
+    let within = TIMEOUT + replica.slack();
     match request {
         // Only the service knows which leases of the session are revoked.
         Request::Command(_, Op::Renew(Renew { sessions }))
         | Request::ServiceCall(_, Op::Renew(Renew { sessions })) => {
-            let response = timeout(TIMEOUT, renew(service, allowance.token_id, sessions)).await;
+            let response = timeout(within, renew(service, allowance.token_id, sessions)).await;
             response.unwrap_or(Response::Unknown)
         }
         Request::Command(request, op) => propose(replica, allowance, request, op).await,
         Request::ServiceCall(request, op) => {
-            let within = patience(&op);
+            let within = patience(&op) + replica.slack();
             let called = call_service(replica, service, allowance, request, op);
             let response = timeout(within, called).await;
             response.unwrap_or(Response::Unknown)
@@ -51,7 +52,7 @@ pub async fn call(
                 consistency,
                 min_revision: None,
             };
-            match timeout(TIMEOUT, service.ring(&ring, fresh)).await {
+            match timeout(within, service.ring(&ring, fresh)).await {
                 Ok(Ok(answer)) => Response::Table(answer.revision, Table(answer.body)),
                 Ok(Err(_)) | Err(_) => Response::NoEffect,
             }

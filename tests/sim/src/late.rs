@@ -31,6 +31,8 @@ pub(crate) const QUIET_CHANGE: &str = "change of the leader after 10 s without a
 /// Observes the deadlines of a cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Late {
+    /// [`UNNOTICED_MS_MAX`] under the conditions of the run.
+    unnoticed_ms_max: u64,
     observed_ms: u64,
     term: u64,
     /// The index after the last entry that the leader has applied, and when it last applied one or
@@ -51,6 +53,7 @@ impl Late {
     /// violation.
     pub(crate) fn observe(&mut self, world: &World) -> Result<Option<&'static str>, String> {
         let now_ms = world.now_ms;
+        self.unnoticed_ms_max = UNNOTICED_MS_MAX + world.allowance_ms;
         let since_ms = now_ms - std::mem::replace(&mut self.observed_ms, now_ms);
         let Some((term, leader)) = self.able_leader(world) else {
             self.unable_ms = now_ms;
@@ -69,7 +72,7 @@ impl Late {
         if revision > self.revision.0 {
             self.revision = (revision, now_ms);
         }
-        if now_ms - self.unable_ms >= UNNOTICED_MS_MAX {
+        if now_ms - self.unable_ms >= self.unnoticed_ms_max {
             self.last = (clock, deadline);
         }
         self.check_passed(clock, deadline, since_ms)?;
@@ -93,7 +96,7 @@ impl Late {
         if !is_waiting || next != self.applied.0 {
             self.applied = (next, world.now_ms);
         }
-        let is_stuck = world.now_ms - self.applied.1 >= STUCK_AFTER_MS;
+        let is_stuck = world.now_ms - self.applied.1 >= STUCK_AFTER_MS + world.allowance_ms / 4;
         (!is_stuck).then_some((metrics.term, process))
     }
 
@@ -105,7 +108,7 @@ impl Late {
             return Ok(());
         };
         let lost_ms = before.ms_since(clock);
-        match lost_ms <= (left_ms / 100).clamp(1_000, 10_000) + UNNOTICED_MS_MAX {
+        match lost_ms <= (left_ms / 100).clamp(1_000, 10_000) + self.unnoticed_ms_max {
             true => Ok(()),
             false => Err(format!(
                 "nothing ends too late: a new leader sets cluster time back by {lost_ms} ms, \
@@ -150,6 +153,7 @@ mod tests {
     fn leader_is_observed_in_virtual_time() {
         let mut world = World::new(1, 3, 1, RaftSettings::default());
         assert!(world.until(10_000, |world| world.leader().is_some()));
+        world.run_for(200);
         // In real time, the leader would have had no contact to the others for too long.
         std::thread::sleep(Duration::from_millis(world.now_ms + 1_500));
         assert!(Late::default().able_leader(&world).is_some());

@@ -1,8 +1,8 @@
 //! Simulates whole lockring clusters in one thread, in virtual time, from one seed.
 //!
 //! **What is real:** consensus, log, snapshots and cluster clock, as the server runs them. The seed
-//! determines network, disks, clocks, faults and clients. A run takes about a second for half a
-//! minute of virtual time, and running a failed seed again reproduces the failure.
+//! determines distances, disks, clocks, the date, faults and clients. A run takes about a second
+//! for half a minute of virtual time, and running a failed seed again reproduces the failure.
 //!
 //! **Phases of a run** (`run`):
 //!
@@ -16,9 +16,9 @@
 //! **What is not simulated:** HTTP, TLS, the client crate, the event history and threads.
 //! `jepsen-lite` tests them under real faults.
 //!
-//! Reading order: `rng`, `net`, `disk`, `node`, `world`, `history`, `call`, `clients`, `holder`,
-//! `member`, `waiter`, `hostile`, `watcher`, `kinds`, `faults`, `quiet`, `late`, `situations`,
-//! `shared_log`, `record`, `run`, `operations`.
+//! Reading order: `rng`, `net`, `disk`, `node`, `world`, `conditions`, `history`, `call`,
+//! `clients`, `holder`, `member`, `waiter`, `hostile`, `watcher`, `kinds`, `faults`, `quiet`,
+//! `late`, `situations`, `shared_log`, `record`, `run`, `operations`.
 
 pub mod rng;
 pub mod net;
@@ -26,6 +26,7 @@ pub mod disk;
 pub mod node;
 pub mod panics;
 pub mod world;
+pub mod conditions;
 pub mod history;
 pub mod call;
 pub mod clients;

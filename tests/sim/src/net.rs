@@ -57,6 +57,8 @@ struct State {
     latency_ms: (u64, u64),
     /// Additional delays of slow links, in milliseconds.
     slow: BTreeMap<(NodeId, NodeId), u64>,
+    /// The delays that are no faults.
+    distances: BTreeMap<(NodeId, NodeId), u64>,
 }
 
 /// A connection that is being opened.
@@ -93,6 +95,7 @@ impl Net {
             dark: BTreeSet::new(),
             latency_ms: (1, 1),
             slow: BTreeMap::new(),
+            distances: BTreeMap::new(),
         })))
     }
 
@@ -124,6 +127,7 @@ impl Net {
             }
             let (least, most) = state.latency_ms;
             let more = state.slow.get(&(from, to)).copied().unwrap_or(0);
+            let more = more + state.distance_ms(from, to);
             let rng = &mut state.rng;
             pipe.deliver(
                 now_ms,
@@ -138,6 +142,11 @@ impl Net {
     /// Sets the range of delays on every link.
     pub fn set_latency(&self, least_ms: u64, most_ms: u64) {
         self.0.lock().latency_ms = (least_ms, most_ms);
+    }
+
+    /// Sets the time that data needs between two nodes, in each direction.
+    pub fn set_distance(&self, one: NodeId, other: NodeId, ms: u64) {
+        (self.0.lock().distances).extend([((one, other), ms), ((other, one), ms)]);
     }
 
     /// Adds a delay on one link.
@@ -200,6 +209,10 @@ impl Net {
 }
 
 impl State {
+    fn distance_ms(&self, from: NodeId, to: NodeId) -> u64 {
+        self.distances.get(&(from, to)).copied().unwrap_or(0)
+    }
+
     /// Opens a connection, or refuses it if the node does not listen. The connection stays pending
     /// until it is due, its links are not cut, and the node has power.
     fn answer(&mut self, dial: Dial) {
@@ -256,8 +269,9 @@ impl Transport for NodeNet {
                 let mut state = self.net.0.lock();
                 let (least, most) = state.latency_ms;
                 // TCP's handshake takes a round trip.
-                let due_ms = state.now_ms + 2 * state.rng.between(least, most);
                 let from = self.node;
+                let one_way_ms = state.rng.between(least, most) + state.distance_ms(from, to);
+                let due_ms = state.now_ms + 2 * one_way_ms;
                 state.dials.push(Dial {
                     from,
                     to,

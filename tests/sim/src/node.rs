@@ -35,7 +35,7 @@ pub const LOG_DIR: &str = "/wal";
 const SNAPSHOT_DIR: &str = "/snapshots";
 /// Small, so that even a short run has many segments.
 const SEGMENT_BYTES: u64 = 64 << 10;
-/// The wall clocks' time at the start of a run, in milliseconds since 1970.
+/// The wall clocks' time at the start of a run that draws no date, in milliseconds since 1970.
 pub const WALL_MS: i64 = 1_750_000_000_000;
 
 /// A longer step than this is the end of a pause.
@@ -59,6 +59,12 @@ pub struct Node {
     pub rate: u64,
     /// The error of the wall clock, in milliseconds.
     pub wall_off: Arc<AtomicI64>,
+    /// The date at the start of the run, see [`WALL_MS`].
+    pub date_ms: i64,
+    /// See [`RaftSettings::leader_priority`].
+    pub leader_priority: u8,
+    /// What the conditions add to each flush, in milliseconds.
+    pub sync_ms: Millis,
     /// The longest duration of a flush, in milliseconds.
     pub sync_ms_max: Millis,
     /// The process is paused until this time.
@@ -119,6 +125,9 @@ impl Node {
             process: None,
             rate: 1_000_000,
             wall_off: Arc::default(),
+            date_ms: WALL_MS,
+            leader_priority: 0,
+            sync_ms: Arc::default(),
             sync_ms_max: Arc::new(AtomicU64::new(1)),
             paused_until_ms: 0,
             back_at_ms: Some(0),
@@ -196,15 +205,13 @@ impl Node {
         let opened = Wal::open(disk, Path::new(LOG_DIR), options, poison);
         let (wal, recovered) = opened.map_err(|error| words(&error))?;
         let rng = Rng::of(self.incarnation, "disk");
-        tokio::spawn(write_in_turns(
-            wal.clone(),
-            Arc::clone(&self.sync_ms_max),
-            rng,
-        ));
+        let syncs = [&self.sync_ms, &self.sync_ms_max].map(Arc::clone);
+        tokio::spawn(write_in_turns(wal.clone(), syncs, rng));
         let (now_ms, off) = (Arc::clone(&self.now_ms), Arc::clone(&self.wall_off));
+        let date_ms = self.date_ms;
         let wall = move || {
             let now = now_ms.load(Ordering::Relaxed) as i64;
-            (WALL_MS + now + off.load(Ordering::Relaxed)) as u64
+            (date_ms + now + off.load(Ordering::Relaxed)) as u64
         };
         let founder = |id: &NodeId| Founder {
             id: *id,
@@ -213,7 +220,10 @@ impl Node {
         };
         let options = Options {
             identity: Arc::new(Identity::new("sim", self.id, self.incarnation)),
-            raft_settings: setup.raft_settings,
+            raft_settings: RaftSettings {
+                leader_priority: self.leader_priority,
+                ..setup.raft_settings
+            },
             wal: wal.clone(),
             recovered,
             snapshots,
@@ -339,10 +349,14 @@ impl Process {
 
 /// Writes queued log entries. Before each write it waits for a random time, to simulate a slow
 /// flush.
-async fn write_in_turns(wal: Wal, sync_ms_max: Millis, mut rng: Rng) {
+async fn write_in_turns(wal: Wal, [sync_ms, sync_ms_max]: [Millis; 2], mut rng: Rng) {
     loop {
         let most = sync_ms_max.load(Ordering::Relaxed);
         sleep(Duration::from_millis(rng.between(1, most.max(1)))).await;
+        let more_ms = sync_ms.load(Ordering::Relaxed);
+        if more_ms > 0 && wal.begin_turn() {
+            sleep(Duration::from_millis(more_ms)).await;
+        }
         wal.turn();
     }
 }

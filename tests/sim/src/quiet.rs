@@ -53,8 +53,9 @@ pub(crate) fn run(world: &mut World, rng: &mut Rng) {
 fn be_quiet(world: &mut World, rng: &mut Rng) {
     heal(world);
     world.clients_act = false;
-    if world.until(RESPONSE_MS_MAX, |world| world.leader().is_some())
-        && set_deadlines(world, rng).is_some()
+    if world.until(RESPONSE_MS_MAX + world.allowance_ms, |world| {
+        world.leader().is_some()
+    }) && set_deadlines(world, rng).is_some()
     {
         world.count(QUIET);
         let end_ms = world.now_ms + rng.pick(&LASTS_MS);
@@ -146,7 +147,7 @@ fn command(world: &mut World, rng: &mut Rng, op: Op) -> Option<Outcome> {
     let leader = world.leader()?;
     let call = world.request(leader, request);
     let answered = |world: &mut World| world.history[call].answered_ms.is_some();
-    world.until(RESPONSE_MS_MAX, answered);
+    world.until(RESPONSE_MS_MAX + world.allowance_ms, answered);
     world.history[call]
         .reply()
         .map(|reply| reply.outcome.clone())

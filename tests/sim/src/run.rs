@@ -23,6 +23,11 @@ const LIVE_MS_MAX: u64 = 15_000;
 /// The longest allowed time until all replicas agree, after all faults have been healed.
 const AGREE_MS_MAX: u64 = 40_000;
 
+/// From the year 2020 to 2100.
+const DATES_MS: [u64; 2] = [1_577_836_800_000, 4_102_444_800_000];
+/// The probability, in each millisecond with faults, that the conditions change.
+const CHANGES_PER_MILLION: u64 = 200;
+
 /// The additional time of runs in which a leader can be isolated.
 const ISOLATION_MS: u64 = 6_000;
 
@@ -59,10 +64,8 @@ pub fn run(seed: u64) -> Verdict {
     run_with(seed, Nemesis::new(seed))
 }
 
-/// Runs a seed with these faults.
-#[must_use]
-pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
-    let mut rng = Rng::of(seed, "run");
+/// Draws the size of the cluster, its settings and its clients.
+fn new_world(seed: u64, rng: &mut Rng) -> World {
     let founders = if rng.happens_per_million(250_000) {
         5
     } else {
@@ -92,6 +95,28 @@ pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
             .violations
             .push(format!("the trace file is writable: {error}"));
     }
+    world
+}
+
+/// Draws the date, the priorities of the nodes and the first conditions. Returns the source of
+/// later conditions. Half of the runs stay fast, because they reach more states.
+fn draw_world(world: &mut World) -> Option<Rng> {
+    let mut rng = Rng::of(world.seed, "conditions");
+    let (date_ms, has_priorities) = (rng.between(DATES_MS[0], DATES_MS[1]), rng.coin());
+    for node in &mut world.nodes {
+        node.date_ms = date_ms.cast_signed();
+        node.leader_priority = u8::from(has_priorities && rng.coin());
+    }
+    let mut rng = rng.coin().then_some(rng)?;
+    world.draw_conditions(&mut rng);
+    Some(rng)
+}
+
+/// Runs a seed with these faults.
+#[must_use]
+pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
+    let mut rng = Rng::of(seed, "run");
+    let mut world = new_world(seed, &mut rng);
     let mut verdict = Verdict {
         seed,
         violations: Vec::new(),
@@ -103,7 +128,10 @@ pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
         agree_ms: None,
         lasted_ms: 0,
     };
-    if !world.until(BEGIN_MS_MAX, |world| world.leader().is_some()) {
+    let mut changes = draw_world(&mut world);
+    if !world.until(BEGIN_MS_MAX + world.allowance_ms, |world| {
+        world.leader().is_some()
+    }) {
         world
             .violations
             .push("a new cluster elects a leader: no leader".into());
@@ -116,6 +144,11 @@ pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
         faults_end_ms += ISOLATION_MS;
     }
     while world.now_ms < faults_end_ms && world.violations.is_empty() {
+        if let Some(rng) = &mut changes
+            && rng.happens_per_million(CHANGES_PER_MILLION)
+        {
+            world.draw_conditions(rng);
+        }
         nemesis.act(&mut world);
         world.tick();
     }
@@ -173,7 +206,8 @@ fn majority_serves(world: &mut World, rng: &mut Rng) -> Option<u64> {
         }
     }
     let began_ms = world.now_ms;
-    let served = world.until(LIVE_MS_MAX, |world| {
+    let within_ms = LIVE_MS_MAX + 2 * world.allowance_ms;
+    let served = world.until(within_ms, |world| {
         let mut newest = world.history.iter().rev().take(400);
         newest.any(|call| {
             call.sent_ms >= began_ms && call.reply().is_some() && call.answered_ms.is_some()
@@ -182,7 +216,7 @@ fn majority_serves(world: &mut World, rng: &mut Rng) -> Option<u64> {
     if !served {
         let down: Vec<NodeId> = dead.iter().map(|at| world.nodes[*at].id).collect();
         world.violations.push(format!(
-            "a healthy majority serves: no reply in {LIVE_MS_MAX} ms while nodes {down:?} are down"
+            "a healthy majority serves: no reply in {within_ms} ms while nodes {down:?} are down"
         ));
         return None;
     }
@@ -213,7 +247,8 @@ fn all_agree(world: &mut World) -> Option<u64> {
     // Clients continue for a while, so that there are new entries to replicate.
     world.run_for(1_000);
     world.clients_act = false;
-    let agreed = world.until(AGREE_MS_MAX, |world| {
+    let within_ms = AGREE_MS_MAX + 4 * world.allowance_ms;
+    let agreed = world.until(within_ms, |world| {
         if world.now_ms.is_multiple_of(250) {
             add_again(world);
         }
@@ -246,7 +281,7 @@ fn all_agree(world: &mut World) -> Option<u64> {
         });
         let states: Vec<String> = states.collect();
         world.violations.push(format!(
-            "healed replicas agree: not yet after {AGREE_MS_MAX} ms: {}",
+            "healed replicas agree: not yet after {within_ms} ms: {}",
             states.join("; ")
         ));
         return None;

@@ -8,14 +8,16 @@
 use std::collections::BTreeMap;
 
 use crate::kinds::{KINDS, Kind, name};
-use crate::{holder, hostile, late, quiet};
+use crate::{conditions, holder, hostile, late, quiet};
 
 /// Situations other than faults.
-const EFFECTS: [&str; 9] = [
+const EFFECTS: [&str; 11] = [
     "power cut",
     "stopped by its disk",
     "damage refused",
     "damaged node replaced",
+    conditions::FAR,
+    conditions::SLOW,
     quiet::QUIET,
     quiet::LASTING_PARTITION,
     late::QUIET_CHANGE,

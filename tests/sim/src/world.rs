@@ -85,6 +85,8 @@ pub struct World {
     pub damaged_node: Option<NodeId>,
     /// How often each kind of fault was tried, and how often some effects of faults happened.
     pub counts: std::collections::BTreeMap<&'static str, u64>,
+    /// How much longer things may take, under the worst conditions so far.
+    pub allowance_ms: u64,
     late: Late,
     setup: Setup,
     clock: Millis,
@@ -126,6 +128,7 @@ impl World {
             clients_act: true,
             damaged_node: None,
             counts: std::collections::BTreeMap::new(),
+            allowance_ms: 0,
             late: Late::default(),
             setup: Setup {
                 founders: (1..=founders).collect(),

@@ -33,10 +33,10 @@ fn kill_leader_after(ms: u64, change: Change) -> bool {
     let mut world = World::new(ms, founders, spare, RaftSettings::default());
     assert!(world.until(10_000, |world| world.leader().is_some()));
     if matches!(change, Change::Join) {
-        // Start node 4, which has index 3, and run the simulation for 200 ms.
+        // Node 4 has index 3.
         world.start(3);
-        world.run_for(200);
     }
+    world.run_for(200);
     let old = world.leader().unwrap();
     // The id of a follower. `old` is an index: node 3 has index 2.
     let leaving = if old == 2 { 2 } else { 3 };

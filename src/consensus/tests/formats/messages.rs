@@ -1,5 +1,7 @@
 //! Samples of the messages between nodes.
 
+use std::time::Duration;
+
 use lockring_core::{
     ClusterTime, Fence, Holder, Limit, Mode, Owner, Reason, Refusal, RingRefusal, SessionEndCause,
 };
@@ -18,6 +20,7 @@ use crate::consensus::raft::{LogEntry, Types, Vote};
 use crate::consensus::snapshot_stream::SnapshotDescription;
 use crate::consensus::wire::{self, Change, ReadPoint};
 use crate::consensus::{Founder, MembershipError, NewCluster, NodeReport};
+use crate::latency::Spread;
 use crate::network::{Identity, Position, Purpose, Rejection, Target, Welcome, hello};
 
 /// Samples of the messages of openraft, which another version of it could change.
@@ -129,6 +132,8 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
     let report = NodeReport {
         version: "0.1.0".to_owned(),
         last_log_index: Some(7),
+        sync: spread(),
+        leader_priority: 2,
     };
     let other_changes = [Change::Remove { id: 3 }, Change::Transfer { to: None }];
     vec![
@@ -142,9 +147,35 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         sample("new cluster", &new_cluster),
         sample("read point", &point),
         sample("report", &report),
+        sample("ping", &ping()),
+        sample("pre-vote", &pre_vote()),
         sample("proposal failures", &[Failure::NoEffect, Failure::Unknown]),
         sample("snapshot offer", &snapshot),
     ]
+}
+
+fn spread() -> Spread {
+    let [min, median, max] = [1, 2, 3_000].map(Duration::from_millis);
+    Spread { min, median, max }
+}
+
+fn ping() -> wire::Ping {
+    wire::Ping {
+        term: 3,
+        leads: true,
+        applied_end: 9,
+        is_current: false,
+        priority: 2,
+        sync: spread(),
+    }
+}
+
+fn pre_vote() -> wire::PreVote {
+    wire::PreVote {
+        term: 4,
+        last_log_id: Some(log_id()),
+        priority: 2,
+    }
 }
 
 /// All refusals of operations, with all limits and causes.
@@ -242,7 +273,7 @@ const CALLS: [u8; 14] = [
     wire::REPORT,
     wire::CHECKSUM,
     wire::MEMBERSHIP,
-    wire::HAS_ENDED,
+    wire::PING,
     wire::INIT,
     wire::IS_NEW,
     wire::OTHER,

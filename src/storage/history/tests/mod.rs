@@ -357,16 +357,26 @@ fn unreadable_databases_are_set_aside_and_the_newest_are_kept() {
     }
 }
 
+fn until_up(history: &History, repair: impl Fn()) {
+    while !history.is_up() {
+        repair();
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 #[test]
 fn corrupt_database_is_set_aside_despite_a_later_failure() {
     let dir = tempfile::tempdir().unwrap();
     let history = open(&dir, test_options());
     history.gaps().expect("the database has been opened");
+    let blocked = block(&history);
     let corrupt = store::StoreError::Format("a test");
     let first = history.shared.fail(&corrupt);
     assert_eq!(history.shared.fail_unresponsive(), first);
+    drop(blocked);
+    until_up(&history, || ());
     history.close();
-    assert_eq!(names(&dir), ["history.damaged-1"]);
+    assert_eq!(names(&dir), ["history", "history.damaged-1"]);
 }
 
 #[test]
@@ -399,24 +409,31 @@ fn history_without_a_directory_returns_errors() {
 }
 
 #[test]
-fn failed_disk_is_reported_without_blocking() {
+fn history_starts_again_after_a_failure_of_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let history = open(&dir, test_options());
     record(&history, 0, 100);
-    write_row(&history);
+    history.sync().unwrap();
     // sled stores large values as files in this directory. After it has failed to create one, each
     // flush would block forever, also the one in sled's destructor.
     let large = dir.path().join("history/blobs");
     std::fs::remove_dir_all(&large).unwrap();
     std::fs::write(&large, "").unwrap();
     // A row of many names that cannot be compressed is such a value.
-    let names =
+    let locks =
         (0..9_000_u64).map(|nth| format!("{:016x}", nth.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
-    let many: Vec<_> = names.map(|name| ended(101, &name)).collect();
+    let many: Vec<_> = locks.map(|name| ended(101, &name)).collect();
     history.record(100, 101, Arc::new(many));
     let error = history.since(0, 1).unwrap_err();
     assert!(error.to_string().contains("stopped: IO error"), "{error}");
     assert_eq!(history.sync().unwrap_err(), error);
+    assert!(!history.is_up());
+    // The database may just be being replaced by its copy.
+    until_up(&history, || drop(std::fs::remove_file(&large)));
     record(&history, 101, 102);
+    let page = history.since(99, 10).unwrap();
+    assert_eq!(revisions(&page), [100, 102]);
+    assert_eq!(page.missing, [gap(100, 101)]);
     history.close();
+    assert_eq!(names(&dir), ["history"]);
 }

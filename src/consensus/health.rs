@@ -1,0 +1,176 @@
+//! What this node knows about the members: who is alive, who leads, and how slow their links and
+//! disks are. `ping` collects it.
+//!
+//! **Time is counted in ticks**, at each of which this node pings the others. A process that was
+//! paused has missed no more than one tick, so it does not blame the others for its own pause.
+//!
+//! **Time limits adapt.** A *step* is a round trip and a sync on a majority. Each limit on an
+//! operation between nodes is a constant plus the [`Health::slack`] of a few steps. On a fast
+//! network, that adds some milliseconds. TTLs and the deadlines of leases never adapt.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use lockring_core::NodeId;
+use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::Histogram;
+use tokio::sync::watch;
+
+use super::raft::{Membership, check_majority};
+use super::wire::Ping;
+use crate::latency::{Latencies, Spread};
+
+/// A node that was silent for so many ticks counts as failed.
+pub(super) const SILENT_TICKS: u64 = 6;
+
+/// The longest operation is a change of the leader. It has two round trips and three syncs in a
+/// row, and each sync may have to wait for another one.
+const SLACK_STEPS: u32 = 8;
+/// A disk that hangs must not make callers wait for ever.
+const SLACK_MAX: Duration = Duration::from_secs(16);
+
+#[derive(Debug)]
+pub(super) struct Health {
+    id: NodeId,
+    state: Mutex<State>,
+    /// The number of ticks so far.
+    ticks: watch::Sender<u64>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    members: BTreeMap<NodeId, Answers>,
+    leader: Option<HeardLeader>,
+    own_sync: Spread,
+    slack: Duration,
+    flight: Duration,
+}
+
+/// How a member has answered pings.
+#[derive(Debug, Default)]
+struct Answers {
+    /// The last answer, and its tick.
+    last: (Ping, u64),
+    round_trips: Latencies,
+}
+
+/// The last sign of a leader that has a majority.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HeardLeader {
+    pub(super) id: NodeId,
+    pub(super) term: u64,
+    pub(super) tick: u64,
+}
+
+impl Health {
+    pub(super) fn new(id: NodeId) -> Self {
+        Self {
+            id,
+            state: Mutex::default(),
+            ticks: watch::Sender::new(0),
+        }
+    }
+
+    pub(super) fn tick(&self) -> u64 {
+        *self.ticks.borrow()
+    }
+
+    pub(super) fn ticks(&self) -> watch::Receiver<u64> {
+        self.ticks.subscribe()
+    }
+
+    /// Begins the next tick, and estimates the times again.
+    pub(super) fn advance(&self, membership: &Membership, own_sync: Spread) {
+        let (tick, membership) = (self.tick() + 1, membership.membership());
+        let mut state = self.state.lock();
+        let members = &mut state.members;
+        members.retain(|id, _| membership.get_node(id).is_some());
+        let others = membership.voter_ids().filter_map(|id| {
+            let answers = members.get(&id).filter(|it| it.is_alive(tick))?;
+            Some((answers.round_trips.spread()?, answers.last.0.sync))
+        });
+        let voters: Vec<_> = others.chain([(Spread::default(), own_sync)]).collect();
+        // The time after which a majority is done, or all that are alive if they are fewer.
+        let of_majority = |time: fn(&(Spread, Spread)) -> Duration| {
+            let mut times: Vec<_> = voters.iter().map(time).collect();
+            times.sort_unstable();
+            times[(membership.voter_ids().count() / 2).min(times.len() - 1)]
+        };
+        // The leader may be the farthest node.
+        let farthest = voters.iter().map(|(trip, _)| trip.median).max();
+        let step = farthest.unwrap_or_default() + of_majority(|(_, sync)| sync.max);
+        state.slack = step.saturating_mul(SLACK_STEPS).min(SLACK_MAX);
+        state.flight = of_majority(|(trip, sync)| trip.min + sync.min * 2);
+        state.own_sync = own_sync;
+        drop(state);
+        self.ticks.send_replace(tick);
+    }
+
+    /// Notes what a node has said about itself, in a ping or in the answer to one.
+    pub(super) fn heard(&self, id: NodeId, ping: &Ping, own_term: u64) {
+        if ping.leads && ping.term >= own_term {
+            let (term, tick) = (ping.term, self.tick());
+            self.state.lock().leader = Some(HeardLeader { id, term, tick });
+        }
+    }
+
+    /// Notes the answer to a ping.
+    pub(super) fn answered(&self, id: NodeId, answer: Ping, sent: Instant, now: Instant) {
+        let (tick, mut state) = (self.tick(), self.state.lock());
+        let answers = state.members.entry(id).or_default();
+        answers.last = (answer, tick);
+        answers.round_trips.add(sent, now);
+    }
+
+    /// The last answer of another member, if it is alive.
+    pub(super) fn of(&self, id: NodeId) -> Option<Ping> {
+        let (tick, state) = (self.tick(), self.state.lock());
+        let answers = state.members.get(&id).filter(|it| it.is_alive(tick))?;
+        Some(answers.last.0)
+    }
+
+    /// Whether this is the own node, or a member that has answered lately.
+    pub(super) fn is_alive(&self, id: NodeId) -> bool {
+        id == self.id || self.of(id).is_some()
+    }
+
+    pub(super) fn has_majority(&self, membership: &Membership) -> bool {
+        check_majority(membership, None, |id| self.is_alive(id)).is_ok()
+    }
+
+    pub(super) fn leader(&self) -> Option<HeardLeader> {
+        self.state.lock().leader
+    }
+
+    /// The syncs of this node, as of the last tick.
+    pub(super) fn own_sync(&self) -> Spread {
+        self.state.lock().own_sync
+    }
+
+    /// What slow links and disks add to each time limit.
+    pub(super) fn slack(&self) -> Duration {
+        self.state.lock().slack
+    }
+
+    /// How long an entry of this node can be in flight without any work of a processor: a round
+    /// trip, the sync that is in progress when it arrives, and its own.
+    pub(super) fn flight(&self) -> Duration {
+        self.state.lock().flight
+    }
+
+    pub(super) fn round_trip(&self, id: NodeId) -> Option<Spread> {
+        self.state.lock().members.get(&id)?.round_trips.spread()
+    }
+
+    pub(super) fn round_trip_histograms(&self) -> Vec<(NodeId, Histogram)> {
+        let state = self.state.lock();
+        let histogram = |(id, it): (&NodeId, &Answers)| (*id, it.round_trips.histogram.clone());
+        state.members.iter().map(histogram).collect()
+    }
+}
+
+impl Answers {
+    const fn is_alive(&self, tick: u64) -> bool {
+        tick < self.last.1 + SILENT_TICKS
+    }
+}

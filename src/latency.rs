@@ -1,0 +1,89 @@
+//! Records how long something takes, such as a sync of the disk or a round trip to another node.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::histogram::Histogram;
+use serde::{Deserialize, Serialize};
+
+/// The bounds of the buckets of histograms: from 100 µs, a fast commit, to 30 s, a request that
+/// waits for a lock.
+pub(crate) const BUCKET_SECONDS: [f64; 16] = [
+    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
+    15.0, 30.0,
+];
+
+/// A sample is recent if it is one of so many newest ones, and at most this much older than the
+/// newest. So the last sample of an idle disk stays.
+const RECENT_MAX: usize = 64;
+const RECENT_FOR: Duration = Duration::from_secs(2);
+
+/// The shortest, the median and the longest of the recent samples.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are explained above")]
+pub struct Spread {
+    pub min: Duration,
+    pub median: Duration,
+    pub max: Duration,
+}
+
+/// A histogram of all samples, and the recent ones.
+#[derive(Debug)]
+pub(crate) struct Latencies {
+    pub(crate) histogram: Histogram,
+    recent: VecDeque<(Instant, Duration)>,
+}
+
+impl Default for Latencies {
+    fn default() -> Self {
+        Self {
+            histogram: Histogram::new(BUCKET_SECONDS),
+            recent: VecDeque::new(),
+        }
+    }
+}
+
+impl Latencies {
+    pub(crate) fn add(&mut self, began: Instant, ended: Instant) {
+        let length = ended.saturating_duration_since(began);
+        self.histogram.observe(length.as_secs_f64());
+        while let Some((oldest, _)) = self.recent.front()
+            && (self.recent.len() >= RECENT_MAX || *oldest + RECENT_FOR < ended)
+        {
+            self.recent.pop_front();
+        }
+        self.recent.push_back((ended, length));
+    }
+
+    /// `None` without samples.
+    pub(crate) fn spread(&self) -> Option<Spread> {
+        let mut sorted: Vec<_> = self.recent.iter().map(|(_, length)| *length).collect();
+        sorted.sort_unstable();
+        Some(Spread {
+            min: *sorted.first()?,
+            median: sorted[sorted.len() / 2],
+            max: *sorted.last()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_samples_are_forgotten_when_new_ones_arrive() {
+        let (start, ms) = (crate::clock::instant(), Duration::from_millis);
+        let mut latencies = Latencies::default();
+        assert_eq!(latencies.spread(), None);
+        let mut add = |began, ended| {
+            latencies.add(start + ms(began), start + ms(ended));
+            let Spread { min, median, max } = latencies.spread().unwrap();
+            [min, median, max].map(|length| length.as_millis())
+        };
+        assert_eq!(add(0, 500), [500; 3]);
+        add(500, 501);
+        assert_eq!(add(600, 603), [1, 3, 500]);
+        assert_eq!(add(9_000, 9_002), [2; 3]);
+    }
+}

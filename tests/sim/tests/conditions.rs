@@ -1,0 +1,183 @@
+//! A cluster with the default settings works on any disk and at any distance, and is nearly as fast
+//! as these allow. All times are virtual.
+
+use lockring::consensus::RaftSettings;
+use lockring_core::{Close, Op, RequestId, SessionId};
+use lockring_sim::conditions::Conditions;
+use lockring_sim::faults::links_where;
+use lockring_sim::history::Request;
+use lockring_sim::node::Process;
+use lockring_sim::world::World;
+
+const fn conditions(round_trip_ms: u64, sync_ms: u64) -> Conditions {
+    Conditions {
+        round_trip_ms,
+        sync_ms,
+    }
+}
+
+/// A cluster with a leader.
+fn cluster(seed: u64, nodes: u64, conditions: Conditions) -> World {
+    let mut world = World::new(seed, nodes, 0, RaftSettings::default());
+    world.set_conditions(conditions);
+    let within_ms = 10_000 + world.allowance_ms;
+    assert!(world.until(within_ms, |world| world.leader().is_some()));
+    world
+}
+
+fn process(world: &World, at: usize) -> &Process {
+    world.nodes[at].process.as_ref().expect("the node is up")
+}
+
+fn term(world: &World) -> u64 {
+    process(world, world.leader().unwrap())
+        .replica
+        .role()
+        .borrow()
+        .term
+}
+
+fn send(world: &mut World, at: usize) -> usize {
+    let id = RequestId::from_bits(world.history.len() as u128 + 1);
+    let (session, died) = (SessionId::from_bits(1), false);
+    world.request(at, Request::Command(id, Op::Close(Close { session, died })))
+}
+
+/// Sends commands to a node until one is committed, and returns how long that took.
+fn commit_ms(world: &mut World, at: usize) -> u64 {
+    let (began_ms, mut call) = (world.now_ms, send(world, at));
+    let is_committed = world.until(30_000, |world| {
+        let is_committed = world.history[call].reply().is_some();
+        if !is_committed && world.history[call].answered_ms.is_some() {
+            call = send(world, at);
+        }
+        is_committed
+    });
+    assert!(is_committed);
+    world.now_ms - began_ms
+}
+
+/// Ways in which a leader is lost.
+const LOSSES: [fn(&mut World, usize); 4] = [
+    |world, leader| world.kill(leader, 100),
+    |world, leader| world.kill(leader, 1_000_000),
+    |world, leader| {
+        let (alone, all) = (world.nodes[leader].id, [1, 2, 3, 4, 5]);
+        let links = links_where(&all, |one, other| one == alone || other == alone);
+        world.net.cut_only(links);
+    },
+    |world, leader| {
+        let (process, before) = (process(world, leader), term(world));
+        let replica = process.replica.clone();
+        (process.runtime).spawn(async move { replica.transfer(None).await.unwrap() });
+        let is_later = |world: &mut World| world.leader().is_some() && term(world) > before;
+        assert!(world.until(1_000 + world.allowance_ms, is_later));
+    },
+];
+
+/// Regression test: with syncs or round trips of 160 ms, every election was replaced by the next.
+#[test]
+fn leader_is_replaced_under_all_conditions() {
+    let all = [(0, 0), (0, 160), (0, 500), (160, 0), (300, 0), (300, 500)];
+    for (round_trip_ms, sync_ms) in all {
+        for (seed, lose) in (0..).zip(LOSSES) {
+            let what = format!("round trip {round_trip_ms} ms, sync {sync_ms} ms, loss {seed}");
+            let mut world = cluster(seed, 3 + seed % 2 * 2, conditions(round_trip_ms, 0));
+            world.run_coarsely_for(3_000);
+            // The disks become slow without a warning: nothing is written before the loss.
+            world.set_conditions(conditions(round_trip_ms, sync_ms));
+            let (leader, before) = (world.leader().unwrap(), term(&world));
+            lose(&mut world, leader);
+            let took_ms = commit_ms(&mut world, (leader + 1) % 3);
+            assert!(took_ms <= 700 + world.allowance_ms, "{what}: {took_ms} ms");
+            world.net.cut_only([]);
+            world.run_coarsely_for(6_000);
+            assert_eq!(term(&world), before + 1, "{what}");
+            for process in world.nodes.iter().filter_map(|node| node.process.as_ref()) {
+                assert!(process.replica.role().borrow().in_touch, "{what}");
+            }
+            assert_eq!(world.violations, [""; 0], "{what}");
+        }
+    }
+}
+
+#[test]
+fn leader_whose_process_has_ended_is_replaced_at_once() {
+    for seed in 0..8 {
+        let mut world = cluster(seed, 3 + seed % 2 * 2, Conditions::default());
+        world.run_for(1_000 + seed * 13);
+        let leader = world.leader().unwrap();
+        world.kill(leader, 1_000_000);
+        let took_ms = commit_ms(&mut world, (leader + 1) % 3);
+        assert!(took_ms <= 100, "seed {seed}: {took_ms} ms");
+    }
+}
+
+#[test]
+fn pause_of_all_nodes_causes_no_election() {
+    let mut world = cluster(1, 3, Conditions::default());
+    world.run_for(1_000);
+    let before = term(&world);
+    for (later_ms, node) in (0..).step_by(50).zip(&mut world.nodes) {
+        node.paused_until_ms = world.now_ms + 5_000 + later_ms;
+    }
+    world.run_coarsely_for(8_000);
+    assert_eq!(term(&world), before);
+}
+
+/// Regression test: only two entries were in flight, and further commands waited for them.
+#[test]
+fn command_does_not_wait_for_earlier_ones() {
+    // With one sync at a time, a command waits for half of another on average.
+    for (round_trip_ms, sync_ms, percent_max) in [(80, 0, 105), (0, 50, 160)] {
+        let mut world = cluster(1, 3, conditions(round_trip_ms, sync_ms));
+        world.run_coarsely_for(3_000);
+        let leader = world.leader().unwrap();
+        let alone_ms = commit_ms(&mut world, leader);
+        let send_next = |_| {
+            world.run_for(10);
+            send(&mut world, leader)
+        };
+        let calls: Vec<_> = (0..200).map(send_next).collect();
+        world.run_for(500);
+        let calls = calls.iter().map(|call| &world.history[*call]);
+        let mut took_ms: Vec<_> = calls
+            .map(|it| it.answered_ms.unwrap() - it.sent_ms)
+            .collect();
+        took_ms.sort_unstable();
+        let median_ms = took_ms[100];
+        assert!(
+            median_ms * 100 <= alone_ms * percent_max,
+            "{median_ms} ms, alone {alone_ms} ms"
+        );
+    }
+}
+
+#[test]
+fn leadership_returns_to_the_preferred_node_but_later_each_time() {
+    let mut world = World::new(1, 3, 0, RaftSettings::default());
+    world.nodes[2].leader_priority = 1;
+    let mut waits_s = Vec::new();
+    for _ in 0..3 {
+        let began_ms = world.now_ms;
+        while world.leader() != Some(2) {
+            assert!(world.now_ms < began_ms + 100_000);
+            world.run_coarsely_for(100);
+        }
+        waits_s.push((world.now_ms - began_ms) / 10_000 * 10);
+        let before = term(&world);
+        world.run_coarsely_for(12_000);
+        assert_eq!(term(&world), before);
+        world.kill(2, 1_000);
+    }
+    assert_eq!(waits_s, [10, 20, 40]);
+}
+
+#[test]
+fn preferred_node_with_a_slow_disk_does_not_lead() {
+    let mut world = World::new(1, 3, 0, RaftSettings::default());
+    world.nodes[2].leader_priority = 1;
+    (world.nodes[2].sync_ms).store(400, std::sync::atomic::Ordering::Relaxed);
+    world.run_coarsely_for(25_000);
+    assert_eq!(world.leader(), Some(0));
+}
