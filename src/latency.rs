@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn old_samples_are_forgotten_when_new_ones_arrive() {
-        let (start, ms) = (crate::clock::instant(), Duration::from_millis);
+        let (start, ms) = (Instant::now(), Duration::from_millis);
         let mut latencies = Latencies::default();
         assert_eq!(latencies.spread(), None);
         let mut add = |began, ended| {

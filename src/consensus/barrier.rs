@@ -10,16 +10,19 @@
 //! the read began, and has stored no vote for a later term. So a read waits for no disk, either.
 //!
 //! One round serves all reads that were waiting when it began, and reads that arrive during a round
-//! share the next one. A follower sends one request to the leader for all its readers.
+//! share the next one. On long links, rounds overlap. A follower sends one request to the leader
+//! for all its readers.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use lockring_core::ClusterTime;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::sync::oneshot;
-use tokio::time::timeout_at;
+use tokio::time::{sleep_until, timeout_at};
 
 use super::replica::{Parts, Replica};
 use super::role::{PAUSE_MIN, wait_for_new_leader};
@@ -30,6 +33,8 @@ use crate::planted::{self, Plant};
 
 /// The time limit of a round. After a failed round, the next may find another leader.
 const ROUND_WITHIN: Duration = Duration::from_millis(500);
+/// If a round takes longer than this, the next one does not wait for it.
+const ROUND_GAP: Duration = Duration::from_millis(5);
 
 impl Replica {
     /// Waits until this replica has applied everything that was committed when the call was made,
@@ -74,18 +79,35 @@ impl Parts {
 
     /// Runs the rounds for [`Self::read_point`].
     pub(super) async fn confirm_reads(self: Arc<Self>) {
+        let (mut rounds, mut began_at) = (FuturesUnordered::new(), clock::now());
         loop {
-            self.reads_waiting.notified().await;
-            let reads = std::mem::take(&mut *self.reads.lock());
-            if reads.is_empty() {
-                continue;
+            let can_begin = rounds.is_empty() || clock::now() >= began_at + ROUND_GAP;
+            tokio::select! {
+                biased;
+                Some(()) = rounds.next() => {}
+                () = self.reads_waiting.notified(), if can_begin => {
+                    began_at = clock::now();
+                    rounds.push(self.confirm(std::mem::take(&mut *self.reads.lock())));
+                }
+                () = sleep_until(began_at + ROUND_GAP), if !can_begin => {}
             }
-            let point = timeout_at(self.deadline(ROUND_WITHIN), self.round());
-            let point = point.await.ok().flatten();
-            for read in reads {
-                // The reader may have timed out.
-                let _ = read.send(point);
-            }
+        }
+    }
+
+    async fn confirm(&self, reads: Vec<oneshot::Sender<Option<ReadPoint>>>) {
+        if reads.is_empty() {
+            return;
+        }
+        let mut role = self.role.clone();
+        let leader = role.borrow().leader;
+        let point = tokio::select! {
+            biased;
+            point = timeout_at(self.deadline(ROUND_WITHIN), self.round()) => point.ok().flatten(),
+            _ = role.wait_for(|role| role.leader != leader) => None,
+        };
+        for read in reads {
+            // The reader may have timed out.
+            let _ = read.send(point);
         }
     }
 

@@ -21,7 +21,7 @@ use crate::planted::{self, Plant};
 /// The time between two barriers.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How long this node counts as current after a barrier that has succeeded, at least. An election
-/// must not take longer.
+/// usually takes less.
 const CURRENT_FOR_MIN: Duration = Duration::from_secs(1);
 /// How long the barriers may fail, at least. A shorter limit would make clients change their node
 /// at each election.
@@ -45,18 +45,26 @@ impl Parts {
             // afterwards, the node gets a chance to catch up.
             let fails_at =
                 *failing_until.get_or_insert_with(|| (next_at + limit).max(asked_at + INTERVAL));
-            let slack = self.links.health.slack();
-            let in_time = timeout_at(fails_at.max(asked_at + INTERVAL) + slack, self.catch_up());
+            // A node that is out of touch has no clients to tell, so it can wait for a slow answer.
+            let ends_at = match roles.borrow().in_touch {
+                true => fails_at.max(asked_at + INTERVAL),
+                false => self.deadline(limit),
+            };
+            let in_time = timeout_at(ends_at, self.catch_up());
             let is_reached = in_time.await.unwrap_or(false);
             if is_reached {
-                *self.current_until.lock() = Some(asked_at + current_for + slack);
+                // The next barrier takes two round trips.
+                let leader = roles.borrow().leader;
+                let trip = leader.and_then(|leader| self.links.health.round_trip(leader));
+                let next_takes = trip.unwrap_or_default().median * 2;
+                *self.current_until.lock() = Some(asked_at + current_for + next_takes);
             }
             if is_reached || !is_in_cluster {
                 failing_until = None;
             }
             is_in_cluster |= roles.borrow().leader.is_some();
             if let Some(role) = role.upgrade()
-                && (is_reached || (is_in_cluster && clock::now() >= fails_at + slack))
+                && (is_reached || (is_in_cluster && clock::now() >= fails_at))
             {
                 let in_touch = is_reached || planted::is(Plant::KeepsClients);
                 role.send_if_modified(|role| {

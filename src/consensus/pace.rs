@@ -50,8 +50,11 @@ impl CommitInterest {
 
     /// The node has forwarded a command, and its client may wait for later commits.
     pub(super) fn need_all(&self) {
-        *self.until.lock() = Some(clock::instant() + NEEDED_FOR);
-        self.changed.notify_one();
+        let now = clock::instant();
+        let before = self.until.lock().replace(now + NEEDED_FOR);
+        if before.is_none_or(|until| until <= now) {
+            self.changed.notify_one();
+        }
     }
 
     /// Whether the node needs the next commit without delay. This ends the effect of

@@ -67,6 +67,77 @@ impl Parts {
 }
 
 impl Parts {
+    /// Commits a command that a follower has forwarded.
+    async fn commit_for(&self, from: ConnectedPeer, body: &[u8]) -> Result<Bytes, String> {
+        // The node waits until it has applied the command, so report commits to it at once.
+        self.links.commit_interest(from.id).need_all();
+        // The call is also dropped at the caller's deadline, which may be earlier.
+        let deadline = self.deadline(COMMIT_WITHIN);
+        let (context, token_id, command): (Option<&str>, _, Command) = wire::decode(body)?;
+        let span = tracing::trace_span!(target: "trace", "commit", from = from.id);
+        trace::continue_from(&span, context);
+        let claim = Claim::of(token_id, &command, &self.applied.machine);
+        let committed = self.batcher.commit(claim, command, deadline);
+        Ok(wire::encode(&committed.instrument(span).await))
+    }
+
+    async fn other_call(
+        &self,
+        from: ConnectedPeer,
+        kind: u8,
+        body: Bytes,
+    ) -> Result<Bytes, String> {
+        match kind {
+            wire::PING => {
+                let health = &self.links.health;
+                health.heard(from.id, &wire::decode(&body)?, self.stored_term());
+                Ok(wire::encode(&self.own_ping()))
+            }
+            wire::PRE_VOTE => {
+                let agrees = self.answer_pre_vote(from.id, wire::decode(&body)?);
+                Ok(wire::encode(&agrees.await))
+            }
+            wire::VOTE => self.vote(from.id, wire::decode(&body)?).await,
+            wire::HEARTBEAT => {
+                let request: AppendEntriesRequest<Types> = wire::decode(&body)?;
+                self.role.borrow().check_term(&request.vote)?;
+                Ok(reply(self.raft.append_entries(request).await))
+            }
+            wire::TRANSFER => {
+                let request: TransferLeaderRequest<Types> = wire::decode(&body)?;
+                self.role.borrow().check_term(request.from_leader())?;
+                let term = request.from_leader().leader_id.term + 1;
+                self.expect_election(*request.to_node_id(), term);
+                Ok(reply(self.raft.handle_transfer_leader(request).await))
+            }
+            wire::READ_POINT => {
+                let leads = self.role.borrow().leads;
+                let point = match leads {
+                    true => self.read_point().await,
+                    false => None,
+                };
+                self.links.commit_interest(from.id).need_next();
+                Ok(wire::encode(&point))
+            }
+            wire::CHANGE => Ok(wire::encode(
+                &self.change_as_leader(wire::decode(&body)?).await,
+            )),
+            wire::INIT => {
+                let new = wire::decode(&body)?;
+                Ok(wire::encode(&self.init_for(from, &new).await))
+            }
+            wire::IS_NEW => {
+                let checked = self.check_new(from.id, wire::decode(&body)?);
+                Ok(wire::encode(&checked.await))
+            }
+            wire::REPORT => Ok(wire::encode(&self.report())),
+            wire::MEMBERSHIP => Ok(wire::encode(&self.links.membership())),
+            wire::CHECKSUM => Ok(wire::encode(&self.checksum_at(wire::decode(&body)?))),
+            wire::OTHER => self.answer(&body),
+            unknown => Err(format!("unknown kind of call: {unknown}")),
+        }
+    }
+
     async fn vote(&self, from: NodeId, mut request: VoteRequest<Types>) -> Result<Bytes, String> {
         self.role.borrow().check_term(&request.vote)?;
         let term = request.vote.leader_id.term;
@@ -164,65 +235,9 @@ impl PeerHandler for Parts {
 
     async fn call(&self, from: ConnectedPeer, kind: u8, body: Bytes) -> Result<Bytes, String> {
         match kind {
-            wire::PING => {
-                let health = &self.links.health;
-                health.heard(from.id, &wire::decode(&body)?, self.stored_term());
-                Ok(wire::encode(&self.own_ping()))
-            }
-            wire::PRE_VOTE => {
-                let agrees = self.answer_pre_vote(from.id, wire::decode(&body)?);
-                Ok(wire::encode(&agrees.await))
-            }
-            wire::VOTE => self.vote(from.id, wire::decode(&body)?).await,
-            wire::HEARTBEAT => {
-                let request: AppendEntriesRequest<Types> = wire::decode(&body)?;
-                self.role.borrow().check_term(&request.vote)?;
-                Ok(reply(self.raft.append_entries(request).await))
-            }
-            wire::TRANSFER => {
-                let request: TransferLeaderRequest<Types> = wire::decode(&body)?;
-                self.role.borrow().check_term(request.from_leader())?;
-                let term = request.from_leader().leader_id.term + 1;
-                self.expect_election(*request.to_node_id(), term);
-                Ok(reply(self.raft.handle_transfer_leader(request).await))
-            }
-            wire::PROPOSE => {
-                // The node waits until it has applied the command, so report commits to it at once.
-                self.links.commit_interest(from.id).need_all();
-                // The call is also dropped at the caller's deadline, which may be earlier.
-                let deadline = self.deadline(COMMIT_WITHIN);
-                let (context, token_id, command): (Option<&str>, _, Command) = wire::decode(&body)?;
-                let span = tracing::trace_span!(target: "trace", "commit", from = from.id);
-                trace::continue_from(&span, context);
-                let claim = Claim::of(token_id, &command, &self.applied.machine);
-                let committed = self.batcher.commit(claim, command, deadline);
-                Ok(wire::encode(&committed.instrument(span).await))
-            }
-            wire::READ_POINT => {
-                let leads = self.role.borrow().leads;
-                let point = match leads {
-                    true => self.read_point().await,
-                    false => None,
-                };
-                self.links.commit_interest(from.id).need_next();
-                Ok(wire::encode(&point))
-            }
-            wire::CHANGE => Ok(wire::encode(
-                &self.change_as_leader(wire::decode(&body)?).await,
-            )),
-            wire::INIT => {
-                let new = wire::decode(&body)?;
-                Ok(wire::encode(&self.init_for(from, &new).await))
-            }
-            wire::IS_NEW => {
-                let checked = self.check_new(from.id, wire::decode(&body)?);
-                Ok(wire::encode(&checked.await))
-            }
-            wire::REPORT => Ok(wire::encode(&self.report())),
-            wire::MEMBERSHIP => Ok(wire::encode(&self.links.membership())),
-            wire::CHECKSUM => Ok(wire::encode(&self.checksum_at(wire::decode(&body)?))),
-            wire::OTHER => self.answer(&body),
-            unknown => Err(format!("unknown kind of call: {unknown}")),
+            wire::PROPOSE => self.commit_for(from, &body).await,
+            // Boxed, because each forwarded command would allocate room for the largest of them.
+            _ => Box::pin(self.other_call(from, kind, body)).await,
         }
     }
 

@@ -19,9 +19,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::access::{Access, Account, Tenant};
-use crate::consensus::ReplicaMetrics;
 use crate::latency::BUCKET_SECONDS;
-use crate::service::Service;
+use crate::service::{NodeMetrics, Service};
 use crate::step::LONG_STEPS;
 
 /// The metrics of the HTTP API.
@@ -176,18 +175,18 @@ impl Collector for NodeCollector {
             proposals.metric_type(),
         )?;
         proposals.encode(proposed)?;
-        encode_latencies(replica, &mut to)?;
+        encode_latencies(&now, &mut to)?;
         self.encode_tokens(&mut to)
     }
 }
 
-fn encode_latencies(replica: &ReplicaMetrics, to: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+fn encode_latencies(now: &NodeMetrics, to: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
     let (name, kind) = ("lockring_disk_sync_seconds", MetricType::Histogram);
     let help = "Time to write a batch to the log and to sync it";
-    (replica.syncs).encode(to.encode_descriptor(name, help, None, kind)?)?;
+    (now.replica.syncs).encode(to.encode_descriptor(name, help, None, kind)?)?;
     let name = "lockring_peer_round_trip_seconds";
     let mut family = to.encode_descriptor(name, "Round trip to another node", None, kind)?;
-    let mut peers = replica.round_trips.iter();
+    let mut peers = now.replica.round_trips.iter();
     peers.try_for_each(|(peer, trips)| trips.encode(family.encode_family(&[("peer", *peer)])?))
 }
 

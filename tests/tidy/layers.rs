@@ -13,14 +13,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("duration", &[]),
     ("program", &[]),
     ("step", &[]),
+    ("latency", &[]),
     ("clock", &["core", "planted"]),
-    ("storage", &["core", "planted", "random"]),
+    (
+        "storage",
+        &["core", "planted", "random", "latency", "clock"],
+    ),
     ("config", &["core"]),
     ("network", &["core", "random", "clock", "config"]),
     (
         "consensus",
         &[
-            "core", "planted", "random", "trace", "clock", "storage", "network",
+            "core", "planted", "random", "trace", "latency", "clock", "storage", "network",
         ],
     ),
     (
@@ -29,6 +33,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "core",
             "planted",
             "random",
+            "latency",
             "clock",
             "consensus",
             "config",
@@ -54,6 +59,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "clients",
             "config",
             "duration",
+            "latency",
             "network",
             "service",
             "step",

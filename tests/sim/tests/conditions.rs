@@ -2,7 +2,7 @@
 //! as these allow. All times are virtual.
 
 use lockring::consensus::RaftSettings;
-use lockring_core::{Close, Op, RequestId, SessionId};
+use lockring_core::{Close, LockName, Op, RequestId, SessionId};
 use lockring_sim::conditions::Conditions;
 use lockring_sim::faults::links_where;
 use lockring_sim::history::Request;
@@ -150,6 +150,23 @@ fn command_does_not_wait_for_earlier_ones() {
             median_ms * 100 <= alone_ms * percent_max,
             "{median_ms} ms, alone {alone_ms} ms"
         );
+    }
+}
+
+#[test]
+fn read_waits_neither_for_disks_nor_for_earlier_reads() {
+    let mut world = cluster(1, 3, conditions(80, 500));
+    world.run_coarsely_for(3_000);
+    let leader = world.leader().unwrap();
+    send(&mut world, leader);
+    let read = |_| {
+        world.run_for(10);
+        world.request(leader, Request::Read(LockName::parse("a").unwrap()))
+    };
+    let calls: Vec<_> = (0..20).map(read).collect();
+    world.run_for(100);
+    for call in calls.iter().map(|call| &world.history[*call]) {
+        assert!(call.revision().is_some() && call.answered_ms <= Some(call.sent_ms + 95));
     }
 }
 
