@@ -110,7 +110,7 @@ struct Remove {
 
 #[derive(Debug, Args)]
 struct Transfer {
-    /// ID of the new leader [default: the most up-to-date follower]
+    /// ID of the new leader [default: a healthy follower with the highest priority]
     #[arg(long, value_name = "ID")]
     to: Option<u64>,
     #[command(flatten)]

@@ -29,6 +29,9 @@ const SLACK_STEPS: u32 = 8;
 /// A disk that hangs must not make callers wait for ever.
 const SLACK_MAX: Duration = Duration::from_secs(16);
 
+/// A disk is fit if its syncs take at most twice as long as those of this node, plus this.
+const SYNC_MARGIN: Duration = Duration::from_millis(100);
+
 #[derive(Debug)]
 pub(super) struct Health {
     id: NodeId,
@@ -132,6 +135,13 @@ impl Health {
     /// Whether this is the own node, or a member that has answered lately.
     pub(super) fn is_alive(&self, id: NodeId) -> bool {
         id == self.id || self.of(id).is_some()
+    }
+
+    /// Whether another member could take over from this node: it has caught up, and its disk is not
+    /// much slower.
+    pub(super) fn is_fit(&self, id: NodeId) -> bool {
+        let sync_max = self.own_sync().max * 2 + SYNC_MARGIN;
+        (self.of(id)).is_some_and(|other| other.is_current && other.sync.max <= sync_max)
     }
 
     pub(super) fn has_majority(&self, membership: &Membership) -> bool {

@@ -76,7 +76,7 @@ impl Replica {
         self.parts.change(Change::Remove { id }).await.map(drop)
     }
 
-    /// Transfers leadership to the voter `to`, or to the most up-to-date one. Returns the new
+    /// Transfers leadership to the voter `to`, or to the best other one. Returns the new
     /// leader.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
         self.parts.change(Change::Transfer { to }).await
@@ -428,7 +428,7 @@ impl Parts {
         }
     }
 
-    /// The best of the other voters that can be reached: of those that have caught up, the one with
+    /// The best of the other voters that can be reached: of those that are fit, the one with
     /// the highest priority, and then the most up-to-date one.
     fn next_leader(&self) -> Option<NodeId> {
         let members = self.status().members.into_iter();
@@ -436,8 +436,9 @@ impl Parts {
         others
             .filter(|member| !self.links.is_down(member.id))
             .max_by_key(|member| {
-                let ping = self.links.health.of(member.id);
-                (ping.map(|it| (it.is_current, it.priority)), member.matched)
+                let health = &self.links.health;
+                let priority = health.of(member.id).map(|ping| ping.priority);
+                (health.is_fit(member.id), priority, member.matched)
             })
             .map(|member| member.id)
     }

@@ -11,15 +11,11 @@ use std::time::Duration;
 use lockring_core::NodeId;
 
 use super::replica::Parts;
-use super::wire::Ping;
 
 /// How long a voter must have been healthy.
 const WAIT_FIRST: Duration = Duration::from_secs(10);
 /// The longest wait. After leading for this long, a voter begins with the first wait again.
 const WAIT_MAX: Duration = Duration::from_secs(640);
-
-/// A disk is healthy if its syncs take at most twice as long as those of this node, plus this.
-const SYNC_MARGIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct Record {
@@ -59,13 +55,11 @@ impl Parts {
         while ticks.changed().await.is_ok() {
             let (own, voters) = (self.own_ping(), self.links.voters());
             records.retain(|id, _| voters.contains(id));
-            let is_healthy =
-                |other: Ping| other.is_current && other.sync.max <= own.sync.max * 2 + SYNC_MARGIN;
             let mut best = None;
             for id in voters {
                 let (other, record) = (health.of(id), records.entry(id).or_default());
                 let leads = other.is_some_and(|other| other.leads);
-                record.pass(tick, leads, other.is_some_and(is_healthy));
+                record.pass(tick, leads, health.is_fit(id));
                 let ready = other.filter(|_| record.healthy_for >= record.wait());
                 best = best.max(ready.map(|other| (other.priority, id)));
             }

@@ -198,7 +198,7 @@ impl Service {
         Ok(self.cluster().await)
     }
 
-    /// Transfers leadership to the voter `to`, or to the most up-to-date one. Returns the new
+    /// Transfers leadership to the voter `to`, or to the best other one. Returns the new
     /// leader.
     ///
     /// # Errors

@@ -23,8 +23,8 @@ const LIVE_MS_MAX: u64 = 15_000;
 /// The longest allowed time until all replicas agree, after all faults have been healed.
 const AGREE_MS_MAX: u64 = 40_000;
 
-/// From the year 2020 to 2100.
-const DATES_MS: [u64; 2] = [1_577_836_800_000, 4_102_444_800_000];
+/// From the year 2026 to 2100.
+const DATES_MS: [u64; 2] = [1_767_225_600_000, 4_102_444_800_000];
 /// The probability, in each millisecond with faults, that the conditions change.
 const CHANGES_PER_MILLION: u64 = 200;
 

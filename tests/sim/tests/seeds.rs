@@ -21,7 +21,7 @@ fn runs_of_the_same_seed_are_identical() {
             let (one, other) = (run(seed), run(seed));
             assert_eq!(one.trace, other.trace, "two runs of seed {seed} differ");
             assert_eq!(one.answered, other.answered);
-            assert!(one.answered > 10, "seed {seed} has too few answered calls");
+            assert!(one.answered > 100, "seed {seed} has too few answered calls");
         }
         assert_ne!(run(2).trace, run(3).trace);
     });
