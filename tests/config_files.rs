@@ -74,10 +74,11 @@ fn examples_of_settings_in_the_documentation_parse() {
             .collect();
         assert!(!examples.is_empty(), "{page}");
         for example in examples {
-            // TOML allows each section only once, so add to the existing `[cluster]`.
-            let text = match example.strip_prefix("[cluster]\n") {
-                Some(settings) => minimal.replace("[cluster]\n", &format!("[cluster]\n{settings}")),
-                None => format!("{minimal}{example}"),
+            // TOML allows each section only once, so add to an existing one.
+            let section = example.split_inclusive('\n').next().unwrap();
+            let text = match minimal.contains(section) {
+                true => minimal.replace(section, example),
+                false => format!("{minimal}{example}"),
             };
             draft(&text).resolve().unwrap();
         }

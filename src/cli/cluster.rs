@@ -15,6 +15,8 @@ use super::{duration, print};
 const CHECKS_MAX: u32 = 2;
 /// Time between these checks. An election takes less than a second.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit of a transfer of leadership. It takes a few seconds on slow disks.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Exit code if the cluster has no leader or no majority.
 const UNAVAILABLE: u8 = 5;
 
@@ -138,7 +140,10 @@ impl Cluster {
                 print_cluster(&client.remove_node(id).await?, options.json)
             }
             Command::Transfer(Transfer { to, options }) => {
-                let transferred = options.client()?.transfer_leader(to).await?;
+                // If an attempt is given up too early, the next one transfers leadership again.
+                let client =
+                    (options.endpoints).client_with_timeouts(TRANSFER_TIMEOUT, TRANSFER_TIMEOUT)?;
+                let transferred = client.transfer_leader(to).await?;
                 let text = format!("node {} is the leader", transferred.leader);
                 options.print(&transferred, |_| print::line(text))
             }

@@ -22,7 +22,7 @@ use lockring_core::ClusterTime;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::sync::oneshot;
-use tokio::time::{sleep_until, timeout_at};
+use tokio::time::{sleep_until, timeout, timeout_at};
 
 use super::replica::{Parts, Replica};
 use super::role::{PAUSE_MIN, wait_for_new_leader};
@@ -42,7 +42,7 @@ impl Replica {
     /// Raft's ReadIndex; concurrent calls share one round of pings.
     pub async fn read_barrier(&self, within: Duration) -> Result<ClusterTime, ProposeError> {
         let parts = &self.parts;
-        let deadline = parts.deadline(within);
+        let deadline = clock::now() + within + parts.links.health.link_slack();
         let mut role = self.role();
         let mut pause = PAUSE_MIN;
         loop {
@@ -100,9 +100,10 @@ impl Parts {
         }
         let mut role = self.role.clone();
         let leader = role.borrow().leader;
+        let within = ROUND_WITHIN + self.links.health.link_slack();
         let point = tokio::select! {
             biased;
-            point = timeout_at(self.deadline(ROUND_WITHIN), self.round()) => point.ok().flatten(),
+            point = timeout(within, self.round()) => point.ok().flatten(),
             _ = role.wait_for(|role| role.leader != leader) => None,
         };
         for read in reads {

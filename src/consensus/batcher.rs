@@ -33,7 +33,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use super::applier::{AppliedState, Raft};
 use super::links::Links;
 use super::queue::{CREDIT_EVERY, Claim, FairQueue, Place};
-use super::raft::{EncodedEntry, check_majority};
+use super::raft::EncodedEntry;
 use super::settings::RaftSettings;
 use super::status::Role;
 use crate::clock::{self, now};
@@ -321,14 +321,13 @@ impl Writer {
         })
     }
 
-    /// Transfers leadership, if a majority of the voters is running without this node. Otherwise no
-    /// other node could be elected.
+    /// Transfers leadership. Another node may reach a majority with working disks, even if this one
+    /// does not.
     async fn give_up_leadership(&self, term: u64) {
-        let members = self.links.membership().unwrap_or_default();
-        let is_other = |id| self.links.health.of(id).is_some();
-        if let Some(next) = members.voter_ids().find(|id| is_other(*id))
-            && check_majority(&members, None, is_other).is_ok()
-        {
+        let health = &self.links.health;
+        let others = self.links.voters().into_iter();
+        let others = others.filter_map(|id| Some((health.of(id)?.sync.max, id)));
+        if let Some((_, next)) = others.min().filter(|_| self.links.has_majority()) {
             tracing::error!(term, "entries cannot be committed, giving up leadership");
             // If openraft has stopped, so does this task.
             let _ = self.raft.trigger().transfer_leader(next).await;

@@ -154,7 +154,7 @@ impl Parts {
         if let Some(leader) = self.heard_leader(SILENT_TICKS - VOTER_TICKS_EARLIER) {
             self.links.notice_end(leader).await;
         }
-        let (own, leads) = (self.pre_vote(), self.own_ping().leads);
+        let (own, leads) = (self.pre_vote(), self.pong().leads);
         let mut ballot = self.ballot.lock();
         let agrees = !leads
             && self.has_no_leader(&ballot, VOTER_TICKS_EARLIER)

@@ -11,7 +11,7 @@ use super::batcher::Failure;
 use super::journal;
 use super::raft::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 use super::status::NodeReport;
-use super::wire::{Change, Ping, PreVote, ReadPoint, decode};
+use super::wire::{Change, Pong, PreVote, ReadPoint, decode};
 
 /// Decodes `input` as every type that a node receives or stores. Applies the commands to a state
 /// machine, and then checks that its snapshot can be read.
@@ -26,7 +26,7 @@ pub fn message(input: &[u8]) {
     let _ = decode::<Result<Reply, Failure>>(input);
     let _ = decode::<Option<ReadPoint>>(input);
     let _ = decode::<NodeReport>(input);
-    let _ = decode::<Ping>(input);
+    let _ = decode::<Pong>(input);
     let _ = decode::<PreVote>(input);
     let _ = journal::decode::<Vote>(input);
     let _ = journal::decode::<LogId>(input);

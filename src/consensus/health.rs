@@ -6,7 +6,8 @@
 //!
 //! **Time limits adapt.** A *step* is a round trip and a sync on a majority. Each limit on an
 //! operation between nodes is a constant plus the [`Health::slack`] of a few steps. On a fast
-//! network, that adds some milliseconds. TTLs and the deadlines of leases never adapt.
+//! network, that adds some milliseconds. What waits for no disk gets only the
+//! [`Health::link_slack`]. TTLs and the deadlines of leases never adapt.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +18,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::watch;
 
 use super::raft::{Membership, check_majority};
-use super::wire::Ping;
+use super::wire::Pong;
+use crate::clock;
 use crate::latency::{Latencies, Spread};
 
 /// A node that was silent for so many ticks counts as failed.
@@ -26,6 +28,8 @@ pub(super) const SILENT_TICKS: u64 = 6;
 /// The longest operation is a change of the leader. It has two round trips and three syncs in a
 /// row, and each sync may have to wait for another one.
 const SLACK_STEPS: u32 = 8;
+/// A question may need a new connection, which takes four round trips, and two more at the leader.
+const LINK_SLACK_TRIPS: u32 = 6;
 /// A disk that hangs must not make callers wait for ever.
 const SLACK_MAX: Duration = Duration::from_secs(16);
 
@@ -46,6 +50,7 @@ struct State {
     leader: Option<HeardLeader>,
     own_sync: Spread,
     slack: Duration,
+    link_slack: Duration,
     flight: Duration,
 }
 
@@ -53,7 +58,7 @@ struct State {
 #[derive(Debug, Default)]
 struct Answers {
     /// The last answer, and its tick.
-    last: (Ping, u64),
+    last: (Pong, u64),
     round_trips: Latencies,
 }
 
@@ -101,7 +106,9 @@ impl Health {
         };
         // The leader may be the farthest node.
         let farthest = voters.iter().map(|(trip, _)| trip.median).max();
-        let step = farthest.unwrap_or_default() + of_majority(|(_, sync)| sync.max);
+        let farthest = farthest.unwrap_or_default();
+        state.link_slack = farthest * LINK_SLACK_TRIPS;
+        let step = farthest + of_majority(|(_, sync)| sync.max);
         state.slack = step.saturating_mul(SLACK_STEPS).min(SLACK_MAX);
         state.flight = of_majority(|(trip, sync)| trip.min + sync.min * 2);
         state.own_sync = own_sync;
@@ -109,24 +116,19 @@ impl Health {
         self.ticks.send_replace(tick);
     }
 
-    /// Notes what a node has said about itself, in a ping or in the answer to one.
-    pub(super) fn heard(&self, id: NodeId, ping: &Ping, own_term: u64) {
-        if ping.leads && ping.term >= own_term {
-            let (term, tick) = (ping.term, self.tick());
-            self.state.lock().leader = Some(HeardLeader { id, term, tick });
-        }
-    }
-
     /// Notes the answer to a ping.
-    pub(super) fn answered(&self, id: NodeId, answer: Ping, sent: Instant, now: Instant) {
-        let (tick, mut state) = (self.tick(), self.state.lock());
+    pub(super) fn answered(&self, id: NodeId, answer: Pong, sent: Instant, own_term: u64) {
+        let (tick, term, mut state) = (self.tick(), answer.term, self.state.lock());
+        if answer.leads && term >= own_term {
+            state.leader = Some(HeardLeader { id, term, tick });
+        }
         let answers = state.members.entry(id).or_default();
         answers.last = (answer, tick);
-        answers.round_trips.add(sent, now);
+        answers.round_trips.add(sent, clock::instant());
     }
 
     /// The last answer of another member, if it is alive.
-    pub(super) fn of(&self, id: NodeId) -> Option<Ping> {
+    pub(super) fn of(&self, id: NodeId) -> Option<Pong> {
         let (tick, state) = (self.tick(), self.state.lock());
         let answers = state.members.get(&id).filter(|it| it.is_alive(tick))?;
         Some(answers.last.0)
@@ -137,11 +139,11 @@ impl Health {
         id == self.id || self.of(id).is_some()
     }
 
-    /// Whether another member could take over from this node: it has caught up, and its disk is not
-    /// much slower.
+    /// Whether another member could take over from this node: it can lead, and its disk is not much
+    /// slower.
     pub(super) fn is_fit(&self, id: NodeId) -> bool {
         let sync_max = self.own_sync().max * 2 + SYNC_MARGIN;
-        (self.of(id)).is_some_and(|other| other.is_current && other.sync.max <= sync_max)
+        (self.of(id)).is_some_and(|other| other.can_lead && other.sync.max <= sync_max)
     }
 
     pub(super) fn has_majority(&self, membership: &Membership) -> bool {
@@ -160,6 +162,11 @@ impl Health {
     /// What slow links and disks add to each time limit.
     pub(super) fn slack(&self) -> Duration {
         self.state.lock().slack
+    }
+
+    /// What slow links add to the time limits of pings, questions and reads.
+    pub(super) fn link_slack(&self) -> Duration {
+        self.state.lock().link_slack
     }
 
     /// How long an entry of this node can be in flight without any work of a processor: a round

@@ -275,7 +275,7 @@ impl Links {
         question: &impl Serialize,
         within: Duration,
     ) -> Result<T, CallError> {
-        let within = within + self.health.slack();
+        let within = within + self.health.link_slack();
         self.ask_holding(id, kind, question, within, None).await
     }
 

@@ -28,12 +28,12 @@ use std::time::Duration;
 use lockring_core::{NodeId, level};
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use super::majority::CHECK_EVERY;
 use super::raft::Member;
 use super::replica::{Parts, Replica};
-use super::status::{MemberRole, MembershipError};
+use super::status::{MemberRole, MemberStatus, MembershipError};
 use super::wire::{self, Change};
 use crate::clock::now;
 use crate::network::{CallError, Target};
@@ -99,7 +99,7 @@ impl Parts {
         let mut role = self.role.clone();
         let deposed = async {
             let _ = role.wait_for(|role| role.leader != Some(leader)).await;
-            sleep(REPORT_WITHIN).await;
+            sleep_until(self.deadline(REPORT_WITHIN)).await;
         };
         let made = tokio::select! {
             made = self.links.ask(leader, wire::CHANGE, &change, CHANGE_WITHIN) => made,
@@ -368,11 +368,10 @@ impl Parts {
 
     pub(super) async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let id = self.id;
-        let to = self.possible_leader(to);
         // Also if no other node can lead. This one may be about to restart, and to lead again.
         let deadline = self.deadline(COMMIT_TIME_WITHIN);
         self.batcher.commit_time(deadline).await;
-        let to = to?;
+        let to = self.caught_up_leader(to).await?;
         if to == id {
             return Ok(id);
         }
@@ -406,6 +405,26 @@ impl Parts {
                 "node {to} has not taken over within {} ms",
                 within.as_millis()
             ))),
+        }
+    }
+
+    /// Waits until the next leader has stored what is committed now. Once a transfer has begun, the
+    /// cluster has no leader until that node's disk has done so.
+    async fn caught_up_leader(&self, wanted: Option<NodeId>) -> Result<NodeId, MembershipError> {
+        let applied_end = self.applied.progress.borrow().next_index;
+        let deadline = self.deadline(TRANSFER_WITHIN);
+        loop {
+            let (to, members) = (self.possible_leader(wanted)?, self.status().members);
+            let has_all =
+                |it: &MemberStatus| it.id == to && it.matched >= applied_end.checked_sub(1);
+            if to == self.id || members.iter().any(has_all) {
+                return Ok(to);
+            }
+            if now() >= deadline || !self.role.borrow().leads {
+                let why = format!("node {to} has not stored the newest entries");
+                return Err(MembershipError::Refused(why));
+            }
+            sleep(CHECK_EVERY / 4).await;
         }
     }
 

@@ -455,7 +455,7 @@ mod tests {
         };
         assert_eq!([waited().await, waited().await], [3, 3]);
         let now = clock::instant();
-        links.health.answered(2, wire::Ping::default(), now, now);
+        links.health.answered(2, wire::Pong::default(), now, 0);
         assert_eq!([waited().await, waited().await, waited().await], [3, 6, 12]);
         sleep(GROWN_FOR).await;
         assert_eq!(waited().await, 3);

@@ -1,9 +1,11 @@
-//! Pings all other members at each tick. A ping and its answer say how the sender is.
+//! Pings all other members at each tick. Each answers how it is.
 //!
 //! **Why not openraft's heartbeats?** A follower answers those only when its disk has caught up,
 //! and the next one waits for that answer. So they take a slow disk or a long link for a failure.
 //! A ping touches no disk and does not wait for earlier ones, so its rate is the same under all
 //! conditions.
+//!
+//! Only answers count. A leader to which this node cannot connect is of no use to its clients.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,7 +19,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::replica::Parts;
-use super::wire::{self, Ping};
+use super::wire::{self, Pong};
 use crate::clock;
 
 /// A connection on which nothing arrives for this long, and for the election timeout, is replaced.
@@ -37,7 +39,7 @@ impl Parts {
             }
             let membership = self.links.membership().unwrap_or_default();
             health.advance(&membership, self.wal.recent_syncs());
-            let (own, mut is_heartbeat_needed) = (self.own_ping(), false);
+            let (own, mut is_heartbeat_needed) = (self.pong(), false);
             for (id, _) in membership.nodes().filter(|(id, _)| **id != self.id) {
                 pings.push(self.measure(*id));
                 is_heartbeat_needed |= health.of(*id).is_some_and(|other| {
@@ -55,32 +57,29 @@ impl Parts {
     async fn measure(&self, id: NodeId) {
         let sent = clock::instant();
         if let Some(answer) = self.ping(id).await {
-            let health = &self.links.health;
-            health.answered(id, answer, sent, clock::instant());
+            (self.links.health).answered(id, answer, sent, self.stored_term());
         }
     }
 
     /// Pings a member, and returns its answer.
-    pub(super) async fn ping(&self, id: NodeId) -> Option<Ping> {
+    pub(super) async fn ping(&self, id: NodeId) -> Option<Pong> {
         let calls = self.links.calls(id, &self.links.member(id)?, wire::CONTROL);
         let election = Duration::from_millis(self.settings.election_ms);
-        let within = ANSWER_WITHIN + election + self.links.health.slack();
-        let answer = calls.call(wire::PING, wire::encode(&self.own_ping()), within);
-        let answer = wire::decode(&answer.await.ok()?).ok()?;
-        self.links.health.heard(id, &answer, self.stored_term());
-        Some(answer)
+        let within = ANSWER_WITHIN + election + self.links.health.link_slack();
+        let answer = calls.call(wire::PING, wire::encode(&()), within).await;
+        wire::decode(&answer.ok()?).ok()
     }
 
     /// What this node says about itself.
-    pub(super) fn own_ping(&self) -> Ping {
-        let term = self.stored_term();
-        Ping {
+    pub(super) fn pong(&self) -> Pong {
+        let (term, has_majority) = (self.stored_term(), self.links.has_majority());
+        Pong {
             term,
             leads: self.led_term() == Some(term)
                 && self.links.resigned_term.load(Relaxed) < term
-                && self.links.has_majority(),
+                && has_majority,
             applied_end: self.applied.progress.borrow().next_index,
-            is_current: self.is_current(),
+            can_lead: self.is_current() && has_majority,
             priority: self.settings.leader_priority,
             sync: self.links.health.own_sync(),
         }

@@ -53,7 +53,7 @@ impl Parts {
         let (health, tick) = (&self.links.health, self.settings.tick());
         let mut ticks = health.ticks();
         while ticks.changed().await.is_ok() {
-            let (own, voters) = (self.own_ping(), self.links.voters());
+            let (own, voters) = (self.pong(), self.links.voters());
             records.retain(|id, _| voters.contains(id));
             let mut best = None;
             for id in voters {

@@ -88,11 +88,7 @@ impl Parts {
         body: Bytes,
     ) -> Result<Bytes, String> {
         match kind {
-            wire::PING => {
-                let health = &self.links.health;
-                health.heard(from.id, &wire::decode(&body)?, self.stored_term());
-                Ok(wire::encode(&self.own_ping()))
-            }
+            wire::PING => Ok(wire::encode(&self.pong())),
             wire::PRE_VOTE => {
                 let agrees = self.answer_pre_vote(from.id, wire::decode(&body)?);
                 Ok(wire::encode(&agrees.await))

@@ -34,7 +34,7 @@ pub(super) const REPORT: u8 = 8;
 pub(super) const CHECKSUM: u8 = 9;
 /// Asks for the members that a node knows.
 pub(super) const MEMBERSHIP: u8 = 10;
-/// Exchanges a [`Ping`].
+/// Asks for a [`Pong`].
 pub(super) const PING: u8 = 11;
 /// Asks the member with the lowest id to create a cluster.
 pub(super) const INIT: u8 = 12;
@@ -49,17 +49,17 @@ pub(super) const SNAPSHOT: u8 = 2;
 
 const VERSION: u8 = 5;
 
-/// What a node says about itself.
+/// The answer to a ping: what a node says about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Ping {
+pub(super) struct Pong {
     /// The term of the vote on its disk.
     pub(super) term: u64,
     /// Whether it leads this term, reaches a majority, and is not transferring its leadership.
     pub(super) leads: bool,
     /// The index after the last entry that it has applied.
     pub(super) applied_end: u64,
-    /// See [`Replica::is_current`](super::Replica::is_current).
-    pub(super) is_current: bool,
+    /// Whether it has caught up with the leader, and reaches a majority.
+    pub(super) can_lead: bool,
     pub(super) priority: u8,
     pub(super) sync: Spread,
 }

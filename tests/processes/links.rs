@@ -8,16 +8,19 @@ use serde_json::json;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[tokio::test]
-async fn leader_whose_messages_are_lost_is_replaced() {
-    let cluster = Cluster::start(Options {
+fn proxied() -> Options {
+    Options {
         wiring: Wiring::Proxied {
             workers: 1,
             spares: 0,
         },
         ..Options::new(env!("CARGO_BIN_EXE_lockring"))
-    });
-    let cluster = cluster.await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn leader_whose_messages_are_lost_is_replaced() {
+    let cluster = Cluster::start(proxied()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let others = cluster.others(leader);
 
@@ -66,16 +69,12 @@ async fn leader_whose_messages_are_lost_is_replaced() {
 #[tokio::test]
 async fn leader_is_replaced_with_slow_disks_and_long_links() {
     let cluster = Cluster::start(Options {
-        wiring: Wiring::Proxied {
-            workers: 0,
-            spares: 0,
-        },
         surroundings: Surroundings {
             round_trip: Duration::from_millis(200),
             sync: Duration::from_millis(200),
             workers: None,
         },
-        ..Options::new(env!("CARGO_BIN_EXE_lockring"))
+        ..proxied()
     });
     let mut cluster = cluster.await.unwrap();
     let leader = cluster.leader().await.unwrap();
@@ -95,4 +94,17 @@ async fn leader_is_replaced_with_slow_disks_and_long_links() {
         medians.iter().all(|us| *us >= Some(200_000)).then_some(())
     };
     wait_for("the delays", TIMEOUT, is_measured).await.unwrap();
+}
+
+/// Regression test: the followers heard the leader, but could not forward anything to it.
+#[tokio::test]
+async fn leader_that_accepts_no_connections_is_replaced() {
+    let cluster = Cluster::start(proxied()).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let others = cluster.others(leader);
+    for other in &others {
+        let link = cluster.mesh().link(End::Node(*other), End::Node(leader));
+        (link.unwrap()).change(|conditions| conditions.there = Flow::Lost);
+    }
+    cluster.leader_among(&others).await.unwrap();
 }

@@ -116,9 +116,10 @@ impl Target {
     /// Returns the leader, according to one of these nodes. It must be one of them itself.
     pub(super) async fn leader_among(&self, ids: &[u64]) -> anyhow::Result<u64> {
         let apis: Vec<Api> = ids.iter().map(|id| self.api(*id)).collect();
+        let within = ANSWER_WITHIN + self.cluster().surroundings().round_trip * 4;
         wait_for("a leader", Duration::from_secs(20), async || {
             for api in &apis {
-                let answer = timeout(ANSWER_WITHIN, api.get("/v1/cluster")).await;
+                let answer = timeout(within, api.get("/v1/cluster")).await;
                 if let Ok(Ok(answer)) = answer
                     && let Some(leader) = answer.body["leader"].as_u64()
                     && ids.contains(&leader)

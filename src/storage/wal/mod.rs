@@ -496,11 +496,3 @@ impl fmt::Debug for WriterGuard {
         f.debug_struct("WriterGuard").finish_non_exhaustive()
     }
 }
-
-impl fmt::Debug for Shared {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shared")
-            .field("poison", &self.poison)
-            .finish_non_exhaustive()
-    }
-}

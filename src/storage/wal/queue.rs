@@ -2,9 +2,8 @@
 //!
 //! One mutex protects both, so requests reach the file in the order in which calls change the view.
 
-use std::io;
-use std::mem;
 use std::time::Instant;
+use std::{fmt, io, mem};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -204,5 +203,13 @@ impl State {
     pub(super) fn push(&mut self, request: Request) {
         self.busy_since.get_or_insert_with(clock::instant);
         self.queue.push(request);
+    }
+}
+
+impl fmt::Debug for Shared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shared")
+            .field("poison", &self.poison)
+            .finish_non_exhaustive()
     }
 }

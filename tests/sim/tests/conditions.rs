@@ -1,6 +1,8 @@
 //! A cluster with the default settings works on any disk and at any distance, and is nearly as fast
 //! as these allow. All times are virtual.
 
+use std::sync::atomic::Ordering;
+
 use lockring::consensus::RaftSettings;
 use lockring_core::{Close, LockName, Op, RequestId, SessionId};
 use lockring_sim::conditions::Conditions;
@@ -190,11 +192,40 @@ fn leadership_returns_to_the_preferred_node_but_later_each_time() {
     assert_eq!(waits_s, [10, 20, 40]);
 }
 
+/// Lets the disk of a node hang.
+fn hang(world: &World, at: usize) {
+    (world.nodes[at].sync_ms).store(1_000_000, Ordering::Relaxed);
+}
+
+/// Regression test: a transfer that could not succeed left the cluster without a leader.
 #[test]
-fn preferred_node_with_a_slow_disk_does_not_lead() {
-    let mut world = World::new(1, 3, 0, RaftSettings::default());
-    world.nodes[2].leader_priority = 1;
-    (world.nodes[2].sync_ms).store(400, std::sync::atomic::Ordering::Relaxed);
-    world.run_coarsely_for(25_000);
-    assert_eq!(world.leader(), Some(0));
+fn preferred_node_that_cannot_lead_causes_no_election() {
+    let faults: [fn(&World); 3] = [
+        |world| (world.nodes[4].sync_ms).store(400, Ordering::Relaxed),
+        // Nothing is written meanwhile, so nobody knows.
+        |world| hang(world, 4),
+        |world| (world.net).cut_only(links_where(&[2, 3, 4, 5], |one, other| one.max(other) == 5)),
+    ];
+    for (nth, fault) in faults.into_iter().enumerate() {
+        let mut world = World::new(1, 5, 0, RaftSettings::default());
+        world.nodes[4].leader_priority = 1;
+        world.run_coarsely_for(3_000);
+        fault(&world);
+        if nth == 0 {
+            commit_ms(&mut world, 0);
+        }
+        world.run_coarsely_for(15_000);
+        assert_eq!((world.leader(), term(&world)), (Some(0), 1), "fault {nth}");
+    }
+}
+
+/// Regression test: the leader kept its role, because it saw no majority without itself.
+#[test]
+fn leader_with_a_hung_disk_and_a_cut_link_is_replaced() {
+    let mut world = cluster(1, 3, Conditions::default());
+    world.run_for(1_000);
+    hang(&world, 0);
+    world.net.cut_only([(1, 2), (2, 1)]);
+    commit_ms(&mut world, 2);
+    assert_ne!(world.leader(), Some(0));
 }

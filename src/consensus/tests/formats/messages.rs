@@ -147,7 +147,7 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         sample("new cluster", &new_cluster),
         sample("read point", &point),
         sample("report", &report),
-        sample("ping", &ping()),
+        sample("pong", &pong()),
         sample("pre-vote", &pre_vote()),
         sample("proposal failures", &[Failure::NoEffect, Failure::Unknown]),
         sample("snapshot offer", &snapshot),
@@ -159,12 +159,12 @@ fn spread() -> Spread {
     Spread { min, median, max }
 }
 
-fn ping() -> wire::Ping {
-    wire::Ping {
+fn pong() -> wire::Pong {
+    wire::Pong {
         term: 3,
         leads: true,
         applied_end: 9,
-        is_current: false,
+        can_lead: false,
         priority: 2,
         sync: spread(),
     }
