@@ -74,7 +74,8 @@ calls! {
     /// Removes a node.
     fn remove_node(id: u64) -> Cluster = Delete(route::node(id));
 
-    /// Transfers leadership to a node. Default: the node with the most recent log.
+    /// Transfers leadership to a node. Default: a healthy one with the highest priority.
+    /// On slow disks, this can take longer than the default timeout of an attempt.
     fn transfer_leader(to: Option<u64>) -> NewLeader
         = Post(route::CLUSTER_TRANSFER.to_owned(), &TransferLeader { to });
 

@@ -269,7 +269,9 @@ async fn transfer_ends_early_if_the_next_leader_stops() {
     raft.shutdown().await.unwrap();
     let (transferred, ()) = tokio::join!(replica.transfer(Some(next)), cluster.stop(next));
     let error = transferred.unwrap_err().to_string();
-    assert!(error.contains("has stopped"), "{error}");
+    // The first one if the transfer had begun.
+    let is_early = error.contains("has stopped") || error.contains("cannot be reached");
+    assert!(is_early, "{error}");
     cluster.stop_all().await;
 }
 
