@@ -280,7 +280,8 @@ pub(super) fn require_leader(cluster: &wire::Cluster) -> Result<(), Exit> {
     Err(Exit {
         code: UNAVAILABLE,
         message: "no leader; until one is elected, the cluster grants no locks. An election takes \
-                  less than a second, unless disks or links are slow. If it fails, see the logs of the nodes"
+                  less than a second, unless disks or links are slow. If it fails, see the logs of \
+                  the nodes"
             .to_owned(),
     })
 }

@@ -241,10 +241,7 @@ pub(super) fn resolve(draft: &Draft, cluster: &ClusterConfig) -> Result<NodeConf
             0,
             0..=100,
         )?,
-        insecure: settings
-            .insecure
-            .as_ref()
-            .is_some_and(|setting| setting.value),
+        insecure: settings.insecure.as_ref().is_some_and(|it| it.value),
         dial: dial(draft)?,
         tls: draft.tls.as_ref().map(|tls| TlsFiles {
             certificate: tls.value.certificate.clone(),

@@ -22,7 +22,7 @@ use super::snapshot::SnapshotStore;
 use super::status::{JoinStatus, Role};
 use super::tasks::{OwnThread, Tasks};
 use crate::clock::ClusterClock;
-use crate::network::{Dialer, Identity, Listener, PeerLimits, Rejection, Transport};
+use crate::network::{Dialer, Identity, Lineage, Listener, PeerLimits, Rejection, Transport};
 use crate::random;
 use crate::storage::history::History;
 use crate::storage::offload::offload;
@@ -86,14 +86,7 @@ impl Replica {
         let files = options.snapshots.clone();
         let snapshots = offload(move || SnapshotStore::open(files)).await.flatten();
         let snapshots = Arc::new(snapshots.map_err(OpenError::Storage)?);
-        // openraft checks this only if the log says that later entries are committed.
-        let newest = snapshots.current().map(|(meta, _)| meta);
-        let checked = journal.check_continues(newest.as_ref().and_then(|meta| meta.last_log_id));
-        checked.map_err(OpenError::Storage)?;
-        let lineage = match newest {
-            Some(meta) => raft::lineage(meta.last_membership.membership()),
-            None => journal.lineage().map_err(OpenError::Storage)?,
-        };
+        let lineage = stored_lineage(&journal, &snapshots).map_err(OpenError::Storage)?;
         if let Some(lineage) = lineage {
             identity.lineage.get_or_init(|| lineage);
         }
@@ -148,6 +141,17 @@ impl Replica {
             tasks: Arc::new(Mutex::new(Some(tasks))),
             _thread: None,
         })
+    }
+}
+
+/// The cluster that the data belongs to. Also checks that the log continues the snapshot: openraft
+/// does that only if the log says that later entries are committed.
+fn stored_lineage(journal: &Journal, snapshots: &SnapshotStore) -> io::Result<Option<Lineage>> {
+    let newest = snapshots.current().map(|(meta, _)| meta);
+    journal.check_continues(newest.as_ref().and_then(|meta| meta.last_log_id))?;
+    match newest {
+        Some(meta) => Ok(raft::lineage(meta.last_membership.membership())),
+        None => journal.lineage(),
     }
 }
 
