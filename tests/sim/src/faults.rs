@@ -8,6 +8,7 @@
 //! its node has caught up. So no entry ever loses its last copy. Power cuts and failed flushes do
 //! not count, because they lose only unsynced writes, which are never acknowledged.
 
+use lockring::service::MemberRole;
 use lockring::storage::disk::Tear;
 use lockring_core::NodeId;
 
@@ -368,7 +369,7 @@ fn all_founders_vote(world: &World) -> bool {
     world.founders().all(|at| {
         let id = world.nodes[at].id;
         let row = status.members.iter().find(|row| row.id == id);
-        row.is_some_and(|row| row.role != lockring::service::MemberRole::Learner)
+        row.is_some_and(|row| row.role != MemberRole::Learner)
     })
 }
 
@@ -389,14 +390,13 @@ pub fn add_again(world: &mut World) {
     let join_status = process.replica.join_status().borrow().clone();
     let caught_up = by.replica.view(|it| it.revision()) == process.replica.view(|it| it.revision());
     let leads = leader == at;
-    let status = by.replica.status();
     // During a membership change, the old voters must still agree too, so the change must be
-    // finished.
-    let voter = !status.changing
-        && status
-            .members
-            .iter()
-            .any(|row| row.id == lost && row.role != lockring::service::MemberRole::Learner);
+    // finished. It is not enough that the leader has the last entry, because its disk may be next.
+    let voter = [by, process].iter().all(|process| {
+        let status = process.replica.status();
+        let row = status.members.iter().find(|row| row.id == lost);
+        !status.changing && row.is_some_and(|row| row.role != MemberRole::Learner)
+    });
     if join_status == lockring::consensus::JoinStatus::Member && voter && (caught_up || leads) {
         world.damaged_node = None;
         world.count("damaged node replaced");
