@@ -71,7 +71,7 @@ impl Servers {
     }
 
     /// The file with the output of a server.
-    fn output(&self, nth: usize) -> PathBuf {
+    pub(crate) fn output(&self, nth: usize) -> PathBuf {
         self.directory().join(format!("{nth}.log"))
     }
 
