@@ -11,13 +11,15 @@
 //!
 //! ```text
 //! listener: magic (8 bytes) │ format u32 │ nonce (16 bytes)
-//! dialer:   magic           │ format     │ 2 proofs (32 bytes each) │ postcard of (nonce, Hello)
-//! listener: magic           │ format     │ 2 proofs                 │ postcard of Welcome or
-//! Rejection ``` A proof is an HMAC of the kind of the frame, the other side's nonce, and the bytes
-//! after the proofs. There is one for each of the sender's two keys, and one that is valid is
-//! enough. So the key can be replaced node by node. The format is the version of the protocol. The
-//! frames of all future versions also begin with magic and format, so that nodes of different
-//! versions can report the difference.
+//! dialer:   magic           │ format     │ 2 proofs │ postcard of (nonce, Hello)
+//! listener: magic           │ format     │ 2 proofs │ postcard of Welcome or Rejection
+//! ```
+//! A proof has 32 bytes. It is an HMAC of the kind of the frame, the other side's nonce, and the
+//! bytes after the proofs. There is one for each of the sender's two keys, and one valid proof is
+//! enough. So the key can be replaced node by node.
+//!
+//! The format is the version of the protocol. The frames of all future versions also begin with
+//! magic and format, so that nodes of different versions can report the difference.
 //!
 //! Later frames have no proof. Without TLS, an attacker who can modify the traffic between nodes
 //! can insert frames.
