@@ -81,7 +81,7 @@ impl Cluster for RedisProtocol {
     async fn start(servers: &mut Servers) -> Result<Self> {
         let lockring = Lockring::start(servers).await?;
         let nodes = lockring.redis.iter();
-        let nodes = nodes.map(|address| redis::Client::open(address.as_str()));
+        let nodes = nodes.map(|address| redis::Client::open(format!("redis://{address}")));
         Ok(Self {
             nodes: nodes.collect::<Result<_, _>>()?,
             lockring,
