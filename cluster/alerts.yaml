@@ -72,6 +72,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has refused requests or closed connections with the token `{{ $labels.token }}` for 5 minutes"
           action: Find out which program sends them. Its errors name the limit; clients with other tokens hardly notice it.
+      - alert: LockringRedisScriptRefused
+        expr: increase(lockring_redis_refused_scripts_total{job="lockring"}[5m]) > 0
+        annotations:
+          summary: "{{ $labels.instance }} has refused a script of a Redis client for a held lock"
+          action: If it was a renewal, the lock expires while its holder still works. The log of the node names the lock, the client and the limit; see "Limits" in docs/redis.
       - alert: LockringCertificateExpires
         expr: lockring_certificate_seconds_left{job="lockring"} < 14 * 86400
         annotations:

@@ -25,6 +25,9 @@ pub const TTL_MS_MIN: u64 = 500;
 pub const TTL_MS_MAX: u64 = 30 * 24 * 3_600_000;
 /// See [`TTL_MS_MIN`].
 pub const TTL_MS_DEFAULT: u64 = 10_000;
+/// The longest expiry of a key of a Redis client, in milliseconds: about 140,000 years, so that
+/// Lua and JavaScript can still compute with it. A longer one is shortened.
+pub const KEY_TTL_MS_MAX: u64 = 1 << 52;
 /// The longest wait for a lock, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 24 * 3_600_000;
 /// The highest value of `max_hold_ms`: thirty days. A lease ends after its `max_hold_ms`, even if
@@ -65,7 +68,7 @@ pub const HOLDERS_PER_LOCK_MAX: usize = 10_000;
 pub const PERMITS_MAX: u32 = 1_000_000;
 /// Locks that one call can acquire together.
 pub const LOCKS_PER_ACQUIRE_MAX: usize = 128;
-/// Keys in one request of a Redis client.
+/// Keys in one request of a Redis client. One that only extends keys can have more.
 pub const KEYS_PER_REQUEST_MAX: usize = 2_048;
 /// Leases and waits of one session at a time.
 pub const LEASES_PER_SESSION_MAX: usize = 1_000_000;

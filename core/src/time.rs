@@ -58,7 +58,8 @@ pub struct Stamp {
     pub wall_ms: u64,
 }
 
-/// How long a session lives without renewal: 500 ms to 30 days, or [`Self::NEVER`].
+/// How long a session lives without renewal: 500 ms to 30 days, or [`Self::NEVER`]. That of a key
+/// has [wider bounds](Self::of_key).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u64")]
 pub struct Ttl(u64);
@@ -66,7 +67,10 @@ pub struct Ttl(u64);
 impl TryFrom<u64> for Ttl {
     type Error = Invalid;
     fn try_from(ttl_ms: u64) -> Result<Self, Invalid> {
-        Self::parse(ttl_ms)
+        match ttl_ms {
+            1..=limits::KEY_TTL_MS_MAX => Ok(Self(ttl_ms)),
+            _ => Self::parse(ttl_ms),
+        }
     }
 }
 
@@ -88,6 +92,13 @@ impl Ttl {
                 Err(Invalid::new(format!("between {min} and {max} ms")))
             }
         }
+    }
+
+    /// The TTL of a key of a Redis client: the nearest one from 1 ms to
+    /// [`limits::KEY_TTL_MS_MAX`].
+    #[must_use]
+    pub fn of_key(ttl_ms: u64) -> Self {
+        Self(ttl_ms.clamp(1, limits::KEY_TTL_MS_MAX))
     }
 
     /// The length in milliseconds; the highest number for [`Self::NEVER`].

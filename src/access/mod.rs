@@ -24,7 +24,7 @@ pub(crate) use caller::Caller;
 pub(crate) use connections::{Admitted, Connections};
 pub(crate) use error::AccessError;
 pub(crate) use memory::Phase;
-use rate::Denied;
+pub(crate) use rate::Denied;
 pub(crate) use tenant::{AccessScope, Tenant};
 pub use tokens::Tokens;
 

@@ -89,6 +89,7 @@ pub struct NodeDraft {
     pub peer_listen: Option<Setting<String>>,
     pub redis_listen: Option<Setting<String>>,
     pub redis_port: Option<Setting<u64>>,
+    pub redis_flush: Option<Setting<bool>>,
     pub data_dir: Option<Setting<PathBuf>>,
     pub workers: Option<Setting<u64>>,
     pub leader_priority: Option<Setting<u64>>,

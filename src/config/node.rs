@@ -24,6 +24,8 @@ pub struct NodeConfig {
     pub redis_listen: Option<SocketAddr>,
     /// The port at which clients of the Redis protocol reach this node.
     pub redis_port: u16,
+    /// Whether clients of the Redis protocol can delete all their keys with `FLUSHDB`.
+    pub redis_flush: bool,
     /// The directory for the log, snapshots and history.
     pub data_dir: PathBuf,
     /// The number of worker threads; 0 means half of the cores.
@@ -226,6 +228,7 @@ pub(super) fn resolve(draft: &Draft, cluster: &ClusterConfig) -> Result<NodeConf
             redis_listen.map_or(0, |address| address.port()),
             1..=u16::MAX,
         )?,
+        redis_flush: settings.redis_flush.as_ref().is_some_and(|it| it.value),
         data_dir: settings
             .data_dir
             .as_ref()

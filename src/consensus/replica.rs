@@ -195,6 +195,11 @@ impl Replica {
         answer.await.ok()
     }
 
+    /// Whether this is the own node, or a member that has answered a ping lately.
+    pub fn is_alive(&self, id: NodeId) -> bool {
+        self.parts.links.health.is_alive(id)
+    }
+
     /// How long a member has been unreachable from this node, or `None` if it is reachable.
     pub fn unreachable_for(&self, id: NodeId) -> Option<Duration> {
         match id == self.id() {

@@ -174,17 +174,24 @@ pub(super) fn rpush(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     })
 }
 
-pub(super) fn lpop(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words, |list: &mut List| {
-        Ok(match list.0.is_empty() {
-            true => Value::Nil,
-            false => Value::Text(list.0.remove(0)),
+/// Answers `LPOP` and `RPOP`.
+pub(super) fn pop(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
+    let is_left = words[0].eq_ignore_ascii_case(b"lpop");
+    let count = words.get(2).map(|word| number(word)).transpose()?;
+    let count = count.map(usize::try_from).transpose();
+    let count = count.map_err(|_| "ERR value is out of range, must be positive")?;
+    change(keys, words, |List(list): &mut List| {
+        let (length, taken) = (list.len(), count.unwrap_or(1).min(list.len()));
+        let mut items: Vec<_> = match is_left {
+            true => list.drain(..taken).collect(),
+            false => list.drain(length - taken..).rev().collect(),
+        };
+        Ok(match (count, length) {
+            (None, _) => text(items.pop()),
+            (Some(_), 0) => Value::NilList,
+            (Some(_), _) => texts(&items),
         })
     })
-}
-
-pub(super) fn rpop(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words, |list: &mut List| Ok(text(list.0.pop())))
 }
 
 pub(super) fn lrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {

@@ -4,22 +4,24 @@ use std::collections::HashSet;
 
 use lockring_core::limits;
 
+use super::data::ITEMS_MAX;
 use super::keys::{self, Reply, number, shown, wrong_words};
 use super::transaction::{Transaction, too_many_keys};
 use super::value::{Error, Value};
 use super::work::COMMAND_STEPS;
-use super::{collections, sorted};
+use super::{collections, scan, sorted};
 
 const NOT_A_STORE: &str = "lockring is a lock service, not a store for data";
 
 type Run = fn(&mut Transaction<'_>, &[&[u8]]) -> Reply;
 
 /// A command.
-struct Command {
+pub(super) struct Command {
     name: &'static str,
     /// The least and the most words of a request, including the name.
     words: (usize, usize),
     run: Run,
+    writes: bool,
 }
 
 /// The most keys of a request.
@@ -28,88 +30,103 @@ const KEYS_MAX: usize = limits::KEYS_PER_REQUEST_MAX;
 const KEY_WORDS_MAX: usize = 1 + KEYS_MAX;
 /// The most words of a request with several keys and their values.
 const PAIR_WORDS_MAX: usize = 1 + 2 * KEYS_MAX;
-/// The most words of a request with several fields, members or items.
-const ITEM_WORDS_MAX: usize = 256;
+/// The most words of a request with several fields, members or items: enough for a whole
+/// collection and some options.
+const ITEM_WORDS_MAX: usize = 8 + 2 * ITEMS_MAX;
 
 const COMMANDS: &[Command] = &[
     // The longest request is: SET key token NX GET IFEQ value PX ms KEEPTTL
     // Some of these options exclude each other. `set` then returns a syntax error.
-    command("set", (3, 10), keys::set),
-    command("get", (2, 2), keys::get),
-    command("del", (2, KEY_WORDS_MAX), keys::del),
-    command("pexpire", (3, 4), keys::pexpire),
-    command("exists", (2, KEY_WORDS_MAX), keys::exists),
-    command("pttl", (2, 2), keys::pttl),
-    command("fence", (2, 4), keys::fence),
-    command("delex", (2, 4), keys::delex),
-    command("unlink", (2, KEY_WORDS_MAX), keys::del),
-    command("publish", (3, 3), keys::publish),
-    command("mget", (2, KEY_WORDS_MAX), keys::mget),
-    command("getrange", (4, 4), keys::getrange),
-    command("strlen", (2, 2), keys::strlen),
-    command("type", (2, 2), keys::kind),
-    command("ttl", (2, 2), keys::ttl),
-    command("setnx", (3, 3), keys::setnx),
-    command("setex", (4, 4), keys::setex),
-    command("psetex", (4, 4), keys::psetex),
-    command("mset", (3, PAIR_WORDS_MAX), keys::mset),
-    command("msetnx", (3, PAIR_WORDS_MAX), keys::msetnx),
-    command("getset", (3, 3), keys::getset),
-    command("getdel", (2, 2), keys::getdel),
-    command("getex", (2, 4), keys::getex),
-    command("expire", (3, 4), keys::expire),
-    command("expireat", (3, 4), keys::expireat),
-    command("pexpireat", (3, 4), keys::pexpireat),
-    command("persist", (2, 2), keys::persist),
-    command("incr", (2, 2), keys::incr),
-    command("incrby", (3, 3), keys::incrby),
-    command("decr", (2, 2), keys::decr),
-    command("decrby", (3, 3), keys::decrby),
-    command("time", (1, 1), keys::time),
-    command("hset", (4, ITEM_WORDS_MAX), collections::hset),
-    command("hmset", (4, ITEM_WORDS_MAX), collections::hmset),
-    command("hsetnx", (4, 4), collections::hsetnx),
-    command("hincrby", (4, 4), collections::hincrby),
-    command("hget", (3, 3), collections::hget),
-    command("hmget", (3, ITEM_WORDS_MAX), collections::hmget),
-    command("hgetall", (2, 2), collections::hgetall),
-    command("hkeys", (2, 2), collections::hkeys),
-    command("hvals", (2, 2), collections::hvals),
-    command("hlen", (2, 2), collections::hlen),
-    command("hexists", (3, 3), collections::hexists),
-    command("hdel", (3, ITEM_WORDS_MAX), collections::hdel),
-    command("lpush", (3, ITEM_WORDS_MAX), collections::lpush),
-    command("rpush", (3, ITEM_WORDS_MAX), collections::rpush),
-    command("lpop", (2, 2), collections::lpop),
-    command("rpop", (2, 2), collections::rpop),
-    command("lrange", (4, 4), collections::lrange),
-    command("ltrim", (4, 4), collections::ltrim),
-    command("lindex", (3, 3), collections::lindex),
-    command("llen", (2, 2), collections::llen),
-    command("lrem", (4, 4), collections::lrem),
-    command("sadd", (3, ITEM_WORDS_MAX), collections::sadd),
-    command("srem", (3, ITEM_WORDS_MAX), collections::srem),
-    command("scard", (2, 2), collections::scard),
-    command("sismember", (3, 3), collections::sismember),
-    command("smembers", (2, 2), collections::smembers),
-    command("zadd", (4, ITEM_WORDS_MAX), sorted::zadd),
-    command("zincrby", (4, 4), sorted::zincrby),
-    command("zrem", (3, ITEM_WORDS_MAX), sorted::zrem),
-    command("zscore", (3, 3), sorted::zscore),
-    command("zrank", (3, 3), sorted::zrank),
-    command("zcard", (2, 2), sorted::zcard),
-    command("zcount", (4, 4), sorted::zcount),
-    command("zrange", (4, 10), sorted::zrange),
-    command("zrevrange", (4, 5), sorted::zrevrange),
-    command("zrangebyscore", (4, 8), sorted::zrangebyscore),
-    command("zremrangebyscore", (4, 4), sorted::zremrangebyscore),
-    command("zremrangebyrank", (4, 4), sorted::zremrangebyrank),
+    write("set", (3, 10), keys::set),
+    read("get", (2, 2), keys::get),
+    write("del", (2, KEY_WORDS_MAX), keys::del),
+    write("pexpire", (3, 4), keys::pexpire),
+    read("exists", (2, KEY_WORDS_MAX), keys::exists),
+    read("pttl", (2, 2), keys::pttl),
+    read("fence", (2, 4), keys::fence),
+    write("delex", (2, 4), keys::delex),
+    write("unlink", (2, KEY_WORDS_MAX), keys::del),
+    write("publish", (3, 3), keys::publish),
+    read("mget", (2, KEY_WORDS_MAX), keys::mget),
+    read("getrange", (4, 4), keys::getrange),
+    read("strlen", (2, 2), keys::strlen),
+    read("type", (2, 2), keys::kind),
+    read("ttl", (2, 2), keys::ttl),
+    write("setnx", (3, 3), keys::setnx),
+    write("setex", (4, 4), keys::setex),
+    write("psetex", (4, 4), keys::psetex),
+    write("mset", (3, PAIR_WORDS_MAX), keys::mset),
+    write("msetnx", (3, PAIR_WORDS_MAX), keys::msetnx),
+    write("getset", (3, 3), keys::getset),
+    write("getdel", (2, 2), keys::getdel),
+    write("getex", (2, 4), keys::getex),
+    write("expire", (3, 4), keys::expire),
+    write("expireat", (3, 4), keys::expireat),
+    write("pexpireat", (3, 4), keys::pexpireat),
+    write("persist", (2, 2), keys::persist),
+    write("incr", (2, 2), keys::incr),
+    write("incrby", (3, 3), keys::incrby),
+    write("decr", (2, 2), keys::decr),
+    write("decrby", (3, 3), keys::decrby),
+    read("time", (1, 1), keys::time),
+    write("hset", (4, ITEM_WORDS_MAX), collections::hset),
+    write("hmset", (4, ITEM_WORDS_MAX), collections::hmset),
+    write("hsetnx", (4, 4), collections::hsetnx),
+    write("hincrby", (4, 4), collections::hincrby),
+    read("hget", (3, 3), collections::hget),
+    read("hmget", (3, ITEM_WORDS_MAX), collections::hmget),
+    read("hgetall", (2, 2), collections::hgetall),
+    read("hkeys", (2, 2), collections::hkeys),
+    read("hvals", (2, 2), collections::hvals),
+    read("hlen", (2, 2), collections::hlen),
+    read("hexists", (3, 3), collections::hexists),
+    write("hdel", (3, ITEM_WORDS_MAX), collections::hdel),
+    write("lpush", (3, ITEM_WORDS_MAX), collections::lpush),
+    write("rpush", (3, ITEM_WORDS_MAX), collections::rpush),
+    write("lpop", (2, 3), collections::pop),
+    write("rpop", (2, 3), collections::pop),
+    read("lrange", (4, 4), collections::lrange),
+    write("ltrim", (4, 4), collections::ltrim),
+    read("lindex", (3, 3), collections::lindex),
+    read("llen", (2, 2), collections::llen),
+    write("lrem", (4, 4), collections::lrem),
+    write("sadd", (3, ITEM_WORDS_MAX), collections::sadd),
+    write("srem", (3, ITEM_WORDS_MAX), collections::srem),
+    read("scard", (2, 2), collections::scard),
+    read("sismember", (3, 3), collections::sismember),
+    read("smembers", (2, 2), collections::smembers),
+    write("zadd", (4, ITEM_WORDS_MAX), sorted::zadd),
+    write("zincrby", (4, 4), sorted::zincrby),
+    write("zrem", (3, ITEM_WORDS_MAX), sorted::zrem),
+    read("zscore", (3, 3), sorted::zscore),
+    read("zrank", (3, 3), sorted::zrank),
+    read("zcard", (2, 2), sorted::zcard),
+    read("zcount", (4, 4), sorted::zcount),
+    read("zrange", (4, 10), sorted::zrange),
+    read("zrevrange", (4, 5), sorted::zrevrange),
+    read("zrangebyscore", (4, 8), sorted::zrangebyscore),
+    write("zremrangebyscore", (4, 4), sorted::zremrangebyscore),
+    write("zremrangebyrank", (4, 4), sorted::zremrangebyrank),
+    read("keys", (2, 2), scan::keys),
+    read("dbsize", (1, 1), scan::dbsize),
     // In a transaction, it has no effect: `EXEC` has already compared the watched keys.
-    command("unwatch", (1, 1), |_, _| Ok(Value::OK)),
+    read("unwatch", (1, 1), |_, _| Ok(Value::OK)),
 ];
 
-const fn command(name: &'static str, words: (usize, usize), run: Run) -> Command {
-    Command { name, words, run }
+const fn read(name: &'static str, words: (usize, usize), run: Run) -> Command {
+    Command {
+        name,
+        words,
+        run,
+        writes: false,
+    }
+}
+
+const fn write(name: &'static str, words: (usize, usize), run: Run) -> Command {
+    Command {
+        writes: true,
+        ..read(name, words, run)
+    }
 }
 
 /// The names of all commands on keys.
@@ -181,7 +198,7 @@ fn names_in<'a>(words: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
         return Some(script.ok()?.names).filter(|names| !names.is_empty());
     }
     let command = find(words[0])?;
-    if ["publish", "lpush", "rpush"].contains(&command.name) {
+    if ["publish", "lpush", "rpush", "keys"].contains(&command.name) {
         return None;
     }
     Some(match (command.words, words) {
@@ -196,13 +213,17 @@ fn names_in<'a>(words: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
 pub(super) fn run(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Result<Value, Error> {
     let bytes = words.iter().map(|word| word.len()).sum();
     keys.work.spend(COMMAND_STEPS + words.len(), bytes)?;
-    let reply = check(words)?(keys, words)?;
+    let command = check(words)?;
+    if command.writes && keys.is_read_only {
+        return Err("ERR Write commands are not allowed from read-only scripts.".into());
+    }
+    let reply = (command.run)(keys, words)?;
     keys.work.spend(0, reply.size())?;
     Ok(reply)
 }
 
-/// Finds the function of a command, and checks the number of its words.
-pub(super) fn check(words: &[&[u8]]) -> Result<Run, Error> {
+/// Finds a command, and checks the number of its words.
+pub(super) fn check(words: &[&[u8]]) -> Result<&'static Command, Error> {
     let name = words.first().copied().unwrap_or_default();
     let Some(command) = find(name) else {
         return Err(unknown(name));
@@ -210,7 +231,7 @@ pub(super) fn check(words: &[&[u8]]) -> Result<Run, Error> {
     match command.words {
         (_, most @ (KEY_WORDS_MAX | PAIR_WORDS_MAX)) if words.len() > most => Err(too_many_keys()),
         (least, most) if !(least..=most).contains(&words.len()) => Err(wrong_words(command.name)),
-        _ => Ok(command.run),
+        _ => Ok(command),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use lockring_cache::resp::Proto;
 use lockring_core::{LockName, NodeId, TokenId};
@@ -11,18 +12,26 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 
 use super::multi::Multi;
 use super::script::Scripts;
 use super::subscriptions::{Pop, Subscriptions, Waiting};
 use super::transaction::Client;
-use crate::access::{Access, Admitted, Tenant};
+use super::turns::Turns;
+use crate::access::{Access, Admitted, Denied, Tenant};
+use crate::config::NodeConfig;
 use crate::service::{Service, draw};
 
 /// Bounds of the latency histogram: from 100 µs, a fast commit, to 5 s, a cluster without a leader.
 const LATENCY_SECONDS: [f64; 13] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0,
 ];
+
+/// How long a node that stops goes on serving its clients. Redisson looks for a new leader every
+/// second.
+const LEAVE_WITHIN: Duration = Duration::from_secs(2);
 
 /// How many cursors a node remembers for each access token.
 const CURSORS_MAX: usize = 1024;
@@ -38,15 +47,21 @@ pub(crate) struct Server {
     pub(super) cursors: Mutex<Cursors>,
     /// The port at which Redis clients reach this node.
     pub(super) port: u16,
+    /// Whether `FLUSHDB` is allowed.
+    pub(super) may_flush: bool,
+    pub(super) turns: Arc<Turns>,
+    pub(super) connections: TaskTracker,
     pub(super) newest_connection_id: AtomicU64,
     /// How long commands take, including the time for the cluster to commit them.
     pub(super) latency: Histogram,
     /// Error replies.
     pub(super) errors: Counter,
+    /// Scripts for held keys that were refused for a limit, and the limit for their warnings.
+    pub(super) refused_scripts: (Counter, Denied),
 }
 
 impl Server {
-    pub(crate) fn new(service: Service, access: Access, port: u16) -> Arc<Self> {
+    pub(crate) fn new(service: Service, access: Access, node: &NodeConfig) -> Arc<Self> {
         Arc::new(Self {
             service,
             access,
@@ -54,11 +69,22 @@ impl Server {
             subscriptions: Subscriptions::default(),
             nodes: Mutex::default(),
             cursors: Mutex::default(),
-            port,
+            port: node.redis_port,
+            may_flush: node.redis_flush,
+            turns: Arc::default(),
+            connections: TaskTracker::new(),
             newest_connection_id: AtomicU64::new(0),
             latency: Histogram::new(LATENCY_SECONDS),
             errors: Counter::default(),
+            refused_scripts: Default::default(),
         })
+    }
+
+    /// Gives the clients some time to move to the new leader. Unlike HTTP clients, they cannot
+    /// safely repeat a request whose reply is lost.
+    pub(crate) async fn let_clients_leave(&self) {
+        self.connections.close();
+        let _ = timeout(LEAVE_WITHIN, self.connections.wait()).await;
     }
 
     pub(crate) fn register(&self, registry: &mut Registry) {
@@ -72,6 +98,11 @@ impl Server {
             "Error replies to Redis clients",
             self.errors.clone(),
         );
+        registry.register(
+            "lockring_redis_refused_scripts",
+            "Scripts that named a held key and were refused for a limit",
+            self.refused_scripts.0.clone(),
+        );
     }
 }
 
@@ -80,8 +111,8 @@ impl Server {
 pub(super) struct Nodes {
     /// Where each node serves Redis clients.
     pub(super) ports: BTreeMap<NodeId, u16>,
-    /// The last leader.
-    pub(super) leader: Option<NodeId>,
+    /// The node that it has last named to clients.
+    pub(super) master: Option<NodeId>,
 }
 
 /// The newest cursors of each access token, and the last names that the clients have seen. Cursors

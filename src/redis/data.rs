@@ -9,7 +9,8 @@ use std::collections::HashSet;
 use lockring_core::limits;
 use serde::{Deserialize, Serialize};
 
-use super::value::Error;
+use super::libraries::holds;
+use super::value::{Error, over_limit};
 
 /// Prefix of stored text that is not UTF-8. Its bytes follow as hexadecimal digits.
 const HEX: &str = "hex:";
@@ -19,7 +20,7 @@ const COLLECTION: &str = "redis:";
 /// The longest stored text.
 const TEXT_BYTES_MAX: usize = 8 * 1024;
 /// The most items of a collection. Commands look at all of them.
-const ITEMS_MAX: usize = 1024;
+pub(super) const ITEMS_MAX: usize = 1024;
 
 /// What a key contains.
 #[derive(Clone, Debug, PartialEq)]
@@ -154,8 +155,10 @@ impl Data {
 
     /// The value of the lease.
     pub(super) fn encode(&self) -> Result<String, Error> {
-        if self.items() > ITEMS_MAX {
-            return Err(format!("ERR a key can have at most {ITEMS_MAX} items"));
+        if self.items() > ITEMS_MAX || Hash::of(self).is_some_and(|it| holds(&it.0) > ITEMS_MAX) {
+            return Err(over_limit(format!(
+                "a key can have at most {ITEMS_MAX} items"
+            )));
         }
         let texts = |all: &[Vec<u8>]| all.iter().map(|text| text_of(text)).collect();
         let stored = match self {
@@ -199,7 +202,9 @@ impl Data {
 fn short(value: String, bytes_max: usize) -> Result<String, Error> {
     match value.len() <= bytes_max {
         true => Ok(value),
-        false => Err("ERR the value is too long: lockring is not a store for data".into()),
+        false => Err(over_limit(
+            "the value is too long: lockring is not a store for data",
+        )),
     }
 }
 
@@ -207,14 +212,14 @@ fn short(value: String, bytes_max: usize) -> Result<String, Error> {
 pub(super) fn text_of(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.starts_with(HEX) && !text.starts_with(COLLECTION) => text.to_owned(),
-        _ => {
-            let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-            let digits = bytes
-                .iter()
-                .flat_map(|byte| [byte >> 4, byte & 15].map(digit));
-            HEX.chars().chain(digits).collect()
-        }
+        _ => format!("{HEX}{}", hex(bytes)),
     }
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+    let halves = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    halves.map(digit).collect()
 }
 
 pub(super) fn bytes_of(text: &str) -> Vec<u8> {

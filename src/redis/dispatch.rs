@@ -9,19 +9,21 @@ use lockring_cache::resp::{Proto, Replies};
 use lockring_core::{Owner, limits};
 
 use super::commands::{self, unknown};
-use super::commit;
 use super::connection::Connection;
-use super::keys::{self, number, shown};
+use super::keys::{self, number, shown, wrong_words};
 use super::multi::Multi;
+use super::names::DATABASES;
 use super::script::Script;
-use super::transaction::Transaction;
-use super::value::{Error, Value};
-use crate::access::{Caller, Tenant};
+use super::transaction::{Client, Transaction, error_text};
+use super::value::{Error, OVER_LIMIT, Value};
+use super::{commit, scan};
+use crate::access::{AccessScope, Caller, Tenant};
+use crate::config::Permission;
 
 /// The version of Redis that lockring reports. Clients choose their commands by it.
 const REDIS_VERSION: &str = "7.2.0";
-/// The number of databases, which is the default of Redis.
-const DATABASES: u8 = 16;
+/// So many words of a refused script are searched for a held key.
+const SEARCHED_MAX: usize = 16;
 
 /// The length of a SHA-1 digest in hexadecimal digits.
 const DIGEST_BYTES: usize = 40;
@@ -29,6 +31,7 @@ const DIGEST_BYTES: usize = 40;
 const NO_AUTH: &str = "NOAUTH Authentication required: send AUTH with an access token of lockring";
 const WRONG_TOKEN: &str = "WRONGPASS unknown access token";
 const AWAY: &str = "CLUSTERDOWN this node stops or has lost the others: connect to another one";
+const NO_FLUSH: &str = "ERR this deletes locks, and is only for tests: see `node.redis_flush`";
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 impl Connection {
@@ -72,6 +75,8 @@ impl Connection {
             b"echo" if words.len() == 2 => Ok(Value::text(words[1])),
             b"select" => self.select(words),
             b"scan" => self.scan(words).await,
+            b"flushdb" => self.flush([self.client.database]).await,
+            b"flushall" => self.flush(0..DATABASES).await,
             b"sentinel" => self.server.sentinel(words).await,
             // Each change is already on the disks of a majority.
             b"wait" => Ok(keys::count(self.server.service.members().members.len() / 2)),
@@ -124,8 +129,41 @@ impl Connection {
             Err(error) => {
                 self.server.errors.inc();
                 self.log_if_denied(words[0], &error);
+                if [OVER_LIMIT, "OOM ", "TRYAGAIN "]
+                    .iter()
+                    .any(|it| error.starts_with(it))
+                {
+                    self.warn_of_limit(words.iter().copied(), &error);
+                }
                 replies.error(&error);
             }
+        }
+    }
+
+    /// Warns if a request that was refused for a limit is a script that names a held key. It may be
+    /// a renewal, and libraries do not tell the holder that one has failed.
+    pub(super) fn warn_of_limit<'a>(&self, mut words: impl Iterator<Item = &'a [u8]>, error: &str) {
+        let name = words.next().and_then(|name| name.get(..4));
+        let is_script = name.is_some_and(|name| name.eq_ignore_ascii_case(b"eval"));
+        let Some(tenant) = self.tenant.as_ref().filter(|_| is_script) else {
+            return;
+        };
+        let mut locks = words
+            .skip(2)
+            .take(SEARCHED_MAX)
+            .map(|key| self.client.lock_name(key));
+        let service = &self.server.service;
+        let Some(lock) = locks.find(|lock| service.view(|it| it.key(lock).is_some())) else {
+            return;
+        };
+        let (refused, warnings) = &self.server.refused_scripts;
+        refused.inc();
+        if let Some(left_out) = warnings.count() {
+            let (token, owner) = (tenant.name().unwrap_or_default(), &self.client.owner);
+            tracing::warn!(
+                %lock, token, %owner, error, left_out,
+                "refused a script for a held key; if it was a renewal, the lock expires"
+            );
         }
     }
 
@@ -163,10 +201,10 @@ impl Connection {
         let script = match commands::script(words) {
             None => {
                 let reads_watched = matches!(words, [name, key]
-                    if name.eq_ignore_ascii_case(b"get") && self.multi.watches(key));
+                    if name.eq_ignore_ascii_case(b"get") && self.multi.watches(&self.client, key));
                 let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
                     if reads_watched {
-                        keys.watch(words[1])?;
+                        keys.watch(&keys.client.lock_name(words[1]))?;
                     }
                     commands::run(keys, words)
                 };
@@ -179,14 +217,68 @@ impl Connection {
             false => self.load(&caller, script.text).await?,
         };
         let count = script.names.len();
+        let is_read_only = words[0].to_ascii_lowercase().ends_with(b"_ro") || code.is_read_only();
         let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
-            keys.is_script = true;
+            (keys.is_script, keys.is_read_only) = (true, is_read_only);
             let ((names, arguments), work) = (words.split_at(count), Rc::clone(&keys.work));
             code.run(names, arguments, &work, &mut |words| {
                 commands::run(keys, words)
             })
         };
         commit::run(&caller, &self.client, &words[3..], run).await
+    }
+
+    /// Answers `SCAN`. A cursor is a number, but a node continues after a name. So it remembers the
+    /// names of the newest cursors.
+    async fn scan(&self, words: &[&[u8]]) -> Result<Value, Error> {
+        let (caller, cursors) = (self.caller()?, &self.server.cursors);
+        let [_, cursor, options @ ..] = words else {
+            return Err(wrong_words("scan"));
+        };
+        let token_id = caller.tenant.token_id().unwrap_or_default();
+        let after = match number(cursor)? {
+            0 => None,
+            cursor => {
+                let name = cursors.lock().name(token_id, cursor);
+                Some(name.ok_or("ERR invalid cursor: this node does not know it, begin with 0")?)
+            }
+        };
+        let run = move |keys: &mut Transaction<'_>, options: &[&[u8]]| {
+            scan::scan(keys, options, after.as_ref())
+        };
+        let (found, next) = commit::run(&caller, &self.client, options, run).await?;
+        let next = next.map_or(0, |name| cursors.lock().add(token_id, name));
+        let found = Value::List(found.into_iter().map(Value::Text).collect());
+        Ok(Value::List(vec![Value::text(next.to_string()), found]))
+    }
+
+    /// Answers `FLUSHDB` and `FLUSHALL`.
+    async fn flush(&self, databases: impl IntoIterator<Item = u8>) -> Result<Value, Error> {
+        let (caller, on) = (self.caller()?, AccessScope::Everything);
+        caller
+            .tenant
+            .check(Permission::Operate, on)
+            .map_err(error_text)?;
+        if !self.server.may_flush {
+            return Err(NO_FLUSH.into());
+        }
+        for database in databases {
+            let client = Client {
+                database,
+                ..self.client.clone()
+            };
+            let mut after = None;
+            loop {
+                let run = move |keys: &mut Transaction<'_>, _: &[&[u8]]| {
+                    scan::flush(keys, after.as_ref())
+                };
+                after = commit::run(&caller, &client, &[], run).await?;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(Value::OK)
     }
 
     fn select(&mut self, words: &[&[u8]]) -> Result<Value, Error> {
@@ -341,7 +433,7 @@ fn command_list(words: &[&[u8]]) -> Value {
 fn info() -> String {
     let version = env!("CARGO_PKG_VERSION");
     format!(
-        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n\
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\narch_bits:64\r\n\
          lockring_version:{version}\r\n\r\n\
          # Persistence\r\nloading:0\r\n\r\n\
          # Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n\

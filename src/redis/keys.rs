@@ -4,17 +4,12 @@ use std::borrow::Cow;
 use std::sync::Once;
 
 use super::data::Data;
+use super::libraries::is_fence_counter;
 use super::transaction::{Transaction, time_of_day_us};
 use super::value::{Error, Value};
 
 pub(super) const SYNTAX: &str = "ERR syntax error";
 const NO_INTEGER: &str = "ERR value is not an integer or out of range";
-/// The counters that libraries use as fencing tokens. They must rise even if the key was deleted.
-/// So their numbers follow the fences of the cluster, which rise even after a restore.
-const FENCE_COUNTERS: [&[u8]; 2] = [
-    b"redisson_lock_token:",
-    b"@simple-redis-mutex:fencing-tokens",
-];
 
 pub(super) type Reply = Result<Value, Error>;
 
@@ -336,7 +331,7 @@ pub(super) fn decrby(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 fn add(keys: &mut Transaction<'_>, key: &[u8], difference: i64) -> Reply {
     let old = keys.token(key)?.map_or(Ok(0), |token| number(&token))?;
     let mut new = old.checked_add(difference).ok_or(NO_INTEGER)?;
-    if FENCE_COUNTERS.iter().any(|name| key.starts_with(name)) {
+    if is_fence_counter(key) {
         // The next fence must not be lower, and a request gets only one.
         if difference != 1 || keys.is_changed(key)? {
             return Err("ERR a request can increment a fencing token once, by 1".into());

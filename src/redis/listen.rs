@@ -3,6 +3,9 @@
 //! Some clients share a connection among many callers, so several requests can arrive together.
 //! They run at the same time if they name different keys, and otherwise one after the other. Their
 //! replies are sent together, in the order of the requests.
+//!
+//! When the node closes a connection, each request has either been answered, or has not run. So the
+//! client can send the open ones to another node.
 
 use std::borrow::Cow;
 use std::io;
@@ -12,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BufMut;
+use futures_util::FutureExt;
 use lockring_cache::resp::{Parser, Proto, ProtocolError, Replies, Step};
 use lockring_core::Owner;
 use rustix::net::sockopt;
@@ -53,6 +57,8 @@ const WRITE_WITHIN: Duration = Duration::from_secs(30);
 /// Time without data after which TCP keepalive checks whether the client still exists. There is no
 /// idle timeout, because clients keep connections open without using them.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
+/// Time for a client to notice that the node has closed its connection.
+const CLOSE_WITHIN: Duration = Duration::from_millis(100);
 /// Time for requests to end when the node stops.
 const DRAIN: Duration = Duration::from_secs(5);
 
@@ -68,7 +74,8 @@ pub(crate) async fn serve(
     let refusal = tls.is_none().then_some(refusal);
     let connect = |stream, _, admitted| {
         let (server, tls, stop) = (Arc::clone(&server), tls.clone(), stop.clone());
-        serve_connection(server, tls, stream, admitted, stop)
+        let connections = server.connections.clone();
+        connections.track_future(serve_connection(server, tls, stream, admitted, stop))
     };
     let answering = Arc::downgrade(&server);
     server.service.answer_with(move |question| {
@@ -112,6 +119,7 @@ async fn serve_connection(
         client: Client {
             owner: Owner::parse(&address.to_string()).unwrap_or_default(),
             database: 0,
+            turns: Arc::clone(&server.turns),
         },
         multi: Multi::default(),
         waiting: Waiting::default(),
@@ -149,8 +157,9 @@ impl Connection {
             out: Vec::new(),
             charge: budget.charge(0),
         };
-        let (begun, mut has_answered) = (Instant::now(), false);
-        let mut must_leave = std::pin::pin!(server.service.clients_must_leave());
+        let (begun, mut has_answered, mut is_last) = (Instant::now(), false, false);
+        let mut roles = server.service.roles();
+        let mut is_cut_off = std::pin::pin!(roles.wait_for(|role| !role.in_touch).map(drop));
         loop {
             budget.step().await;
             if !self.renew() {
@@ -163,9 +172,8 @@ impl Connection {
             }
             match progress {
                 None => return stream.shutdown().await,
-                // The node stops, and may not be able to commit anything any more.
-                Some(Progress::HasMore) if stop.is_cancelled() => return Ok(()),
                 Some(Progress::HasMore) => continue,
+                Some(Progress::Done) if is_last => return close(stream).await,
                 Some(Progress::Done) => {}
             }
             let kept = KEPT_BYTES.max(4 * buffers.input.len());
@@ -178,6 +186,11 @@ impl Connection {
             let is_unknown = self.tenant.is_none();
             let pop_deadline = self.pop.as_ref().and_then(|pop| pop.deadline);
             let mut space = (&mut buffers.input).limit(ROUND_BYTES);
+            if stop.is_cancelled() {
+                is_last = true;
+                stream.read_buf(&mut space).now_or_never().transpose()?;
+                continue;
+            }
             tokio::select! {
                 read = stream.read_buf(&mut space) => {
                     let is_full = self.pop.is_some() && buffers.input.len() > REQUEST_BYTES_MAX;
@@ -193,8 +206,8 @@ impl Connection {
                 },
                 () = sleep_until(pop_deadline.unwrap_or(begun)), if pop_deadline.is_some() => {}
                 // A new client gets an answer first, which says what is wrong.
-                () = &mut must_leave, if has_answered => return Ok(()),
-                () = stop.cancelled() => return Ok(()),
+                () = &mut is_cut_off, if has_answered => return close(stream).await,
+                () = stop.cancelled() => {}
                 () = sleep_until(begun + AUTHENTICATE_WITHIN), if is_unknown => return Ok(()),
             }
         }
@@ -281,7 +294,10 @@ impl Connection {
                     requests.push((std::mem::take(parser), used..used + length));
                     used += length;
                 }
-                Err(error) if requests.is_empty() => return Err(error),
+                Err(error) if requests.is_empty() => {
+                    self.warn_of_limit(parser.args(rest).iter(), &error);
+                    return Err(error);
+                }
                 // Answer the requests before this one first. The next call reports the error.
                 Err(_) => break Progress::HasMore,
             }
@@ -365,6 +381,18 @@ impl Connection {
             .for_each(|_| self.server.latency.observe(seconds));
         stays_open
     }
+}
+
+/// Ends a connection. Closing it with unread requests would reset it, and the client could lose
+/// replies that it has not read yet.
+async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    stream.shutdown().await?;
+    let _ = timeout(
+        CLOSE_WITHIN,
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+    )
+    .await;
+    Ok(())
 }
 
 /// The requests in the input.

@@ -14,28 +14,34 @@
 //!
 //! Some libraries keep more than a token: the count of a reentrant lock, a queue, or the holders of
 //! a semaphore. So a key can also contain a small collection, see [`data`]. Waiting clients get
-//! messages about releases ([`subscriptions`]), and find the leader by [`sentinel`].
+//! messages about releases ([`subscriptions`]), and find the leader by [`sentinel`]. What
+//! is only true of particular libraries is in [`libraries`].
 //!
 //! A file imports only from those before it in this list.
 
 mod value;
 mod work;
+mod libraries;
 mod data;
+mod names;
+mod turns;
 mod transaction;
+mod changes;
 mod commit;
 mod keys;
 mod collections;
 mod sorted;
+mod scan;
 mod commands;
 mod meter;
 mod compile;
+mod codecs;
 mod script;
 mod multi;
 mod subscriptions;
 mod connection;
 mod sentinel;
 mod pubsub;
-mod scan;
 mod dispatch;
 mod listen;
 #[cfg(any(test, fuzzing))]

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use lockring_core::KeyVersion;
+use lockring_core::{KeyVersion, LockName};
 
 use super::transaction::{Client, Transaction};
 use super::value::{Error, Value};
@@ -27,8 +27,8 @@ const WORD_BYTES: usize = 16;
 pub(super) struct Multi {
     /// The commands since `MULTI`. `None` without `MULTI`.
     pub(super) queue: Option<Vec<Vec<Vec<u8>>>>,
-    /// The watched keys, and their versions at the time of `WATCH`.
-    watched: Vec<(Vec<u8>, Option<KeyVersion>)>,
+    /// The locks of the watched keys, and their versions at the time of `WATCH`.
+    watched: Vec<(LockName, Option<KeyVersion>)>,
     /// The size of both.
     bytes: usize,
     /// Whether a request since `MULTI` has failed. Then `EXEC` must fail, too, because the client
@@ -47,8 +47,9 @@ impl Multi {
         4 * self.bytes
     }
 
-    pub(super) fn watches(&self, key: &[u8]) -> bool {
-        self.watched.iter().any(|(name, _)| name == key)
+    pub(super) fn watches(&self, client: &Client, key: &[u8]) -> bool {
+        let lock = (!self.watched.is_empty()).then(|| client.lock_name(key));
+        lock.is_some_and(|lock| self.watched.iter().any(|(name, _)| *name == lock))
     }
 
     /// Returns how many requests, from the first one on, can run at the same time.
@@ -97,7 +98,8 @@ impl Multi {
         let look = |keys: &mut Transaction<'_>, names: &[&[u8]]| -> Result<Vec<_>, Error> {
             let mut watched = Vec::with_capacity(names.len());
             for name in names {
-                watched.push((name.to_vec(), keys.watch(name)?));
+                let lock = keys.client.lock_name(name);
+                watched.push((lock.clone(), keys.watch(&lock)?));
             }
             Ok(watched)
         };

@@ -1,21 +1,24 @@
 //! Requests of clients that wait: for messages, or for an item in a list.
 
-use lockring_cache::resp::{Proto, Replies};
+use lockring_cache::resp::{Proto, Replies, integer};
 use lockring_core::LockName;
 use tokio::time::{Duration, Instant};
 
+use super::changes::KEY_BYTES_MAX;
 use super::connection::Connection;
 use super::keys::{shown, wrong_words};
-use super::subscriptions::{Kind, Notice, Pop};
-use super::transaction::{Transaction, error_text};
+use super::libraries::permits_of;
+use super::names::{key_of, name_of};
+use super::subscriptions::{Kind, Notice, Pop, UNREAD_BYTES_MAX};
+use super::transaction::{Transaction, check_read, error_text};
 use super::value::{Error, Value};
 use super::{commands, commit};
-use crate::access::AccessScope;
-use crate::config::Permission;
 
 /// The most channels that a connection can subscribe to, and the most patterns.
 const CHANNELS_MAX: usize = 1024;
 const PATTERNS_MAX: usize = 32;
+/// Libraries put further text around the name of the lock.
+const CHANNEL_BYTES_MAX: usize = 2 * KEY_BYTES_MAX;
 /// The most lists that a request can wait for.
 const LISTS_MAX: usize = 128;
 
@@ -43,11 +46,7 @@ impl Connection {
         };
         let verb = shown(&verb);
         let begins = !verb.contains("unsub");
-        let mut names = Vec::with_capacity(words.len());
-        for word in &words[1..] {
-            let name = std::str::from_utf8(word).map_err(|_| "ERR a channel is UTF-8 text")?;
-            names.push(name.to_owned());
-        }
+        let mut names: Vec<_> = words[1..].iter().map(|word| word.to_vec()).collect();
         if begins {
             if names.is_empty() {
                 return Err(wrong_words(&verb));
@@ -62,51 +61,84 @@ impl Connection {
             names.iter().try_for_each(|name| self.check(kind, name))?;
             self.join()?;
         } else if names.is_empty() {
-            let own = self.waiting.names(kind).iter();
-            names = own.map(|topic| name_of(kind, topic)).collect();
+            names = self.waiting.names(kind).values().cloned().collect();
             if names.is_empty() {
                 self.confirm(&verb, None, out);
             }
         }
-        for name in names {
-            let topic = match kind {
-                Kind::Prefix => &prefix_of(&name),
-                Kind::Channel | Kind::Key => &name,
-            };
+        for name in &names {
+            let topic = topic_of(kind, name);
             match begins {
-                true => self.waiting.add(kind, topic),
-                false => self.waiting.remove(kind, topic),
+                true => self.waiting.add(kind, &topic, name),
+                false => self.waiting.remove(kind, &topic),
             }
-            self.confirm(&verb, Some(&name), out);
+            self.confirm(&verb, Some(name), out);
+        }
+        if begins && kind == Kind::Channel {
+            names.iter().for_each(|name| self.wake_up(name, out));
         }
         Ok(())
     }
 
-    /// Checks that the client may read a channel, or all channels with a prefix.
-    fn check(&self, kind: Kind, name: &str) -> Result<(), Error> {
-        LockName::parse(name).map_err(|bound| format!("ERR a channel {bound}"))?;
-        if is_sentinel_event(name) {
-            return Ok(());
+    /// Sends a new subscriber the message that it may have missed. A message on the channel of a
+    /// semaphore wakes only one waiter, so it is repeated for each free permit.
+    fn wake_up(&self, channel: &[u8], out: &mut Vec<u8>) {
+        let last = self
+            .server
+            .subscriptions
+            .wake_ups
+            .lock()
+            .last(name_of(channel).as_str());
+        let Some(text) = last.map(|number| number.to_string()) else {
+            return;
+        };
+        let free = permits_of(channel).and_then(|key| {
+            let lock = self.client.lock_name(key);
+            let value = self
+                .server
+                .service
+                .view(|machine| machine.key(&lock))?
+                .value?;
+            integer(value.as_bytes())
+        });
+        for _ in 0..free.unwrap_or_default().max(1) {
+            self.push(&[b"message", channel, text.as_bytes()], out);
+            if out.len() > UNREAD_BYTES_MAX {
+                return;
+            }
         }
-        let tenant = self.tenant.as_ref().ok_or("NOAUTH")?;
-        if kind == Kind::Prefix {
-            let prefix = name.strip_suffix('*');
-            let prefix = prefix.filter(|prefix| !prefix.contains(['*', '?', '[', '\\']));
-            let prefix = prefix.ok_or("ERR a pattern is a prefix and `*`, such as `locks:*`")?;
-            return tenant.check_prefix(prefix).map_err(error_text);
-        }
-        let on = AccessScope::Lock(name);
-        let may_read = tenant.check(Permission::Lock, on);
-        let may_read = may_read.or_else(|_| tenant.check(Permission::Read, on));
-        may_read.map_err(error_text)
     }
 
-    fn confirm(&self, verb: &str, name: Option<&str>, out: &mut Vec<u8>) {
+    /// Checks that the client may read a channel, or all channels with a prefix.
+    fn check(&self, kind: Kind, name: &[u8]) -> Result<(), Error> {
+        if name.len() > CHANNEL_BYTES_MAX {
+            return Err(format!(
+                "ERR a channel has at most {CHANNEL_BYTES_MAX} bytes"
+            ));
+        }
+        let (tenant, text) = (
+            self.tenant.as_ref().ok_or("NOAUTH")?,
+            String::from_utf8_lossy(name),
+        );
+        if is_sentinel_event(&text) {
+            return Ok(());
+        }
+        if kind != Kind::Prefix {
+            return check_read(tenant, &name_of(name));
+        }
+        LockName::parse(&text).map_err(|bound| format!("ERR a pattern {bound}"))?;
+        let prefix = text.strip_suffix('*');
+        let prefix = prefix.filter(|prefix| !prefix.contains(['*', '?', '[', '\\']));
+        let prefix = prefix.ok_or("ERR a pattern is a prefix and `*`, such as `locks:*`")?;
+        tenant.check_prefix(prefix).map_err(error_text)
+    }
+
+    fn confirm(&self, verb: &str, name: Option<&[u8]>, out: &mut Vec<u8>) {
         let mut replies = Replies::new(out, self.proto);
         replies.push(3);
         replies.bulk(verb.as_bytes());
         match name {
-            Some(name) => replies.bulk(name.as_bytes()),
+            Some(name) => replies.bulk(name),
             None => replies.null(),
         }
         replies.integer(self.subscriptions());
@@ -115,20 +147,23 @@ impl Connection {
     /// Sends a message to the client.
     pub(super) fn notify(&self, notice: &Notice, out: &mut Vec<u8>) {
         // The client could take a message for a reply if it has ended the subscription.
-        if !self.waiting.names(notice.kind).contains(notice.topic()) {
+        let Some(written) = self.waiting.names(notice.kind).get(notice.topic()) else {
             return;
+        };
+        let text = notice.message.text.as_deref().unwrap_or_default();
+        match notice.kind {
+            Kind::Prefix => self.push(
+                &[b"pmessage", written, &key_of(&notice.message.name), text],
+                out,
+            ),
+            Kind::Channel | Kind::Key => self.push(&[b"message", written, text], out),
         }
+    }
+
+    fn push(&self, words: &[&[u8]], out: &mut Vec<u8>) {
         let mut replies = Replies::new(out, self.proto);
-        if notice.kind == Kind::Prefix {
-            replies.push(4);
-            replies.bulk(b"pmessage");
-            replies.bulk(name_of(notice.kind, notice.topic()).as_bytes());
-        } else {
-            replies.push(3);
-            replies.bulk(b"message");
-        }
-        replies.bulk(notice.message.name.as_bytes());
-        replies.bulk(notice.message.text.as_deref().unwrap_or_default());
+        replies.push(words.len());
+        words.iter().for_each(|word| replies.bulk(word));
     }
 
     /// In version 2 of the protocol, a client that has subscribed gets another reply to `PING`.
@@ -175,8 +210,8 @@ impl Connection {
             // Before the lists are read, so that no change is missed.
             self.join()?;
             for list in lists {
-                let name = self.client.lock_name(list)?;
-                self.waiting.add(Kind::Key, name.as_str());
+                let name = self.client.lock_name(list);
+                self.waiting.add(Kind::Key, name.as_str(), &[]);
             }
         }
         let pop: &[u8] = match name.eq_ignore_ascii_case(b"blpop") {
@@ -215,20 +250,12 @@ fn is_sentinel_event(name: &str) -> bool {
     .contains(&name)
 }
 
-/// The topic of a pattern. Sentinel's events get names that no channel can have, because they never
-/// occur here.
-fn prefix_of(pattern: &str) -> String {
-    match pattern.strip_suffix('*') {
-        Some(prefix) => prefix.to_owned(),
-        None => format!("{pattern}\n"),
-    }
-}
-
-/// The name of a topic as the client has written it.
-fn name_of(kind: Kind, name: &str) -> String {
-    match (kind, name.strip_suffix('\n')) {
-        (_, Some(event)) => event.to_owned(),
-        (Kind::Prefix, None) => format!("{name}*"),
-        (Kind::Channel | Kind::Key, None) => name.to_owned(),
+/// The topic of a channel or a pattern. The patterns for Sentinel's events get names that no
+/// channel can have, because these never occur here.
+fn topic_of(kind: Kind, name: &[u8]) -> String {
+    match (kind, name.strip_suffix(b"*")) {
+        (Kind::Prefix, Some(prefix)) => String::from_utf8_lossy(prefix).into_owned(),
+        (Kind::Prefix, None) => format!("{}\n", name_of(name)),
+        (Kind::Channel | Kind::Key, _) => name_of(name).to_string(),
     }
 }

@@ -1,80 +1,123 @@
-//! `SCAN`, which lists the keys in use.
-//!
-//! A cursor is a number, but a node continues after a name. So it remembers the names of the newest
-//! cursors.
+//! Commands on all keys of a database. They leave out the keys that the client may not read.
 
 use lockring_cache::glob::Glob;
-use lockring_core::Machine;
+use lockring_core::{LockName, Machine};
 
-use super::connection::Connection;
-use super::keys::{SYNTAX, number, wrong_words};
-use super::transaction::error_text;
+use super::keys::{Reply, SYNTAX, count, number};
+use super::names::{database_of, key_of, prefix_of};
+use super::transaction::{Transaction, check_read};
 use super::value::{Error, Value};
-use crate::access::AccessScope;
-use crate::config::Permission;
-use crate::service::Freshness;
 
-/// The most locks that a request looks at.
-const COUNT_MAX: usize = 100;
+/// The most locks of a page.
+const PAGE_MAX: usize = 100;
+/// The same if their values are read. So many full collections are within the limit of bytes.
+const READ_MAX: usize = 24;
+/// So many bytes of a pattern and a key are compared in a step, at worst.
+const COMPARED_PER_STEP: usize = 256;
 
-impl Connection {
-    /// Answers `SCAN`. Returns only keys that the client may read.
-    pub(super) async fn scan(&self, words: &[&[u8]]) -> Result<Value, Error> {
-        let caller = self.caller()?;
-        caller.tenant.count_request().map_err(error_text)?;
-        let [_, cursor, options @ ..] = words else {
-            return Err(wrong_words("scan"));
-        };
-        let (mut pattern, mut count) = (Glob::ALL, 10);
-        let (pairs, rest) = options.as_chunks::<2>();
-        for [name, value] in pairs {
-            caller.budget.step().await;
-            match name.to_ascii_lowercase().as_slice() {
-                b"match" => pattern = Glob::parse(value)?,
-                b"count" => count = usize::try_from(number(value)?).unwrap_or_default(),
-                _ => return Err(SYNTAX.into()),
-            }
+/// Some keys, and the name after which the next ones begin, if there may be more.
+pub(super) type Page = (Vec<Vec<u8>>, Option<LockName>);
+
+/// Looks at `most` locks, and returns the keys that match.
+fn page(
+    keys: &mut Transaction<'_>,
+    pattern: &[u8],
+    after: Option<&LockName>,
+    most: usize,
+) -> Result<Page, Error> {
+    keys.needs_fresh = true;
+    let (glob, database) = (Glob::parse(pattern)?, keys.client.database);
+    let mut prefix = prefix_of(database);
+    let skipped = prefix.len();
+    let is_plain = |byte: &&u8| byte.is_ascii_graphic() && !b"*?[\\".contains(byte);
+    let plain = pattern.iter().take_while(is_plain).take(256);
+    prefix.extend(plain.copied().map(char::from));
+    let list = |machine: &Machine| {
+        let locks = machine.locks(&prefix, after).take(most);
+        locks.map(|view| view.lock).collect::<Vec<_>>()
+    };
+    let (mut names, mut found) = (keys.caller.service.view(list), Vec::new());
+    for name in &names {
+        let key = key_of(name.as_str()).split_off(skipped);
+        keys.work
+            .spend(2 + pattern.len() * key.len() / COMPARED_PER_STEP, 0)?;
+        let may_read = || check_read(&keys.caller.tenant, name).is_ok();
+        if database_of(name.as_str()) == database && glob.matches(&key) && may_read() {
+            found.push(key);
         }
-        if count == 0 || !rest.is_empty() {
-            return Err(SYNTAX.into());
-        }
-        let count = count.min(COUNT_MAX);
-        let token_id = caller.tenant.token_id().unwrap_or_default();
-        let after = match number(cursor)? {
-            0 => None,
-            cursor => {
-                let name = self.server.cursors.lock().name(token_id, cursor);
-                Some(name.ok_or("ERR invalid cursor: this node does not know it, begin with 0")?)
-            }
-        };
-        let prefix = self.client.prefix();
-        let list = |machine: &Machine, _| {
-            let locks = machine.locks(&prefix, after.as_ref()).take(count);
-            locks.map(|view| view.lock).collect::<Vec<_>>()
-        };
-        let locks = caller.service.read(Freshness::default(), list).await;
-        let locks = locks.map_err(|error| error_text(error.into()))?.body;
-        let next = match locks.last() {
-            Some(last) if locks.len() == count => {
-                self.server.cursors.lock().add(token_id, last.clone())
-            }
-            _ => 0,
-        };
-        let mut keys = Vec::new();
-        for lock in &locks {
-            let may_read = caller
-                .tenant
-                .check(Permission::Read, AccessScope::Lock(lock.as_str()));
-            let key = &lock.as_str().as_bytes()[prefix.len()..];
-            if may_read.is_ok() && pattern.matches(key) {
-                keys.push(Value::text(key));
-            }
-            // A long pattern can take half a millisecond for a long key.
-            caller.budget.step().await;
-        }
-        Ok(Value::List(vec![
-            Value::text(next.to_string()),
-            Value::List(keys),
-        ]))
     }
+    let is_full = names.len() == most;
+    Ok((found, names.pop().filter(|_| is_full)))
+}
+
+/// All keys that match.
+fn all(keys: &mut Transaction<'_>, pattern: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+    let (mut all, mut after) = (Vec::new(), None);
+    loop {
+        let (found, next) = page(keys, pattern, after.as_ref(), PAGE_MAX)?;
+        keys.work.spend(0, found.iter().map(Vec::len).sum())?;
+        all.extend(found);
+        let Some(next) = next else { return Ok(all) };
+        after = Some(next);
+    }
+}
+
+pub(super) fn keys(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
+    let found = all(keys, words[1])?;
+    Ok(Value::List(found.into_iter().map(Value::Text).collect()))
+}
+
+pub(super) fn dbsize(keys: &mut Transaction<'_>, _: &[&[u8]]) -> Reply {
+    Ok(count(all(keys, b"*")?.len()))
+}
+
+/// A page for `SCAN` with these options.
+pub(super) fn scan(
+    keys: &mut Transaction<'_>,
+    options: &[&[u8]],
+    after: Option<&LockName>,
+) -> Result<Page, Error> {
+    let (mut pattern, mut most, mut kind) = (&b"*"[..], 10, None);
+    let (pairs, rest) = options.as_chunks::<2>();
+    for [name, value] in pairs {
+        match name.to_ascii_lowercase().as_slice() {
+            b"match" => pattern = value,
+            b"count" => most = usize::try_from(number(value)?).unwrap_or_default(),
+            b"type" => kind = Some(value),
+            _ => return Err(SYNTAX.into()),
+        }
+    }
+    if most == 0 || !rest.is_empty() {
+        return Err(SYNTAX.into());
+    }
+    let Some(kind) = kind else {
+        return page(keys, pattern, after, most.min(PAGE_MAX));
+    };
+    let ((all, next), mut found) = (page(keys, pattern, after, most.min(READ_MAX))?, Vec::new());
+    for key in all {
+        let data = keys.get(&key)?;
+        if data.is_some_and(|it| kind.eq_ignore_ascii_case(it.kind().as_bytes())) {
+            found.push(key);
+        }
+    }
+    Ok((found, next))
+}
+
+/// Deletes those keys of a page that Redis clients have set.
+pub(super) fn flush(
+    keys: &mut Transaction<'_>,
+    after: Option<&LockName>,
+) -> Result<Option<LockName>, Error> {
+    let (found, next) = page(keys, b"*", after, READ_MAX)?;
+    for key in found {
+        if keys
+            .entry(&key)?
+            .found
+            .as_ref()
+            .is_some_and(|it| it.value.is_some())
+        {
+            keys.delete(&key)?;
+        }
+    }
+    Ok(next)
 }

@@ -11,20 +11,22 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
-use std::fmt::Write;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use lockring_core::TokenId;
 use mlua::chunk::ChunkMode;
-use mlua::{Lua, LuaOptions, StdLib, Table, VmState};
+use mlua::{Function, Lua, LuaOptions, StdLib, Table, VmState};
 use parking_lot::Mutex;
 use sha1::{Digest, Sha1};
 
+use super::codecs;
 use super::compile::compile;
+use super::data::hex;
 use super::meter::STEP;
-use super::value::{Error, VALUE_BYTES, Value};
+use super::value::{Error, VALUE_BYTES, Value, over_limit};
 use super::work::Work;
+use crate::service::draw;
 
 /// Scripts that a node remembers for each access token. Clients send a forgotten one again. Lock
 /// clients have only a few scripts.
@@ -43,57 +45,8 @@ const NUMBERS_BYTES_MAX: usize = 64 * 1024;
 /// The error or status of a script is cut off after so many bytes.
 const ERROR_BYTES_MAX: usize = 2 * 1024;
 
-/// Lua code that returns the global variables, and the read-only view of them that a script gets.
-///
-/// A built-in function counts as one [step](Work), so none of them may take
-/// long. So there are no patterns, `string.rep` and `table.sort`, and the functions that read any
-/// number of texts as numbers have a limit. There are no `pcall` and coroutines either, with which
-/// a script could catch the error that ends it.
-const LIBRARY: &str = r"
-    local commands, step, bytes_max = ...
-    local function choose(from, names)
-        local chosen = {}
-        for name in string.gmatch(names, '%S+') do chosen[name] = from[name] end
-        return chosen
-    end
-    local functions = 'assert error ipairs next pairs select tonumber tostring type unpack'
-    local variables = choose(_G, functions)
-    local text = choose(string, 'byte char format len lower reverse sub upper')
-    local function refuse(_, name)
-        error('ERR a script cannot set the global variable or function ' .. tostring(name), 0)
-    end
-    -- A view of a table that Rust changes.
-    local function view(original)
-        local meta = { __index = original, __newindex = refuse }
-        return table.freeze(setmetatable({}, meta))
-    end
-    local function limited(original)
-        return function(...)
-            local bytes = 0
-            for _, value in {...} do
-                if type(value) == 'string' then bytes += #value end
-            end
-            if bytes > bytes_max then error('ERR the values are too large', 0) end
-            return original(...)
-        end
-    end
-    -- These move or read all elements, if they have at least so many arguments after the list.
-    for name, count in { insert = 2, remove = 1, maxn = 0 } do
-        local original = table[name]
-        table[name] = function(list, ...)
-            for _ = 1, if select('#', ...) >= count then #list // 64 else 0 do end
-            return original(list, ...)
-        end
-    end
-    text.char, text.format = limited(text.char), limited(text.format)
-    math.max, math.min = limited(math.max), limited(math.min)
-    variables[step] = setmetatable({}, { __pow = function(_, value) return value end })
-    getmetatable('').__index = text
-    variables.string = table.freeze(text)
-    variables.table = table.freeze(choose(table, 'concat getn insert maxn remove unpack'))
-    variables.math = table.freeze(math)
-    variables.redis = view(commands)
-    return variables, view(variables)";
+/// Lua code that prepares what scripts can use.
+const LIBRARY: &str = include_str!("library.lua");
 
 thread_local! {
     /// The interpreter of a thread that serves clients. A new one takes most of a millisecond.
@@ -140,6 +93,8 @@ struct Interpreter {
     view: Table,
     /// What a script can call as `redis`.
     commands: Table,
+    /// Seeds the random numbers, so that a script cannot choose those of the next one.
+    seed: Function,
     /// The memory that it uses without garbage.
     bytes: usize,
 }
@@ -184,11 +139,7 @@ impl Scripts {
 }
 
 fn digest_of(text: &[u8]) -> String {
-    let mut digits = String::with_capacity(40);
-    for byte in Sha1::digest(text) {
-        let _ = write!(digits, "{byte:02x}");
-    }
-    digits
+    hex(&Sha1::digest(text))
 }
 
 impl Script {
@@ -198,6 +149,16 @@ impl Script {
             text: text.to_vec(),
             bytecode,
         }
+    }
+
+    /// Whether its first line declares that it changes nothing.
+    pub(super) fn is_read_only(&self) -> bool {
+        let line = self
+            .text
+            .split(|byte| *byte == b'\n')
+            .next()
+            .unwrap_or_default();
+        line.starts_with(b"#!") && line.windows(9).any(|flag| flag == b"no-writes")
     }
 
     /// Runs the script with its keys and other arguments.
@@ -223,23 +184,26 @@ impl Script {
                     result
                 }),
         };
-        result.map_err(|error| {
-            let cause = cause_of(&error);
-            if matches!(cause, mlua::Error::MemoryError(_)) && !work.is_on_separate_thread() {
-                work.must_move.set(true);
+        result.map_err(|error| match cause_of(&error) {
+            mlua::Error::MemoryError(_) => {
+                work.must_move.set(!work.is_on_separate_thread());
+                over_limit("not enough memory for the script")
             }
-            message_of(cause)
+            cause => message_of(cause),
         })
     }
 }
 
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
-        let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
+        let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH | StdLib::BIT;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
-        let commands = helpers(&lua)?;
+        let sha1 = |_: &Lua, text: mlua::LuaString| Ok(digest_of(&text.as_bytes()));
+        let commands = lua.create_table_from([("sha1hex", lua.create_function(sha1)?)])?;
+        let (json, pack) = codecs::libraries(&lua)?;
         let library = lua.load(LIBRARY).set_name("=library");
-        let (variables, view) = library.call((&commands, STEP, NUMBERS_BYTES_MAX))?;
+        let (variables, view, seed) =
+            library.call((&commands, json, pack, STEP, NUMBERS_BYTES_MAX))?;
         lua.gc_stop();
         Ok(Self {
             bytes: lua.used_memory(),
@@ -247,6 +211,7 @@ impl Interpreter {
             variables,
             view,
             commands,
+            seed,
         })
     }
 
@@ -276,6 +241,8 @@ impl Interpreter {
                 .map(|word| step().and_then(|()| lua.create_string(word)));
             lua.create_sequence_from(strings.collect::<mlua::Result<Vec<_>>>()?)
         };
+        lua.set_app_data(Rc::clone(work));
+        self.seed.call::<()>(draw::<i32>())?;
         self.variables.raw_set("KEYS", strings(names)?)?;
         self.variables.raw_set("ARGV", strings(arguments)?)?;
         let script = lua.load(script.bytecode.as_slice()).set_name("=script");
@@ -316,23 +283,6 @@ impl Interpreter {
             from_lua(result?, 0, work)
         })
     }
-}
-
-/// The functions in `redis` that use no keys.
-fn helpers(lua: &Lua) -> mlua::Result<Table> {
-    let helpers = lua.create_table()?;
-    for (name, field) in [("status_reply", "ok"), ("error_reply", "err")] {
-        let reply = lua.create_function(move |lua, text: mlua::LuaString| {
-            lua.create_table_from([(field, text)])
-        })?;
-        helpers.raw_set(name, reply)?;
-    }
-    let sha1 = |_: &Lua, text: mlua::LuaString| Ok(digest_of(&text.as_bytes()));
-    helpers.raw_set("sha1hex", lua.create_function(sha1)?)?;
-    // Old scripts call this before they use the time. In Redis, too, it has no effect any more.
-    let replicate = |_: &Lua, ()| Ok(true);
-    helpers.raw_set("replicate_commands", lua.create_function(replicate)?)?;
-    Ok(helpers)
 }
 
 /// Counts a value that is copied out of a script. In Lua, a list that contains the same text many

@@ -2,7 +2,9 @@
 //!
 //! A client with support for Sentinel knows the addresses of all nodes, and asks them for the
 //! server to connect to. Any node would do. But some libraries ask all nodes in turn, and connect
-//! again whenever the answer differs. So all nodes name the same one: the leader.
+//! again whenever the answer differs. So all nodes name the same one: the leader. If that
+//! has failed, they name the first live member until there is a new one. A node that has lost the
+//! others names none, so that the client asks the next one.
 //!
 //! Each node asks the others on which port they serve Redis clients.
 
@@ -72,18 +74,8 @@ impl Server {
     pub(super) async fn follow_nodes(&self) {
         let mut roles = self.service.roles();
         loop {
-            let leader = roles.borrow_and_update().usable_leader();
-            let before = leader.and_then(|leader| self.nodes.lock().leader.replace(leader));
-            if let (Some(leader), Some(before)) = (leader, before)
-                && leader != before
-            {
-                let [old, new] = [before, leader].map(|id| self.address_of(id));
-                if let (Some(old), Some(new)) = (old, new) {
-                    let (old, new) = (old.shown(' '), new.shown(' '));
-                    let text = format!("{MASTER} {old} {new}");
-                    self.subscriptions.publish(SWITCH, &text);
-                }
-            }
+            roles.mark_unchanged();
+            self.master();
             let pause = ASK_EVERY[usize::from(self.knows_all())];
             tokio::select! {
                 changed = roles.changed() => if changed.is_err() { return },
@@ -127,13 +119,32 @@ impl Server {
         })
     }
 
-    /// The address of the leader. Without one, it is that of the last leader. This node names
-    /// itself if it does not know any.
+    /// Chooses the node for clients, and announces it if it is another one than before.
     fn master(&self) -> Option<Address> {
-        let leader = self.service.roles().borrow().usable_leader();
-        let leader = leader.or(self.nodes.lock().leader);
-        let leader = leader.and_then(|leader| self.address_of(leader));
-        leader.or_else(|| self.address_of(self.service.node_id()))
+        let (service, role) = (&self.service, self.service.roles().borrow().clone());
+        let before = self.nodes.lock().master;
+        if !role.in_touch {
+            return None;
+        }
+        // A node that has just started must not lead clients away from the leader.
+        let members = before
+            .map(|_| service.members().members)
+            .unwrap_or_default();
+        let others = before.into_iter().chain(members.iter().map(|it| it.id));
+        let leader = role.leader.filter(|id| !service.has_failed(*id));
+        let mut choices = leader
+            .into_iter()
+            .chain(others.filter(|id| service.is_alive(*id)));
+        let found = choices.find_map(|id| Some((id, self.address_of(id)?)));
+        // The leader may not serve Redis clients at all.
+        let own = || Some((service.node_id(), self.address_of(service.node_id())?));
+        let (id, new) = found.or_else(|| leader.and_then(|_| own()))?;
+        let before = self.nodes.lock().master.replace(id).filter(|it| *it != id);
+        if let Some(old) = before.and_then(|before| self.address_of(before)) {
+            let text = format!("{MASTER} {} {}", old.shown(' '), new.shown(' '));
+            self.subscriptions.publish(SWITCH, &text);
+        }
+        Some(new)
     }
 
     /// Answers `SENTINEL`.

@@ -42,46 +42,42 @@ pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     }
     let options = options.iter().map(|option| option.to_ascii_lowercase());
     let options: Vec<Vec<u8>> = options.collect();
-    let known: [&[u8]; 5] = [b"nx", b"xx", b"gt", b"lt", b"ch"];
-    if !options
-        .iter()
-        .all(|option| known.contains(&option.as_slice()))
-    {
+    let has = |name: &[u8]| options.iter().any(|option| option == name);
+    let known: [&[u8]; 6] = [b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"];
+    let [nx, xx, gt, lt, ch, incr] = known.map(has);
+    let are_known = options.iter().all(|it| known.contains(&it.as_slice()));
+    if !are_known || (nx && (xx || gt || lt)) || (gt && lt) || (incr && pairs.len() > 1) {
         return Err(SYNTAX.into());
     }
-    let has = |name: &[u8]| options.iter().any(|option| option == name);
     let pairs = pairs
         .iter()
         .map(|[score, member]| Ok((score_of(score)?, member)));
     let pairs = pairs.collect::<Result<Vec<_>, Error>>()?;
     change(keys, words, |set: &mut Sorted| {
-        let (mut added, mut changed) = (0, 0);
+        let (mut added, mut changed, mut score) = (0, 0, Value::Nil);
         for (new, member) in pairs {
             let old = set.score(member);
-            let is_refused = match old {
-                None => has(b"xx"),
-                Some(old) => has(b"nx") || (has(b"gt") && new <= old) || (has(b"lt") && new >= old),
-            };
-            if !is_refused {
+            let new = new + old.filter(|_| incr).unwrap_or_default();
+            if new.is_nan() {
+                return Err("ERR resulting score is not a number (NaN)".into());
+            }
+            if !old.map_or(xx, |old| nx || (gt && new <= old) || (lt && new >= old)) {
                 set.set(member, new);
                 added += usize::from(old.is_none());
                 changed += usize::from(old != Some(new));
+                score = Value::Score(new);
             }
         }
-        Ok(count(if has(b"ch") { changed } else { added }))
+        Ok(match incr {
+            true => score,
+            false => count(if ch { changed } else { added }),
+        })
     })
 }
 
 pub(super) fn zincrby(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let difference = score_of(words[2])?;
-    change(keys, words, |set: &mut Sorted| {
-        let new = set.score(words[3]).unwrap_or_default() + difference;
-        if new.is_nan() {
-            return Err("ERR resulting score is not a number (NaN)".into());
-        }
-        set.set(words[3], new);
-        Ok(Value::Score(new))
-    })
+    score_of(words[2])?;
+    zadd(keys, &[b"zadd", words[1], b"incr", words[2], words[3]])
 }
 
 pub(super) fn zrem(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {

@@ -5,10 +5,10 @@
 //! that passes messages on to its connections, and uses the time of that token.
 //!
 //! **No message is lost without notice.** If a client or its token is too slow, or the node has
-//! skipped operations with a snapshot, the connection is closed. Libraries then connect again, and
-//! look at their locks before they wait.
+//! skipped operations with a snapshot, the connection is closed. Libraries then connect again.
+//! Those that do not look at their locks then get the last message again, see [`WakeUps`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::data::bytes_of;
+use super::libraries::WakeUps;
 use crate::access::{Budget, Tenant};
 use crate::service::AppliedEvents;
 use crate::step::{Steps, measured};
@@ -79,9 +80,12 @@ struct Unread {
     has_gap: bool,
 }
 
-/// The access tokens whose clients wait at this node.
+/// The clients that wait at this node.
 #[derive(Debug, Default)]
-pub(super) struct Subscriptions(Mutex<Vec<Weak<Group>>>);
+pub(super) struct Subscriptions {
+    groups: Mutex<Vec<Weak<Group>>>,
+    pub(super) wake_ups: Mutex<WakeUps>,
+}
 
 /// The connections of one access token. It exists as long as one of them refers to it.
 #[derive(Debug)]
@@ -116,7 +120,8 @@ type Inboxes = BTreeMap<usize, Arc<Inbox>>;
 pub(super) struct Waiting {
     pub(super) inbox: Arc<Inbox>,
     group: Option<Arc<Group>>,
-    names: [BTreeSet<String>; 3],
+    /// For each [`Kind`], the names, and how the client has written them.
+    names: [BTreeMap<String, Vec<u8>>; 3],
     /// The memory for its subscriptions.
     pub(super) bytes: usize,
 }
@@ -165,7 +170,7 @@ impl Inbox {
 }
 
 impl Waiting {
-    pub(super) fn names(&self, kind: Kind) -> &BTreeSet<String> {
+    pub(super) fn names(&self, kind: Kind) -> &BTreeMap<String, Vec<u8>> {
         &self.names[kind as usize]
     }
 
@@ -188,11 +193,12 @@ impl Waiting {
     }
 
     /// Adds a subscription, after [`Self::join`].
-    pub(super) fn add(&mut self, kind: Kind, name: &str) {
+    pub(super) fn add(&mut self, kind: Kind, name: &str, written: &[u8]) {
         if let Some(group) = &self.group
-            && self.names[kind as usize].insert(name.to_owned())
+            && !self.names(kind).contains_key(name)
         {
-            self.bytes += TOPIC_BYTES + 2 * name.len();
+            self.names[kind as usize].insert(name.to_owned(), written.to_vec());
+            self.bytes += TOPIC_BYTES + 2 * name.len() + written.len();
             let Tables { by_name, prefixes } = &mut *group.topics.tables.lock();
             let inboxes = by_name[kind as usize].entry(name.to_owned()).or_default();
             if kind == Kind::Prefix && inboxes.is_empty() {
@@ -203,7 +209,7 @@ impl Waiting {
     }
 
     pub(super) fn remove(&mut self, kind: Kind, name: &str) {
-        let name = self.names[kind as usize].take(name);
+        let name = self.names[kind as usize].remove_entry(name);
         self.unsubscribe(kind, name);
     }
 
@@ -212,12 +218,12 @@ impl Waiting {
         self.unsubscribe(kind, names);
     }
 
-    fn unsubscribe(&mut self, kind: Kind, names: impl IntoIterator<Item = String>) {
+    fn unsubscribe(&mut self, kind: Kind, names: impl IntoIterator<Item = (String, Vec<u8>)>) {
         let Some(group) = &self.group else { return };
         let Tables { by_name, prefixes } = &mut *group.topics.tables.lock();
         let table = &mut by_name[kind as usize];
-        for name in names {
-            self.bytes -= TOPIC_BYTES + 2 * name.len();
+        for (name, written) in names {
+            self.bytes -= TOPIC_BYTES + 2 * name.len() + written.len();
             let inboxes = table.get_mut(&name).expect("it was added");
             inboxes.remove(&Arc::as_ptr(&self.inbox).addr());
             if inboxes.is_empty() {
@@ -238,11 +244,15 @@ impl Drop for Waiting {
 
 impl Subscriptions {
     fn groups(&self) -> Vec<Arc<Group>> {
-        self.0.lock().iter().filter_map(Weak::upgrade).collect()
+        self.groups
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 
     fn group_of(&self, tenant: &Tenant, budget: &Budget) -> Arc<Group> {
-        let mut all = self.0.lock();
+        let mut all = self.groups.lock();
         all.retain(|group| group.strong_count() > 0);
         let mut groups = all.iter().filter_map(Weak::upgrade);
         if let Some(group) = groups.find(|group| group.tenant.is(tenant)) {
@@ -268,13 +278,25 @@ impl Subscriptions {
         loop {
             match applied.recv().await {
                 Ok(applied) if !applied.gap => self.pass_on(&applied, &mut steps).await,
-                Ok(_) | Err(RecvError::Lagged(_)) => self.groups().iter().for_each(|it| it.miss()),
+                Ok(_) | Err(RecvError::Lagged(_)) => {
+                    *self.wake_ups.lock() = WakeUps::default();
+                    self.groups().iter().for_each(|it| it.miss());
+                }
                 Err(RecvError::Closed) => return,
             }
         }
     }
 
     async fn pass_on(&self, applied: &AppliedEvents, steps: &mut Steps) {
+        // First, so that a client that subscribes now gets each message in one way or the other.
+        for message in &applied.messages {
+            let remember = || {
+                self.wake_ups
+                    .lock()
+                    .add(message.channel.as_str(), &message.text)
+            };
+            steps.run(remember).await;
+        }
         for group in self.groups() {
             if !group.topics.tables.lock().by_name[Kind::Key as usize].is_empty() {
                 for event in &applied.events {
@@ -383,7 +405,7 @@ mod tests {
     fn subscriber(all: &Subscriptions, tenant: &Tenant, kind: Kind, name: &str) -> Waiting {
         let mut waiting = Waiting::default();
         waiting.join(all, tenant, &Budget::new(&Arc::default()));
-        waiting.add(kind, name);
+        waiting.add(kind, name, name.as_bytes());
         waiting
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use lockring_core::{
@@ -12,9 +13,12 @@ use lockring_core::{
 };
 
 use super::data::{Data, text_of};
-use super::value::{Error, VALUE_BYTES};
+use super::libraries::{COUNTER_KEPT_MS, fence_counter_of};
+use super::names::{name_of, prefix_of};
+use super::turns::Turns;
+use super::value::{Error, VALUE_BYTES, over_limit};
 use super::work::{COMMAND_STEPS, Work};
-use crate::access::{AccessError, AccessScope, Caller};
+use crate::access::{AccessError, AccessScope, Caller, Tenant};
 use crate::config::Permission;
 use crate::service::ServiceError;
 
@@ -34,22 +38,16 @@ pub(super) struct Client {
     pub(super) owner: Owner,
     /// The number of its database. The keys of other databases than 0 are other locks.
     pub(super) database: u8,
+    /// Those of its node.
+    pub(super) turns: Arc<Turns>,
 }
 
 impl Client {
     /// The name of the lock for a key.
-    pub(super) fn lock_name(&self, key: &[u8]) -> Result<LockName, Error> {
+    pub(super) fn lock_name(&self, key: &[u8]) -> LockName {
         match self.database {
             0 => name_of(key),
-            _ => name_of(&[self.prefix().as_bytes(), key].concat()),
-        }
-    }
-
-    /// What the names of its locks have before the key.
-    pub(super) fn prefix(&self) -> String {
-        match self.database {
-            0 => String::new(),
-            database => format!("db{database}:"),
+            database => name_of(&[prefix_of(database).as_bytes(), key].concat()),
         }
     }
 }
@@ -68,6 +66,8 @@ pub(super) struct Transaction<'a> {
     /// changed since, such as the remaining time of a key.
     pub(super) needs_fresh: bool,
     pub(super) is_script: bool,
+    /// Whether it is a script that may not change anything.
+    pub(super) is_read_only: bool,
     pub(super) work: Rc<Work>,
     pub(super) keys: BTreeMap<LockName, Entry>,
     pub(super) messages: Vec<Message>,
@@ -75,6 +75,8 @@ pub(super) struct Transaction<'a> {
 
 /// A key in a transaction.
 pub(super) struct Entry {
+    /// The length of the key, which can be longer than the name of its lock.
+    pub(super) key_bytes: usize,
     /// The key before the transaction changed it.
     pub(super) found: Option<KeyView>,
     /// What it contains now. `None` if the lock is free.
@@ -169,10 +171,10 @@ impl Transaction<'_> {
         Ok(self.entry(key)?.is_changed)
     }
 
-    /// Marks a key as watched, and returns its version. A client that watches a key compares the
+    /// Marks a lock as watched, and returns its version. A client that watches a key compares the
     /// token itself. So it can release the key with a request that does not contain the token.
-    pub(super) fn watch(&mut self, key: &[u8]) -> Result<Option<KeyVersion>, Error> {
-        let entry = self.entry(key)?;
+    pub(super) fn watch(&mut self, name: &LockName) -> Result<Option<KeyVersion>, Error> {
+        let entry = self.look_up(name)?;
         entry.is_watched = true;
         Ok(entry.found.as_ref().map(|found| found.version))
     }
@@ -233,16 +235,47 @@ impl Transaction<'_> {
 
     /// Sets after how many milliseconds a key expires, or that it never does.
     pub(super) fn set_expiry(&mut self, key: &[u8], in_ms: Option<u64>) -> Result<(), Error> {
-        self.settable(key)?.expiry = in_ms.map_or(Expiry::Never, Expiry::In);
-        Ok(())
+        let entry = self.settable(key)?;
+        let before = std::mem::replace(&mut entry.expiry, in_ms.map_or(Expiry::Never, Expiry::In));
+        let is_hash = matches!(entry.data, Some(Data::Hash(_)));
+        if before == Expiry::Kept {
+            let (items, bytes) = entry.size();
+            self.work.renew(items, bytes);
+        }
+        match is_hash {
+            true => self.keep_counter(key, in_ms),
+            false => Ok(()),
+        }
     }
 
     /// Deletes a key, which releases its lock. Returns whether it existed.
     pub(super) fn delete(&mut self, key: &[u8]) -> Result<bool, Error> {
         let entry = self.entry(key)?;
-        let existed = entry.data.take().is_some();
-        entry.is_changed |= existed;
-        Ok(existed)
+        let before = entry.data.take();
+        entry.is_changed |= before.is_some();
+        if matches!(before, Some(Data::Hash(_))) {
+            self.keep_counter(key, Some(0))?;
+        }
+        Ok(before.is_some())
+    }
+
+    /// If a lock has a counter for its fences, that expires a little later than the lock.
+    fn keep_counter(&mut self, lock: &[u8], in_ms: Option<u64>) -> Result<(), Error> {
+        let key = fence_counter_of(lock);
+        let name = self.client.lock_name(&key);
+        let on = AccessScope::Lock(name.as_str());
+        let is_stored = || self.caller.service.view(|it| it.key(&name).is_some());
+        if !(self.keys.contains_key(&name) || is_stored())
+            || self.caller.tenant.check(Permission::Lock, on).is_err()
+            || !self
+                .get(&key)?
+                .is_some_and(|it| matches!(it, Data::Text(_)) && it.is_beside_lock())
+            || self.is_revoked(&key)?
+        {
+            return Ok(());
+        }
+        self.entry(&key)?.is_counter = true;
+        self.set_expiry(&key, in_ms.map(|ms| ms.saturating_add(COUNTER_KEPT_MS)))
     }
 
     /// Publishes a message when the changes are committed. A channel is protected like the lock
@@ -252,11 +285,11 @@ impl Transaction<'_> {
         let text = text_of(&text[..text.len().min(limits::VALUE_BYTES_MAX + 1)]);
         if text.len() > limits::VALUE_BYTES_MAX || self.messages.len() == MESSAGES_MAX {
             let most = limits::VALUE_BYTES_MAX;
-            return Err(format!(
-                "ERR a request can publish {MESSAGES_MAX} messages of {most} bytes"
-            ));
+            return Err(over_limit(format!(
+                "a request can publish {MESSAGES_MAX} messages of {most} bytes"
+            )));
         }
-        let channel = name_of(channel)?;
+        let channel = name_of(channel);
         if channel.as_str() == SWITCH {
             return Err(format!("NOPERM only nodes publish on `{SWITCH}`"));
         }
@@ -287,34 +320,26 @@ impl Transaction<'_> {
         Ok(entry)
     }
 
-    fn entry(&mut self, key: &[u8]) -> Result<&mut Entry, Error> {
-        self.look_up(&self.client.lock_name(key)?)
+    pub(super) fn entry(&mut self, key: &[u8]) -> Result<&mut Entry, Error> {
+        let entry = self.look_up(&self.client.lock_name(key))?;
+        entry.key_bytes = key.len();
+        Ok(entry)
     }
 
     fn look_up(&mut self, name: &LockName) -> Result<&mut Entry, Error> {
         if !self.keys.contains_key(name) {
-            if self.keys.len() == limits::KEYS_PER_REQUEST_MAX {
+            if self.keys.len() == limits::KEYS_PER_REQUEST_MAX + self.work.renewed.get().0 {
                 return Err(too_many_keys());
             }
-            let on = AccessScope::Lock(name.as_str());
-            let tenant = &self.caller.tenant;
-            // The permission `lock` is enough, because a holder needs to read its own lock.
-            let may_read = tenant.check(Permission::Lock, on);
-            let may_read = may_read.or_else(|_| tenant.check(Permission::Read, on));
-            may_read.map_err(error_text)?;
+            check_read(&self.caller.tenant, name)?;
             let service = &self.caller.service;
             let found = service.view(|machine| look(machine, name, self.now));
             let data = found.as_ref().map(|key| match &key.value {
                 Some(value) => Data::decode(value),
                 None => Data::Text(held_otherwise(Some(key))),
             });
-            let items = data.as_ref().map_or(0, Data::items);
-            let stored = found
-                .as_ref()
-                .map_or(0, |key| key.version.value_bytes as usize);
-            self.work
-                .spend(COMMAND_STEPS + items, stored + items * VALUE_BYTES)?;
             let entry = Entry {
+                key_bytes: 0,
                 found,
                 data,
                 expiry: Expiry::Kept,
@@ -322,6 +347,8 @@ impl Transaction<'_> {
                 is_watched: false,
                 is_counter: false,
             };
+            let (items, bytes) = entry.size();
+            self.work.spend(COMMAND_STEPS + items, bytes)?;
             self.keys.insert(name.clone(), entry);
         }
         Ok(self.keys.get_mut(name).expect("it was just inserted"))
@@ -339,21 +366,32 @@ impl Transaction<'_> {
             })
         };
         match self.keys.len() {
-            0 => true,
+            0 => self.is_fresh || !self.needs_fresh,
             1 => self.is_fresh,
             _ => self.is_fresh && self.caller.service.view(is_unchanged),
         }
     }
 }
 
-pub(super) fn too_many_keys() -> Error {
-    let most = limits::KEYS_PER_REQUEST_MAX;
-    format!("ERR a request can have at most {most} keys")
+impl Entry {
+    /// Its items, and the bytes that it takes to read it.
+    fn size(&self) -> (usize, usize) {
+        let items = self.data.as_ref().map_or(0, Data::items);
+        let stored = self.found.as_ref().map_or(0, |it| it.version.value_bytes);
+        (items, stored as usize + items * VALUE_BYTES)
+    }
 }
 
-fn name_of(key: &[u8]) -> Result<LockName, Error> {
-    let name = std::str::from_utf8(key).map_err(|_| "ERR a lock name must be UTF-8 text")?;
-    LockName::parse(name).map_err(|bound| format!("ERR a lock name {bound}"))
+/// The permission `lock` is enough to read a lock, because a holder needs to read its own.
+pub(super) fn check_read(tenant: &Tenant, name: &LockName) -> Result<(), Error> {
+    let check = |permission| tenant.check(permission, AccessScope::Lock(name.as_str()));
+    let may_read = check(Permission::Lock).or_else(|_| check(Permission::Read));
+    may_read.map_err(error_text)
+}
+
+pub(super) fn too_many_keys() -> Error {
+    let most = limits::KEYS_PER_REQUEST_MAX;
+    over_limit(format!("a request can have at most {most} keys"))
 }
 
 /// The token of a lock that is not held with one. It contains the fence. A lock in its delay has no

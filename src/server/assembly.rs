@@ -87,6 +87,7 @@ pub(super) struct Node {
     /// The servers for clients, and the token that stops them.
     http: AbortOnDropHandle<()>,
     http_stop: CancellationToken,
+    redis: Arc<RedisServer>,
     access: Access,
     tls: Option<TlsSettings>,
     _tasks: [AbortOnDropHandle<()>; 4],
@@ -149,8 +150,8 @@ impl Node {
         let expiry = CertificateExpiry(tls.clone());
         api.register(|metrics| metrics.register_collector(Box::new(expiry)));
         let http_stop = CancellationToken::new();
-        let redis = RedisServer::new(service.clone(), access.clone(), node.redis_port);
-        let served = listeners.serve(tls.clone(), api, redis, http_stop.clone());
+        let redis = RedisServer::new(service.clone(), access.clone(), &node);
+        let served = listeners.serve(tls.clone(), api, Arc::clone(&redis), http_stop.clone());
         log_started(&node, identity.incarnation);
         Ok(Self {
             replica,
@@ -159,6 +160,7 @@ impl Node {
             poison: poison.watch(),
             http: AbortOnDropHandle::new(tokio::spawn(served)),
             http_stop,
+            redis,
             access,
             tls,
             _tasks: tasks.map(AbortOnDropHandle::new),
@@ -223,6 +225,7 @@ impl Node {
         let requests_timeout = match reason {
             ShutdownReason::Signal => {
                 self.transfer_leadership().await;
+                self.redis.let_clients_leave().await;
                 STOP_TIMEOUT
             }
             // No other node is left that could take over.

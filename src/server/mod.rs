@@ -4,9 +4,9 @@
 //!
 //! A node ends in one of three ways:
 //! - **Shutdown** on a signal, or if the parent process exits. Waiting clients get a response, so
-//!   that they can continue at another node. After a signal, leadership is transferred. Calls in
-//!   progress are answered, the log is closed, and the exit code is 0. A second signal ends the
-//!   process at once.
+//!   that they can continue at another node. After a signal, leadership is transferred, and Redis
+//!   clients get time to follow it. Calls in progress are answered, the log is closed, and the exit
+//!   code is 0. A second signal ends the process at once.
 //! - **Failed start.** One ERROR line says why, and the exit code is 1.
 //! - **Fatal error,** for example a failed write. Memory may be ahead of the disk, so the process
 //!   logs one ERROR line and exits at once without an orderly shutdown. The next start reads from

@@ -105,6 +105,16 @@ impl Service {
         self.inner.replica.status()
     }
 
+    /// Whether this node has lost its link to a member.
+    pub fn has_failed(&self, id: NodeId) -> bool {
+        self.inner.replica.unreachable_for(id).is_some()
+    }
+
+    /// Whether this is the own node, or a member that answers.
+    pub fn is_alive(&self, id: NodeId) -> bool {
+        self.inner.replica.is_alive(id) && !self.has_failed(id)
+    }
+
     /// The id of this node.
     pub fn node_id(&self) -> NodeId {
         self.inner.replica.id()

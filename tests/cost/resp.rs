@@ -152,6 +152,8 @@ fn script(sizes: &mut Sizes, node: &Node) -> String {
     let statements = "x=s+s; x=s<u; x=s..u; x=t[s]; x=g; x={t,t}; x=#t; x=next(t); x=tonumber(s); \
         x=s:upper(); x=s:reverse(); x=s:byte(1,7000); x=unpack(t); x=table.concat(t); \
         x=table.maxn(t); table.insert(t,1,s); x=redis.sha1hex(s); x=('%q'):format(s:sub(-60000)); \
+        x=cjson.encode(t); x=cjson.encode({s,s}); x=cmsgpack.unpack(s); x=cjson.decode(s); \
+        x=struct.pack(s); x=struct.unpack('c0c0',s); x=bit.bor(s,s); x=cmsgpack.pack({t,t,t}); \
         x=math.max(unpack(t)); error(s); do return {t,t,t,t} end; \
         do return {err=s} end; x=function() end; \
         redis.call('set',#t..x,s:sub(-8000)) x=x+1; redis.pcall('mget',unpack(t))";

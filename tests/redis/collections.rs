@@ -1,78 +1,9 @@
 //! Locks that are more than a token: hashes, lists, sets, sorted sets and counters.
 
-use std::process::Stdio;
-
-use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
 use redis::{Script, Value};
-use tempfile::TempDir;
-use tokio::process::Command;
 
 use crate::commands::send;
-use crate::{Nodes, TIMEOUT, connect};
-
-/// Requests, in which `I` stands for an item, and `N` for a number.
-const REQUESTS: &str = "\
-    HSET h I N; HSET h I N I N; HSETNX h I N; HINCRBY h I N; HGET h I; HMGET h I I; HGETALL h;
-    HKEYS h; HVALS h; HLEN h; HEXISTS h I; HDEL h I I; LPUSH l I I; RPUSH l I; LPOP l; RPOP l;
-    LRANGE l N N; LTRIM l N N; LINDEX l N; LLEN l; LREM l N I; SADD s I I; SREM s I; SCARD s;
-    SISMEMBER s I; ZADD z N I; ZADD z NX N I; ZADD z XX CH N I N I; ZADD z GT N I;
-    ZADD z LT CH N I; ZINCRBY z N I; ZREM z I; ZSCORE z I; ZRANK z I; ZCARD z; ZCOUNT z N N;
-    ZCOUNT z (N +inf; ZRANGE z N N; ZRANGE z N N REV WITHSCORES; ZRANGE z N (N BYSCORE LIMIT 1 2;
-    ZREVRANGE z N N; ZRANGEBYSCORE z -inf N WITHSCORES; ZRANGEBYSCORE z N N LIMIT 0 -1;
-    ZREMRANGEBYSCORE z N (N; ZREMRANGEBYRANK z N N; INCR n; DECR n; INCRBY n N; DECRBY n N;
-    GETSET n N; GETEX n PERSIST; EXPIRE n 100 NX; EXPIRE n 200 XX; EXPIRE n 150 GT;
-    EXPIRE n 150 LT; PERSIST n; GETEX n EX 100; EXPIREAT n 1; TYPE h; TYPE l; TYPE s; TYPE z;
-    TYPE n; DEL h; DEL l; DEL s; DEL z; EXISTS h l s z n; GETRANGE n N N; STRLEN n";
-
-/// Draws a request for one of five keys, which contain different kinds of data.
-fn request(rng: &mut StdRng) -> String {
-    let item = |rng: &mut StdRng| ["a", "b", "c", "10"].choose(rng).copied().unwrap();
-    let number = |rng: &mut StdRng| rng.random_range(-3..4);
-    let requests: Vec<&str> = REQUESTS.split(';').collect();
-    let words = requests.choose(rng).unwrap().trim().split(' ');
-    let words = words.map(|word| match word {
-        "I" => item(rng).to_owned(),
-        "N" => number(rng).to_string(),
-        "(N" => format!("({}", number(rng)),
-        word => word.to_owned(),
-    });
-    words.collect::<Vec<_>>().join(" ")
-}
-
-#[tokio::test]
-async fn replies_are_those_of_redis() {
-    let directory = TempDir::new().unwrap();
-    let socket = directory.path().join("redis");
-    let _redis = Command::new("redis-server")
-        .args(["--port", "0", "--save", "", "--unixsocket"])
-        .arg(&socket)
-        .stdout(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()
-        .expect("run tests/setup");
-    let nodes = Nodes::start().await;
-    let mut lockring = nodes.connect(1).await;
-    let is_open = async || socket.exists().then_some(());
-    let waited = jepsen_lite::wait_for("redis-server", TIMEOUT, is_open);
-    waited.await.unwrap();
-    let mut redis = connect(&format!("redis+unix://{}", socket.display())).await;
-    let seed = rand::random();
-    let mut rng = StdRng::seed_from_u64(seed);
-    let mut requests = Vec::new();
-    for _ in 0..1_000 {
-        let request = request(&mut rng);
-        let expected = send(&mut redis, &request).await;
-        let reply = send(&mut lockring, &request).await;
-        requests.push(request);
-        let last = &requests[requests.len().saturating_sub(8)..];
-        match expected {
-            Ok(expected) => assert_eq!(reply, Ok(expected), "seed {seed}: {last:#?}"),
-            Err(expected) => assert!(reply.is_err(), "seed {seed}: {expected}: {last:#?}"),
-        }
-    }
-}
+use crate::{Nodes, connect};
 
 /// Takes a reentrant lock, or takes it again.
 const LOCK: &str = r"
@@ -216,7 +147,7 @@ async fn fencing_counter_never_falls() {
 async fn large_collections_are_refused() {
     let nodes = Nodes::start().await;
     let mut client = nodes.connect(1).await;
-    let add = format!("SADD s{}", " member".repeat(300));
+    let add = format!("SADD s{}", " member".repeat(3_000));
     assert!(send(&mut client, &add).await.is_err());
     let script = "for n = 1, 2000 do redis.call('rpush', KEYS[1], n) end";
     let filled: Result<Value, _> = Script::new(script).key("l").invoke_async(&mut client).await;

@@ -106,21 +106,20 @@ async fn key_is_a_lock_with_a_token_and_an_expiry() {
 }
 
 #[tokio::test]
-async fn key_has_at_least_the_shortest_ttl_of_the_cluster() {
+async fn key_can_have_a_shorter_or_longer_ttl_than_a_session() {
     let nodes = Nodes::start().await;
     let mut client = nodes.connect(2).await;
-    // The shortest TTL is 500 ms. On a busy machine, most of it may have passed before the second
-    // command, so this is repeated until more than the requested 20 ms are left.
-    let is_longer = async || {
-        check(&mut client, &[("SET a t PX 20", Value::Okay)]).await;
-        let left = send(&mut client, "PTTL a").await;
-        matches!(left, Ok(Value::Int(21..=500))).then_some(())
-    };
-    wait_for("a longer TTL", TIMEOUT, is_longer).await.unwrap();
-    let expired = wait_for("the expiry", TIMEOUT, async || {
-        (send(&mut client, "GET a").await == Ok(Value::Nil)).then_some(())
-    });
-    expired.await.unwrap();
+    check(&mut client, &[("SET a t PX 20", Value::Okay)]).await;
+    let left = send(&mut client, "PTTL a").await;
+    assert!(matches!(left, Ok(Value::Int(-2 | 0..=20))), "{left:?}");
+    let steps = [
+        ("SET b t EX 31536000", Value::Okay),
+        ("TTL b", Value::Int(31_536_000)),
+        ("PEXPIRE b 9000000000000000000", Value::Int(1)),
+        ("TTL b", Value::Int(4_503_599_627_370)),
+    ];
+    check(&mut client, &steps).await;
+    assert_eq!(get(&nodes, "/v1/locks/b").await["holders_total"], 1);
 }
 
 #[tokio::test]

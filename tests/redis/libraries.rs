@@ -14,8 +14,9 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use crate::commands::send;
 use crate::{Nodes, TIMEOUT};
 
 const PAGE: &str = "docs/redis/libraries.md";
@@ -241,10 +242,17 @@ struct Contest {
 }
 
 impl Contest {
-    fn start(nodes: &Nodes, libraries: &[&'static Library], contenders: usize) -> Self {
+    /// If the contenders `are_alone`, each has its own locks, which live for an hour.
+    fn start(
+        nodes: &Nodes,
+        libraries: &[&'static Library],
+        contenders: usize,
+        are_alone: bool,
+    ) -> Self {
         let (mut programs, holds) = (JoinSet::new(), Arc::<Mutex<Vec<Hold>>>::default());
         for &library in libraries {
             let mut command = library.command(nodes, contenders / libraries.len());
+            command.envs(are_alone.then_some(("ALONE", "1")));
             let mut program = command.stdout(Stdio::piped()).spawn().unwrap();
             let holds = Arc::clone(&holds);
             programs.spawn(async move {
@@ -283,7 +291,7 @@ impl Contest {
 /// each other. Returns their holds.
 async fn contend(libraries: &[&'static Library], contenders: usize, kills: usize) -> Vec<Hold> {
     let mut nodes = Nodes::start().await;
-    let mut contest = Contest::start(&nodes, libraries, contenders);
+    let mut contest = Contest::start(&nodes, libraries, contenders, false);
     contest.next_holds(|hold| !hold.is_alone(), 0).await;
     for _ in 0..kills {
         let leader = nodes.cluster.leader().await.unwrap();
@@ -323,4 +331,102 @@ async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
     assert_eq!(gaps.len(), working.len(), "{gaps:?}");
     let is_short = |(library, gap): (&&str, &Duration)| *gap < gap_max(library);
     assert!(gaps.iter().all(is_short), "{gaps:?}");
+}
+
+/// A lock is stranded if its release or the reply to its acquire was lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
+    let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
+    let libraries: Vec<_> = LIBRARIES.iter().filter(is_tested).collect();
+    let mut nodes = Nodes::start().await;
+    let mut contest = Contest::start(&nodes, &libraries, 16, true);
+    contest.next_holds(|_| true, 0).await;
+    for _ in 0..2 {
+        for id in [1, 2, 3] {
+            nodes.cluster.terminate(id).await.unwrap();
+            nodes.cluster.restart(id).unwrap();
+            nodes.cluster.wait_ready(id).await.unwrap();
+            let after = contest.holds.lock().len();
+            contest.next_holds(|_| true, after).await;
+        }
+    }
+    let mut client = nodes.connect(1).await;
+    let mut held = async || -> BTreeSet<String> {
+        let mut keys = redis::cmd("KEYS");
+        let all: Vec<String> = keys.arg("*own*").query_async(&mut client).await.unwrap();
+        all.into_iter()
+            .filter(|key| !key.contains("latch"))
+            .collect()
+    };
+    let before = held().await;
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(&before & &held().await, BTreeSet::new());
+    let holds = contest.holds.lock().clone();
+    let gaps = longest_gaps(&holds);
+    println!("longest times without a lock: {gaps:?}");
+    assert!(gaps.values().all(|gap| gap.as_millis() < 1_200), "{gaps:?}");
+}
+
+/// Starts a scenario of `Redissons.java`.
+fn redisson(nodes: &Nodes, scenario: &str) -> tokio::process::Child {
+    let mut command = Command::new("java");
+    command.args([
+        "-cp",
+        "target/tools/java/*",
+        "tests/redis/clients/Redissons.java",
+    ]);
+    // Test builds are too slow for a thousand releases within Redisson's timeout.
+    command.args([scenario, "4"]);
+    command.args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()));
+    command
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap()
+}
+
+#[tokio::test]
+async fn latency_of_redisson_lets_a_thousand_readers_keep_their_locks() {
+    let nodes = Nodes::start().await;
+    assert!(redisson(&nodes, "loads").wait().await.unwrap().success());
+}
+
+#[tokio::test]
+async fn waiters_of_redisson_learn_of_a_release_during_a_failover() {
+    let mut nodes = Nodes::start().await;
+    let mut program = redisson(&nodes, "waiters");
+    let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next_line().await.unwrap().as_deref(), Some("waiting"));
+    let leader = nodes.cluster.leader().await.unwrap();
+    nodes.cluster.kill(leader).unwrap();
+    let mut client = nodes.connect(nodes.cluster.leader().await.unwrap()).await;
+    let release = ["INCR permits", "PUBLISH redisson_sc:{permits} 1"];
+    let open = [
+        "DEL opens",
+        "PUBLISH redisson_countdownlatch__channel__{opens} 0",
+    ];
+    for request in [release, release, release, open].concat() {
+        send(&mut client, request).await.unwrap();
+    }
+    let ended = timeout(2 * TIMEOUT, program.wait()).await;
+    assert!(ended.expect("the waiters wake up").unwrap().success());
+}
+
+#[test]
+fn page_prints_the_settings_that_are_tested() {
+    let programs = [
+        include_str!("clients/Clients.java"),
+        include_str!("clients/python.py"),
+        include_str!("clients/go/main.go"),
+        include_str!("clients/node.cjs"),
+    ];
+    let bare = |text: &str| text.split_whitespace().collect::<String>();
+    let (programs, page) = (
+        bare(&programs.concat()),
+        std::fs::read_to_string(PAGE).unwrap(),
+    );
+    for block in page.split("```").skip(1).step_by(2) {
+        let (_, code) = block.split_once('\n').unwrap();
+        assert!(programs.contains(&bare(code)), "{code}");
+    }
 }

@@ -8,7 +8,10 @@
 mod budget;
 mod collections;
 mod commands;
+mod failover;
 mod libraries;
+mod like_redis;
+mod limits;
 mod multi;
 mod page;
 mod scripts;

@@ -183,10 +183,10 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     )
     .await;
     // Scripts do not have these functions and commands.
-    fails("return os.time()", "nil").await;
-    fails("return io.open('/etc/passwd')", "nil").await;
+    fails("return os.time()", "global variable").await;
+    fails("return io.open('/etc/passwd')", "global variable").await;
     fails("return string.find('a', 'a')", "nil").await;
-    fails("return loadstring('return 1')()", "nil").await;
+    fails("return loadstring('return 1')()", "global variable").await;
     fails("return redis.call('xadd', 'a', '*', 'b', 'c')", "xadd").await;
     // This is not valid Lua.
     fails("return 1 +", "compiling").await;
@@ -197,15 +197,15 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     for variable in ["count", "redis.call", "KEYS", "redis"] {
         fails(&format!("{variable} = 1"), "cannot set").await;
     }
-    fails("_G.count = 1", "nil").await;
+    fails("_G.count = 1", "global variable").await;
     fails("string.len = 1", "readonly").await;
-    for table in ["redis", "string", "table", "math"] {
+    for table in ["redis", "string", "table", "math", "bit", "cjson"] {
         fails(&format!("table.insert({table}, 'x')"), "readonly").await;
     }
     // These functions do not exist. With them, a script could catch the error that ends it, or run
     // without a time limit.
-    fails("pcall(function() end)", "nil").await;
-    fails("coroutine.wrap(function() end)()", "nil").await;
+    fails("pcall(function() end)", "global variable").await;
+    fails("coroutine.wrap(function() end)()", "global variable").await;
     fails("return ('').rep('', 2147483647)", "nil").await;
     // Many references to a text take little memory, until they are copied.
     let copies = "local t = 'x' for _ = 1, 7 do \
@@ -448,21 +448,14 @@ async fn script_that_fails_on_old_state_runs_again() {
     let nodes = Nodes::start().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let mut client = nodes.connect(nodes.cluster.others(leader)[0]).await;
-    // A lock cannot have more than 30 days left.
-    let set = send(&mut client, "SET a t PX 2592000000").await;
+    let set = send(&mut client, "SET a t PX 600000").await;
     assert_eq!(set, Ok(Value::Okay));
     // The state of a follower has the time of the last log entry, so there the lock still seems to
-    // have 30 days left. The script adds 900 ms, so it fails there at first. The follower then gets
-    // the current time from the leader, and runs the script again.
+    // have all its time left, and the script fails at first. The follower then gets the current
+    // time from the leader, and runs the script again.
     sleep(Duration::from_secs(1)).await;
-    let script = Script::new(EXTEND);
-    let mut extend = script.key("a");
-    let extended = extend
-        .arg("t")
-        .arg(900)
-        .arg("add")
-        .invoke_async(&mut client);
-    assert_eq!(extended.await, Ok(1));
+    let script = Script::new("assert(redis.call('pttl', 'a') < 599100) return 1");
+    assert_eq!(script.invoke_async(&mut client).await, Ok(1));
 }
 
 #[tokio::test]

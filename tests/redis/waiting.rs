@@ -138,10 +138,16 @@ async fn all_nodes_name_the_leader() {
     watching.subscribe("+switch-master").await.unwrap();
     let old = nodes.port(leader);
     nodes.cluster.kill(leader).unwrap();
-    let (_, text) = next(&mut watching).await;
-    let leader = nodes.cluster.leader().await.unwrap();
-    let new = nodes.port(leader);
-    assert_eq!(text, format!("lockring 127.0.0.1 {old} 127.0.0.1 {new}"));
+    let (_, mut text) = next(&mut watching).await;
+    assert!(
+        text.starts_with(&format!("lockring 127.0.0.1 {old} ")),
+        "{text}"
+    );
+    let new = nodes.port(nodes.cluster.leader().await.unwrap());
+    // During the election, the node may have named another one.
+    while !text.ends_with(&format!(" 127.0.0.1 {new}")) {
+        (_, text) = next(&mut watching).await;
+    }
     for id in others {
         assert_eq!(named(&nodes, id).await[1], new.to_string());
     }

@@ -81,6 +81,8 @@ pub enum KeyChange {
         /// The reason that is recorded.
         reason: Reason,
     },
+    /// Sets how long the key lives, counted from the stamp of the entry. Its value stays.
+    Extend(Ttl),
 }
 
 /// The steps of [`Keys`].
@@ -144,6 +146,11 @@ impl Machine {
             is_revoked: lease.revoked().is_some(),
         })
     }
+
+    fn extend_key(&mut self, session: SessionId, ttl: Ttl) {
+        self.sessions.row_mut(session).expect("it has a lease").ttl = ttl;
+        self.set_expiry(session, self.clock.plus_ms(ttl.ms()));
+    }
 }
 
 impl Operation for Keys {
@@ -183,8 +190,7 @@ impl Operation for Keys {
                     let (id, fence, value) = (lease.session, lease.fence, value_of(value));
                     let is_same = lease.value() == value.as_ref();
                     if let Some(ttl) = *ttl {
-                        machine.sessions.row_mut(id).expect("it has a lease").ttl = ttl;
-                        machine.set_expiry(id, machine.clock.plus_ms(ttl.ms()));
+                        machine.extend_key(id, ttl);
                     }
                     match (is_same, changes_holder) {
                         (true, _) => {}
@@ -200,6 +206,10 @@ impl Operation for Keys {
                     let spec = spec_of(Mode::Exclusive, None, value);
                     // No caller waited for the lease, so its attachment is 0.
                     machine.grant(new.session, lock, spec, 0);
+                }
+                (Some(KeyChange::Extend(ttl)), newest) => {
+                    let id = newest.expect("it was checked before").session;
+                    machine.extend_key(id, *ttl);
                 }
                 (Some(KeyChange::Release), newest) => {
                     let fence = newest.expect("it was checked before").fence;
@@ -243,6 +253,7 @@ impl Keys {
             let fits = match &step.change {
                 None | Some(KeyChange::Break { .. }) => true,
                 Some(KeyChange::Set { .. }) => key.as_ref().is_none_or(can_change),
+                Some(KeyChange::Extend(_)) => key.as_ref().is_some_and(can_change),
                 Some(KeyChange::Release) => key.as_ref().is_some_and(is_live),
             };
             if !fits || key.as_ref().map(|key| key.version) != step.seen {
@@ -300,7 +311,8 @@ impl Keys {
                 (Some(KeyChange::Release), Some((lease, session))) => {
                     *freed = *freed + session.usage() + lease.usage(lock);
                 }
-                (None | Some(KeyChange::Release | KeyChange::Break { .. }), _) => {}
+                (None | Some(KeyChange::Extend(_)), _)
+                | (Some(KeyChange::Release | KeyChange::Break { .. }), _) => {}
             }
         }
         growth

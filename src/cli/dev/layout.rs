@@ -228,7 +228,7 @@ impl Layout {
             // The debug format of a path is quoted and escaped like a TOML string.
             let text = format!(
                 "{cluster}\n[node]\nid = {id}\ndata_dir = {data:?}\n\
-                 redis_listen = {redis:?}\n\n{KEPT_BELOW}{added}"
+                 redis_listen = {redis:?}\nredis_flush = true\n\n{KEPT_BELOW}{added}"
             );
             write_private(&path, &text)?;
         }

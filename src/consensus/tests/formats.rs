@@ -93,6 +93,7 @@ fn keys() -> Vec<Op> {
         change("forever", None, Some(set(Ttl::NEVER))),
         change("key", Some(seen), Some(KeyChange::Release)),
         change("key", Some(seen), None),
+        change("key", Some(seen), Some(KeyChange::Extend(Ttl::of_key(1)))),
         change(
             "key",
             Some(seen),

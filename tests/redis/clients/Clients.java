@@ -2,14 +2,19 @@ import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.locks.Lock;
 import org.redisson.Redisson;
 import org.redisson.api.RLock;
+import org.redisson.api.RScript;
+import org.redisson.api.RateType;
 import org.redisson.api.RedissonClient;
+import org.redisson.client.codec.StringCodec;
 import org.redisson.config.Config;
+import org.redisson.config.ConstantDelay;
 import org.springframework.data.redis.connection.RedisSentinelConfiguration;
 import org.springframework.data.redis.connection.lettuce.LettuceConnectionFactory;
 import org.springframework.integration.redis.util.RedisLockRegistry;
@@ -21,7 +26,8 @@ import org.springframework.integration.redis.util.RedisLockRegistry.RedisLockTyp
  * <p>Arguments: library, contenders (0 checks the features), ports of all nodes.
  */
 public class Clients {
-  static final long TTL_MS = 5000;
+  static final boolean IS_ALONE = System.getenv("ALONE") != null;
+  static final long TTL_MS = IS_ALONE ? 3_600_000 : 5000;
   static String[] ports;
 
   public static void main(String[] words) throws Exception {
@@ -33,7 +39,7 @@ public class Clients {
       System.exit(0);
     }
     for (int nth = 0; nth < contenders; nth++) {
-      String own = nth == 0 ? "own:" + words[0] : null;
+      String own = nth == 0 || IS_ALONE ? "own:" + words[0] + "-" + nth + "-" : null;
       new Thread(() -> contend(library, words[0], own)).start();
     }
   }
@@ -94,7 +100,9 @@ public class Clients {
 
   static Library redisson() {
     var config = new Config();
-    var nodes = config.useSentinelServers().setMasterName("lockring");
+    var nodes = config.useSentinelServers().setMasterName("lockring")
+        .setScanInterval(200)
+        .setRetryDelay(new ConstantDelay(Duration.ofMillis(200))).setRetryAttempts(20);
     for (String port : ports) nodes.addSentinelAddress("redis://127.0.0.1:" + port);
     RedissonClient client = Redisson.create(config);
     return new Library() {
@@ -105,6 +113,16 @@ public class Clients {
 
       public void check() throws Exception {
         works("lock", () -> excludes(client.getLock("lock")));
+        works("lock with `FENCE`", () -> {
+          RLock lock = client.getLock("plain");
+          lock.lock();
+          Long fence = client.getScript(StringCodec.INSTANCE).eval(
+              RScript.Mode.READ_WRITE, "return redis.call('fence', KEYS[1], 'ifeq', ARGV[1])",
+              RScript.ReturnType.LONG, List.of(lock.getName()),
+              client.getId() + ":" + Thread.currentThread().getId());
+          lock.unlock();
+          return fence > 0;
+        });
         works("fair lock", () -> excludes(client.getFairLock("fair")));
         works("spin lock", () -> excludes(client.getSpinLock("spin")));
         works("read-write lock", () -> {
@@ -144,6 +162,11 @@ public class Clients {
           boolean isFull = semaphore.tryAcquire() == null;
           semaphore.release(permit);
           return isFull && semaphore.tryAcquire(10, SECONDS) != null;
+        });
+        works("rate limiter", () -> {
+          var limiter = client.getRateLimiter("rate");
+          limiter.trySetRate(RateType.OVERALL, 2, Duration.ofHours(1));
+          return limiter.tryAcquire(2) && !limiter.tryAcquire();
         });
         works("latch", () -> {
           var latch = client.getCountDownLatch("latch");

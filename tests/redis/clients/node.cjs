@@ -6,14 +6,19 @@ const tools = `${process.cwd()}/target/tools/node_modules`
 
 const [library, contenders, ...ports] = process.argv.slice(2)
 const isCheck = contenders === '0'
-const TTL = isCheck ? 3_600_000 : 5000
+const isAlone = 'ALONE' in process.env
+const TTL = isCheck || isAlone ? 3_600_000 : 5000
 const now = () => process.hrtime.bigint()
 const sleep = (ms) => new Promise((done) => setTimeout(done, ms))
 const nodes = ports.map((port) => ({ host: '127.0.0.1', port: Number(port) }))
 
 function ioredis() {
   const Redis = require(`${tools}/ioredis`)
-  const client = new Redis({ sentinels: nodes, name: 'lockring', maxRetriesPerRequest: 1 })
+  const client = new Redis({
+    name: 'lockring', sentinels: nodes,
+    sentinelCommandTimeout: 500, sentinelRetryStrategy: () => 100,
+    socketTimeout: 3000, retryStrategy: () => 100, maxRetriesPerRequest: 100,
+  })
   client.on('error', () => {})
   return client
 }
@@ -121,7 +126,7 @@ async function main() {
   const take = await libraries[library]()
   if (isCheck) return check(take)
   const all = Array.from({ length: Number(contenders) }, (_, nth) =>
-    contend(take, nth === 0 ? `mutex:own-${library}` : undefined))
+    contend(take, nth === 0 || isAlone ? `mutex:own-${library}-${nth}` : undefined))
   await Promise.all(all)
 }
 

@@ -4,6 +4,7 @@ Arguments: library, contenders (0 checks the features), ports of all nodes.
 """
 
 import itertools
+import os
 import random
 import sys
 import threading
@@ -13,13 +14,19 @@ import portalocker
 import redis
 import redis_lock
 import walrus
+from redis.backoff import ConstantBackoff, NoBackoff
+from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 library, contenders, *ports = sys.argv[1:]
 is_check = contenders == "0"
-TTL = 3600 if is_check else 5
-nodes = Sentinel([("127.0.0.1", int(port)) for port in ports], socket_timeout=10)
-client = nodes.master_for("lockring", socket_timeout=10)
+is_alone = "ALONE" in os.environ
+TTL = 3600 if is_check or is_alone else 5
+nodes = [("127.0.0.1", int(port)) for port in ports]
+ask_once = {"socket_timeout": 0.5, "retry": Retry(NoBackoff(), 0)}
+client = Sentinel(nodes, sentinel_kwargs=ask_once).master_for(
+    "lockring", socket_timeout=3, retry=Retry(ConstantBackoff(0.1), 100)
+)
 
 
 def redis_py(name):
@@ -93,5 +100,5 @@ if is_check:
     check()
 else:
     for nth in range(int(contenders)):
-        own = f"lock:own-{library}" if nth == 0 else None
+        own = f"lock:own-{library}-{nth}" if nth == 0 or is_alone else None
         threading.Thread(target=contend, args=(own,)).start()

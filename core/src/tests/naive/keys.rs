@@ -51,6 +51,10 @@ impl Naive {
                     value,
                     changes_holder,
                 }) => self.set_key(keys, nth, (*ttl, value, *changes_holder)),
+                Some(KeyChange::Extend(ttl)) => {
+                    let (_, value) = self.key(&step.lock).unwrap();
+                    self.set_key(keys, nth, (Some(*ttl), &value.unwrap(), false));
+                }
                 Some(KeyChange::Break { reason }) => {
                     self.break_lock(&step.lock, reason);
                 }
@@ -74,11 +78,11 @@ impl Naive {
                 Some((version, Some(_))) => version.until > self.clock,
                 _ => false,
             };
+            let held = self.leases_on(&step.lock);
+            let can_change = alive && held.iter().all(|l| l.revoked.is_none());
             let fits = match step.change {
-                Some(KeyChange::Set { .. }) => {
-                    let held = self.leases_on(&step.lock);
-                    key.is_none() || alive && held.iter().all(|l| l.revoked.is_none())
-                }
+                Some(KeyChange::Set { .. }) => key.is_none() || can_change,
+                Some(KeyChange::Extend(_)) => can_change,
                 Some(KeyChange::Release) => alive,
                 Some(KeyChange::Break { .. }) | None => true,
             };

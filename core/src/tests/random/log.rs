@@ -249,6 +249,7 @@ impl Log {
                 reason: self.reason(),
             },
             2..4 => KeyChange::Release,
+            4 => KeyChange::Extend(Ttl::of_key(self.rng.random_range(0..40) * 100)),
             _ => KeyChange::Set {
                 ttl: match self.rng.random_range(0..10) {
                     0 => None,
@@ -432,7 +433,8 @@ impl Log {
                 }
                 (Op::Keys(keys), Outcome::KeysChanged) => {
                     for step in keys.steps.iter() {
-                        if let Some(KeyChange::Set { ttl: Some(ttl), .. }) = &step.change
+                        use KeyChange::{Extend, Set};
+                        if let Some(Set { ttl: Some(ttl), .. } | Extend(ttl)) = &step.change
                             && let Some(key) = self.keys.get_mut(&step.lock)
                         {
                             key.until = entry.stamp.at.plus_ms(ttl.ms());

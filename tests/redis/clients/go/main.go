@@ -101,10 +101,14 @@ func main() {
 	}
 	client := redis.NewFailoverClient(&redis.FailoverOptions{
 		MasterName: "lockring", SentinelAddrs: nodes,
+		MaxRetries: 100, MaxRetryBackoff: 100 * time.Millisecond,
 	})
 	take := libraryOf(label, client)
-	if contenders == 0 {
+	_, isAlone := os.LookupEnv("ALONE")
+	if contenders == 0 || isAlone {
 		ttl = time.Hour
+	}
+	if contenders == 0 {
 		if err := check(take); err != nil {
 			panic(err)
 		}
@@ -113,8 +117,8 @@ func main() {
 	var all sync.WaitGroup
 	for nth := range contenders {
 		own := ""
-		if nth == 0 {
-			own = "own:" + label
+		if nth == 0 || isAlone {
+			own = fmt.Sprintf("own:%s-%d-", label, nth)
 		}
 		all.Go(func() { contend(take, label, own) })
 	}

@@ -1,0 +1,98 @@
+//! What a node knows about particular lock libraries. All other files treat all clients alike.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+
+use lockring_cache::resp::integer;
+use tokio::time::{Duration, Instant};
+
+/// Redisson keeps the token of an `RFencedLock` under this prefix.
+const REDISSON_COUNTER: &str = "redisson_lock_token:";
+/// How much longer than its lock such a counter is stored.
+pub(super) const COUNTER_KEPT_MS: u64 = 60_000;
+
+/// The channels on which Redisson wakes its waiters. A waiter that is woken always looks at its
+/// lock, semaphore or latch again, so one message too many does no harm.
+const WAKE_UPS: [&str; 4] = [
+    SEMAPHORE,
+    "redisson_lock__channel:",
+    "redisson_rwlock:",
+    "redisson_countdownlatch__channel__",
+];
+const SEMAPHORE: &str = "redisson_sc:";
+const WAKE_UP_KEPT: Duration = Duration::from_secs(60);
+/// A node remembers the messages of at least so many channels, and at most twice as many.
+const WAKE_UPS_MAX: usize = 28_000;
+
+/// Whether a library uses this key as a fencing token. Its number follows the fences of the
+/// cluster. So it rises even after a deletion or a restore, and need not be stored for ever.
+pub(super) fn is_fence_counter(key: &[u8]) -> bool {
+    key.starts_with(REDISSON_COUNTER.as_bytes()) || key == b"@simple-redis-mutex:fencing-tokens"
+}
+
+/// The key of the counter that Redisson has for this lock, if it is an `RFencedLock`.
+pub(super) fn fence_counter_of(key: &[u8]) -> Vec<u8> {
+    match key.contains(&b'{') {
+        true => [REDISSON_COUNTER.as_bytes(), key].concat(),
+        false => [REDISSON_COUNTER.as_bytes(), b"{", key, b"}"].concat(),
+    }
+}
+
+/// How often a read-write lock of Redisson is held. 0 for any other hash. Each hold has a key, and
+/// a release reads them all. So the holds have the same limit as the items of a collection.
+pub(super) fn holds(hash: &[(Vec<u8>, Vec<u8>)]) -> usize {
+    if hash.first().is_none_or(|(field, _)| field != b"mode") {
+        return 0;
+    }
+    let counts = hash.iter().filter_map(|(_, count)| integer(count));
+    let counts = counts.map(|count| usize::try_from(count).unwrap_or_default());
+    counts.fold(0, usize::saturating_add)
+}
+
+/// The key with the free permits, if this is the channel of a semaphore of Redisson.
+pub(super) fn permits_of(channel: &[u8]) -> Option<&[u8]> {
+    let key = channel.strip_prefix(SEMAPHORE.as_bytes())?;
+    let inside = key.strip_prefix(b"{").and_then(|it| it.strip_suffix(b"}"));
+    Some(inside.unwrap_or(key))
+}
+
+/// The last message on each channel that wakes waiters. Redisson subscribes again after a failure,
+/// but does not look whether it has missed a release. So a new subscriber gets that message.
+#[derive(Debug, Default)]
+pub(super) struct WakeUps {
+    /// By the hash of the channel. When the first table is full, it replaces the second one.
+    tables: [HashMap<u64, (Instant, i64)>; 2],
+    hasher: RandomState,
+}
+
+impl WakeUps {
+    pub(super) fn add(&mut self, channel: &str, text: &str) {
+        if WAKE_UPS.iter().any(|prefix| channel.starts_with(prefix))
+            && let Some(number) = integer(text.as_bytes())
+        {
+            if self.tables[0].len() == WAKE_UPS_MAX {
+                self.tables.swap(0, 1);
+                self.tables[0].clear();
+            }
+            self.tables[0].insert(self.hasher.hash_one(channel), (Instant::now(), number));
+        }
+    }
+
+    pub(super) fn last(&self, channel: &str) -> Option<i64> {
+        let hash = self.hasher.hash_one(channel);
+        let (sent, number) = self.tables.iter().find_map(|table| table.get(&hash))?;
+        (sent.elapsed() < WAKE_UP_KEPT).then_some(*number)
+    }
+}
+
+#[cfg(test)]
+#[tokio::test(start_paused = true)]
+async fn wake_ups_are_kept_for_a_minute_in_bounded_memory() {
+    let (mut all, channel) = (WakeUps::default(), |nth| format!("{SEMAPHORE}{nth}"));
+    (0..=2 * WAKE_UPS_MAX).for_each(|nth| all.add(&channel(nth), "1"));
+    all.add(&channel(WAKE_UPS_MAX), "2");
+    assert_eq!(all.last(&channel(0)), None);
+    assert_eq!(all.last(&channel(WAKE_UPS_MAX)), Some(2));
+    tokio::time::advance(WAKE_UP_KEPT).await;
+    assert_eq!(all.last(&channel(WAKE_UPS_MAX)), None);
+}

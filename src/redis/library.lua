@@ -1,0 +1,140 @@
+-- Returns the global variables, the read-only view of them that a script gets, and the function
+-- that seeds its random numbers.
+--
+-- A built-in function counts as one step, so none of them may take long. So there are no patterns,
+-- `string.rep` and `table.sort`, and the functions that read any number of texts as numbers have a
+-- limit. There are no `pcall` and coroutines either, with which a script could catch the error that
+-- ends it.
+local commands, cjson, cmsgpack, step, bytes_max = ...
+
+local function choose(from, names)
+    local chosen = {}
+    for name in string.gmatch(names, '%S+') do chosen[name] = from[name] end
+    return chosen
+end
+
+local function refuse(_, name)
+    error('ERR a script cannot set the global variable or function ' .. tostring(name), 0)
+end
+
+-- A view of a table that Rust changes.
+local function view(original)
+    local meta = { __index = original, __newindex = refuse }
+    return table.freeze(setmetatable({}, meta))
+end
+
+local function limited(original)
+    return function(...)
+        local bytes = 0
+        for _, value in {...} do
+            if type(value) == 'string' then bytes += #value end
+        end
+        if bytes > bytes_max then error('ERR the values are too large', 0) end
+        return original(...)
+    end
+end
+
+-- These move or read all elements, if they have at least so many arguments after the list.
+for name, count in { insert = 2, remove = 1, maxn = 0 } do
+    local original = table[name]
+    table[name] = function(list, ...)
+        for _ = 1, if select('#', ...) >= count then #list // 64 else 0 do end
+        return original(list, ...)
+    end
+end
+
+local text = choose(string, 'byte char format len lower reverse sub upper')
+text.char, text.format = limited(text.char), limited(text.format)
+math.max, math.min = limited(math.max), limited(math.min)
+
+-- `bit` is Luau's `bit32` with signed results. It uses only the lowest five bits of a shift.
+local bit = {}
+local function signed(original)
+    return limited(function(...)
+        local number = original(...)
+        return if number < 2^31 then number else number - 2^32
+    end)
+end
+for name, original in { band = 'band', bor = 'bor', bxor = 'bxor', bnot = 'bnot', tobit = 'bor' } do
+    bit[name] = signed(bit32[original])
+end
+local shifts = choose(bit32, 'lshift rshift arshift')
+shifts.rol, shifts.ror = bit32.lrotate, bit32.rrotate
+for name, original in shifts do
+    bit[name] = signed(function(number, by) return original(number, bit32.band(by, 31)) end)
+end
+bit.bswap = signed(bit32.byteswap)
+function bit.tohex(number, digits)
+    digits = digits or 8
+    local all = string.format(if digits < 0 then '%08X' else '%08x', bit32.bor(number))
+    return string.sub(all, 9 - math.min(math.abs(digits), 8))
+end
+
+-- `struct` is Luau's `string.pack`, one value at a time, because `c0` depends on the values.
+local struct = {}
+local function each_option(format, each)
+    local order = '<'
+    for letter, size in string.gmatch(format, '(%S)(%d*)') do
+        if letter == '<' or letter == '>' then
+            order = letter
+        else
+            local renamed = { s = 'z', T = 'I8', c = if size == '' then 'c1' else nil }
+            each(order .. (renamed[letter] or letter .. size), letter, size == '0')
+        end
+    end
+end
+function struct.pack(format, ...)
+    local values, used, parts = {...}, 0, {}
+    each_option(format, function(option, letter, is_any_size)
+        if letter ~= 'x' then used += 1 end
+        local value = values[used]
+        if letter == 'c' and not is_any_size then
+            value = string.sub(value, 1, string.packsize(option))
+        end
+        parts[#parts + 1] = if is_any_size then value else string.pack(option, value)
+    end)
+    return table.concat(parts)
+end
+function struct.unpack(format, packed, at)
+    local values = {}
+    at = at or 1
+    each_option(format, function(option, letter, is_any_size)
+        if is_any_size then option = 'c' .. table.remove(values) end
+        if letter == 'x' then
+            at += 1
+        else
+            values[#values + 1], at = string.unpack(option, packed, at)
+        end
+    end)
+    values[#values + 1] = at
+    return unpack(values)
+end
+function struct.size(format)
+    local size = 0
+    each_option(format, function(option) size += string.packsize(option) end)
+    return size
+end
+
+-- The log of a node is for its operator, so what scripts log is dropped.
+function commands.log() end
+commands.LOG_DEBUG, commands.LOG_VERBOSE, commands.LOG_NOTICE, commands.LOG_WARNING = 0, 1, 2, 3
+-- Old scripts call this before they use the time. In Redis, too, it has no effect any more.
+function commands.replicate_commands() return true end
+function commands.status_reply(status) return { ok = status } end
+function commands.error_reply(message) return { err = message } end
+
+local variables = choose(_G, 'assert error ipairs next pairs select tonumber tostring type unpack')
+variables[step] = setmetatable({}, { __pow = function(_, value) return value end })
+getmetatable('').__index = text
+variables.redis = view(commands)
+local lists = choose(table, 'concat getn insert maxn remove unpack')
+for name, library in {
+    string = text, table = lists, math = math,
+    bit = bit, struct = struct, cjson = cjson, cmsgpack = cmsgpack,
+} do
+    variables[name] = table.freeze(library)
+end
+setmetatable(variables, { __index = function(_, name)
+    error(`ERR Script attempted to access nonexistent global variable '{name}'`, 0)
+end })
+return variables, view(variables), math.randomseed

@@ -1,0 +1,106 @@
+//! The names of the locks for keys and channels, which can be any bytes of any length.
+//!
+//! A key that is a valid name is that name, so that Redis clients and HTTP clients exclude each
+//! other. Other keys keep their beginning, for the rules of access tokens. A name that was made
+//! here is a valid key for the same lock, so a client can use each name that it sees in a list.
+
+use std::fmt::Write;
+
+use lockring_core::{LockName, limits};
+use sha2::{Digest, Sha256};
+
+use super::data::hex;
+
+/// The number of databases, which is the default of Redis.
+pub(super) const DATABASES: u8 = 16;
+/// Comes before the digest of a key that is too long for a name, or empty.
+const DIGEST: &str = "#sha256:";
+
+/// Writes control characters and bytes that are not UTF-8 as `\x00`.
+pub(super) fn name_of(key: &[u8]) -> LockName {
+    let parse = |text: &str| LockName::parse(text).ok();
+    if let Some(name) = std::str::from_utf8(key).ok().and_then(parse) {
+        return name;
+    }
+    let mut name = String::new();
+    let escape = |name: &mut String, bytes: &[u8]| {
+        for byte in bytes {
+            let _ = write!(name, "\\x{byte:02x}");
+        }
+    };
+    for chunk in key[..key.len().min(limits::LOCK_NAME_BYTES_MAX + 1)].utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            match letter.is_control() {
+                true => escape(&mut name, letter.encode_utf8(&mut [0; 4]).as_bytes()),
+                false => name.push(letter),
+            }
+        }
+        escape(&mut name, chunk.invalid());
+    }
+    parse(&name).unwrap_or_else(|| {
+        let end = format!("{DIGEST}{}", hex(&Sha256::digest(key)));
+        name.truncate(name.floor_char_boundary(limits::LOCK_NAME_BYTES_MAX - end.len()));
+        parse(&(name + &end)).expect("it is short, and has no control characters")
+    })
+}
+
+/// A key with this name: the original one, unless that was replaced by its digest.
+pub(super) fn key_of(name: &str) -> Vec<u8> {
+    let mut parts = name.split("\\x");
+    let mut key = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        match part.get(..2).and_then(|it| u8::from_str_radix(it, 16).ok()) {
+            Some(byte) => key.extend([byte].iter().chain(&part.as_bytes()[2..])),
+            None => key.extend(b"\\x".iter().chain(part.as_bytes())),
+        }
+    }
+    match key == name.as_bytes() || name_of(&key).as_str() == name {
+        true => key,
+        false => name.into(),
+    }
+}
+
+/// What the names in a database have before the key.
+pub(super) fn prefix_of(database: u8) -> String {
+    match database {
+        0 => String::new(),
+        database => format!("db{database}:"),
+    }
+}
+
+/// The database to which a name belongs.
+pub(super) fn database_of(name: &str) -> u8 {
+    let digits = name.strip_prefix("db").and_then(|it| it.split_once(':'));
+    let number = digits.and_then(|(digits, _)| digits.parse().ok());
+    let number = number.filter(|it| *it < DATABASES && name.starts_with(&prefix_of(*it)));
+    number.unwrap_or_default()
+}
+
+#[test]
+fn each_key_has_its_own_name_which_leads_back_to_it() {
+    let spring = b"\xac\xed\0\x05t\0\x03job";
+    assert_eq!(name_of(spring).as_str(), r"\xac\xed\x00\x05t\x00\x03job");
+    let short: [&[u8]; 5] = [
+        spring,
+        "ä\u{85}".as_bytes(),
+        br"a\x41",
+        br"\x",
+        &[b'a'; 512],
+    ];
+    for key in short {
+        assert_eq!(key_of(name_of(key).as_str()), key);
+    }
+    let long = [
+        "a".repeat(513),
+        "a".repeat(514),
+        "ä".repeat(300),
+        "\0".repeat(129),
+        String::new(),
+    ];
+    let names = long.map(|key| name_of(key.as_bytes()));
+    assert_ne!(names[0], names[1]);
+    for name in names {
+        assert!(name.as_str().contains(DIGEST));
+        assert_eq!(name_of(&key_of(name.as_str())), name);
+    }
+}

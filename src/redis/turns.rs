@@ -1,0 +1,96 @@
+//! Lets requests that change the same key take turns.
+//!
+//! A request runs again if another one has changed one of its keys first. So without turns, a long
+//! script, such as the renewal of a lock with many readers, would never win against short ones.
+//!
+//! Turns only save repetitions. The state machine still compares the keys, because clients of other
+//! nodes do not wait here. Nor do those with other access tokens, so that none can delay another.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use lockring_core::{LockName, TokenId};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+/// It has no permits, and is closed when a turn ends.
+type End = Arc<Semaphore>;
+
+/// The queues of all keys at this node.
+#[derive(Debug, Default)]
+pub(super) struct Turns {
+    /// The last turn in each queue.
+    last: Mutex<HashMap<(TokenId, LockName), End>>,
+    /// The newest revision that was committed in a turn. The next turn has to see it.
+    pub(super) revision: AtomicU64,
+}
+
+/// A place in the queues of some keys, until it is dropped.
+pub(super) struct Turn<'a> {
+    all: &'a Turns,
+    keys: Vec<(TokenId, LockName)>,
+    before: Vec<End>,
+    end: End,
+}
+
+impl Turns {
+    /// Joins all queues in one step, so that no two turns can wait for each other.
+    pub(super) fn join(&self, keys: Vec<(TokenId, LockName)>) -> Turn<'_> {
+        let (end, mut last) = (Arc::new(Semaphore::new(0)), self.last.lock());
+        let replace = |key: &(_, _)| last.insert(key.clone(), Arc::clone(&end));
+        let before = keys.iter().filter_map(replace).collect();
+        Turn {
+            all: self,
+            keys,
+            before,
+            end,
+        }
+    }
+}
+
+impl Turn<'_> {
+    pub(super) const fn is_first(&self) -> bool {
+        self.before.is_empty()
+    }
+
+    /// Waits until the turns before it have ended.
+    pub(super) async fn wait(&self) {
+        for end in &self.before {
+            let _closed = end.acquire().await;
+        }
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.end.close();
+        let mut last = self.all.last.lock();
+        for key in &self.keys {
+            if last.get(key).is_some_and(|end| Arc::ptr_eq(end, &self.end)) {
+                last.remove(key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn turn_waits_for_those_with_the_same_keys_and_leaves_nothing_behind() {
+        let all = Turns::default();
+        let key = |name| (TokenId::default(), LockName::parse(name).unwrap());
+        let [a, b, both] = ["a", "b", "b a"].map(|it| all.join(it.split(' ').map(key).collect()));
+        assert!(a.is_first() && b.is_first());
+        drop(a);
+        assert!(both.wait().now_or_never().is_none());
+        drop(b);
+        assert!(both.wait().now_or_never().is_some());
+        drop(both);
+        assert!(all.last.lock().is_empty());
+    }
+}
