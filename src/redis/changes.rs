@@ -129,7 +129,7 @@ impl Transaction<'_> {
         entry: &Entry,
         before: Option<&Data>,
     ) -> Result<Option<KeyChange>, Error> {
-        let is_same = before == entry.data.as_ref();
+        let is_same = before.is_some() && before == entry.data.as_ref();
         let is_same_collection =
             is_same && entry.expiry == Expiry::Kept && !matches!(before, Some(Data::Text(_)));
         if !entry.is_changed
