@@ -141,7 +141,7 @@ impl Transaction<'_> {
         let (tenant, on) = (&self.caller.tenant, AccessScope::Lock(lock.as_str()));
         tenant.check(Permission::Lock, on).map_err(error_text)?;
         let is_own = entry.found.as_ref().is_none_or(|found| self.is_own(found));
-        let is_shared = entry.found.as_ref().is_some_and(|it| is_shared(lock, it));
+        let is_shared = !is_own && entry.found.as_ref().is_some_and(|it| is_shared(lock, it));
         if !is_own && !is_shared {
             tenant.check(Permission::Operate, on).map_err(error_text)?;
         }

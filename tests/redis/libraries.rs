@@ -4,12 +4,13 @@
 //! `docs/redis/libraries.md` is made from the results. `UPDATE=1` writes it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use jepsen_lite::{Progress, wait_with_progress};
+use jepsen_lite::{Cluster, Options, Progress, wait_with_progress};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -333,7 +334,8 @@ async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
     assert!(gaps.iter().all(is_short), "{gaps:?}");
 }
 
-/// A lock is stranded if its release or the reply to its acquire was lost.
+/// A lock is stranded if its release or the reply to its acquire was lost. Redisson's locks are
+/// not checked: when it learns of the next leader, it closes connections that have open requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
@@ -355,7 +357,7 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
         let mut keys = redis::cmd("KEYS");
         let all: Vec<String> = keys.arg("*own*").query_async(&mut client).await.unwrap();
         all.into_iter()
-            .filter(|key| !key.contains("latch"))
+            .filter(|key| !key.contains("redisson"))
             .collect()
     };
     let before = held().await;
@@ -375,8 +377,7 @@ fn redisson(nodes: &Nodes, scenario: &str) -> tokio::process::Child {
         "target/tools/java/*",
         "tests/redis/clients/Redissons.java",
     ]);
-    // Test builds are too slow for a thousand releases within Redisson's timeout.
-    command.args([scenario, "4"]);
+    command.args([scenario, "64"]);
     command.args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()));
     command
         .stdout(Stdio::piped())
@@ -387,7 +388,13 @@ fn redisson(nodes: &Nodes, scenario: &str) -> tokio::process::Child {
 
 #[tokio::test]
 async fn latency_of_redisson_lets_a_thousand_readers_keep_their_locks() {
-    let nodes = Nodes::start().await;
+    // A test build is too slow for Redisson's timeouts. `tests/run --all` builds this one.
+    let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
+    let options = Options::new(debug.with_file_name("../release/lockring"));
+    let cluster = Cluster::start(options)
+        .await
+        .expect("run `cargo build --release`");
+    let nodes = Nodes { cluster };
     assert!(redisson(&nodes, "loads").wait().await.unwrap().success());
 }
 
