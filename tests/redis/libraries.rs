@@ -406,7 +406,7 @@ async fn waiters_of_redisson_learn_of_a_release_during_a_failover() {
     assert_eq!(lines.next_line().await.unwrap().as_deref(), Some("waiting"));
     let leader = nodes.cluster.leader().await.unwrap();
     nodes.cluster.kill(leader).unwrap();
-    let mut client = nodes.connect(nodes.cluster.leader().await.unwrap()).await;
+    let mut client = nodes.connect(nodes.cluster.others(leader)[0]).await;
     let release = ["INCR permits", "PUBLISH redisson_sc:{permits} 1"];
     let open = [
         "DEL opens",

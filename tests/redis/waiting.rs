@@ -143,7 +143,7 @@ async fn all_nodes_name_the_leader() {
         text.starts_with(&format!("lockring 127.0.0.1 {old} ")),
         "{text}"
     );
-    let new = nodes.port(nodes.cluster.leader().await.unwrap());
+    let new = nodes.port(nodes.cluster.leader_among(&others).await.unwrap());
     // During the election, the node may have named another one.
     while !text.ends_with(&format!(" 127.0.0.1 {new}")) {
         (_, text) = next(&mut watching).await;
