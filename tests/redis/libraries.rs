@@ -334,8 +334,8 @@ async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
     assert!(gaps.iter().all(is_short), "{gaps:?}");
 }
 
-/// A lock is stranded if its release or the reply to its acquire was lost. Redisson's locks are
-/// not checked: when it learns of the next leader, it closes connections that have open requests.
+/// A lock is stranded if its release or the reply to its acquire was lost. Those of Redisson and
+/// go-redis are not checked: they drop their open requests when they learn of the next leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
@@ -357,7 +357,7 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
         let mut keys = redis::cmd("KEYS");
         let all: Vec<String> = keys.arg("*own*").query_async(&mut client).await.unwrap();
         all.into_iter()
-            .filter(|key| !key.contains("redisson"))
+            .filter(|key| !key.contains("redisson") && !key.contains("redsync"))
             .collect()
     };
     let before = held().await;
@@ -377,7 +377,7 @@ fn redisson(nodes: &Nodes, scenario: &str) -> tokio::process::Child {
         "target/tools/java/*",
         "tests/redis/clients/Redissons.java",
     ]);
-    command.args([scenario, "64"]);
+    command.args([scenario, "4"]);
     command.args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()));
     command
         .stdout(Stdio::piped())

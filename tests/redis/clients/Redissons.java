@@ -14,7 +14,7 @@ import org.redisson.api.RedissonClient;
 import org.redisson.config.Config;
 
 /**
- * Uses Redisson with its default settings; see {@code tests/redis/libraries.rs}.
+ * Uses Redisson with its default timeouts; see {@code tests/redis/libraries.rs}.
  *
  * <p>Arguments: {@code loads} or {@code waiters}, how many threads may send a request at a time,
  * ports of all nodes.
@@ -28,6 +28,8 @@ public class Redissons {
   public static void main(String[] words) {
     var config = new Config();
     var nodes = config.useSentinelServers().setMasterName("lockring");
+    // By default, only 250 threads can wait for fair locks.
+    nodes.setSubscriptionsPerConnection(20);
     for (int at = 2; at < words.length; at++) {
       nodes.addSentinelAddress("redis://127.0.0.1:" + words[at]);
     }
