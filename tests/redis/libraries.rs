@@ -366,7 +366,11 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let holds = contest.holds.lock().clone();
     let gaps = longest_gaps(&holds);
     println!("longest times without a lock: {gaps:?}");
-    assert!(gaps.values().all(|gap| gap.as_millis() < 1_200), "{gaps:?}");
+    for (library, gap) in gaps {
+        // Redisson waits for its timeout of 3 s after it has dropped a request.
+        let ms_max = if library == "redisson" { 4_200 } else { 1_200 };
+        assert!(gap.as_millis() < ms_max, "{library}");
+    }
 }
 
 /// Starts a scenario of `Redissons.java`.
