@@ -25,7 +25,7 @@ const WAKE_UP_KEPT: Duration = Duration::from_secs(60);
 const WAKE_UPS_MAX: usize = 28_000;
 
 /// Whether a library uses this key as a fencing token. Its number follows the fences of the
-/// cluster. So it rises even after a deletion or a restore, and need not be stored for ever.
+/// cluster. So it rises even after a deletion or a restore, and its key can expire.
 pub(super) fn is_fence_counter(key: &[u8]) -> bool {
     key.starts_with(REDISSON_COUNTER.as_bytes()) || key == b"@simple-redis-mutex:fencing-tokens"
 }

@@ -24,7 +24,7 @@ async fn named(nodes: &Nodes, id: u64) -> Option<u16> {
 
 /// Regression test: the node closed the connections at once, and dropped what it had received.
 #[tokio::test]
-async fn leader_that_stops_names_the_next_one_and_answers_all_that_it_runs() {
+async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
     let nodes = Nodes::start().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let clients = join_all((0..8).map(|_| nodes.connect(leader))).await;
@@ -43,7 +43,7 @@ async fn leader_that_stops_names_the_next_one_and_answers_all_that_it_runs() {
         wait_for("all clients", TIMEOUT, is_busy).await.unwrap();
         terminate(&nodes, leader);
         let is_other = async || {
-            named(&nodes, leader)
+            named(&nodes, nodes.cluster.others(leader)[0])
                 .await
                 .filter(|it| *it != nodes.port(leader))
         };

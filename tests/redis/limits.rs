@@ -91,7 +91,7 @@ async fn renewal_can_exceed_the_limits_of_other_requests() {
     }
 }
 
-/// Regression test: each request ran again until it won, so a long one could lose for ever.
+/// Regression test: each request ran again until it won, so a long one might never commit.
 #[tokio::test]
 async fn requests_for_the_same_key_need_one_proposal_each() {
     let nodes = one_node("").await;
