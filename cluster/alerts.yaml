@@ -77,6 +77,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has refused a script of a Redis client for a held lock"
           action: If it was a renewal, the lock expires while its holder still works. The log of the node names the lock, the client and the limit; see "Limits" in docs/redis.
+      - alert: LockringRingMemberStalled
+        expr: max_over_time(lockring_stalled_members{job="lockring"}[5m]) > 0 and lockring_leader == 1
+        annotations:
+          summary: A member of a ring has not loaded or given up slots in time, so their keys were unavailable
+          action: "`lockring ring show` lists it as stalled, until it leaves the ring. Its log says why."
       - alert: LockringCertificateExpires
         expr: lockring_certificate_seconds_left{job="lockring"} < 14 * 86400
         annotations:

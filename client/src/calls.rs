@@ -13,11 +13,11 @@ use crate::client::Client;
 use crate::connection::Method;
 use crate::error::Error;
 use crate::wire::{
-    AddNode, Break, Broken, ChangeSlots, Check, Closed, Cluster, DrainMember, HistoryPage,
-    HistoryQuery, InitCluster, JoinRing, Lock, LockPage, LocksQuery, Lookup, LookupQuery,
-    NewLeader, OpenSession, Opened, Release, Released, Renewed, Revoke, Revoking, Ring,
-    RingChanged, RingList, Session, SessionPage, SessionsQuery, SetValue, TransferLeader, ValueSet,
-    route,
+    AddNode, Break, Broken, ChangeSlots, Check, Closed, Cluster, ConfirmSlots, DrainMember,
+    HistoryPage, HistoryQuery, InitCluster, JoinRing, Lock, LockPage, LocksQuery, Lookup,
+    LookupQuery, NewLeader, OpenSession, Opened, Release, Released, Renewed, Revoke, Revoking,
+    Ring, RingChanged, RingList, Session, SessionPage, SessionsQuery, SetValue, TransferLeader,
+    ValueSet, route,
 };
 pub(crate) use acquire::Grant;
 
@@ -132,6 +132,10 @@ calls! {
     /// Takes slots that no other member serves, so that the member may serve them.
     fn take_slots(ring: &str, member: &str, slots: &ChangeSlots) -> RingChanged
         = Post(route::ring_member(ring, member) + "/take", slots);
+
+    /// Reports that a member serves the slots that it has taken, so that it can get further ones.
+    fn confirm_slots(ring: &str, member: &str, confirm: &ConfirmSlots) -> RingChanged
+        = Post(route::ring_member(ring, member) + "/confirm", confirm);
 
     /// Reports that a member has stopped serving slots that are moving away from it.
     fn release_slots(ring: &str, member: &str, slots: &ChangeSlots) -> RingChanged

@@ -106,6 +106,8 @@ pub const MEMBERS_PER_RING_MAX: usize = 256;
 pub const WEIGHT_MAX: u16 = 16;
 /// Slots that one ring member hands over at a time.
 pub const SLOTS_PER_BATCH: usize = 128;
+/// A member is stalled if its ring has waited for it for this long, in milliseconds.
+pub const STALLED_MS: u64 = 10_000;
 /// If all members of a ring were lost together, the ring waits for them for this long, in
 /// milliseconds.
 pub const LOST_RING_MS: u64 = 3_600_000;

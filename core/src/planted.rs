@@ -36,6 +36,10 @@ pub enum Plant {
     NoQuotaCheck,
     /// A repeated acquire gets its lease again, although that has ended.
     GrantOfEndedLease,
+    /// A slot gets another destination when its owner begins to drain, although that has its data.
+    DestinationChanges,
+    /// A cache node runs a write for which the caller has given up, after a newer one.
+    LateCacheWrite,
     /// Applying a release panics. This tests how a node stops if it cannot apply an entry.
     PanicInApply,
     /// Not a bug: the node behaves like the next version of lockring, with a higher feature level.
@@ -44,7 +48,7 @@ pub enum Plant {
 
 impl Plant {
     /// All planted bugs.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -57,6 +61,8 @@ impl Plant {
         Self::RenewalsMoveRevocations,
         Self::NoQuotaCheck,
         Self::GrantOfEndedLease,
+        Self::DestinationChanges,
+        Self::LateCacheWrite,
         Self::PanicInApply,
         Self::NextLevel,
     ];
@@ -77,6 +83,8 @@ impl Plant {
             Self::RenewalsMoveRevocations => "renewals-move-revocations",
             Self::NoQuotaCheck => "no-quota-check",
             Self::GrantOfEndedLease => "grant-of-ended-lease",
+            Self::DestinationChanges => "destination-changes",
+            Self::LateCacheWrite => "late-cache-write",
             Self::PanicInApply => "panic-in-apply",
             Self::NextLevel => "next-level",
         }

@@ -14,7 +14,8 @@ use super::print;
 ///
 /// A ring assigns keys to members, for example to the nodes of a cache. A key hashes to one of
 /// 16384 slots, and at most one member serves a slot at a time. Each change of a ring increases its
-/// epoch. A ring exists while it has members.
+/// epoch. A ring exists while it has members. A member is `stalled` if the ring has waited for 10 s
+/// for it to load or to give up slots.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -112,11 +113,15 @@ impl RingArgs {
 
 fn print_change(snapshot: &RingSnapshot) -> anyhow::Result<()> {
     let members = snapshot.members.iter();
-    let members = members.map(|row| format!("{} {} {}", row.member, row.state, row.slots));
+    let members = members.map(|row| format!("{} {} {}", row.member, state(row), row.slots));
     let (epoch, members) = (snapshot.epoch(), members.collect::<Vec<_>>().join(", "));
     let moves = moves(snapshot.table.moving()).into_iter();
     let moves: String = moves.map(|line| format!("  {line}")).collect();
     print::line(format_args!("epoch {epoch}: {members}{moves}"))
+}
+
+fn state(row: &wire::RingMember) -> String {
+    format!("{}{}", row.state, if row.stalled { ",stalled" } else { "" })
 }
 
 fn name(member: &Option<MemberName>) -> &str {
@@ -145,7 +150,7 @@ fn print_ring(ring: &wire::Ring) -> anyhow::Result<()> {
         let addresses: Vec<_> = addresses.map(|(name, at)| format!("{name}={at}")).collect();
         [
             row.member.to_string(),
-            row.state.to_string(),
+            state(row),
             row.slots.to_string(),
             format!("{:.1}%", f64::from(row.slots) * 100.0 / SLOTS as f64),
             row.weight.units().to_string(),

@@ -143,6 +143,8 @@ impl Collector for NodeCollector {
                 counts.delayed_locks as u64;
             leases: "Current leases", counts.leases as u64;
             waiters: "Requests waiting for a lock in the whole cluster", counts.waiters as u64;
+            stalled_members: "Members of rings that have not loaded or given up slots for 10 s",
+                self.service.view(lockring_core::Machine::stalled_members) as u64;
             stored_bytes: "Estimated memory for all sessions, locks and rings", counts.stored_bytes;
             stored_limit_bytes: "Its limit, at which acquires are refused while this node leads",
                 self.access.connections.limits.stored_bytes_max;

@@ -154,6 +154,8 @@ fn body(view: &RingView, since: Option<u64>, sent: Option<&RingView>) -> wire::R
         weight: member.weight,
         addresses: member.addresses.clone(),
         slots: member.slots,
+        loading: member.is_loading,
+        stalled: member.is_stalled,
     });
     wire::Ring {
         since,
@@ -237,9 +239,35 @@ pub(super) async fn take_slots(
     change(&caller, Key::Absent, RingOp::Take(slots)).await
 }
 
+/// Confirm slots
+///
+/// A member reports that it has loaded the slots that it has taken, and serves them. Only then does
+/// it get further ones.
+#[utoipa::path(
+    post, path = route::RING_CONFIRM, tag = "rings", request_body = wire::ConfirmSlots,
+    responses(
+        (status = 200, body = wire::RingChanged, description = "The member can get further slots."),
+        error_sets::ChangesSlots
+    ),
+)]
+pub(super) async fn confirm_slots(
+    caller: Caller,
+    Path(ring): Path<RingName>,
+    Path(member): Path<MemberName>,
+    Json(wire::ConfirmSlots { session, epoch }): Json<wire::ConfirmSlots>,
+) -> Result<Success, Failure> {
+    let op = RingOp::Confirm {
+        ring,
+        member,
+        session,
+        epoch,
+    };
+    change(&caller, Key::Absent, op).await
+}
+
 /// Release slots
 ///
-/// A member confirms that it has stopped serving slots that are moving away from it, so that their
+/// A member reports that it has stopped serving slots that are moving away from it, so that their
 /// new owners can take them.
 #[utoipa::path(
     post, path = route::RING_RELEASE, tag = "rings", request_body = wire::ChangeSlots,

@@ -52,6 +52,7 @@ pub(super) fn operations() -> Vec<Operation> {
         (lock, one_ring, alone, routes!(ring::join_ring)),
         (lock, one_ring, alone, routes!(ring::drain_member)),
         (lock, one_ring, alone, routes!(ring::take_slots)),
+        (lock, one_ring, alone, routes!(ring::confirm_slots)),
         (lock, one_ring, alone, routes!(ring::release_slots)),
         (read, some, alone, routes!(cluster::get_cluster)),
         (operate, all, alone, routes!(cluster::init_cluster)),

@@ -77,7 +77,7 @@ async fn join_two(ring: &RingView, calls: &Calls) -> (Membership, Membership) {
     let second = join(second, calls).await;
     let all_moved = async {
         let mut now = ring.now();
-        while !now.table.moving().is_empty() {
+        while !now.table.moving().is_empty() || now.members.iter().any(|row| row.loading) {
             now = ring.newer_than(now.epoch()).await;
         }
     };

@@ -29,12 +29,13 @@ async fn close(node: &Node, session: &str) {
     node.call("DELETE", &path, "").await.success(200);
 }
 
-/// Releases and takes slots for these members until none are moving. Returns the ring.
+/// Releases, takes and confirms slots for these members until none are moving. Returns the ring.
 async fn settle(node: &Node, members: &[(&str, &str)]) -> Value {
     loop {
         let ring = node.get(RING).await.success(200);
         let moving = ring["table"]["moving"].as_array().unwrap();
-        if moving.is_empty() {
+        let rows = ring["members"].as_array().unwrap();
+        if moving.is_empty() && rows.iter().all(|row| row["loading"] == false) {
             return ring;
         }
         for (member, session) in members {
@@ -45,8 +46,17 @@ async fn settle(node: &Node, members: &[(&str, &str)]) -> Value {
                 let epoch = &ring["table"]["epoch"];
                 let body = json!({ "session": session, "epoch": epoch, "ranges": ranges });
                 let path = format!("{RING}/members/{member}/{change}");
-                node.post(&path, &body.to_string()).await.success(200);
+                if !ranges.is_empty() {
+                    node.post(&path, &body.to_string()).await.success(200);
+                }
             }
+        }
+        let ring = node.get(RING).await.success(200);
+        for (name, session) in members {
+            let body = json!({ "session": session, "epoch": ring["table"]["epoch"] });
+            let path = format!("{RING}/members/{name}/confirm");
+            // A member that was drained may have left.
+            node.post(&path, &body.to_string()).await;
         }
     }
 }
@@ -117,16 +127,9 @@ async fn drained_member_leaves_when_it_has_released_its_slots() {
     let drained = node.post(&format!("{path}/drain"), "").await.success(200);
     let seen = node.get(RING).await.success(200);
     assert_eq!(member(&seen, "b")["state"], "draining");
-    // Each request releases a batch. The last one removes the member.
-    let all = json!({
-        "session": b, "epoch": drained["epoch"], "ranges": [[0, 16_383]],
-    });
-    let all = all.to_string();
-    while node.get(RING).await.success(200)["members"][1] != Value::Null {
-        let released = node.post(&format!("{path}/release"), &all).await;
-        assert!(released.success(200)["slots"].as_u64() > Some(0));
-    }
-    let seen = settle(&node, &[("a", &a)]).await;
+    assert_eq!(seen["table"]["epoch"], drained["epoch"]);
+    let seen = settle(&node, &[("a", &a), ("b", &b)]).await;
+    assert_eq!(seen["members"].as_array().unwrap().len(), 1);
     assert_eq!(seen["table"]["ranges"], json!([[0, 16_383, "a"]]));
     node.stop().await;
 }

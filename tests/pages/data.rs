@@ -88,6 +88,8 @@ async fn ring(api: &Api) {
         if nth == 1 {
             let take = json!({ "session": session, "epoch": epoch, "ranges": [[0, 16_383]] });
             post(api, &format!("{path}/take"), take).await;
+            let confirm = json!({ "session": session, "epoch": 1_u64 << 52 });
+            post(api, &format!("{path}/confirm"), confirm).await;
         }
     }
 }

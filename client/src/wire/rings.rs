@@ -44,6 +44,10 @@ pub struct RingMember {
     pub addresses: Addresses,
     /// Number of slots that the member serves.
     pub slots: u32,
+    /// Whether it has yet to confirm that it serves the last of them. Until then, it gets no more.
+    pub loading: bool,
+    /// Whether the ring has waited for 10 s for the member to take, confirm or release slots.
+    pub stalled: bool,
 }
 
 /// All rings that have members.
@@ -104,6 +108,17 @@ pub struct ChangeSlots {
     /// possible are ignored.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<[u16; 2]>))]
     pub ranges: Vec<SlotRange>,
+}
+
+/// Body of the request with which a member confirms that it serves its slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ConfirmSlots {
+    /// Session of the member.
+    pub session: SessionId,
+    /// Epoch of the table that the member used. If it has got slots since then, nothing changes.
+    pub epoch: u64,
 }
 
 /// The ring was changed, or already was as requested.

@@ -51,6 +51,8 @@ pub const RING_MEMBER: &str = "/v1/rings/{ring}/members/{member}";
 pub const RING_DRAIN: &str = "/v1/rings/{ring}/members/{member}/drain";
 /// POST takes slots, so that a member may serve them.
 pub const RING_TAKE: &str = "/v1/rings/{ring}/members/{member}/take";
+/// POST confirms that a member serves its slots.
+pub const RING_CONFIRM: &str = "/v1/rings/{ring}/members/{member}/confirm";
 /// POST releases slots that a member no longer serves.
 pub const RING_RELEASE: &str = "/v1/rings/{ring}/members/{member}/release";
 /// GET reads the cluster's nodes and leader, POST creates the cluster.

@@ -17,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 fn ring(epoch: u64, members: &[&str]) -> Value {
     let row = |member: &&str| {
         json!({
-            "member": member, "state": "active", "session": "00000000", "weight": 1,
+            "member": member, "state": "active", "loading": false, "stalled": false,
+            "session": "00000000", "weight": 1,
             "addresses": {}, "slots": 0,
         })
     };

@@ -50,13 +50,26 @@ pub enum RingOp {
     /// A member has stopped serving slots that move away from it, so that their new owners can take
     /// them.
     Release(SlotsOf),
+    /// A member serves the slots that it has taken, so that it can get further ones.
+    Confirm {
+        /// The ring.
+        ring: RingName,
+        /// The member.
+        member: MemberName,
+        /// Its session.
+        session: SessionId,
+        /// The epoch of the table that it used. If it has got slots since, nothing changes.
+        epoch: u64,
+    },
 }
 
 impl Operation for RingOp {
     fn rules(&self) -> Rules<'_> {
         let (ring, member) = self.member();
         let (sender, repeated) = match self {
-            Self::Join { session, .. } => (Sender::Session(*session), Repeated::Harmless),
+            Self::Join { session, .. } | Self::Confirm { session, .. } => {
+                (Sender::Session(*session), Repeated::Harmless)
+            }
             Self::Drain { .. } => (Sender::Anyone, Repeated::Same),
             Self::Take(slots) | Self::Release(slots) => {
                 (Sender::Session(slots.session), Repeated::Harmless)
@@ -66,7 +79,7 @@ impl Operation for RingOp {
             sender,
             about: About::Ring(ring, Some(member)),
             cost: COST,
-            is_upkeep: matches!(self, Self::Drain { .. } | Self::Release(_)),
+            is_upkeep: !matches!(self, Self::Join { .. } | Self::Take(_)),
             repeated,
         }
     }
@@ -96,6 +109,10 @@ impl Operation for RingOp {
                 machine.change_ring(name, |ring| Ok(ring.drain(member, *session)?))?;
                 0
             }
+            Self::Confirm { session, epoch, .. } => {
+                machine.change_ring(name, |ring| Ok(ring.confirm(member, *session, *epoch)?))?;
+                0
+            }
             Self::Take(slots) => machine.change_ring(name, |ring| Ok(ring.take(slots)?))?,
             Self::Release(slots) => machine.change_ring(name, |ring| Ok(ring.release(slots)?))?,
         };
@@ -110,6 +127,7 @@ impl RingOp {
         match self {
             Self::Join { ring, member, .. }
             | Self::Drain { ring, member, .. }
+            | Self::Confirm { ring, member, .. }
             | Self::Take(SlotsOf { ring, member, .. })
             | Self::Release(SlotsOf { ring, member, .. }) => (ring, member),
         }

@@ -98,6 +98,14 @@ impl Machine {
         RingState::new(self.rings.ring(ring))
     }
 
+    /// The number of stalled members in all rings.
+    #[must_use]
+    pub fn stalled_members(&self) -> usize {
+        let rings = self.rings.rows.values();
+        let members = rings.flat_map(|ring| ring.members.values());
+        members.filter(|member| member.is_stalled()).count()
+    }
+
     /// All rings that have members, and their epochs, in the order of their names.
     #[must_use]
     pub fn rings(&self) -> Vec<(RingName, u64)> {

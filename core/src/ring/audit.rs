@@ -3,7 +3,8 @@
 use alloc::collections::BTreeSet;
 
 use super::Ring;
-use super::member::Phase;
+use super::member::Progress;
+use super::ownership::takes_first;
 use super::slots::NO_MEMBER;
 use crate::limits;
 
@@ -38,13 +39,15 @@ impl Ring {
                 past,
                 "I11: the epoch of a slot is higher than that of the ring",
             )?;
-            let is_joined = |number| {
-                let member = self.members.get(&number);
-                member.is_some_and(|member| member.phase == Phase::Joined)
-            };
+            let is_taking = self
+                .members
+                .get(&owner)
+                .is_some_and(|it| takes_first(it, planned));
+            let waits = self.members.get(&planned);
+            let waits = waits.is_some_and(|it| owner == NO_MEMBER && it.progress != Progress::Idle);
             let served = self.server(slot).is_some_and(|server| owner == server);
             check(
-                served || is_joined(owner) || owner == planned,
+                served || is_taking || waits || owner == planned,
                 "a slot has neither a member nor the planned one as its owner",
             )?;
         }

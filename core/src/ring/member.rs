@@ -20,6 +20,7 @@ use crate::usage::Usage;
 /// The state of a member.
 ///
 /// - `active`: it has its share of the slots, or gets it.
+/// - `loading`: the same, but it does not serve the last slots that it has taken yet.
 /// - `draining`: it hands over its slots, and then leaves.
 /// - `lost`: its session has ended, and others have not taken over all of its slots yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -28,6 +29,7 @@ use crate::usage::Usage;
 #[allow(missing_docs, reason = "the values are explained above")]
 pub enum MemberState {
     Active,
+    Loading,
     Draining,
     Lost,
     /// A state that this version does not know, in a response of a newer server.
@@ -54,6 +56,14 @@ pub(crate) enum Phase {
     },
 }
 
+/// Whether the ring waits for a member to take, confirm or release slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Progress {
+    Idle,
+    Due(Deadline),
+    Stalled,
+}
+
 /// One member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
@@ -67,6 +77,9 @@ pub(crate) struct Member {
     pub(crate) weight: Weight,
     pub(crate) addresses: Addresses,
     pub(crate) phase: Phase,
+    /// The epoch in which it has last got slots, until it confirms that it serves them.
+    pub(crate) loads: Option<u64>,
+    pub(crate) progress: Progress,
     /// Its points on the circle; derived from its name and weight.
     #[serde(skip, default = "no_points")]
     pub(crate) points: Points,
@@ -88,6 +101,10 @@ impl Member {
             Phase::Lost { serves_until } => serves_until,
             Phase::Joined | Phase::Draining => None,
         }
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.progress == Progress::Stalled
     }
 
     pub(crate) fn usage(&self) -> Usage {
@@ -133,6 +150,7 @@ impl Ring {
         } else if !self.is_alive() {
             self.waits_until = Some(clock.plus_ms(RETURN_MS));
         }
+        let same = known.filter(|(_, known)| known.session == new.session);
         let member = Member {
             name: new.member.clone(),
             session: new.session,
@@ -141,6 +159,8 @@ impl Ring {
             weight: new.weight,
             addresses: new.addresses.clone(),
             phase: Phase::Joined,
+            loads: same.and_then(|(_, same)| same.loads),
+            progress: same.map_or(Progress::Idle, |(_, same)| same.progress),
             points: match known {
                 Some((_, known)) if known.weight == new.weight => known.points.clone(),
                 _ => point::points(&self.name, new.member, new.weight),
@@ -180,7 +200,7 @@ impl Ring {
     ) {
         for member in self.members.values_mut() {
             if member.session == session && member.is_alive() {
-                member.phase = Phase::Lost { serves_until };
+                (member.phase, member.loads) = (Phase::Lost { serves_until }, None);
             }
         }
         self.wait_if_lost(clock);

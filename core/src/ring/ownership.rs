@@ -20,18 +20,20 @@
 //! count.
 //!
 //! *Planned moves* are done in batches: a member hands over at most 128 slots at a time, so that
-//! the handover of each slot is short.
+//! the handover of each slot is short. A member gets further slots only after it has *confirmed*
+//! that it serves the last ones, so a broken one does little harm. If the ring waits for a member
+//! for too long, that is *stalled*, and others get the slots that it does not have yet.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::member::{Member, Phase};
+use super::member::{Member, Phase, Progress};
 use super::point;
-use super::slots::NO_MEMBER;
+use super::slots::{NO_MEMBER, known};
 use super::{MemberNumber, Ring};
-use crate::limits::{MEMBERS_PER_RING_MAX, SLOTS_PER_BATCH};
+use crate::limits::{MEMBERS_PER_RING_MAX, SLOTS_PER_BATCH, STALLED_MS};
 use crate::name::{MemberName, RingName, SessionId};
 use crate::outcome::RingRefusal;
 use crate::planted::{self, Plant};
@@ -57,15 +59,22 @@ pub struct SlotsOf {
 impl Ring {
     /// Handles passed deadlines, and gives slots to other owners as far as possible. A second call
     /// at the same time changes nothing.
-    pub(super) fn update(&mut self, clock: ClusterTime) {
+    pub(crate) fn update(&mut self, clock: ClusterTime) {
         for member in self.members.values_mut() {
             if let Phase::Lost { serves_until } = &mut member.phase {
                 *serves_until = serves_until.filter(|at| *at > clock);
             }
+            if matches!(member.progress, Progress::Due(at) if at <= clock) {
+                member.progress = Progress::Stalled;
+            }
         }
         self.waits_until = self.waits_until.filter(|at| *at > clock);
-        self.assign();
-        self.delete_gone_members();
+        let servers: Vec<_> = (0..SLOTS).map(|slot| self.server(slot)).collect();
+        self.assign(&servers);
+        while self.watch_progress(&servers, clock) {
+            self.assign(&servers);
+        }
+        self.delete_gone_members(&servers);
         if self.members.values().all(Member::is_alive) {
             self.waits_until = None;
         }
@@ -73,14 +82,18 @@ impl Ring {
 
     /// The next deadline of the ring.
     pub(crate) fn next_deadline(&self) -> Option<Deadline> {
-        let serving = self.members.values().filter_map(Member::serves_until);
-        serving.chain(self.waits_until).min()
+        let deadline = |member: &Member| match member.progress {
+            Progress::Due(at) => Some(at),
+            Progress::Idle | Progress::Stalled => member.serves_until(),
+        };
+        let deadlines = self.members.values().filter_map(deadline);
+        deadlines.chain(self.waits_until).min()
     }
 
     /// The owner that each slot should have.
     pub(super) fn plan(&self) -> Vec<MemberNumber> {
         let members = self.members.iter();
-        let stays = |member: &Member| member.phase == Phase::Joined;
+        let stays = |member: &Member| member.phase == Phase::Joined && !member.is_stalled();
         let mut planned: Vec<_> = members.filter(|(_, member)| stays(member)).collect();
         planned.sort_unstable_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         let planned = planned.into_iter();
@@ -91,9 +104,10 @@ impl Ring {
                 continue;
             };
             // A member that has returned takes its slots again before they move, because it may
-            // still have their data. The ring also keeps them for members that it waits for.
+            // still have their data. The ring also keeps them for members that it waits for,
+            // and for stalled ones.
             let gets_it_back = match member.phase {
-                Phase::Joined => self.slots.epoch[slot] < member.joined,
+                Phase::Joined => self.slots.epoch[slot] < member.joined || member.is_stalled(),
                 Phase::Draining => false,
                 Phase::Lost { .. } => self.waits_until.is_some(),
             };
@@ -112,47 +126,84 @@ impl Ring {
         (member.may_serve() && self.slots.epoch[slot] >= member.joined).then_some(server)
     }
 
+    /// The live members that do not serve all slots that they could.
+    fn loading(&self, servers: &[Option<MemberNumber>]) -> BTreeSet<MemberNumber> {
+        let slots = self.slots.owner.iter().zip(servers);
+        let free = slots.filter(|(_, server)| server.is_none());
+        let owners = numbers(free.map(|(owner, _)| known(*owner)));
+        let is_loading = |(number, member): &(&MemberNumber, &Member)| {
+            member.is_alive() && (member.loads.is_some() || owners.contains(number))
+        };
+        let loading = self.members.iter().filter(is_loading);
+        loading.map(|(number, _)| *number).collect()
+    }
+
+    /// The members that serve slots that are moving away from them.
+    fn releasing(&self, servers: &[Option<MemberNumber>]) -> BTreeSet<MemberNumber> {
+        let slots = self.slots.owner.iter().zip(servers);
+        numbers(slots.map(|(owner, server)| server.filter(|server| server != owner)))
+    }
+
     /// Gives slots to the owners that they should have.
-    fn assign(&mut self) {
-        // By server: slots that should move, and whether any are moving.
+    fn assign(&mut self, servers: &[Option<MemberNumber>]) {
+        // By server: slots that should move.
         let mut pending: BTreeMap<MemberNumber, Vec<usize>> = BTreeMap::new();
-        let mut moving = BTreeSet::new();
-        let plan = self.plan();
-        for (slot, planned) in plan.iter().enumerate() {
-            let server = self.server(slot);
-            let server = server.filter(|server| self.members[server].is_alive());
+        let (plan, loading) = (self.plan(), self.loading(servers));
+        for (slot, &planned) in plan.iter().enumerate() {
             let owner = &mut self.slots.owner[slot];
-            let next = self.members.get(owner);
-            match server {
-                Some(server) if *owner == server && *planned != server => {
-                    pending.entry(server).or_default().push(slot);
-                }
-                // The owner may already have got the data of the slot, so it takes the slot first.
-                _ if next.is_some_and(|next| next.phase == Phase::Joined) => {}
-                _ => *owner = *planned,
+            if *owner == planned {
+                continue;
             }
-            if let Some(server) = server
-                && *owner != server
-            {
-                moving.insert(server);
+            let server = servers[slot].filter(|server| self.members[server].is_alive());
+            let can_move = !loading.contains(&planned);
+            if server == Some(*owner) {
+                if can_move {
+                    pending.entry(*owner).or_default().push(slot);
+                }
+            } else if !(self.members.get(owner)).is_some_and(|it| takes_first(it, planned)) {
+                *owner = match server {
+                    _ if can_move => planned,
+                    Some(server) => server,
+                    None => NO_MEMBER,
+                };
+                // The slot returns. Its server may have begun to give it up.
+                let server = server.filter(|server| server == owner);
+                if let Some(member) = server.and_then(|it| self.members.get_mut(&it)) {
+                    member.loads = Some(self.epoch + 1);
+                }
             }
         }
-        for (server, slots) in pending {
-            if !moving.contains(&server) {
-                for slot in slots.into_iter().take(SLOTS_PER_BATCH) {
-                    self.slots.owner[slot] = plan[slot];
-                }
+        let releasing = self.releasing(servers);
+        for (_, slots) in pending.iter().filter(|(it, _)| !releasing.contains(it)) {
+            for &slot in slots.iter().take(SLOTS_PER_BATCH) {
+                self.slots.owner[slot] = plan[slot];
             }
         }
     }
 
+    /// Notes for which members the ring waits. Returns whether one is no longer stalled.
+    fn watch_progress(&mut self, servers: &[Option<MemberNumber>], clock: ClusterTime) -> bool {
+        let awaited = &self.loading(servers) | &self.releasing(servers);
+        let mut has_recovered = false;
+        for (number, member) in &mut self.members {
+            if !(member.is_alive() && awaited.contains(number)) {
+                has_recovered |= member.is_stalled();
+                member.progress = Progress::Idle;
+            } else if member.progress == Progress::Idle {
+                member.progress = Progress::Due(clock.plus_ms(STALLED_MS));
+            }
+        }
+        has_recovered
+    }
+
     /// Deletes members that have handed over their slots, and lost ones whose slots others have
     /// taken. If none is left, and the ring no longer waits for the lost ones, deletes these, too.
-    fn delete_gone_members(&mut self) {
-        let serving: BTreeSet<_> = (0..SLOTS).filter_map(|slot| self.server(slot)).collect();
-        let remembered: BTreeSet<_> = self.slots.server.iter().copied().collect();
+    fn delete_gone_members(&mut self, servers: &[Option<MemberNumber>]) {
+        let owners = self.slots.owner.iter().copied().map(known);
+        let needed = numbers(servers.iter().copied().chain(owners));
+        let remembered = numbers(self.slots.server.iter().copied().map(known));
         self.members
-            .retain(|number, member| member.phase != Phase::Draining || serving.contains(number));
+            .retain(|number, member| member.phase != Phase::Draining || needed.contains(number));
         let waits = self.waits_until.is_some() || self.members.values().any(Member::is_alive);
         self.members.retain(|number, member| match member.phase {
             Phase::Joined | Phase::Draining => true,
@@ -179,7 +230,7 @@ impl Ring {
     /// A member takes slots, so that it may serve them. Returns how many.
     pub(crate) fn take(&mut self, slots: &SlotsOf) -> Result<u32, RingRefusal> {
         let next = self.epoch + 1;
-        self.change_slots(slots, |ring, number, slot| {
+        self.change_slots(slots, Some(next), |ring, number, slot| {
             let server = ring.server(slot);
             let is_free = server.is_none_or(|server| server == number);
             let may = is_free || planted::is(Plant::TwoOwnersInAMove);
@@ -193,7 +244,7 @@ impl Ring {
 
     /// A member has stopped serving slots that move away from it. Returns how many.
     pub(crate) fn release(&mut self, slots: &SlotsOf) -> Result<u32, RingRefusal> {
-        self.change_slots(slots, |ring, number, slot| {
+        self.change_slots(slots, None, |ring, number, slot| {
             let moves_away = ring.server(slot) == Some(number) && ring.slots.owner[slot] != number;
             if moves_away {
                 ring.slots.server[slot] = NO_MEMBER;
@@ -202,18 +253,42 @@ impl Ring {
         })
     }
 
+    /// A member serves all slots that it has in the table with this epoch.
+    pub(crate) fn confirm(
+        &mut self,
+        name: &MemberName,
+        session: SessionId,
+        epoch: u64,
+    ) -> Result<(), RingRefusal> {
+        let (_, member) = self.live_member(name, session)?;
+        if member.loads.take_if(|got| *got <= epoch).is_some() {
+            member.progress = Progress::Idle;
+        }
+        Ok(())
+    }
+
+    fn live_member(
+        &mut self,
+        name: &MemberName,
+        session: SessionId,
+    ) -> Result<(MemberNumber, &mut Member), RingRefusal> {
+        let found = self.members.iter_mut().find(|(_, it)| it.name == *name);
+        let (number, member) = found.ok_or(RingRefusal::NoMember)?;
+        match member.session == session && member.is_alive() {
+            true => Ok((*number, member)),
+            false => Err(RingRefusal::NotTheMember),
+        }
+    }
+
     /// Calls `change` for all slots that were not taken after the epoch that the member used.
-    /// Returns how often it returned true.
+    /// Returns how often it returned true. If it ever did, the member `loads` slots of this epoch.
     fn change_slots(
         &mut self,
         slots: &SlotsOf,
+        loads: Option<u64>,
         change: impl Fn(&mut Self, MemberNumber, usize) -> bool,
     ) -> Result<u32, RingRefusal> {
-        let number = self.number_of(&slots.member).ok_or(RingRefusal::NoMember)?;
-        let member = &self.members[&number];
-        if member.session != slots.session || !member.is_alive() {
-            return Err(RingRefusal::NotTheMember);
-        }
+        let (number, _) = self.live_member(&slots.member, slots.session)?;
         let (mut changed, mut next) = (0, 0);
         // The ranges are in order. Those that are not have no effect, so that a call cannot take
         // long.
@@ -225,6 +300,24 @@ impl Ring {
                 next = slot + 1;
             }
         }
+        if let Some(member) = self.members.get_mut(&number).filter(|_| changed > 0) {
+            (member.loads, member.progress) = (loads.or(member.loads), Progress::Idle);
+        }
         Ok(changed)
     }
+}
+
+/// Whether a member takes the slots that it owns before they move on. It may have got their data
+/// already, so it does that also if it drains, unless there is no `next` owner.
+pub(super) fn takes_first(member: &Member, next: MemberNumber) -> bool {
+    let drains = member.is_alive() && !member.is_stalled() && next != NO_MEMBER;
+    member.phase == Phase::Joined || drains && !planted::is(Plant::DestinationChanges)
+}
+
+/// The members that occur in a list with an item for each slot.
+fn numbers(all: impl Iterator<Item = Option<MemberNumber>>) -> BTreeSet<MemberNumber> {
+    let mut occurs = [false; MEMBERS_PER_RING_MAX];
+    all.flatten().for_each(|it| occurs[usize::from(it)] = true);
+    let numbers = (0..).zip(occurs);
+    numbers.filter_map(|(it, is)| is.then_some(it)).collect()
 }

@@ -40,6 +40,10 @@ pub struct MemberView {
     pub addresses: Addresses,
     /// How many slots it serves.
     pub slots: u32,
+    /// Whether it has yet to confirm that it serves the last of them.
+    pub is_loading: bool,
+    /// Whether the ring has waited for it for too long.
+    pub is_stalled: bool,
 }
 
 impl Ring {
@@ -88,6 +92,7 @@ impl Ring {
         let members = self.members.iter().map(|(number, member)| MemberView {
             member: member.name.clone(),
             state: match member.phase {
+                Phase::Joined if member.loads.is_some() => MemberState::Loading,
                 Phase::Joined => MemberState::Active,
                 Phase::Draining => MemberState::Draining,
                 Phase::Lost { .. } => MemberState::Lost,
@@ -96,6 +101,8 @@ impl Ring {
             weight: member.weight,
             addresses: member.addresses.clone(),
             slots: slots[usize::from(*number)],
+            is_loading: member.loads.is_some(),
+            is_stalled: member.is_stalled(),
         });
         let mut members: Vec<_> = members.collect();
         members.sort_unstable_by(|a, b| a.member.cmp(&b.member));

@@ -158,6 +158,14 @@ fn rings() -> Vec<Entry> {
     };
     let take = |nth| Op::Ring(RingOp::Take(slots(nth)));
     let release = |nth| Op::Ring(RingOp::Release(slots(nth)));
+    let confirm = |nth| {
+        Op::Ring(RingOp::Confirm {
+            ring: ring(0),
+            member: member(nth),
+            session: session(1),
+            epoch: u64::MAX,
+        })
+    };
     let drain = Op::Ring(RingOp::Drain {
         ring: ring(0),
         member: member(0),
@@ -167,8 +175,12 @@ fn rings() -> Vec<Entry> {
     let (rings, unlimited) = (1, Usage::UNLIMITED);
     over_quota.commands[0].quotas = Some(Usage { rings, ..unlimited });
     vec![
-        entry(0, [open(session(1), 500), join(0, 0, 1), take(0)]),
-        entry(0, [join(0, 1, 1), release(0), take(1), drain, release(0)]),
+        entry(
+            0,
+            [open(session(1), 500), join(0, 0, 1), take(0), confirm(0)],
+        ),
+        entry(0, [join(0, 1, 1), release(0), take(1), drain, confirm(1)]),
+        entry(0, [release(0)]),
         over_quota,
         entry(1_000, [open(session(2), 60_000), join(0, 1, 2)]),
         entry(20_000, (0..=limits::RINGS_MAX).map(|of| join(of, 0, 2))),
@@ -176,6 +188,7 @@ fn rings() -> Vec<Entry> {
             20_000,
             (0..=limits::MEMBERS_PER_RING_MAX).map(|nth| join(1, nth, 2)),
         ),
+        entry(20_000 + limits::STALLED_MS, []),
         entry(80_000, []),
         entry(80_000 + limits::LOST_RING_MS, []),
     ]

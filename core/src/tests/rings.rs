@@ -23,7 +23,7 @@ use crate::*;
 /// Random logs in one run, unless the environment variable `SEEDS` sets their number.
 const SEEDS: u64 = 4;
 /// Entries in each log.
-const ENTRIES: usize = 80;
+const ENTRIES: usize = 120;
 
 /// A serving member and its session.
 type Server = (MemberName, SessionId);
@@ -102,8 +102,24 @@ impl Simulation {
         };
         match self.rng.random_range(0..100) {
             0..20 => self.join().to_vec(),
-            20..45 => [Op::Ring(RingOp::Take(self.slots(&member)))].to_vec(),
-            45..65 => [Op::Ring(RingOp::Release(self.slots(&member)))].to_vec(),
+            20..35 => {
+                let SlotsOf {
+                    ring,
+                    member,
+                    session,
+                    epoch,
+                    ..
+                } = self.slots(&member);
+                [Op::Ring(RingOp::Confirm {
+                    ring,
+                    member,
+                    session,
+                    epoch,
+                })]
+                .to_vec()
+            }
+            35..50 => [Op::Ring(RingOp::Take(self.slots(&member)))].to_vec(),
+            50..65 => [Op::Ring(RingOp::Release(self.slots(&member)))].to_vec(),
             65..80 => {
                 let members = &self.seen.view.as_ref().unwrap().members;
                 let sessions = members.iter().map(|member| member.session).collect();
@@ -144,6 +160,11 @@ impl Simulation {
             }
         }
         assert_eq!(self.machine.audit(), Ok(()));
+        if let Some(ring) = self.machine.rings.get(&self.ring) {
+            let mut again = ring.clone();
+            again.update(self.machine.clock());
+            assert!(again == *ring, "an update has left something undone");
+        }
         self.check(self.machine.ring(&self.ring).view(), &released);
     }
 

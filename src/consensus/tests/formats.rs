@@ -196,6 +196,12 @@ fn rings() -> Vec<Op> {
             session: Some(session(4)),
         }),
         Op::Ring(RingOp::Release(slots(3))),
+        Op::Ring(RingOp::Confirm {
+            ring: ring.clone(),
+            member: member.clone(),
+            session: session(4),
+            epoch: 3,
+        }),
     ]
 }
 

@@ -103,6 +103,7 @@ mod tests {
         "BatchRequest.path",
         "BatchRequest.seen",
         "ChangeSlots.epoch",
+        "ConfirmSlots.epoch",
         "InitCluster.new_nodes",
         "InitCluster.single",
         "OpenSession.no_expiry",

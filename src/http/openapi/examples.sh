@@ -246,6 +246,12 @@ curl http://127.0.0.1:7420/v1/rings/images/members/server-1/take \
   --json '{"session": "'$SESSION'", "epoch": '$EPOCH', "ranges": [[0, 16383]]}'
 #> {"epoch": 8172372361218, "slots": 16384}
 
+### confirm_slots
+EPOCH=$(curl -s http://127.0.0.1:7420/v1/rings/images | jq .table.epoch)
+curl http://127.0.0.1:7420/v1/rings/images/members/server-1/confirm \
+  --json '{"session": "'$SESSION'", "epoch": '$EPOCH'}'
+#> {"epoch": 8172372361219, "slots": 0}
+
 ### look_up
 curl "http://127.0.0.1:7420/v1/rings/images/lookup?key=cat.png"
 #> {"slot": 5360, "member": "server-1"}
@@ -274,24 +280,24 @@ curl http://127.0.0.1:7420/v1/rings/images
 
 ### watch_ring
 curl -N http://127.0.0.1:7420/v1/rings/images/watch
-#> id: 8172372361218
+#> id: 8172372361219
 #> event: table
-#> data: {"members":[{"member":"server-1",…}],"table":{"ring":"images","epoch":8172372361218,…}}
+#> data: {"members":[{"member":"server-1",…}],"table":{"ring":"images","epoch":8172372361219,…}}
 
 ### list_rings
 curl http://127.0.0.1:7420/v1/rings
-#> {"rings": [{"ring": "images", "epoch": 8172372361218}]}
+#> {"rings": [{"ring": "images", "epoch": 8172372361219}]}
 
 ### drain_member
 curl -X POST http://127.0.0.1:7420/v1/rings/images/members/server-1/drain
-#> {"epoch": 8172372361219, "slots": 0}
+#> {"epoch": 8172372361220, "slots": 0}
 
 ### release_slots
 TABLE=$(curl -s http://127.0.0.1:7420/v1/rings/images | jq .table)
 curl http://127.0.0.1:7420/v1/rings/images/members/server-1/release \
   --json "$(jq --arg session $SESSION \
     '{$session, epoch, ranges: [.moving[] | [.first, .last]]}' <<< "$TABLE")"
-#> {"epoch": 8172372361220, "slots": 256}
+#> {"epoch": 8172372361221, "slots": 256}
 
 ### get_cluster
 curl http://127.0.0.1:7420/v1/cluster

@@ -361,6 +361,7 @@ const showRings = async () => {
       members.slice(0, rows.members).map((member, at) => [
         [badge(at), " ", member.member,
           member.state !== "active" && h("small", {}, member.state),
+          member.stalled && h("small", {}, "stalled"),
           Object.entries(member.addresses).map(([purpose, address]) =>
             h("small", {}, `${purpose} ${address}`))],
         percent(member.slots / SLOTS), String(member.weight),

@@ -170,6 +170,12 @@ impl Member {
                 session,
                 reason: Reason::parse("to see what happens").expect("a short reason"),
             }),
+            9..40 => Op::Ring(RingOp::Confirm {
+                ring,
+                member,
+                session,
+                epoch,
+            }),
             _ => return None,
         })
     }

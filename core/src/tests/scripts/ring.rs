@@ -5,6 +5,7 @@
 //! ring drain R MEMBER [S]
 //! ring take R MEMBER S epoch= [slots=FIRST-LAST,…]           (without slots: all)
 //! ring release R MEMBER S epoch= [slots=FIRST-LAST,…]
+//! ring confirm R MEMBER S epoch=
 //! see R (members, the slots that they serve, moves) · see R slot=N
 //! ```
 
@@ -48,6 +49,12 @@ pub(super) fn op(words: &Words<'_>, place: &str) -> RingOp {
             ring,
             member,
             session: words.plain.get(4).map(|name| session_of(name)),
+        },
+        "confirm" => RingOp::Confirm {
+            ring,
+            member,
+            session: session(),
+            epoch: words.number("epoch").unwrap(),
         },
         "take" => RingOp::Take(slots(ring, member)),
         "release" => RingOp::Release(slots(ring, member)),
@@ -98,6 +105,7 @@ pub(super) fn see(machine: &Machine, words: &Words<'_>) -> String {
     let mut text = format!("epoch={}", view.epoch);
     for member in &view.members {
         text += &format!(" {}:{}={}", member.member, member.state, member.slots);
+        text += if member.is_stalled { ",stalled" } else { "" };
     }
     let mut moving: BTreeMap<(String, String), usize> = BTreeMap::new();
     for moved in view.table.moving() {
