@@ -41,11 +41,9 @@ fn modules_import_only_from_lower_layers() {
 #[test]
 fn files_import_only_from_those_before_them() {
     let files = rust_files();
-    let root = |folder: &str| {
-        let path = format!("src/{folder}/mod.rs");
-        File::new(&path, &workspace().read(&path))
-    };
-    let roots = layers::ORDERED.iter().map(|folder| root(folder));
+    let roots = layers::ORDERED.iter().map(|it| format!("src/{it}/mod.rs"));
+    let roots = roots.chain(["cache/src/lib.rs".to_owned()]);
+    let roots = roots.map(|path| File::new(&path, &workspace().read(&path)));
     assert_none(roots.flat_map(|root| {
         let errors = files.iter().map(|file| layers::check_order(&root, file));
         errors.flatten().collect::<Vec<_>>()

@@ -1,7 +1,7 @@
 //! Parts of commands that are run together.
 
 use crate::command::{Part, add};
-use crate::resp::Reply;
+use crate::reply::Reply;
 
 /// A part that waits for its reply.
 #[derive(Debug)]

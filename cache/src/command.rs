@@ -6,10 +6,10 @@
 
 use bytes::Bytes;
 use lockring_core::{SLOTS, slot_of};
+use lockring_resp::integer;
 use serde::{Deserialize, Serialize};
 
-use crate::resp::{Reply, integer};
-use crate::values::{INVALID_CURSOR, Refusal, SYNTAX};
+use crate::reply::{INVALID_CURSOR, Refusal, Reply, SYNTAX};
 
 /// What one node does for a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,16 +11,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use lockring_resp::{Parser, Replies, Step as Parsed};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::answer;
 use crate::batch::Batch;
 use crate::node::Node;
-use crate::peer;
-use crate::resp::{Parser, Replies, Reply, Step as Parsed};
-use crate::session::{Session, Step};
+use crate::reply::Reply;
+use crate::session::{REQUEST_BYTES_MAX, Session, Step};
 use crate::tls::{self, Stream};
 
 /// Bytes reserved for one read.
@@ -28,8 +29,6 @@ const READ_BYTES: usize = 16 << 10;
 /// Requests are answered together until they have this many bytes, or this many words.
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_WORDS: usize = 10_000;
-/// Maximum length of a request, and of all requests that wait until the client reads replies.
-pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Maximum length of a request before the client has sent the password, if there is one.
 const FIRST_REQUEST_BYTES_MAX: usize = 16 << 10;
 /// How long a client may take to send the password.
@@ -68,8 +67,8 @@ enum Next {
     /// The input may have more requests.
     GoOn,
     Close,
-    /// The other side is a node of the cache.
-    Peer,
+    /// See [`Step::Peer`].
+    Peer(Bytes),
 }
 
 /// Serves a client until either side closes the connection. Errors concern only that client, which
@@ -113,12 +112,7 @@ impl Connection {
                     }
                 }
                 Next::Close => return self.close().await,
-                Next::Peer => {
-                    let greeting = format!("+{}\r\n", self.node.config.member);
-                    self.stream.write_all(greeting.as_bytes()).await?;
-                    self.stream.flush().await?;
-                    return peer::serve(self.node, self.stream, self.input.bytes).await;
-                }
+                Next::Peer(nonce) => return answer::serve(&self.node, self.stream, &nonce).await,
             }
         }
     }
@@ -150,13 +144,13 @@ impl Connection {
                 Ok(Parsed::Incomplete) => break Next::Read,
                 Err(error) => refuse(&error),
             };
-            let next = match step {
+            let next = match &step {
                 Step::Close(_) => Some(Next::Close),
-                Step::Peer => Some(Next::Peer),
+                Step::Peer(nonce) => Some(Next::Peer(nonce.clone())),
                 _ if bytes > BATCH_BYTES || words_total > BATCH_WORDS => Some(Next::GoOn),
                 _ => None,
             };
-            if !matches!(step, Step::Peer | Step::Close(Reply::Null)) {
+            if !matches!(step, Step::Peer(_) | Step::Close(Reply::Null)) {
                 steps.push(step);
             }
             if let Some(next) = next {

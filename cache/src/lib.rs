@@ -9,32 +9,31 @@
 //! but are lost with a node that dies, and may be evicted. An old value never comes back after a
 //! newer one was acknowledged.
 //!
-//! To follow a request, read `connection.rs`, then `command.rs`, `node.rs` and `values.rs`.
+//! To follow a request, read `connection.rs`, then `command.rs`, `route.rs`, `node.rs` and
+//! `values.rs`. A file imports only from those before it in this list.
 
-pub mod resp;
-pub mod glob;
-pub(crate) mod store;
-pub(crate) mod values;
-pub(crate) mod command;
-pub(crate) mod batch;
-pub(crate) mod tls;
-pub(crate) mod peer;
-pub(crate) mod origin;
-pub(crate) mod node;
-pub(crate) mod moves;
-pub(crate) mod session;
-pub(crate) mod connection;
-pub(crate) mod listen;
-pub(crate) mod metrics;
+mod reply;
+mod store;
+mod command;
+mod values;
+mod batch;
+mod tls;
+mod config;
+mod peer;
+mod origin;
+mod node;
+mod route;
+mod moves;
+mod answer;
+mod session;
+mod connection;
+mod listen;
+mod metrics;
 mod serve;
-#[cfg(any(test, fuzzing))]
-pub mod fuzz;
 
-pub use serve::{Config, Listening, run};
+pub use config::Config;
+pub use serve::{Listening, run};
 pub use tls::Tls;
 
-#[cfg(test)]
-#[path = "../../tests/fuzz/replay.rs"]
-mod replay;
 #[cfg(test)]
 mod tests;

@@ -7,21 +7,22 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lockring_client::wire::MemberState;
 use lockring_client::{SlotHandler, SlotSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::node::{ADDRESS, Node, wall_millis};
-use crate::peer::{MovingSlot, Request, Response};
+use crate::node::{Node, wall_millis};
+use crate::peer::{MovingSlot, Peer, REACH_WITHIN, Request, Response};
 use crate::store::{Key, NEVER};
 
 /// A request has about this many bytes.
 const REQUEST_BYTES: usize = 1 << 20;
 /// How long the new owner can take for a request.
 const KEPT_WITHIN: Duration = Duration::from_secs(2);
-/// After this time, the remaining values are lost. Until then, nobody can use their slots.
+/// If values cannot be sent for this long, they are lost. Their slots are unavailable meanwhile.
 const SENT_WITHIN: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -31,9 +32,17 @@ pub(crate) struct Mover(pub(crate) Arc<OnceLock<Weak<Node>>>);
 
 impl SlotHandler for Mover {
     async fn take_over(&self, slots: &SlotSet) {
-        if let Some(node) = self.0.get().and_then(Weak::upgrade) {
-            for (slot, before) in slots.iter() {
-                node.store.lock().renew(slot, before, slots.epoch());
+        let Some(node) = self.0.get().and_then(Weak::upgrade) else {
+            return;
+        };
+        for (slot, before) in slots.iter() {
+            node.store.lock().renew(slot, before, slots.epoch());
+        }
+        // An unreachable node must get no more slots. It stalls here, and leaves the ring.
+        if node.awaits_values.swap(false, Ordering::Relaxed) {
+            while let Err(problem) = node.is_reached().await {
+                tracing::warn!(problem, "got no values for new slots, not serving them");
+                sleep(10 * PAUSE).await;
             }
         }
     }
@@ -47,9 +56,34 @@ impl SlotHandler for Mover {
 }
 
 impl Node {
+    /// Asks the other nodes whether one of them reaches this node. The error says why not.
+    pub(crate) async fn is_reached(&self) -> Result<(), String> {
+        // The other node needs time to find out that it cannot connect.
+        let within = 2 * REACH_WITHIN;
+        let (now, me, mut result) = (self.ring.now(), self.identity(), Ok(()));
+        let live = now
+            .members
+            .iter()
+            .filter(|row| row.state != MemberState::Lost);
+        for other in live
+            .filter_map(Peer::of)
+            .filter(|it| it.member != me.member)
+        {
+            let (name, at) = (&other.member, &other.address);
+            let answer = self.peers.call(&other, Request::Reach(me.clone()), within);
+            result = Err(match answer.await {
+                Ok(Response::Reached(Ok(()))) => return Ok(()),
+                Ok(Response::Reached(Err(error))) => {
+                    format!("{name} cannot connect to {}: {error}", me.address)
+                }
+                _ => format!("cannot connect to the cache node {name} at {at} with this password"),
+            });
+        }
+        result
+    }
+
     /// Sends the values of slots to their new owners.
     async fn send_away(&self, mut slots: Vec<u16>) {
-        let deadline = Instant::now() + SENT_WITHIN;
         loop {
             let now = self.ring.now();
             let mut by_owner: BTreeMap<&str, Vec<u16>> = BTreeMap::new();
@@ -61,15 +95,18 @@ impl Node {
             by_owner.remove(self.config.member.as_str());
             slots = Vec::new();
             for (owner, of_owner) in by_owner {
-                match now.address(owner, ADDRESS) {
-                    Some(address) => slots.extend(self.send_to(address, of_owner).await),
+                match now.member(owner).and_then(Peer::of) {
+                    Some(peer) => slots.extend(self.send_to(&peer, of_owner).await),
                     None => slots.extend(of_owner),
                 }
             }
             if slots.is_empty() {
+                *self.fails_since.lock() = None;
                 return;
             }
-            if Instant::now() > deadline {
+            // The next batch does not wait again for a node that is still unreachable.
+            let since = *self.fails_since.lock().get_or_insert_with(Instant::now);
+            if since.elapsed() > SENT_WITHIN {
                 break;
             }
             // The new owner may be dead. Then the slots soon get another one.
@@ -87,7 +124,7 @@ impl Node {
     }
 
     /// Sends the values of slots to one node. Returns the slots for which this has failed.
-    async fn send_to(&self, address: &str, mut slots: Vec<u16>) -> Vec<u16> {
+    async fn send_to(&self, peer: &Peer, mut slots: Vec<u16>) -> Vec<u16> {
         slots.reverse();
         // The last key that was sent, if its slot is not complete.
         let mut sent = None;
@@ -96,7 +133,7 @@ impl Node {
             let (request, keys) = self.next_values(&mut slots, &mut sent);
             let kept = self
                 .peers
-                .call(address, Request::Keep(request), KEPT_WITHIN)
+                .call(peer, Request::Keep(request), KEPT_WITHIN)
                 .await;
             if !matches!(kept, Ok(Response::Kept)) {
                 return before;
@@ -120,7 +157,8 @@ impl Node {
                     expires - now
                 };
                 bytes += key.len() + value.len();
-                entries.push((Bytes::copy_from_slice(key), value.clone(), lives_for));
+                let (name, uses) = (Bytes::copy_from_slice(key), store.uses(key));
+                entries.push((name, value.clone(), lives_for, uses));
                 if bytes > REQUEST_BYTES {
                     *sent = Some(key.clone());
                     break;
@@ -143,6 +181,7 @@ impl Node {
 
     /// Keeps the values of slots that are moving to this node.
     pub(crate) fn keep(&self, slots: Vec<MovingSlot>) {
+        self.awaits_values.store(false, Ordering::Relaxed);
         let now = wall_millis();
         for MovingSlot {
             slot,
@@ -156,9 +195,10 @@ impl Node {
                 continue;
             }
             store.renew(slot, epoch, epoch);
-            for (key, value, lives_for) in entries {
+            for (key, value, lives_for, uses) in entries {
                 // If this node has less memory than the other one, a value can be too large.
                 let _ = store.put(slot, &key, value, now.saturating_add(lives_for));
+                store.add_uses(&key, uses);
             }
         }
     }

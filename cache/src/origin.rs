@@ -20,14 +20,12 @@ use http::{HeaderMap, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
+use lockring_resp::BULK_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
-use crate::batch::Batch;
 use crate::command::Part;
-use crate::node::Node;
-use crate::resp::{BULK_BYTES_MAX, Reply};
 use crate::store::SlotVersion;
 
 /// Timeout for one value, with the time in which its request waits for others.
@@ -58,15 +56,15 @@ pub(crate) struct Origin {
 }
 
 /// A client that waits for a value.
-struct Waiting<'a> {
+pub(crate) struct Waiting<'a> {
     origin: &'a Origin,
     version: Version,
-    cell: Loaded,
+    pub(crate) cell: Loaded,
 }
 
 impl Waiting<'_> {
     /// The next client begins a new request.
-    fn remove(&self) {
+    pub(crate) fn remove(&self) {
         let mut loading = self.origin.loading.lock();
         if (loading.get(&self.version)).is_some_and(|cell| Arc::ptr_eq(cell, &self.cell)) {
             loading.remove(&self.version);
@@ -113,7 +111,7 @@ impl Origin {
         })
     }
 
-    fn wait_for(&self, key: Bytes, version: Option<SlotVersion>) -> Waiting<'_> {
+    pub(crate) fn wait_for(&self, key: Bytes, version: Option<SlotVersion>) -> Waiting<'_> {
         let version = (key, version);
         let cell = (self.loading.lock().entry(version.clone()))
             .or_default()
@@ -126,7 +124,7 @@ impl Origin {
     }
 
     /// Loads the value of a key.
-    async fn load(&self, key: &[u8]) -> Result<Found, String> {
+    pub(crate) async fn load(&self, key: &[u8]) -> Result<Found, String> {
         let loaded = timeout(TIMEOUT, async {
             let _permit = self.calls.acquire().await;
             self.request(key).await
@@ -150,54 +148,8 @@ impl Origin {
     }
 }
 
-impl Node {
-    /// The reply to a `get` whose key is not in the cache: the value of the origin, which is then
-    /// stored. `old` is the value that has expired last. Without the `version` of the slot,
-    /// the node with the key cannot be reached, and nothing is stored.
-    pub(crate) async fn load(
-        &self,
-        part: &Part,
-        version: Option<SlotVersion>,
-        old: Option<Bytes>,
-    ) -> Reply {
-        let Some(origin) = &self.origin else {
-            return Reply::Null;
-        };
-        let waiting = origin.wait_for(part.words[1].clone(), version);
-        let mut is_first = false;
-        let loaded = waiting.cell.get_or_init(|| {
-            is_first = true;
-            origin.load(&part.words[1])
-        });
-        let loaded = loaded.await.clone();
-        // The first one stores the value. Until then, nobody needs to load it again.
-        if let (true, Ok((value, lives_for)), Some(version)) = (is_first, &loaded, version)
-            && *lives_for > 0
-        {
-            let fill = fill(part, version, value.clone(), *lives_for);
-            // If this fails, the next client loads the value again.
-            let mut batch = Batch::new(vec![fill]);
-            Box::pin(self.run(&mut batch, 1)).await;
-        }
-        if is_first {
-            waiting.remove();
-        }
-        match (loaded, old) {
-            (Ok((value, _)), _) => value.map_or(Reply::Null, Reply::Bulk),
-            (Err(error), Some(old)) => {
-                tracing::debug!(error, "the origin has failed, using an old value");
-                Reply::Bulk(old)
-            }
-            (Err(error), None) => {
-                let error = format!("ERR cannot load the value from the origin: {error}");
-                Reply::Error(error.into())
-            }
-        }
-    }
-}
-
 /// The command that stores the value for the key of a `get`.
-fn fill(get: &Part, version: SlotVersion, value: Option<Bytes>, lives_for: u64) -> Part {
+pub(crate) fn fill(get: &Part, version: SlotVersion, value: Option<Bytes>, lives_for: u64) -> Part {
     let numbers = [version.epoch, version.changes, lives_for];
     let mut words = vec!["fill".into(), get.words[1].clone()];
     words.extend(numbers.map(|number| Bytes::from(number.to_string())));
@@ -224,7 +176,12 @@ fn lifetime(headers: &HeaderMap) -> u64 {
         let word = word.trim().to_ascii_lowercase();
         match word.as_str() {
             "no-store" | "no-cache" => Some(0),
-            _ => word.strip_prefix("max-age=")?.parse::<u64>().ok(),
+            _ => Some(
+                word.strip_prefix("max-age=")?
+                    .trim_matches('"')
+                    .parse()
+                    .unwrap_or(0_u64),
+            ),
         }
     });
     let shortest = seconds.min();
@@ -254,6 +211,7 @@ mod tests {
 
     use super::*;
     use crate::command::Slots;
+    use crate::reply::Reply;
     use crate::store::Store;
     use crate::values::Runner;
 
@@ -338,6 +296,8 @@ mod tests {
             ("public", u64::MAX),
             ("public, Max-Age=60", 60_000),
             ("max-age=600", 60_000),
+            ("max-age=\"30\"", 30_000),
+            ("max-age=-1", 0),
             ("no-store", 0),
         ] {
             headers.append(header::CACHE_CONTROL, HeaderValue::from_static(line));

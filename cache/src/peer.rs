@@ -4,11 +4,19 @@
 //! have:
 //!
 //! ```text
-//! LOCKRING.PEER <version> <password>
+//! LOCKRING.PEER <version> <nonce>
 //! ```
 //!
-//! The reply is the name of the member that has answered. After that, both sides send frames: their
-//! length as a `u32`, the number of the request, and the request or its response in postcard.
+//! The reply is another nonce. Each side then [proves](Peers::proof) that it knows the password,
+//! and that the called node is the intended one: another process may have got its address. After
+//! that, both send frames: their length as a `u32`, and a [`Call`] or an [`Answer`] in postcard.
+//!
+//! *Slow or dead.* A node counts as dead if no byte arrives from it. While it receives a long
+//! request, it sends empty answers.
+//!
+//! *Late writes.* A request for which the caller has given up can still arrive, after a newer
+//! write. So each answer has the clock of its node. From that, the caller computes a time on this
+//! clock before which it certainly does not give up, and sends it with the request.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,29 +25,63 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{SinkExt, StreamExt};
-use lockring_client::MembershipState;
+use futures_util::SinkExt;
+use hmac::{Hmac, KeyInit, Mac};
+use lockring_client::wire::RingMember;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use sha2::Sha256;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout};
-use tokio_util::codec::{Framed, LengthDelimitedCodec};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::codec::{Decoder, FramedWrite, LengthDelimitedCodec};
 
 use crate::command::Part;
-use crate::node::{Node, Ran};
+use crate::reply::Reply;
+use crate::store::SlotVersion;
 use crate::tls::{self, Stream, Tls};
 
+/// The purpose of the address that cache nodes have on the ring.
+pub(crate) const ADDRESS: &str = "redis";
 /// The version of this protocol.
-pub(crate) const VERSION: &str = "7";
+pub(crate) const VERSION: &str = "8";
 /// Longer than the longest request of a client.
 const FRAME_BYTES_MAX: usize = 128 << 20;
 /// Maximum number of requests that wait for one node.
 const WAITING_MAX: usize = 1024;
 /// After a node did not respond, it is not asked again for this long.
 const SUSPECT_FOR: Duration = Duration::from_millis(500);
+/// The longest time for which a caller waits after its connection has broken.
+const PROMISE_MAX: Duration = Duration::from_secs(1);
+/// How long a node tries to connect for [`Request::Reach`].
+pub(crate) const REACH_WITHIN: Duration = Duration::from_secs(1);
+const READ_BYTES: usize = 16 << 10;
+const STRANGER: &str = "another process answers there, or it has another password";
+
+/// A node. The session tells it from one with the same name in another cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Peer {
+    pub(crate) member: String,
+    pub(crate) session: String,
+    pub(crate) address: String,
+}
+
+impl Peer {
+    pub(crate) fn of(row: &RingMember) -> Option<Self> {
+        Some(Self {
+            member: row.member.to_string(),
+            session: row.session.clone(),
+            address: row.addresses.get(ADDRESS)?.to_owned(),
+        })
+    }
+}
+
+/// The number of a request, the time until which the caller waits for it, and the request.
+pub(crate) type Call = (u64, u64, Request);
+/// The clock of the node, and a response with the number of its request.
+pub(crate) type Answer = (u64, Option<(u64, Response)>);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -47,8 +89,8 @@ pub(crate) enum Request {
     Run { epoch: u64, parts: Vec<Part> },
     /// Keep the values of slots that are moving to this node.
     Keep(Vec<MovingSlot>),
-    /// Connect to this address, and say which member answers there.
-    WhoIsAt(String),
+    /// Connect to this node.
+    Reach(Peer),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,7 +99,22 @@ pub(crate) enum Response {
     /// The node runs nothing, because it has not reached the lockring cluster in time.
     Lost,
     Kept,
-    Member(Result<String, String>),
+    Reached(Result<(), String>),
+}
+
+/// What a node has done with a part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Ran {
+    Done(Reply),
+    /// The slots for which it has not run, and the reply for the others.
+    Partly(Vec<u16>, Option<Reply>),
+    /// A `get` has found nothing that the origin would not know better.
+    Missing {
+        version: SlotVersion,
+        old: Option<Bytes>,
+    },
+    /// This node may have lost the slots while it ran the part.
+    Uncertain,
 }
 
 /// Some or all values of a slot.
@@ -66,8 +123,8 @@ pub(crate) struct MovingSlot {
     pub(crate) slot: u16,
     /// The epoch under which the values were stored.
     pub(crate) epoch: u64,
-    /// Keys, values, and how long they still live, in milliseconds. `u64::MAX`: they do not expire.
-    pub(crate) entries: Vec<(Bytes, Bytes, u64)>,
+    /// Keys, values, how long they still live in milliseconds or `u64::MAX`, and their uses.
+    pub(crate) entries: Vec<(Bytes, Bytes, u64, u8)>,
 }
 
 /// Why there is no response.
@@ -79,13 +136,13 @@ pub(crate) enum CallError {
     Unanswered,
 }
 
-type Answer = oneshot::Sender<Result<Response, CallError>>;
+type Caller = oneshot::Sender<Result<Response, CallError>>;
 
 #[derive(Clone, Debug)]
 struct Link {
-    requests: mpsc::Sender<(Request, Answer)>,
-    /// When the last response has arrived.
-    responded: Arc<Mutex<Instant>>,
+    requests: mpsc::Sender<(Request, Caller)>,
+    /// When the last byte has arrived.
+    heard: Arc<Mutex<Instant>>,
     suspect_until: Instant,
     task: AbortHandle,
 }
@@ -93,61 +150,72 @@ struct Link {
 /// The connections to other nodes: one each, opened when it is needed.
 #[derive(Debug)]
 pub(crate) struct Peers {
+    ring: String,
     password: String,
     tls: Option<Tls>,
-    /// How long a node can take to accept a connection.
-    connect_within: Duration,
-    links: Mutex<HashMap<String, Link>>,
+    /// A call does not fail until so long after the last answer of its node.
+    promise: Duration,
+    links: Mutex<HashMap<Peer, Link>>,
 }
 
 impl Peers {
     /// After `silence_max` without any response, a node counts as dead.
-    pub(crate) fn new(password: Option<&str>, tls: Option<Tls>, silence_max: Duration) -> Self {
+    pub(crate) fn new(
+        ring: &str,
+        password: Option<&str>,
+        tls: Option<Tls>,
+        silence_max: Duration,
+    ) -> Self {
         Self {
+            ring: ring.to_owned(),
             password: password.unwrap_or_default().to_owned(),
             tls,
-            // Shorter, so that a call knows that it was not sent.
-            connect_within: silence_max * 3 / 4,
+            promise: silence_max.min(PROMISE_MAX),
             links: Mutex::default(),
         }
     }
 
-    /// Sends a request. Requests to one node are run in order. Fails if the node responds to
-    /// nothing `within` this time. The request may then still take effect.
+    /// Sends a request. Requests to one node are run in order. Fails if nothing arrives from the
+    /// node `within` this time. The request may then still take effect.
     pub(crate) async fn call(
         self: &Arc<Self>,
-        address: &str,
+        peer: &Peer,
         request: Request,
         within: Duration,
     ) -> Result<Response, CallError> {
-        let link = self.link(address).ok_or(CallError::NotSent)?;
-        let (answer, answered) = oneshot::channel();
+        // Connecting gets less time, so that the call knows that it was not sent.
+        let link = self.link(peer, within * 3 / 4).ok_or(CallError::NotSent)?;
+        let (caller, answered) = oneshot::channel();
         let mut called = pin!(async {
-            let sent = link.requests.send((request, answer)).await;
+            let sent = link.requests.send((request, caller)).await;
             sent.map_err(|_| CallError::NotSent)?;
             answered.await.unwrap_or(Err(CallError::Unanswered))
         });
         loop {
             let since = Instant::now();
             match timeout(within, &mut called).await {
+                Ok(Err(CallError::Unanswered)) => break,
                 Ok(called) => return called,
-                Err(_) if *link.responded.lock() > since => {}
-                Err(_) => break,
+                Err(_) if *link.heard.lock() > since => continue,
+                Err(_) => {}
             }
+            if let Some(link) = self.links.lock().get_mut(peer) {
+                link.suspect_until = Instant::now() + SUSPECT_FOR;
+            }
+            // The next request gets another connection, because this one may be broken.
+            link.task.abort();
+            break;
         }
-        if let Some(link) = self.links.lock().get_mut(address) {
-            link.suspect_until = Instant::now() + SUSPECT_FOR;
-        }
-        // The next request gets another connection, because this one may be broken.
-        link.task.abort();
+        let promised = *link.heard.lock() + self.promise;
+        sleep_until(promised).await;
         Err(CallError::Unanswered)
     }
 
     /// The connection to a node. `None` if the node has not responded just now.
-    fn link(self: &Arc<Self>, address: &str) -> Option<Link> {
+    fn link(self: &Arc<Self>, peer: &Peer, connect_within: Duration) -> Option<Link> {
         let mut links = self.links.lock();
         let now = Instant::now();
-        if let Some(link) = links.get(address) {
+        if let Some(link) = links.get(peer) {
             if now < link.suspect_until {
                 return None;
             }
@@ -155,146 +223,210 @@ impl Peers {
                 return Some(link.clone());
             }
         }
-        links.retain(|_, link| !link.requests.is_closed() || now < link.suspect_until);
+        links.retain(|other, link| {
+            other.member != peer.member && (!link.requests.is_closed() || now < link.suspect_until)
+        });
         let (requests, receiver) = mpsc::channel(WAITING_MAX);
-        let responded = Arc::new(Mutex::new(now));
+        let heard = Arc::new(Mutex::new(now));
         let task = keep_link(
             self.clone(),
-            address.to_owned(),
+            peer.clone(),
+            connect_within,
             receiver,
-            responded.clone(),
+            heard.clone(),
         );
         let link = Link {
             requests,
-            responded,
+            heard,
             suspect_until: now,
             task: tokio::spawn(task).abort_handle(),
         };
-        links.insert(address.to_owned(), link.clone());
+        links.insert(peer.clone(), link.clone());
         Some(link)
     }
 
-    /// Connects to a node. Also returns its name on the ring.
-    pub(crate) async fn connect(&self, address: &str) -> io::Result<(Stream, String)> {
-        timeout(self.connect_within, self.shake_hands(address)).await?
+    /// Connects to a node. Also returns its clock.
+    pub(crate) async fn connect(&self, peer: &Peer, within: Duration) -> io::Result<(Stream, u64)> {
+        timeout(within, self.shake_hands(peer)).await?
     }
 
-    async fn shake_hands(&self, address: &str) -> io::Result<(Stream, String)> {
-        let mut stream = tls::connect(self.tls.as_ref(), address).await?;
-        let words = ["LOCKRING.PEER", VERSION, &self.password];
-        let words = words.map(|word| format!("${}\r\n{word}\r\n", word.len()));
-        let hello = format!("*3\r\n{}", words.concat());
-        stream.write_all(hello.as_bytes()).await?;
-        stream.flush().await?;
-        let mut line = Vec::new();
-        while !line.ends_with(b"\r\n") {
-            line.push(stream.read_u8().await?);
-        }
-        let line = String::from_utf8_lossy(&line).trim().to_owned();
-        match line.strip_prefix('+') {
-            Some(member) => Ok((stream, member.to_owned())),
-            None => Err(io::Error::other(line)),
-        }
+    async fn shake_hands(&self, peer: &Peer) -> io::Result<(Stream, u64)> {
+        let mut stream = tls::connect(self.tls.as_ref(), &peer.address).await?;
+        let (own, mut line) = (nonce(), String::new());
+        send(&mut stream, format!("LOCKRING.PEER {VERSION} {own}\r\n")).await?;
+        let mut reply = BufReader::new(&mut stream).take(256);
+        reply.read_line(&mut line).await?;
+        let other = line.trim().strip_prefix('+');
+        let other = other.ok_or_else(|| io::Error::other(line.trim()))?;
+        let nonces = [own.as_bytes(), other.as_bytes()];
+        send(&mut stream, self.proof("calls", peer, nonces)).await?;
+        check(&mut stream, self.proof("answers", peer, nonces)).await?;
+        let clock = stream.read_u64().await?;
+        Ok((stream, clock))
+    }
+
+    /// Continues the handshake as the node `me`, after the command with the nonce `other`.
+    pub(crate) async fn accept(
+        &self,
+        stream: &mut Stream,
+        me: &Peer,
+        other: &[u8],
+        clock: u64,
+    ) -> io::Result<()> {
+        let own = nonce();
+        let nonces = [other, own.as_bytes()];
+        send(stream, format!("+{own}\r\n")).await?;
+        check(stream, self.proof("calls", me, nonces)).await?;
+        let proof = self.proof("answers", me, nonces);
+        send(stream, [&proof[..], &clock.to_be_bytes()].concat()).await
+    }
+
+    /// An HMAC that is only valid for one side of one connection to one node of this ring.
+    fn proof(&self, side: &str, called: &Peer, nonces: [&[u8]; 2]) -> [u8; 32] {
+        let key = Hmac::<Sha256>::new_from_slice(self.password.as_bytes());
+        let text = encode(&(side, &self.ring, &called.member, &called.session, nonces));
+        let proof = key.expect("any key is valid").chain_update(text);
+        proof.finalize().into_bytes().into()
     }
 }
 
-fn framed(stream: Stream, input: BytesMut) -> Framed<Stream, LengthDelimitedCodec> {
-    let codec = LengthDelimitedCodec::builder()
-        .max_frame_length(FRAME_BYTES_MAX)
-        .new_codec();
-    let mut parts = tokio_util::codec::FramedParts::new::<Bytes>(stream, codec);
-    parts.read_buf = input;
-    Framed::from_parts(parts)
+fn nonce() -> String {
+    format!("{:032x}", rand::random::<u128>())
 }
 
-fn encode(body: &impl Serialize) -> Bytes {
+async fn send(stream: &mut Stream, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+    stream.write_all(bytes.as_ref()).await?;
+    stream.flush().await
+}
+
+async fn check(stream: &mut Stream, proof: [u8; 32]) -> io::Result<()> {
+    let mut given = [0; 32];
+    let is_read = stream.read_exact(&mut given).await.is_ok();
+    match is_read && subtle::ConstantTimeEq::ct_eq(&given[..], &proof[..]).into() {
+        true => Ok(()),
+        false => Err(io::Error::other(STRANGER)),
+    }
+}
+
+fn codec() -> LengthDelimitedCodec {
+    let mut codec = LengthDelimitedCodec::new();
+    codec.set_max_frame_length(FRAME_BYTES_MAX);
+    codec
+}
+
+/// Divides a stream into its two directions.
+pub(crate) fn frames(
+    stream: Stream,
+) -> (
+    Frames<impl AsyncRead>,
+    FramedWrite<impl AsyncWrite, LengthDelimitedCodec>,
+) {
+    let (stream, writer) = tokio::io::split(stream);
+    let (codec, input, out) = (codec(), BytesMut::new(), FramedWrite::new(writer, codec()));
+    (
+        Frames {
+            stream,
+            codec,
+            input,
+        },
+        out,
+    )
+}
+
+/// Reads frames. Its user also learns of bytes that are not a complete frame yet.
+pub(crate) struct Frames<R> {
+    stream: R,
+    codec: LengthDelimitedCodec,
+    input: BytesMut,
+}
+
+impl<R: AsyncRead + Unpin> Frames<R> {
+    /// Waits for more bytes.
+    pub(crate) async fn receive(&mut self) -> io::Result<()> {
+        self.input.reserve(READ_BYTES);
+        match self.stream.read_buf(&mut self.input).await? {
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// The next frame, if it is complete.
+    pub(crate) fn take<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
+        let frame = self.codec.decode(&mut self.input)?;
+        let frame = frame.map(|frame| postcard::from_bytes(&frame));
+        frame.transpose().map_err(io::Error::other)
+    }
+}
+
+pub(crate) fn encode(body: &impl Serialize) -> Bytes {
     let bytes = postcard::to_allocvec(body);
     bytes.expect("requests and responses can be written").into()
-}
-
-fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(frame).map_err(io::Error::other)
 }
 
 /// Sends the requests for one node, until the connection breaks.
 async fn keep_link(
     peers: Arc<Peers>,
-    address: String,
-    mut requests: mpsc::Receiver<(Request, Answer)>,
-    responded: Arc<Mutex<Instant>>,
+    peer: Peer,
+    connect_within: Duration,
+    mut requests: mpsc::Receiver<(Request, Caller)>,
+    heard: Arc<Mutex<Instant>>,
 ) {
-    let connected = peers.connect(&address).await;
+    let connected = peers.connect(&peer, connect_within).await;
+    let promise_ms = u64::try_from(peers.promise.as_millis()).unwrap_or_default();
     drop(peers);
-    let stream = match connected {
-        Ok((stream, _)) => stream,
+    let (stream, clock) = match connected {
+        Ok((stream, clock)) => (stream, Mutex::new(clock)),
         Err(error) => {
-            tracing::debug!(address, %error, "cannot connect to a cache node");
+            tracing::debug!(peer.address, %error, "cannot connect to a cache node");
             requests.close();
-            while let Some((_, answer)) = requests.recv().await {
+            while let Some((_, caller)) = requests.recv().await {
                 // The caller may have stopped waiting.
-                let _ = answer.send(Err(CallError::NotSent));
+                let _ = caller.send(Err(CallError::NotSent));
             }
             return;
         }
     };
-    let (mut sink, mut responses) = framed(stream, BytesMut::new()).split::<Bytes>();
-    let waiting = Mutex::new(HashMap::<u64, Answer>::new());
+    *heard.lock() = Instant::now();
+    let (mut answers, mut out) = frames(stream);
+    let waiting = Mutex::new(HashMap::<u64, Caller>::new());
     let send = async {
         let mut next = 0_u64;
-        while let Some((request, answer)) = requests.recv().await {
+        while let Some((request, caller)) = requests.recv().await {
             // The caller may have stopped waiting.
-            if !answer.is_closed() {
+            if !caller.is_closed() {
                 next += 1;
-                waiting.lock().insert(next, answer);
-                sink.feed(encode(&(next, request))).await?;
+                waiting.lock().insert(next, caller);
+                let call: Call = (next, *clock.lock() + promise_ms, request);
+                out.feed(encode(&call)).await?;
             }
             if requests.is_empty() {
-                sink.flush().await?;
+                SinkExt::<Bytes>::flush(&mut out).await?;
             }
         }
         Ok(())
     };
     let receive = async {
-        while let Some(frame) = responses.next().await {
-            let (number, response) = decode::<(u64, Response)>(&frame?)?;
-            *responded.lock() = Instant::now();
-            if let Some(answer) = waiting.lock().remove(&number) {
-                let _ = answer.send(Ok(response));
+        loop {
+            answers.receive().await?;
+            *heard.lock() = Instant::now();
+            while let Some((now, response)) = answers.take::<Answer>()? {
+                *clock.lock() = now;
+                if let Some((number, response)) = response
+                    && let Some(caller) = waiting.lock().remove(&number)
+                {
+                    let _ = caller.send(Ok(response));
+                }
             }
         }
-        Ok(())
     };
     let ended: io::Result<()> = tokio::select! {
         ended = send => ended,
         ended = receive => ended,
     };
-    tracing::debug!(address, ?ended, "the connection to a cache node has ended");
+    tracing::debug!(
+        peer.address,
+        ?ended,
+        "the connection to a cache node has ended"
+    );
     // The callers of the remaining requests notice that their senders are gone.
-}
-
-/// Answers the requests of another node. `input` is what has arrived after its first request.
-pub(crate) async fn serve(node: Arc<Node>, stream: Stream, input: BytesMut) -> io::Result<()> {
-    let mut frames = framed(stream, input);
-    while let Some(frame) = frames.next().await {
-        let (number, request) = decode::<(u64, Request)>(&frame?)?;
-        let response = match request {
-            Request::Run { .. } if node.state() == Some(MembershipState::Lost) => Response::Lost,
-            Request::Run { epoch, parts } => Response::Ran(node.execute(epoch, &parts)),
-            Request::Keep(slots) => {
-                node.keep(slots);
-                Response::Kept
-            }
-            Request::WhoIsAt(address) => {
-                let connected = node.peers.connect(&address).await;
-                let member = connected.map(|(_, member)| member);
-                Response::Member(member.map_err(|error| error.to_string()))
-            }
-        };
-        frames.feed(encode(&(number, response))).await?;
-        // Answers to requests that have arrived together are sent together.
-        if frames.read_buffer().is_empty() {
-            SinkExt::<Bytes>::flush(&mut frames).await?;
-        }
-    }
-    Ok(())
 }

@@ -6,63 +6,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lockring_client::wire::{ErrorCode, MemberState};
-use lockring_client::{Client, Membership, MembershipState, RingView};
-use lockring_core::{MemberName, RingName, Weight};
+use lockring_client::wire::ErrorCode;
+use lockring_client::{LeftCause, Membership, MembershipState, RingView};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::config::Config;
 use crate::moves::Mover;
-use crate::node::{ADDRESS, Node};
-use crate::peer::{Request, Response};
-use crate::tls::Tls;
+use crate::node::Node;
+use crate::peer::ADDRESS;
 use crate::{connection, listen, metrics};
 
-/// How long a drain can make no progress.
-const STALLED_MAX: Duration = Duration::from_secs(30);
+/// How long a drain can make no progress. After 10 s, the ring moves slots past a stalled member.
+const STALLED_MAX: Duration = Duration::from_secs(15);
+/// The same if the cluster does not respond. That is enough for it to elect a leader.
+const LOST_MAX: Duration = Duration::from_secs(5);
 /// How long to wait until other nodes can reach this one.
 const REACHED_WITHIN: Duration = Duration::from_secs(15);
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
-
-/// The settings of a cache node.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// The client of the lockring cluster.
-    pub client: Client,
-    /// The ring.
-    pub ring: RingName,
-    /// The node's name on the ring.
-    pub member: MemberName,
-    /// The node's share of the keys, relative to others.
-    pub weight: Weight,
-    /// The TTL of the node's session. If the node dies, others serve its keys after this time.
-    pub ttl: Duration,
-    /// Listen address for clients and other nodes.
-    pub listen: String,
-    /// Listen address for metrics.
-    pub metrics: Option<String>,
-    /// `HOST` or `HOST:PORT` to which other nodes connect, if it differs from `listen`.
-    pub announce: Option<String>,
-    /// Memory limit for entries, in bytes.
-    pub memory: u64,
-    /// Password that clients and other nodes must send. All nodes have the same one.
-    pub password: Option<String>,
-    /// TLS for clients and other nodes. Metrics are served without it.
-    pub tls: Option<Tls>,
-    /// Whether to listen beyond loopback without a password.
-    pub insecure: bool,
-    /// URL from which missing values are loaded.
-    pub origin: Option<String>,
-}
-
-impl Config {
-    /// After this time without any response, another node counts as dead: 0.19 s by default.
-    pub(crate) fn silence_max(&self) -> Duration {
-        self.ttl / 16
-    }
-}
 
 /// The addresses at which a node listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,7 +66,7 @@ pub async fn run(
     let mut tasks = JoinSet::new();
     let started = async {
         let ring = follow(&config).await?;
-        let node = Arc::new(Node::new(config, ring)?);
+        let node = Arc::new(Node::new(config, ring, address)?);
         let served = node.clone();
         let serve = move |stream| connection::serve(served.clone(), stream);
         tasks.spawn(listen::serve(listener, serve));
@@ -114,8 +77,8 @@ pub async fn run(
         }
         let swept = node.clone();
         tasks.spawn(async move { swept.sweep().await });
-        check_address(&node, &address).await?;
-        let member = join(&node, &address).await?;
+        check_address(&node).await?;
+        let member = join(&node).await?;
         node.member.get_or_init(|| member);
         on_ready(&listening);
         Ok::<_, String>(node)
@@ -126,33 +89,37 @@ pub async fn run(
         () = &mut stop => return Ok(()),
     };
     let member = node.member.get().expect("the node has joined");
-    let mut state = member.watch();
-    tokio::select! {
-        () = stop => {}
-        _ = state.wait_for(|state| *state == MembershipState::Left) => {
-            tracing::info!("an operator has drained this node");
-        }
-    }
-    drain(&node, member).await;
+    let left = tokio::select! {
+        () = stop => drain(&node, member).await,
+        cause = member.left() => Some(cause),
+    };
     // Wait until the session is closed, but not for long.
     let _ = timeout(Duration::from_secs(2), node.config.client.settled()).await;
+    match left {
+        Some(LeftCause::Drained) => tracing::info!("this node is drained"),
+        Some(cause) => return Err(format!("this node has left the ring: {cause}")),
+        None => tracing::warn!("cannot move the remaining slots, leaving the ring"),
+    }
     Ok(())
 }
 
-/// Moves the slots of this node to others. Ends early if nothing moves any more.
-async fn drain(node: &Node, member: &Membership) {
-    let mut before = None;
-    while timeout(STALLED_MAX, member.drain()).await.is_err() {
-        let progress = Some((
-            node.ring.now().epoch(),
-            node.counters.moved.load(Ordering::Relaxed),
-        ));
-        if progress == before {
-            tracing::warn!("cannot move the remaining slots, leaving the ring");
-            return;
+/// Moves the slots of this node to others. `None` if it has given up, because nothing moves.
+async fn drain(node: &Node, member: &Membership) -> Option<LeftCause> {
+    let moved = &node.counters.moved;
+    let progress = || (node.ring.now().epoch(), moved.load(Ordering::Relaxed));
+    let (mut before, mut since) = (progress(), Instant::now());
+    while timeout(PAUSE, member.drain()).await.is_err() {
+        let patience = match member.state() {
+            MembershipState::Lost => LOST_MAX,
+            _ => STALLED_MAX,
+        };
+        if progress() != before {
+            (before, since) = (progress(), Instant::now());
+        } else if since.elapsed() > patience {
+            return None;
         }
-        before = progress;
     }
+    Some(member.left().await)
 }
 
 async fn follow(config: &Config) -> Result<RingView, String> {
@@ -171,48 +138,19 @@ async fn follow(config: &Config) -> Result<RingView, String> {
     }
 }
 
-async fn join(node: &Arc<Node>, address: &str) -> Result<Membership, String> {
+async fn join(node: &Arc<Node>) -> Result<Membership, String> {
     let (config, mover) = (&node.config, Mover::default());
     mover.0.get_or_init(|| Arc::downgrade(node));
     let member = node.ring.member(config.member.as_str());
     let member = member.ttl(config.ttl).weight(config.weight.units().into());
-    let joined = member.address(ADDRESS, address).join(mover).await;
+    let joined = member.address(ADDRESS, &node.address).join(mover).await;
     joined.map_err(|error| format!("cannot join the ring: {error}"))
 }
 
-/// Asks the other nodes whether they reach this one at its announced address. Otherwise, it would
-/// get keys that nobody can use.
-async fn check_address(node: &Node, address: &str) -> Result<(), String> {
+/// Waits until other nodes reach this one. Otherwise, it would get keys that nobody can use.
+async fn check_address(node: &Node) -> Result<(), String> {
     let deadline = Instant::now() + REACHED_WITHIN;
-    // The other node needs time to find out that it cannot connect.
-    let within = node.config.silence_max() + Duration::from_secs(1);
-    let me = node.config.member.as_str();
-    loop {
-        let now = node.ring.now();
-        let others = now.members.iter().filter(|row| row.member.as_str() != me);
-        let others = others.filter(|row| row.state == MemberState::Active);
-        let mut problem = None;
-        for other in others {
-            let Some(at) = other.addresses.get(ADDRESS) else {
-                continue;
-            };
-            let who = Request::WhoIsAt(address.to_owned());
-            let answer = node.peers.call(at, who, within).await;
-            let name = &other.member;
-            problem = Some(match answer {
-                Ok(Response::Member(Ok(found))) if found == me => return Ok(()),
-                Ok(Response::Member(Ok(found))) => {
-                    format!("{name} finds the cache node {found} at {address}")
-                }
-                Ok(Response::Member(Err(error))) => {
-                    format!("{name} cannot connect to {address}: {error}")
-                }
-                _ => format!("cannot connect to the cache node {name} at {at}"),
-            });
-        }
-        let Some(problem) = problem else {
-            return Ok(());
-        };
+    while let Err(problem) = node.is_reached().await {
         if Instant::now() > deadline {
             return Err(format!(
                 "{problem}; all cache nodes must reach each other, see --announce"
@@ -221,6 +159,7 @@ async fn check_address(node: &Node, address: &str) -> Result<(), String> {
         tracing::warn!(problem, "waiting until all cache nodes reach each other");
         sleep(PAUSE).await;
     }
+    Ok(())
 }
 
 /// Rejects an empty password. Without a password, rejects addresses beyond loopback, unless

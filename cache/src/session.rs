@@ -3,15 +3,16 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use lockring_resp::{BULK_BYTES_MAX, Glob, Proto, integer};
 use subtle::ConstantTimeEq;
 
 use crate::command::{self, Part, Plan, wrong_number};
-use crate::connection::REQUEST_BYTES_MAX;
-use crate::glob::Glob;
 use crate::node::Node;
-use crate::resp::{BULK_BYTES_MAX, Proto, Reply, integer};
-use crate::values::{NO_INTEGER, Refusal};
+use crate::peer::VERSION;
+use crate::reply::{NO_INTEGER, Refusal, Reply};
 
+/// Maximum length of a request, and of all requests that wait until the client reads replies.
+pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// The version of Redis that this server imitates, and reports to clients.
 const REDIS_VERSION: &str = "7.0.15";
 /// Maximum length of the name of a client.
@@ -48,8 +49,8 @@ pub(crate) enum Step {
     Transaction(Vec<Step>),
     /// Reply, and close the connection.
     Close(Reply),
-    /// The other side is a node of the cache.
-    Peer,
+    /// The other side says that it is a node of the cache, and has sent this nonce.
+    Peer(Bytes),
 }
 
 impl Step {
@@ -62,7 +63,7 @@ impl Step {
                 parts.iter_mut().for_each(|part| part.transaction = number);
                 parts
             }
-            Self::Reply(_) | Self::Close(_) | Self::Peer => Vec::new(),
+            Self::Reply(_) | Self::Close(_) | Self::Peer(_) => Vec::new(),
         }
     }
 
@@ -75,7 +76,7 @@ impl Step {
                 let replies = steps.into_iter().map(|step| step.reply(ran));
                 Reply::Array(replies.collect())
             }
-            Self::Peer => Reply::Null,
+            Self::Peer(_) => Reply::Null,
         }
     }
 }
@@ -123,7 +124,10 @@ impl Session {
     fn step(&mut self, node: &Node, words: &[Bytes]) -> Result<Step, Refusal> {
         let name = words[0].to_ascii_lowercase();
         match (name.as_slice(), words.len()) {
-            (b"lockring.peer", 3) => return Ok(self.greet_peer(node, words)),
+            (b"lockring.peer", 3) if words[1] == VERSION => {
+                return Ok(Step::Peer(words[2].clone()));
+            }
+            (b"lockring.peer", _) => return Err("ERR another version of the cache".into()),
             // A web page can make a browser send a request to the cache. Without this, the lines of
             // its body would be run as commands.
             (b"post" | b"host:", _) => return Ok(Step::Close(Reply::Null)),
@@ -205,18 +209,6 @@ impl Session {
         }
         self.is_authenticated = true;
         Ok(())
-    }
-
-    fn greet_peer(&mut self, node: &Node, words: &[Bytes]) -> Step {
-        if words[1] != crate::peer::VERSION {
-            return Step::Close(Reply::Error("ERR another version of the cache".into()));
-        }
-        match is_password(node, &words[2]) {
-            true => Step::Peer,
-            false => Step::Close(Reply::Error(
-                "WRONGPASS the nodes have other passwords".into(),
-            )),
-        }
     }
 
     fn hello(&mut self, node: &Node, words: &[Bytes]) -> Result<Reply, Refusal> {

@@ -8,6 +8,7 @@
 //! same epoch when a node takes the slot, no other node has changed the values since, and they are
 //! up to date. Otherwise, they are removed. So no old value ever comes back.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::ops::Bound;
@@ -29,6 +30,9 @@ const LENGTH_MAX: u64 = 8 << 20;
 /// A single value can have at most this part of the memory.
 const PART_MAX: u64 = 4;
 
+/// quick_cache does not count more uses of a key.
+const USES_MAX: u8 = 2;
+
 /// After this number of keys, a sweep pauses, so that others can use the store.
 const KEYS_PER_SWEEP: usize = 5_000;
 
@@ -42,6 +46,14 @@ pub(crate) struct Entry {
     value: Option<Bytes>,
     /// When it expires, in milliseconds of the wall clock, or [`NEVER`].
     pub(crate) expires: u64,
+    /// How often it was read or replaced. This moves with it, so that it is not evicted first.
+    uses: Cell<u8>,
+}
+
+impl Entry {
+    fn more_uses(&self) -> u8 {
+        USES_MAX.min(self.uses.get() + 1)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -99,8 +111,10 @@ pub(crate) struct Store {
     /// All keys, by slot.
     keys: BTreeSet<(u16, Key)>,
     epochs: Vec<u64>,
-    /// How often the keys of each slot were changed.
-    changes: Vec<u64>,
+    /// How often the keys of each slot were changed, and the [`Self::clock`] of the last change.
+    changes: Vec<(u64, u64)>,
+    /// The time of the current commands, on the clock of the node.
+    pub(crate) clock: u64,
     /// How long expired values are kept, in milliseconds.
     keeps_expired_ms: u64,
     pub(crate) tally: Tally,
@@ -117,7 +131,8 @@ impl Store {
             evicted,
             keys: BTreeSet::new(),
             epochs: vec![0; SLOTS],
-            changes: vec![0; SLOTS],
+            changes: vec![(0, 0); SLOTS],
+            clock: 0,
             keeps_expired_ms,
             tally: Tally::default(),
         }
@@ -132,6 +147,7 @@ impl Store {
     /// Reads a key, and counts a hit or a miss. After a hit, the key is less likely to be evicted.
     pub(crate) fn get(&mut self, key: &[u8], now: u64) -> Option<Bytes> {
         let entry = self.cache.get(key).filter(|entry| now < entry.expires);
+        entry.inspect(|entry| entry.uses.set(entry.more_uses()));
         let value = entry.and_then(|entry| entry.value.clone());
         match value {
             Some(_) => self.tally.hits += 1,
@@ -151,7 +167,27 @@ impl Store {
     pub(crate) fn version(&self, slot: u16) -> SlotVersion {
         SlotVersion {
             epoch: self.epoch(slot),
-            changes: self.changes[usize::from(slot)],
+            changes: self.changes[usize::from(slot)].0,
+        }
+    }
+
+    fn note_change(&mut self, slot: u16) {
+        let changes = &mut self.changes[usize::from(slot)];
+        *changes = (changes.0 + 1, self.clock);
+    }
+
+    pub(crate) fn changed_at(&self, slot: u16) -> u64 {
+        self.changes[usize::from(slot)].1
+    }
+
+    pub(crate) fn uses(&self, key: &[u8]) -> u8 {
+        self.cache.peek(key).map_or(0, |entry| entry.uses.get())
+    }
+
+    /// Counts the uses that a key has had at another node.
+    pub(crate) fn add_uses(&self, key: &[u8], uses: u8) {
+        for entry in (0..uses).filter_map(|_| self.cache.get(key)) {
+            entry.uses.set(entry.more_uses());
         }
     }
 
@@ -171,7 +207,7 @@ impl Store {
                  {most}"
             ));
         }
-        self.changes[usize::from(slot)] += 1;
+        self.note_change(slot);
         self.insert(slot, key, Some(value), expires);
         Ok(())
     }
@@ -203,6 +239,7 @@ impl Store {
             slot,
             value,
             expires,
+            uses: Cell::new(self.cache.peek(&key).map_or(0, Entry::more_uses)),
         };
         self.cache.insert(key.clone(), entry);
         for gone in take(&mut *self.evicted.0.lock()) {
@@ -223,7 +260,7 @@ impl Store {
 
     /// Removes a key. Returns its value, if it had one.
     pub(crate) fn remove(&mut self, slot: u16, key: &[u8], now: u64) -> Option<Bytes> {
-        self.changes[usize::from(slot)] += 1;
+        self.note_change(slot);
         let (key, entry) = self.cache.remove(key)?;
         self.keys.remove(&(slot, key));
         entry.value.filter(|_| now < entry.expires)
@@ -256,7 +293,7 @@ impl Store {
 
     /// Removes all keys of a slot.
     pub(crate) fn clear(&mut self, slot: u16) {
-        self.changes[usize::from(slot)] += 1;
+        self.note_change(slot);
         for key in self.range(slot, None).cloned().collect::<Vec<_>>() {
             self.cache.remove(&*key);
             self.keys.remove(&(slot, key));

@@ -1,20 +1,11 @@
 //! Runs commands on the values of a node.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
+use lockring_resp::{Glob, integer};
 
 use crate::command::Part;
-use crate::glob::Glob;
-use crate::resp::{Reply, integer};
+use crate::reply::{NO_INTEGER, Refusal, Reply, SYNTAX};
 use crate::store::{NEVER, SlotVersion, Store};
-
-pub(crate) const NO_INTEGER: &str = "ERR value is not an integer or out of range";
-pub(crate) const SYNTAX: &str = "ERR syntax error";
-pub(crate) const INVALID_CURSOR: &str = "ERR invalid cursor";
-
-/// The text of an error reply.
-pub(crate) type Refusal = Cow<'static, str>;
 
 /// Runs commands at one time.
 #[derive(Debug)]

@@ -53,7 +53,7 @@ pub(super) struct Cache {
     /// Address to which other cache nodes connect [default: --listen]
     #[arg(long, value_name = "HOST[:PORT]")]
     announce: Option<String>,
-    /// Memory limit for cached entries, such as 512MiB
+    /// Memory limit for cached entries, such as 512MiB. The process takes more: see cache/README.md
     #[arg(long, default_value = "256MiB", value_name = "SIZE", value_parser = parse_memory)]
     memory: u64,
     /// Time after which other nodes take over from a dead node
@@ -131,6 +131,7 @@ impl Cache {
             ..Logging::default()
         };
         server::start_logging(logging).map_err(Exit::usage)?;
+        super::serve::enable_planted_bug()?;
         server::raise_open_file_limit();
         let runtime = server::runtime(self.workers)?;
         let result = runtime.block_on(self.serve());

@@ -182,7 +182,7 @@ fn secret_in(variable: &str) -> Result<Option<String>, ConfigError> {
 
 /// A build with the feature `planted` contains deliberate bugs for tests. Enables the one that the
 /// environment requests, and logs a warning.
-fn enable_planted_bug() -> anyhow::Result<()> {
+pub(super) fn enable_planted_bug() -> anyhow::Result<()> {
     let bug = planted::choose_from_environment().map_err(Exit::usage)?;
     if planted::COMPILED_IN {
         let bug = bug.as_deref().unwrap_or("none");

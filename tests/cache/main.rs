@@ -4,6 +4,7 @@
 
 mod clients;
 mod dev;
+mod links;
 mod load;
 mod moves;
 mod node;

@@ -21,16 +21,14 @@ use crate::node::{CacheNode, TIMEOUT, command, command_at, ring, settled};
 const VALUES: usize = 12_000;
 /// The share of the values that must stay, in percent.
 const STAY: usize = 99;
-/// The number of counters that may begin again: one percent.
-const LOST_MAX: u64 = 10;
 
-struct Setup {
-    cluster: Cluster,
+pub(crate) struct Setup {
+    pub(crate) cluster: Cluster,
     dir: TempDir,
 }
 
 impl Setup {
-    async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let options = Options::new(env!("CARGO_BIN_EXE_lockring"));
         Self {
             cluster: Cluster::start(options).await.unwrap(),
@@ -46,7 +44,7 @@ impl Setup {
         nodes
     }
 
-    fn start_one(&self, member: &str, more: &[&str]) -> CacheNode {
+    pub(crate) fn start_one(&self, member: &str, more: &[&str]) -> CacheNode {
         CacheNode::start(&self.cluster, self.dir.path(), member, more)
     }
 
@@ -105,24 +103,62 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
     }
     load.next_round().await;
     let seen = load.report("rolling restart");
-    assert!(seen.lost <= LOST_MAX, "{seen:?}");
+    assert_eq!(seen.lost, 0, "{seen:?}");
 
     nodes.push(setup.start_one("d", &[]));
     nodes.push(setup.start_one("e", &[]));
     settled(&setup.cluster.api(1), &["a", "b", "c", "d", "e"]).await;
     load.next_round().await;
     let seen = load.report("growth");
-    assert!(seen.lost <= LOST_MAX, "{seen:?}");
+    assert_eq!(seen.lost, 0, "{seen:?}");
     // On a busy machine, a node can take too long.
     assert!(seen.failed <= seen.counted / 50, "{seen:?}");
 
     let mut connection = connect(&nodes[4].address).await.unwrap();
     let left = read_all(&mut connection).await;
     println!("{left} of {VALUES} values are left");
-    assert!(left >= VALUES * STAY / 100, "{left}");
+    assert_eq!(left, VALUES);
     // Every key that can be read can be found.
     let scanned: Vec<String> = connection.keys("value:*").await.unwrap();
     assert_eq!(scanned.len(), left);
+
+    // Regression test: values were lost if their destination began to drain, too.
+    let mut leaving = nodes.split_off(3);
+    load.use_nodes(&nodes);
+    for node in &leaving {
+        node.signal(Signal::TERM);
+        sleep(Duration::from_millis(300)).await;
+    }
+    for node in &mut leaving {
+        node.drained(&setup.cluster).await;
+    }
+    let mut connection = connect(&nodes[0].address).await.unwrap();
+    assert_eq!(read_all(&mut connection).await, VALUES);
+}
+
+/// Regression test: values that arrived at a full node were the first to be evicted.
+#[tokio::test(flavor = "multi_thread")]
+async fn values_in_use_stay_if_they_move_to_a_full_node() {
+    let setup = Setup::new().await;
+    let a = setup.start_one("a", &["--memory", "16MiB", "--weight", "8"]);
+    let mut b = setup.start_one("b", &["--memory", "16MiB"]);
+    settled(&setup.cluster.api(1), &["a", "b"]).await;
+    let (mut connection, filler) = (connect(&a.address).await.unwrap(), vec![0_u8; 32 << 10]);
+    write_all(&mut connection).await;
+    for nth in 0..2_000 {
+        if nth % 250 == 0 {
+            read_all(&mut connection).await;
+        }
+        let _: () = connection
+            .set(format!("filler:{nth}"), &filler)
+            .await
+            .unwrap();
+    }
+    let before = read_all(&mut connection).await;
+    b.signal(Signal::TERM);
+    b.drained(&setup.cluster).await;
+    let left = read_all(&mut connection).await;
+    assert!(left >= before * STAY / 100, "{left} of {before}");
 }
 
 /// A load balancer uses a node as soon as it listens.

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use jepsen_lite::{Api, Cluster, Progress, wait_with_progress};
@@ -42,7 +42,10 @@ impl CacheNode {
             .create(true)
             .append(true)
             .open(dir.join(format!("{member}.log")));
-        let mut command = command(cluster, member);
+        let (mut command, more) = match more {
+            ["--listen", address, more @ ..] => (command_at(cluster, member, address), more),
+            _ => (command(cluster, member), more),
+        };
         if !more.contains(&"--ttl") {
             command.args(["--ttl", "1h"]);
         }
@@ -68,17 +71,26 @@ impl CacheNode {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
+    /// `None` while it runs.
+    pub(crate) fn status(&mut self) -> Option<ExitStatus> {
+        self.process.try_wait().unwrap()
+    }
+
     /// Waits until the node has handed over its slots, and checks that it has exited with success.
     pub(crate) async fn drained(&mut self, cluster: &Cluster) {
-        let exited = async || match self.process.try_wait().unwrap() {
+        let status = self.ended(cluster).await;
+        assert!(status.success(), "{}: {status}", self.member);
+    }
+
+    pub(crate) async fn ended(&mut self, cluster: &Cluster) -> ExitStatus {
+        let what = format!("the end of {}", self.member);
+        let exited = async || match self.status() {
             Some(status) => Some(Progress::Done(status)),
             None => Some(Progress::At(
                 ring(&cluster.api(1)).await?["table"]["epoch"].as_u64(),
             )),
         };
-        let what = format!("the end of {}", self.member);
-        let status = wait_with_progress(&what, TIMEOUT, exited).await.unwrap();
-        assert!(status.success(), "{}: {status}", self.member);
+        wait_with_progress(&what, TIMEOUT, exited).await.unwrap()
     }
 }
 

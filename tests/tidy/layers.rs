@@ -148,6 +148,7 @@ pub(crate) fn check(file: &File, exports: &BTreeMap<String, String>) -> Vec<Stri
         },
         // Examples and tests import their own crate by its name.
         "core" => &["core"],
+        "resp" => &[],
         "client" | "cache" => &["core", "client"],
         "jepsen-lite" | "load" => &["client"],
         _ => return Vec::new(),
@@ -262,11 +263,12 @@ pub(crate) fn check_core(file: &File, exports: &BTreeMap<String, String>) -> Vec
     errors
 }
 
-/// Checks a file in the folder of `root`, which is the `mod.rs` of an ordered folder.
+/// Checks a file in the folder of `root`, which is the `mod.rs` or `lib.rs` of an ordered one.
 pub(crate) fn check_order(root: &File, file: &File) -> Vec<String> {
-    let folder = root.path.trim_end_matches("mod.rs");
+    let is_crate = root.path.ends_with("lib.rs");
+    let folder = &root.path[..root.path.len() - "mod.rs".len()];
     let inside = file.path.strip_prefix(folder).filter(|path| {
-        *path != "mod.rs" && !is_test_file(&file.path) && !path.ends_with("fuzz.rs")
+        file.path != root.path && !is_test_file(&file.path) && !path.ends_with("fuzz.rs")
     });
     let Some(inside) = inside else {
         return Vec::new();
@@ -289,6 +291,7 @@ pub(crate) fn check_order(root: &File, file: &File) -> Vec<String> {
         .filter_map(|path| {
             let ups = path.iter().take_while(|word| *word == "super").count();
             match path.as_slice() {
+                [first, rest @ ..] if first == "crate" && is_crate => rest.first(),
                 [first, second, rest @ ..] if first == "crate" && second == name => rest.first(),
                 rest if ups > 0 && ups == depth => rest.get(ups),
                 _ => None,

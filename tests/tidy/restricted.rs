@@ -10,6 +10,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "axum",
         &[
+            "client/examples/",
             "src/http/",
             "tests/cache/",
             "tests/processes/",
@@ -40,7 +41,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "bench/",
         ],
     ),
-    ("redis_protocol", &["cache/src/tests/"]),
+    ("redis_protocol", &["cache/src/tests/", "resp/src/tests.rs"]),
     ("openraft_rt", &["src/consensus/"]),
     ("mlua", &["src/redis/"]),
     ("sha1", &["core/src/", "src/redis/"]),
@@ -48,6 +49,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "tokio_postgres",
         &[
+            "client/examples/",
             "jepsen-lite/src/cli/host/",
             "jepsen-lite/tests/",
             "tests/stores/",
@@ -65,7 +67,7 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("toml", &["src/config/"]),
-    ("tower", &["src/http/"]),
+    ("tower", &["src/http/", "client/src/ring/sharded.rs"]),
     (
         "tracing_subscriber",
         &[

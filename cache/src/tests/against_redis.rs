@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lockring_resp::{Proto, Replies};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use redis_protocol::resp2::decode::decode;
@@ -13,7 +14,7 @@ use redis_protocol::resp2::decode::decode;
 use super::request;
 use crate::command::{Slots, plan};
 use crate::node::wall_millis;
-use crate::resp::{Proto, Replies, Reply};
+use crate::reply::Reply;
 use crate::store::Store;
 use crate::values::Runner;
 

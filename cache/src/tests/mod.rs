@@ -1,7 +1,6 @@
 //! Tests that need no cluster. `tests/cache` runs whole nodes.
 
 mod against_redis;
-mod parser;
 mod peer;
 
 /// A request with these words.

@@ -1,38 +1,107 @@
 //! Connections between nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
+use tokio_util::either::Either;
 
-use crate::peer::Peers;
+use crate::peer::{Peer, Peers, Request};
 
-/// Starts a node that needs 0.4 s to accept each connection. Returns its address.
-async fn slow_node() -> String {
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn peers(ring: &str, password: &str) -> Arc<Peers> {
+    Arc::new(Peers::new(ring, Some(password), None, Duration::ZERO))
+}
+
+async fn listen() -> (TcpListener, Peer) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let peer = Peer {
+        member: "a".into(),
+        session: "1".into(),
+        address: listener.local_addr().unwrap().to_string(),
+    };
+    (listener, peer)
+}
+
+/// Starts a node of the ring `r` that needs this time to accept each connection.
+async fn node(delay: Duration) -> Peer {
+    let (listener, peer) = listen().await;
+    let (me, peers) = (peer.clone(), peers("r", "secret"));
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            stream.read_u8().await.unwrap();
-            sleep(Duration::from_millis(400)).await;
+            let mut line = String::new();
+            BufReader::new(&mut stream)
+                .read_line(&mut line)
+                .await
+                .unwrap();
+            let nonce = line.trim().rsplit(' ').next().unwrap().as_bytes();
+            sleep(delay).await;
             // The other side may have given up.
-            let _ = stream.write_all(b"+slow\r\n").await;
+            let _ = peers.accept(&mut Either::Left(stream), &me, nonce, 7).await;
         }
     });
-    address
+    peer
 }
 
 #[tokio::test]
-async fn time_for_a_connection_depends_on_the_ttl() {
-    let address = slow_node().await;
-    let patient = Peers::new(None, None, Duration::from_secs(4));
-    let (_, member) = patient.connect(&address).await.unwrap();
-    assert_eq!(member, "slow");
+async fn time_for_a_connection_depends_on_the_call() {
+    let slow = node(Duration::from_secs(1)).await;
+    let peers = peers("r", "secret");
+    assert_eq!(peers.connect(&slow, PATIENCE).await.unwrap().1, 7);
+    let call = peers.call(&slow, Request::Keep(Vec::new()), Duration::from_millis(200));
+    call.await.expect_err("it counts as dead");
+}
 
-    let hasty = Peers::new(None, None, Duration::from_millis(200));
-    let connected = timeout(Duration::from_millis(350), hasty.connect(&address)).await;
-    connected
-        .expect("the node gives up in time")
-        .expect_err("the other node counts as dead");
+/// Regression test: a node of another ring got the address of a dead one, and was used.
+#[tokio::test]
+async fn only_the_intended_node_is_accepted() {
+    let node = node(Duration::ZERO).await;
+    for (ring, password, member, session, is_accepted) in [
+        ("r", "secret", "a", "1", true),
+        ("staging", "secret", "a", "1", false),
+        ("r", "guess", "a", "1", false),
+        ("r", "secret", "b", "1", false),
+        ("r", "secret", "a", "2", false),
+    ] {
+        let intended = Peer {
+            member: member.into(),
+            session: session.into(),
+            ..node.clone()
+        };
+        let connected = peers(ring, password).connect(&intended, PATIENCE).await;
+        assert_eq!(connected.is_ok(), is_accepted, "{ring} {intended:?}");
+    }
+}
+
+/// Regression test: the password was sent to whatever address a member announced.
+#[tokio::test]
+async fn stranger_gets_no_password_and_cannot_reflect_the_proof() {
+    let (listener, peer) = listen().await;
+    let stranger = async {
+        let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+        let (mut seen, mut proof) = (Vec::new(), [0; 32]);
+        stream.read_until(b'\n', &mut seen).await.unwrap();
+        let nonce = seen.rsplit(|byte| *byte == b' ').next().unwrap();
+        stream.write_all(&[b"+", nonce].concat()).await.unwrap();
+        stream.read_exact(&mut proof).await.unwrap();
+        stream
+            .write_all(&[&proof[..], &[0; 8]].concat())
+            .await
+            .unwrap();
+        seen.extend(proof);
+        String::from_utf8_lossy(&seen).into_owned()
+    };
+    let peers = peers("r", "secret");
+    let (seen, connected) =
+        tokio::join!(timeout(PATIENCE, stranger), peers.connect(&peer, PATIENCE));
+    assert!(!seen.unwrap().contains("secret"));
+    assert!(
+        connected
+            .unwrap_err()
+            .to_string()
+            .contains("another process")
+    );
 }

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| lockring_cache::fuzz::resp(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| lockring_resp::fuzz::resp(input));

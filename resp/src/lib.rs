@@ -5,11 +5,19 @@
 //! allocate a tree of frames for each request, which takes longer than most commands. The tests
 //! compare this parser with such a crate.
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+mod glob;
 mod inline;
 mod reply;
 mod request;
 
-pub(crate) use reply::Reply;
+pub use glob::Glob;
 pub use reply::{Proto, Replies};
-pub(crate) use request::BULK_BYTES_MAX;
-pub use request::{Args, Parser, ProtocolError, Step, integer};
+pub use request::{Args, BULK_BYTES_MAX, Parser, ProtocolError, Step, integer};
+
+#[cfg(test)]
+#[path = "../../tests/fuzz/replay.rs"]
+mod replay;
+#[cfg(test)]
+mod tests;

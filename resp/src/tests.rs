@@ -6,9 +6,19 @@ use rand::{Rng, SeedableRng};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
 
-use super::request;
 use crate::fuzz::requests;
-use crate::resp::{Parser, Step};
+use crate::{Parser, Step};
+
+/// A request with these words.
+fn request(words: &[&[u8]]) -> Vec<u8> {
+    let mut request = format!("*{}\r\n", words.len()).into_bytes();
+    for word in words {
+        request.extend(format!("${}\r\n", word.len()).into_bytes());
+        request.extend_from_slice(word);
+        request.extend_from_slice(b"\r\n");
+    }
+    request
+}
 
 type Words = Vec<Vec<u8>>;
 

@@ -12,7 +12,7 @@ use super::inline;
 /// Maximum number of words in a request.
 const WORDS_MAX: i64 = 1024 * 1024;
 /// Maximum length of a word. Redis accepts 512 MiB, which is too long for a cache.
-pub(crate) const BULK_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const BULK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum length of a line, which contains a number or an inline request.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
@@ -53,10 +53,6 @@ impl<'a> Args<'a> {
     /// The `nth` word. Panics if there are fewer words, so callers check the number first.
     pub fn get(self, nth: usize) -> &'a [u8] {
         &self.bytes[self.words[nth].clone()]
-    }
-
-    pub fn try_get(self, nth: usize) -> Option<&'a [u8]> {
-        self.words.get(nth).map(|word| &self.bytes[word.clone()])
     }
 
     /// The words from `nth` on.

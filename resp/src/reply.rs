@@ -1,10 +1,5 @@
 //! Writes replies to the buffer from which they are sent.
 
-use std::borrow::Cow;
-
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Proto {
@@ -47,16 +42,6 @@ impl<'a> Replies<'a> {
         self.number(b'$', bytes.len());
         self.raw(bytes);
         self.raw(b"\r\n");
-    }
-
-    /// An array of strings.
-    pub fn bulks<I>(&mut self, strings: I)
-    where
-        I: IntoIterator<Item: AsRef<[u8]>, IntoIter: ExactSizeIterator>,
-    {
-        let strings = strings.into_iter();
-        self.array(strings.len());
-        strings.for_each(|string| self.bulk(string.as_ref()));
     }
 
     /// Pairs of a map that was started with [`Self::map`].
@@ -164,64 +149,6 @@ impl<'a> Replies<'a> {
 
     fn number(&mut self, kind: u8, value: impl itoa::Integer) {
         self.line(kind, itoa::Buffer::new().format(value).as_bytes());
-    }
-}
-
-/// A reply that can come from another node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Reply {
-    Simple(Cow<'static, str>),
-    Null,
-    Integer(i64),
-    Bulk(Bytes),
-    Array(Vec<Self>),
-    Map(Vec<(Self, Self)>),
-    /// Text for a human reader.
-    Text(String),
-    Error(Cow<'static, str>),
-}
-
-impl Reply {
-    pub(crate) const OK: Self = Self::Simple(Cow::Borrowed("OK"));
-
-    pub(crate) fn text(text: &str) -> Self {
-        Self::Bulk(Bytes::copy_from_slice(text.as_bytes()))
-    }
-
-    pub(crate) fn count(number: usize) -> Self {
-        Self::Integer(i64::try_from(number).unwrap_or(i64::MAX))
-    }
-
-    /// About how much memory it needs.
-    pub(crate) fn size(&self) -> usize {
-        let more = match self {
-            Self::Bulk(bytes) => bytes.len(),
-            Self::Array(elements) => elements.iter().map(Self::size).sum(),
-            _ => 0,
-        };
-        size_of::<Self>() + more
-    }
-
-    pub(crate) fn write(&self, replies: &mut Replies<'_>) {
-        match self {
-            Self::Simple(text) => replies.simple(text),
-            Self::Null => replies.null(),
-            Self::Integer(number) => replies.integer(*number),
-            Self::Bulk(bytes) => replies.bulk(bytes),
-            Self::Array(elements) => {
-                replies.array(elements.len());
-                elements.iter().for_each(|element| element.write(replies));
-            }
-            Self::Map(pairs) => {
-                replies.map(pairs.len());
-                for (key, value) in pairs {
-                    key.write(replies);
-                    value.write(replies);
-                }
-            }
-            Self::Text(text) => replies.text(text),
-            Self::Error(text) => replies.error(text),
-        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::resp::{Parser, Step};
+use crate::{Parser, Step};
 
 /// Reads `input` as requests.
 pub fn resp(input: &[u8]) {

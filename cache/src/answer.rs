@@ -1,0 +1,58 @@
+//! Answers the requests of another node, see [`crate::peer`].
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::SinkExt;
+use lockring_client::MembershipState;
+use tokio::time::{Instant, timeout};
+
+use crate::node::Node;
+use crate::peer::{Answer, Call, REACH_WITHIN, Request, Response, encode, frames};
+use crate::tls::Stream;
+
+/// How long the other side can take to prove that it is a node.
+const PROVED_WITHIN: Duration = Duration::from_secs(10);
+/// While a long request arrives, this node sends an empty answer so often.
+const ALIVE_EVERY: Duration = Duration::from_millis(10);
+
+/// Serves a connection that has begun with this nonce.
+pub(crate) async fn serve(node: &Node, mut stream: Stream, nonce: &[u8]) -> io::Result<()> {
+    let me = node.identity();
+    let accepted = node.peers.accept(&mut stream, &me, nonce, node.clock());
+    timeout(PROVED_WITHIN, accepted).await??;
+    let (mut calls, mut out) = frames(stream);
+    let mut answered = Instant::now();
+    loop {
+        calls.receive().await?;
+        while let Some((number, until, request)) = calls.take::<Call>()? {
+            let response = respond(node, until, request).await;
+            let answer: Answer = (node.clock(), Some((number, response)));
+            out.feed(encode(&answer)).await?;
+            answered = Instant::now();
+        }
+        if answered.elapsed() >= ALIVE_EVERY {
+            let answer: Answer = (node.clock(), None);
+            out.feed(encode(&answer)).await?;
+            answered = Instant::now();
+        }
+        // Answers to requests that have arrived together are sent together.
+        SinkExt::<Bytes>::flush(&mut out).await?;
+    }
+}
+
+async fn respond(node: &Node, until: u64, request: Request) -> Response {
+    match request {
+        Request::Run { .. } if node.state() == Some(MembershipState::Lost) => Response::Lost,
+        Request::Run { epoch, parts } => Response::Ran(node.execute(epoch, until, &parts)),
+        Request::Keep(slots) => {
+            node.keep(slots);
+            Response::Kept
+        }
+        Request::Reach(peer) => {
+            let connected = node.peers.connect(&peer, REACH_WITHIN).await;
+            Response::Reached(connected.map(drop).map_err(|error| error.to_string()))
+        }
+    }
+}
