@@ -1,14 +1,15 @@
 //! Turns what a request has done in its [`Transaction`] into operations for the log.
 
-use lockring_cache::resp::integer;
 use lockring_core::{
     Deadline, KeyChange, KeyStep, KeySteps, KeyView, Keys, LockName, Reason, TokenId, Ttl, limits,
 };
+use lockring_resp::integer;
 
 use super::data::Data;
 use super::libraries::is_fence_counter;
 use super::names::{database_of, prefix_of};
 use super::transaction::{Entry, Expiry, REVOKED, Transaction, error_text, too_many_keys};
+use super::turns::Queue;
 use super::value::{Error, over_limit};
 use crate::access::{AccessScope, Lane};
 use crate::config::Permission;
@@ -32,6 +33,26 @@ impl Transaction<'_> {
             false if self.is_script => Lane::Scripts,
             false => Lane::Reads,
         }
+    }
+
+    /// Its queue. One that has only set expiries so far is probably a renewal.
+    pub(super) fn queue(&self) -> Queue {
+        let mut changed = self.keys.values().filter(|key| key.is_changed).peekable();
+        let renews = |key: &Entry| key.found.is_some() && matches!(key.expiry, Expiry::In(_));
+        match changed.peek().is_some() && changed.all(renews) {
+            true => Queue::Inner,
+            false => Queue::Outer,
+        }
+    }
+
+    /// The stored keys that it has used so far, if it is a script that can change them.
+    pub(super) fn stored(&self) -> Vec<LockName> {
+        let writes = self.is_script && !self.is_read_only;
+        let stored = self
+            .keys
+            .iter()
+            .filter(|(_, key)| writes && key.found.is_some());
+        stored.map(|(lock, _)| lock.clone()).collect()
     }
 
     /// The operations that make all changes: none, one, or several for a large renewal.

@@ -8,7 +8,7 @@ use super::data::ITEMS_MAX;
 use super::keys::{self, Reply, number, shown, wrong_words};
 use super::transaction::{Transaction, too_many_keys};
 use super::value::{Error, Value};
-use super::work::COMMAND_STEPS;
+use super::work::{COMMAND_STEPS, FREE_KEY_BYTES};
 use super::{collections, scan, sorted};
 
 const NOT_A_STORE: &str = "lockring is a lock service, not a store for data";
@@ -211,7 +211,8 @@ fn names_in<'a>(words: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
 
 /// Runs a command. `words` starts with its name.
 pub(super) fn run(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Result<Value, Error> {
-    let bytes = words.iter().map(|word| word.len()).sum();
+    let free = words.get(1).map_or(0, |key| key.len().min(FREE_KEY_BYTES));
+    let bytes = words.iter().map(|word| word.len()).sum::<usize>() - free;
     keys.work.spend(COMMAND_STEPS + words.len(), bytes)?;
     let command = check(words)?;
     if command.writes && keys.is_read_only {

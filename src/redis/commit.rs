@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-use lockring_core::{ClusterTime, KeyStep, Keys, Op, Outcome, Refusal};
-use tokio::time::{Duration, Instant, timeout_at};
+use lockring_core::{ClusterTime, KeyStep, Keys, LockName, Op, Outcome, Refusal};
+use tokio::time::{Duration, Instant};
 
-use super::transaction::{Client, Transaction, error_text};
-use super::turns::Turn;
+use super::transaction::{AWAY, Client, Transaction, error_text};
+use super::turns::{Queue, Turn};
 use super::value::Error;
 use super::work::Work;
 use crate::access::{AccessError, Caller, Lane};
@@ -23,6 +23,8 @@ use crate::service::{Consistency, Freshness, Key, ServiceError, outcome};
 
 /// How long to repeat a request if other clients keep changing its keys.
 const REPEAT_WITHIN: Duration = Duration::from_secs(5);
+/// A request with so many keys is long, and has not only moved because the machine is busy.
+const MANY_KEYS: usize = 64;
 
 /// What a request does with its words. It may run several times, and on any thread.
 pub(super) trait Request<T>:
@@ -43,6 +45,8 @@ struct Run {
     is_fresh: bool,
     /// Set if it runs on a separate thread.
     lane: Option<Lane>,
+    /// Until when it is repeated. The time in which it waits for its turn does not count.
+    until: Instant,
 }
 
 /// What is to be done after a run.
@@ -58,8 +62,8 @@ enum Next<T> {
     Reply(Result<T, Error>),
     /// Run it again on a fresh state.
     Refresh,
-    /// Run it again on a separate thread.
-    Move(Lane),
+    /// Run it again on a separate thread, in its turn for these keys.
+    Move(Lane, Queue, Vec<LockName>),
 }
 
 /// Runs a request on keys until its changes are committed.
@@ -69,13 +73,8 @@ pub(super) async fn run<T: Send + 'static>(
     words: &[&[u8]],
     request: impl Request<T>,
 ) -> Result<T, Error> {
-    let begun = Instant::now();
-    let mut run = Run {
-        now: caller.service.now(),
-        is_fresh: false,
-        lane: None,
-    };
-    let mut turn = None;
+    let mut run = Run::new(caller.service.now());
+    let (mut outer, mut turn) = (None, None);
     loop {
         let next = match run.lane {
             None => attempt(caller, client, words, &request, run),
@@ -83,11 +82,20 @@ pub(super) async fn run<T: Send + 'static>(
         };
         let freshness = match next {
             Next::Reply(result) => return result,
-            Next::Move(lane) => {
+            Next::Move(lane, queue, keys) => {
                 run.lane = Some(lane);
+                // A long run would be wasted on a state that is old, or about to change.
+                if turn.is_none() && !keys.is_empty() {
+                    let own = join(caller, client, queue, keys);
+                    run.prepare(caller, &own).await?;
+                    match queue {
+                        Queue::Outer => outer = Some(own),
+                        Queue::Inner => turn = Some(own),
+                    }
+                }
                 continue;
             }
-            Next::Refresh if begun.elapsed() >= REPEAT_WITHIN && run.is_fresh => {
+            Next::Refresh if Instant::now() >= run.until && run.is_fresh => {
                 return Err("TRYAGAIN other clients keep changing the keys".into());
             }
             Next::Refresh => {
@@ -101,12 +109,14 @@ pub(super) async fn run<T: Send + 'static>(
                 bytes,
             } => {
                 let _charge = caller.budget.charge(bytes);
-                if turn.is_none() && !turn.insert(join(client, &changes)).is_first() {
+                let is_new = turn.is_none();
+                let join = || join(caller, client, Queue::Inner, used_keys(&changes));
+                let own = turn.get_or_insert_with(join);
+                if is_new && !own.is_first() {
+                    // Otherwise, each turn in the outer queue would last for a whole inner one.
+                    outer.take_if(|_| changes[0].steps.len() < MANY_KEYS);
                     drop((result, changes));
-                    let own = turn.as_ref().expect("it was just inserted");
-                    let _ = timeout_at(begun + REPEAT_WITHIN, own.wait()).await;
-                    let revision = client.turns.revision.load(Ordering::Relaxed);
-                    run.now = refresh(caller, applied(revision)).await?.max(run.now);
+                    run.wait(caller, own).await?;
                     continue;
                 }
                 match commit(caller, client, changes, call).await {
@@ -115,26 +125,63 @@ pub(super) async fn run<T: Send + 'static>(
                     // So the state is fresh as soon as this node has applied this revision.
                     Err(AccessError::Service(ServiceError::Refused {
                         revision,
-                        refusal: Refusal::KeyChanged { .. },
-                    })) if begun.elapsed() < REPEAT_WITHIN => applied(revision),
+                        refusal: Refusal::KeyChanged { lock },
+                    })) if Instant::now() < run.until => {
+                        turn.take_if(|own| !own.is_for(&lock));
+                        applied(revision)
+                    }
                     Err(error) => return Err(error_text(error)),
                 }
             }
         };
-        run.now = refresh(caller, freshness).await?;
-        run.is_fresh = true;
+        run.refresh(caller, freshness).await?;
     }
 }
 
-/// Joins the queues of the keys. A key that is neither stored nor set needs none: it is usually a
+impl Run {
+    fn new(now: ClusterTime) -> Self {
+        Self {
+            now,
+            is_fresh: false,
+            lane: None,
+            until: Instant::now() + REPEAT_WITHIN,
+        }
+    }
+
+    /// Makes the state fresh, and waits for a turn.
+    async fn prepare(&mut self, caller: &Caller, turn: &Turn<'_>) -> Result<(), Error> {
+        if !self.is_fresh {
+            self.refresh(caller, Freshness::default()).await?;
+        }
+        self.wait(caller, turn).await
+    }
+
+    async fn refresh(&mut self, caller: &Caller, freshness: Freshness) -> Result<(), Error> {
+        (self.now, self.is_fresh) = (read_time(caller, freshness).await?, true);
+        Ok(())
+    }
+
+    /// Waits for a turn, and until this node has applied the changes of those before it.
+    async fn wait(&mut self, caller: &Caller, turn: &Turn<'_>) -> Result<(), Error> {
+        let (begun, revision) = (Instant::now(), turn.wait().await);
+        self.until += begun.elapsed();
+        self.now = read_time(caller, applied(revision)).await?.max(self.now);
+        Ok(())
+    }
+}
+
+fn join<'a>(caller: &Caller, client: &'a Client, queue: Queue, keys: Vec<LockName>) -> Turn<'a> {
+    let token_id = caller.tenant.token_id().unwrap_or_default();
+    client.turns.join(token_id, queue, keys)
+}
+
+/// The keys that need a turn. One that is neither stored nor set needs none: it is usually a
 /// channel, which many locks can share.
-fn join<'a>(client: &'a Client, changes: &[Keys]) -> Turn<'a> {
+fn used_keys(changes: &[Keys]) -> Vec<LockName> {
     let is_used = |step: &&KeyStep| step.seen.is_some() || step.change.is_some();
     let steps = changes.iter().flat_map(|part| part.steps.iter());
-    let keys = steps
-        .filter(is_used)
-        .map(|step| (changes[0].token_id, step.lock.clone()));
-    client.turns.join(keys.collect())
+    let used = steps.filter(is_used);
+    used.map(|step| step.lock.clone()).collect()
 }
 
 const fn applied(revision: u64) -> Freshness {
@@ -184,13 +231,17 @@ fn attempt<T>(
         needs_fresh: false,
         is_script: false,
         is_read_only: false,
+        is_upkeep_only: false,
         work: Rc::new(work),
         keys: BTreeMap::new(),
         messages: Vec::new(),
     };
     let result = request(&mut keys, words).and_then(|result| Ok((result, keys.changes()?)));
     match result {
-        _ if keys.work.must_move.get() => Next::Move(keys.lane()),
+        _ if keys.work.must_move.get() => Next::Move(keys.lane(), keys.queue(), keys.stored()),
+        Ok((_, changes)) if keys.is_upkeep_only && changes.iter().any(|it| !it.is_upkeep) => {
+            Next::Reply(Err(AWAY.into()))
+        }
         // On a follower, `now` can be much too early. Then the remaining time that the request has
         // read is too long.
         Ok((_, changes)) if !changes.is_empty() && keys.needs_fresh && !run.is_fresh => {
@@ -238,7 +289,7 @@ async fn commit(
     Ok(())
 }
 
-async fn refresh(caller: &Caller, freshness: Freshness) -> Result<ClusterTime, Error> {
+async fn read_time(caller: &Caller, freshness: Freshness) -> Result<ClusterTime, Error> {
     let read = caller.service.read(freshness, |_, now| now).await;
     Ok(read.map_err(|error| error_text(error.into()))?.body)
 }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use lockring_cache::resp::Proto;
 use lockring_core::{LockName, NodeId, TokenId};
+use lockring_resp::Proto;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
 
 use super::multi::Multi;
@@ -32,6 +32,9 @@ const LATENCY_SECONDS: [f64; 13] = [
 /// How long a node that stops goes on serving its clients. Redisson looks for a new leader every
 /// second.
 const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+
+/// How long a client that has subscribed needs to learn of a new leader.
+const SWITCH_WITHIN: Duration = Duration::from_millis(250);
 
 /// How many cursors a node remembers for each access token.
 const CURSORS_MAX: usize = 1024;
@@ -87,6 +90,22 @@ impl Server {
         let _ = timeout(LEAVE_WITHIN, self.connections.wait()).await;
     }
 
+    /// Whether clients with support for Sentinel are about to leave this node.
+    pub(super) fn is_being_left(&self) -> bool {
+        let replaced = self.nodes.lock().replaced;
+        self.service.sends_clients_away() || replaced.is_some_and(|at| at.elapsed() < LEAVE_WITHIN)
+    }
+
+    /// Whether it stops as the master, or has only just named its successor.
+    pub(super) fn hands_over(&self) -> bool {
+        let Nodes {
+            master, replaced, ..
+        } = *self.nodes.lock();
+        let is_master = master == Some(self.service.node_id());
+        is_master && self.service.sends_clients_away()
+            || replaced.is_some_and(|at| at.elapsed() < SWITCH_WITHIN)
+    }
+
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register(
             "lockring_redis_request_seconds",
@@ -113,6 +132,8 @@ pub(super) struct Nodes {
     pub(super) ports: BTreeMap<NodeId, u16>,
     /// The node that it has last named to clients.
     pub(super) master: Option<NodeId>,
+    /// When it has last named another node after itself.
+    pub(super) replaced: Option<Instant>,
 }
 
 /// The newest cursors of each access token, and the last names that the clients have seen. Cursors
@@ -146,6 +167,8 @@ pub(super) struct Connection {
     pub(super) tenant: Option<Tenant>,
     pub(super) address: IpAddr,
     pub(super) client: Client,
+    /// See [`super::libraries::repeats_requests`].
+    pub(super) repeats_requests: bool,
     pub(super) multi: Multi,
     pub(super) waiting: Waiting,
     /// The request that waits for an item in a list.

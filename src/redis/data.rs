@@ -147,7 +147,7 @@ impl Data {
     /// holder.
     pub(super) fn is_beside_lock(&self) -> bool {
         match self {
-            Self::Text(text) => lockring_cache::resp::integer(text).is_some(),
+            Self::Text(text) => lockring_resp::integer(text).is_some(),
             Self::List(_) => true,
             Self::Hash(_) | Self::Set(_) | Self::Sorted(_) => false,
         }

@@ -5,16 +5,17 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use lockring_cache::resp::{Proto, Replies};
 use lockring_core::{Owner, limits};
+use lockring_resp::{Proto, Replies};
 
 use super::commands::{self, unknown};
 use super::connection::Connection;
 use super::keys::{self, number, shown, wrong_words};
+use super::libraries::{drops_requests, repeats_requests};
 use super::multi::Multi;
 use super::names::DATABASES;
 use super::script::Script;
-use super::transaction::{Client, Transaction, error_text};
+use super::transaction::{AWAY, Client, Transaction, error_text};
 use super::value::{Error, OVER_LIMIT, Value};
 use super::{commit, scan};
 use crate::access::{AccessScope, Caller, Tenant};
@@ -30,7 +31,6 @@ const DIGEST_BYTES: usize = 40;
 
 const NO_AUTH: &str = "NOAUTH Authentication required: send AUTH with an access token of lockring";
 const WRONG_TOKEN: &str = "WRONGPASS unknown access token";
-const AWAY: &str = "CLUSTERDOWN this node stops or has lost the others: connect to another one";
 const NO_FLUSH: &str = "ERR this deletes locks, and is only for tests: see `node.redis_flush`";
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
@@ -198,11 +198,13 @@ impl Connection {
     /// Runs a command or a script on keys.
     pub(super) async fn with_keys(&self, words: &[&[u8]]) -> Result<Value, Error> {
         let caller = self.caller()?;
+        let is_repeated = self.repeats_requests && self.server.hands_over();
         let script = match commands::script(words) {
             None => {
                 let reads_watched = matches!(words, [name, key]
                     if name.eq_ignore_ascii_case(b"get") && self.multi.watches(&self.client, key));
                 let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
+                    keys.is_upkeep_only = is_repeated;
                     if reads_watched {
                         keys.watch(&keys.client.lock_name(words[1]))?;
                     }
@@ -218,8 +220,11 @@ impl Connection {
         };
         let count = script.names.len();
         let is_read_only = words[0].to_ascii_lowercase().ends_with(b"_ro") || code.is_read_only();
+        let server = Arc::clone(&self.server);
         let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
             (keys.is_script, keys.is_read_only) = (true, is_read_only);
+            keys.is_upkeep_only =
+                is_repeated || server.is_being_left() && drops_requests(&code.text, words);
             let ((names, arguments), work) = (words.split_at(count), Rc::clone(&keys.work));
             code.run(names, arguments, &work, &mut |words| {
                 commands::run(keys, words)
@@ -359,7 +364,10 @@ impl Connection {
             (Some(b"id"), None) => {
                 return Ok(Value::Integer(i64::try_from(self.id).unwrap_or(i64::MAX)));
             }
-            (Some(b"setinfo" | b"no-evict" | b"no-touch"), Some(_)) => {}
+            (Some(b"setinfo"), Some(_)) => {
+                self.repeats_requests |= words.get(3).is_some_and(|it| repeats_requests(it));
+            }
+            (Some(b"no-evict" | b"no-touch"), Some(_)) => {}
             _ => return Err(unknown(&words.join(&b' '))),
         }
         Ok(Value::OK)

@@ -23,7 +23,7 @@ pub(super) fn shown(name: &[u8]) -> Cow<'_, str> {
 }
 
 pub(super) fn number(word: &[u8]) -> Result<i64, Error> {
-    lockring_cache::resp::integer(word).ok_or_else(|| NO_INTEGER.into())
+    lockring_resp::integer(word).ok_or_else(|| NO_INTEGER.into())
 }
 
 /// A text that may be missing.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-use lockring_cache::resp::integer;
+use lockring_resp::integer;
 use tokio::time::{Duration, Instant};
 
 /// Redisson keeps the token of an `RFencedLock` under this prefix.
@@ -47,6 +47,26 @@ pub(super) fn holds(hash: &[(Vec<u8>, Vec<u8>)]) -> usize {
     let counts = hash.iter().filter_map(|(_, count)| integer(count));
     let counts = counts.map(|count| usize::try_from(count).unwrap_or_default());
     counts.fold(0, usize::saturating_add)
+}
+
+/// Whether this may be an acquire of Redisson. When that learns of another master, it closes its
+/// connections at once, and would never release a lock whose reply was on its way. It repeats a
+/// request that was refused. Its holders are a UUID and a thread, and its permits are a counter.
+pub(super) fn drops_requests(script: &[u8], words: &[&[u8]]) -> bool {
+    const TAKES_PERMITS: &[u8] = b"redis.call('decrby', KEYS[1], ";
+    let is_holder = |word: &&[u8]| {
+        let signs = [8, 13, 18, 23, 36].map(|at| word.get(at).copied().unwrap_or_default());
+        signs == *b"----:"
+    };
+    let mut pieces = script.windows(TAKES_PERMITS.len());
+    words.iter().any(is_holder) || pieces.any(|piece| piece == TAKES_PERMITS)
+}
+
+/// Whether this is the name of go-redis. When that learns of another master, it sends its open
+/// requests there again. An acquire that has waited here for the next leader could then take the
+/// lock a second time, after its release. It also repeats a request that was refused.
+pub(super) fn repeats_requests(library: &[u8]) -> bool {
+    library.starts_with(b"go-redis")
 }
 
 /// The key with the free permits, if this is the channel of a semaphore of Redisson.

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use bytes::BufMut;
 use futures_util::FutureExt;
-use lockring_cache::resp::{Parser, Proto, ProtocolError, Replies, Step};
 use lockring_core::Owner;
+use lockring_resp::{Parser, Proto, ProtocolError, Replies, Step};
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -121,6 +121,7 @@ async fn serve_connection(
             database: 0,
             turns: Arc::clone(&server.turns),
         },
+        repeats_requests: false,
         multi: Multi::default(),
         waiting: Waiting::default(),
         pop: None,

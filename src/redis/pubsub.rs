@@ -1,7 +1,7 @@
 //! Requests of clients that wait: for messages, or for an item in a list.
 
-use lockring_cache::resp::{Proto, Replies, integer};
 use lockring_core::LockName;
+use lockring_resp::{Proto, Replies, integer};
 use tokio::time::{Duration, Instant};
 
 use super::changes::KEY_BYTES_MAX;

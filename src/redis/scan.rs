@@ -1,7 +1,7 @@
 //! Commands on all keys of a database. They leave out the keys that the client may not read.
 
-use lockring_cache::glob::Glob;
 use lockring_core::{LockName, Machine};
+use lockring_resp::Glob;
 
 use super::keys::{Reply, SYNTAX, count, number};
 use super::names::{database_of, key_of, prefix_of};

@@ -25,7 +25,7 @@ use super::compile::compile;
 use super::data::hex;
 use super::meter::STEP;
 use super::value::{Error, VALUE_BYTES, Value, over_limit};
-use super::work::Work;
+use super::work::{FREE_KEY_BYTES, Work};
 use crate::service::draw;
 
 /// Scripts that a node remembers for each access token. Clients send a forgotten one again. Lock
@@ -36,6 +36,8 @@ const SCRIPT_BYTES_MAX: usize = 16 * 1024;
 /// The memory that a script can allocate. Nothing is collected while it runs, because the collector
 /// would make the limit depend on the speed of the machine.
 const MEMORY_BYTES_MAX: usize = 8 << 20;
+/// What it can allocate in addition for each key that it extends, which is enough for the name.
+const RENEWAL_MEMORY_BYTES: usize = 2 << 10;
 /// A script that needs more moves to a separate thread.
 const SERVING_BYTES_MAX: usize = 1 << 20;
 /// The memory that scripts may leave behind before it is collected.
@@ -249,11 +251,23 @@ impl Interpreter {
         let script = script.set_mode(ChunkMode::Binary);
         let script = script.set_environment(self.view.clone()).into_function()?;
         let commands = RefCell::new(commands);
+        let bytes_max = lua.used_memory()
+            + match work.is_on_separate_thread() {
+                true => MEMORY_BYTES_MAX,
+                false => SERVING_BYTES_MAX,
+            };
         let call = |words: mlua::Variadic<mlua::Value>| {
-            let words = words.iter().map(|word| word_of(word, work));
+            let words = words
+                .iter()
+                .enumerate()
+                .map(|(nth, it)| word_of(nth, it, work));
             let words = words.collect::<Result<Vec<_>, _>>()?;
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            (commands.borrow_mut())(&words)
+            let reply = (commands.borrow_mut())(&words);
+            let more = work.renewed.get().0 * RENEWAL_MEMORY_BYTES;
+            lua.set_memory_limit(bytes_max + more)
+                .map_err(|it| message_of(&it))?;
+            reply
         };
         lua.scope(|scope| {
             self.commands.raw_set(
@@ -269,13 +283,9 @@ impl Interpreter {
                     into_lua(lua, call(words).unwrap_or_else(Value::Error))
                 })?,
             )?;
-            let bytes_max = match work.is_on_separate_thread() {
-                true => MEMORY_BYTES_MAX,
-                false => SERVING_BYTES_MAX,
-            };
             // The limit is only set while the script runs, because it makes every access to the
             // interpreter take twice as long.
-            lua.set_memory_limit(lua.used_memory() + bytes_max)?;
+            lua.set_memory_limit(bytes_max)?;
             lua.set_interrupt(move |_| step().map(|()| VmState::Continue));
             let result = script.call(());
             lua.remove_interrupt();
@@ -287,14 +297,14 @@ impl Interpreter {
 
 /// Counts a value that is copied out of a script. In Lua, a list that contains the same text many
 /// times needs little memory, but here each element is a copy.
-fn count(value: &mlua::Value, work: &Work) -> Result<(), Error> {
+fn count(value: &mlua::Value, free_bytes: usize, work: &Work) -> Result<(), Error> {
     let length = value.as_string().map_or(0, |text| text.as_bytes().len());
-    work.spend(1, length + VALUE_BYTES)
+    work.spend(1, length.saturating_sub(free_bytes) + VALUE_BYTES)
 }
 
 /// A word of a command that a script calls.
-fn word_of(value: &mlua::Value, work: &Work) -> Result<Vec<u8>, Error> {
-    count(value, work)?;
+fn word_of(nth: usize, value: &mlua::Value, work: &Work) -> Result<Vec<u8>, Error> {
+    count(value, if nth == 1 { FREE_KEY_BYTES } else { 0 }, work)?;
     match value {
         mlua::Value::String(text) => Ok(text.as_bytes().to_vec()),
         mlua::Value::Integer(number) => Ok(number.to_string().into_bytes()),
@@ -339,7 +349,7 @@ fn into_lua(lua: &Lua, value: Value) -> mlua::Result<mlua::Value> {
 fn from_lua(value: mlua::Value, depth: usize, work: &Work) -> mlua::Result<Value> {
     /// How deep lists can be nested.
     const DEPTH_MAX: usize = 8;
-    count(&value, work).map_err(mlua::Error::runtime)?;
+    count(&value, 0, work).map_err(mlua::Error::runtime)?;
     Ok(match value {
         mlua::Value::Boolean(true) => Value::Integer(1),
         mlua::Value::Integer(number) => Value::Integer(number),
@@ -370,7 +380,7 @@ fn field(table: &Table, name: &str, work: &Work) -> mlua::Result<Option<String>>
     let Some(text) = table.raw_get::<Option<mlua::LuaString>>(name)? else {
         return Ok(None);
     };
-    count(&mlua::Value::String(text.clone()), work).map_err(mlua::Error::runtime)?;
+    count(&mlua::Value::String(text.clone()), 0, work).map_err(mlua::Error::runtime)?;
     let text = text.as_bytes();
     let text = String::from_utf8_lossy(&text[..text.len().min(ERROR_BYTES_MAX)]);
     Ok(Some(text.replace(['\r', '\n'], " ")))

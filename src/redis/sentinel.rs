@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use lockring_core::{NodeId, TokenId};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::connection::Server;
 use super::keys::{shown, wrong_words};
@@ -140,6 +140,9 @@ impl Server {
         let own = || Some((service.node_id(), self.address_of(service.node_id())?));
         let (id, new) = found.or_else(|| leader.and_then(|_| own()))?;
         let before = self.nodes.lock().master.replace(id).filter(|it| *it != id);
+        if before == Some(service.node_id()) {
+            self.nodes.lock().replaced = Some(Instant::now());
+        }
         if let Some(old) = before.and_then(|before| self.address_of(before)) {
             let text = format!("{MASTER} {} {}", old.shown(' '), new.shown(' '));
             self.subscriptions.publish(SWITCH, &text);

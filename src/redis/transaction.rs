@@ -30,6 +30,7 @@ pub(super) const SWITCH: &str = "+switch-master";
 const MESSAGES_MAX: usize = 16;
 
 pub(super) const REVOKED: &str = "ERR an operator has revoked the lock: release it";
+pub(super) const AWAY: &str = "CLUSTERDOWN this node sends its clients away: connect to another";
 
 /// A client, as its requests on keys need it.
 #[derive(Clone, Debug, Default)]
@@ -68,6 +69,8 @@ pub(super) struct Transaction<'a> {
     pub(super) is_script: bool,
     /// Whether it is a script that may not change anything.
     pub(super) is_read_only: bool,
+    /// Whether it may only extend and release, because its reply may get lost.
+    pub(super) is_upkeep_only: bool,
     pub(super) work: Rc<Work>,
     pub(super) keys: BTreeMap<LockName, Entry>,
     pub(super) messages: Vec<Message>,
@@ -347,6 +350,7 @@ impl Transaction<'_> {
                 is_watched: false,
                 is_counter: false,
             };
+            entry.found.iter().for_each(|_| self.work.note_read());
             let (items, bytes) = entry.size();
             self.work.spend(COMMAND_STEPS + items, bytes)?;
             self.keys.insert(name.clone(), entry);

@@ -3,25 +3,41 @@
 //! A request runs again if another one has changed one of its keys first. So without turns, a long
 //! script, such as the renewal of a lock with many readers, would never win against short ones.
 //!
+//! Many long scripts for one key, such as the releases of its readers, would delay its renewal. So
+//! they first wait in an outer queue, and only one of them at a time is in the inner one.
+//!
 //! Turns only save repetitions. The state machine still compares the keys, because clients of other
 //! nodes do not wait here. Nor do those with other access tokens, so that none can delay another.
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockring_core::{LockName, TokenId};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::time::{Duration, Instant, timeout_at};
 
 /// It has no permits, and is closed when a turn ends.
 type End = Arc<Semaphore>;
+
+/// After this time, a request no longer waits for its turn.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// One of the two queues of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Queue {
+    Outer,
+    Inner,
+}
+
+type Key = (TokenId, Queue, LockName);
 
 /// The queues of all keys at this node.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     /// The last turn in each queue.
-    last: Mutex<HashMap<(TokenId, LockName), End>>,
+    last: Mutex<HashMap<Key, End>>,
     /// The newest revision that was committed in a turn. The next turn has to see it.
     pub(super) revision: AtomicU64,
 }
@@ -29,16 +45,17 @@ pub(super) struct Turns {
 /// A place in the queues of some keys, until it is dropped.
 pub(super) struct Turn<'a> {
     all: &'a Turns,
-    keys: Vec<(TokenId, LockName)>,
+    keys: Vec<Key>,
     before: Vec<End>,
     end: End,
 }
 
 impl Turns {
     /// Joins all queues in one step, so that no two turns can wait for each other.
-    pub(super) fn join(&self, keys: Vec<(TokenId, LockName)>) -> Turn<'_> {
+    pub(super) fn join(&self, token_id: TokenId, queue: Queue, keys: Vec<LockName>) -> Turn<'_> {
+        let keys: Vec<_> = keys.into_iter().map(|key| (token_id, queue, key)).collect();
         let (end, mut last) = (Arc::new(Semaphore::new(0)), self.last.lock());
-        let replace = |key: &(_, _)| last.insert(key.clone(), Arc::clone(&end));
+        let replace = |key: &Key| last.insert(key.clone(), Arc::clone(&end));
         let before = keys.iter().filter_map(replace).collect();
         Turn {
             all: self,
@@ -54,11 +71,17 @@ impl Turn<'_> {
         self.before.is_empty()
     }
 
-    /// Waits until the turns before it have ended.
-    pub(super) async fn wait(&self) {
+    pub(super) fn is_for(&self, lock: &LockName) -> bool {
+        self.keys.iter().any(|(.., key)| key == lock)
+    }
+
+    /// Waits until the turns before it have ended. Returns the revision that it has to see.
+    pub(super) async fn wait(&self) -> u64 {
+        let until = Instant::now() + WAIT_MAX;
         for end in &self.before {
-            let _closed = end.acquire().await;
+            let _closed = timeout_at(until, end.acquire()).await;
         }
+        self.all.revision.load(Ordering::Relaxed)
     }
 }
 
@@ -80,11 +103,18 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn turn_waits_for_those_with_the_same_keys_and_leaves_nothing_behind() {
+    #[tokio::test(start_paused = true)]
+    async fn turn_waits_for_those_with_the_same_keys_and_leaves_nothing_behind() {
         let all = Turns::default();
-        let key = |name| (TokenId::default(), LockName::parse(name).unwrap());
-        let [a, b, both] = ["a", "b", "b a"].map(|it| all.join(it.split(' ').map(key).collect()));
+        let key = |name| LockName::parse(name).unwrap();
+        let join = |keys: &'static str| {
+            all.join(
+                TokenId::default(),
+                Queue::Inner,
+                keys.split(' ').map(key).collect(),
+            )
+        };
+        let [a, b, both] = ["a", "b", "b a"].map(join);
         assert!(a.is_first() && b.is_first());
         drop(a);
         assert!(both.wait().now_or_never().is_none());

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use lockring_cache::resp::Replies;
+use lockring_resp::Replies;
 
 /// The error reply of a request.
 pub(super) type Error = String;

@@ -19,10 +19,14 @@ pub(super) const COMMAND_STEPS: usize = 20;
 pub(super) const ITEMS_PER_STEP: usize = 16;
 /// The most bytes that a request reads from keys, passes to commands, and gets from them.
 const BYTES_MAX: usize = 4 << 20;
+/// The bytes of a key that are not counted. A script can name the longest ones for each holder.
+pub(super) const FREE_KEY_BYTES: usize = 1200;
 /// So many steps take about as long as a request may keep a thread that serves clients.
 const SERVING_STEPS_MAX: usize = 20_000;
 /// The steps that a request gets back for a key that it extends. Redisson needs about 150.
 const RENEWAL_STEPS: usize = 256;
+/// The same for the bytes of its commands, beyond those of the key.
+const RENEWAL_BYTES: usize = 512;
 /// For how many keys and bytes it gets steps and bytes back: enough for each word of a request,
 /// and for the 100 full collections that Redisson extends together.
 const RENEWED_MAX: (usize, usize) = (8 * 1024, 16 << 20);
@@ -37,7 +41,8 @@ pub(super) struct Work {
     pub(super) bytes: Cell<usize>,
     /// The keys that it has extended, and their bytes.
     pub(super) renewed: Cell<(usize, usize)>,
-    begun: Instant,
+    begun: Cell<Instant>,
+    has_read: Cell<bool>,
     /// The CPU time of the thread at the beginning, if it is a separate one.
     cpu_time: Option<Duration>,
     /// Whether the run must be repeated on a separate thread. Its result then means nothing.
@@ -51,7 +56,8 @@ impl Work {
             steps: Cell::new(0),
             bytes: Cell::new(0),
             renewed: Cell::new((0, 0)),
-            begun: Instant::now(),
+            begun: Cell::new(Instant::now()),
+            has_read: Cell::new(false),
             cpu_time: None,
             must_move: Cell::new(false),
         }
@@ -68,6 +74,14 @@ impl Work {
         self.cpu_time.is_some()
     }
 
+    /// The time until the first stored key is read does not count. Otherwise, a script for a large
+    /// collection would move before it has shown whether it is a renewal.
+    pub(super) fn note_read(&self) {
+        if !self.has_read.replace(true) {
+            self.begun.set(Instant::now());
+        }
+    }
+
     /// Gives back what it has cost to extend a key. That was paid for at the acquire, so the limits
     /// must not prevent it.
     pub(super) fn renew(&self, items: usize, bytes: usize) {
@@ -76,7 +90,8 @@ impl Work {
             self.renewed.set((keys + 1, before + bytes));
             self.steps
                 .update(|it| it.saturating_sub(RENEWAL_STEPS + items));
-            self.bytes.update(|it| it.saturating_sub(bytes));
+            self.bytes
+                .update(|it| it.saturating_sub(RENEWAL_BYTES + bytes));
         }
     }
 
@@ -93,7 +108,7 @@ impl Work {
                 "the values are too large: a request can use {BYTES_MAX} bytes"
             )));
         }
-        let elapsed = self.begun.elapsed();
+        let elapsed = self.begun.get().elapsed();
         match self.cpu_time {
             None if elapsed > STEP || steps > SERVING_STEPS_MAX => {
                 self.must_move.set(true);

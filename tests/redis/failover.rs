@@ -107,3 +107,42 @@ async fn new_subscriber_gets_the_last_wake_up_but_no_other_message() {
         wait_for(channel, TIMEOUT, has_all).await.unwrap();
     }
 }
+
+/// Regression test: Redisson closed its connections when it learned of the next leader, and never
+/// released the locks whose replies were on their way.
+#[tokio::test]
+async fn node_that_stops_lets_redisson_release_but_not_acquire() {
+    let nodes = Nodes::start().await;
+    let mut client = nodes.connect(1).await;
+    let holder = "690107be-8301-479e-9fc1-ae7c90221600:69";
+    let mut run = async |script: &str, lock: u32, holder: &str| {
+        let mut request = cmd("EVAL");
+        let request = request.arg(format!("return redis.call({script})"));
+        let reply = request
+            .arg(1)
+            .arg(lock)
+            .arg(holder)
+            .exec_async(&mut client)
+            .await;
+        reply.map_err(|error| error.code().map(str::to_owned))
+    };
+    let (acquire, release) = ("'hincrby', KEYS[1], ARGV[1], 1", "'del', KEYS[1]");
+    run(acquire, 0, holder).await.unwrap();
+    run(release, 1, holder).await.unwrap();
+    terminate(&nodes, 1);
+    let mut lock = 0;
+    let refused = loop {
+        lock += 1;
+        if let Err(code) = run(acquire, lock, holder).await {
+            break code;
+        }
+    };
+    assert_eq!(refused.as_deref(), Some("CLUSTERDOWN"));
+    // On a busy machine, the node may have closed the connection by now.
+    for (script, lock, holder) in [(release, 0, holder), (acquire, lock, "another client")] {
+        assert!(matches!(
+            run(script, lock, holder).await,
+            Ok(()) | Err(None)
+        ));
+    }
+}

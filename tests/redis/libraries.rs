@@ -334,8 +334,7 @@ async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
     assert!(gaps.iter().all(is_short), "{gaps:?}");
 }
 
-/// A lock is stranded if its release or the reply to its acquire was lost. Those of Redisson and
-/// go-redis are not checked: they drop their open requests when they learn of the next leader.
+/// A lock is stranded if its release or the reply to its acquire was lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
@@ -356,9 +355,9 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let mut held = async || -> BTreeSet<String> {
         let mut keys = redis::cmd("KEYS");
         let all: Vec<String> = keys.arg("*own*").query_async(&mut client).await.unwrap();
-        all.into_iter()
-            .filter(|key| !key.contains("redisson") && !key.contains("redsync"))
-            .collect()
+        // These remind Redisson of its releases.
+        let locks = all.into_iter().filter(|key| !key.contains("unlock_latch"));
+        locks.collect()
     };
     let before = held().await;
     sleep(Duration::from_secs(3)).await;
@@ -367,10 +366,29 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let gaps = longest_gaps(&holds);
     println!("longest times without a lock: {gaps:?}");
     for (library, gap) in gaps {
-        // Redisson waits for its timeout of 3 s after it has dropped a request.
+        // One second, and the library's pause: Redisson can wait for its timeout of 3 s.
         let ms_max = if library == "redisson" { 4_200 } else { 1_200 };
         assert!(gap.as_millis() < ms_max, "{library}");
     }
+}
+
+/// Regression test: redis-py tried only the dead node, which the other tests soon start again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latency_after_the_death_of_the_leader_is_short() {
+    let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
+    let libraries: Vec<_> = LIBRARIES.iter().filter(is_tested).collect();
+    let mut nodes = Nodes::start().await;
+    let mut contest = Contest::start(&nodes, &libraries, 16, true);
+    contest.next_holds(|_| true, 0).await;
+    let leader = nodes.cluster.leader().await.unwrap();
+    nodes.cluster.kill(leader).unwrap();
+    sleep(Duration::from_millis(500)).await;
+    let after = contest.holds.lock().len();
+    contest.next_holds(|_| true, after).await;
+    let holds = contest.holds.lock().clone();
+    let gaps = longest_gaps(&holds);
+    println!("longest times without a lock: {gaps:?}");
+    assert!(gaps.iter().all(|(library, gap)| *gap < gap_max(library)));
 }
 
 /// Starts a scenario of `Redissons.java`.
@@ -381,7 +399,7 @@ fn redisson(nodes: &Nodes, scenario: &str) -> tokio::process::Child {
         "target/tools/java/*",
         "tests/redis/clients/Redissons.java",
     ]);
-    command.args([scenario, "4"]);
+    command.args([scenario, "64"]);
     command.args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()));
     command
         .stdout(Stdio::piped())

@@ -72,13 +72,16 @@ async fn metric(nodes: &Nodes, name: &str) -> f64 {
     value.unwrap().parse().unwrap()
 }
 
-/// Regression test: both renewals were refused, and the locks expired while they were held.
+/// Regression test: these renewals were refused, and the locks expired while they were held.
 #[tokio::test]
 async fn renewal_can_exceed_the_limits_of_other_requests() {
     let nodes = one_node("").await;
     let client = nodes.connect(1).await;
-    for (locks, readers, own) in [(100, 40, 40), (25, 1_000, 1)] {
-        let names: Vec<_> = (0..locks).map(|nth| format!("{readers}/{nth}/")).collect();
+    for (locks, readers, own, name_bytes) in
+        [(100, 40, 40, 0), (25, 1_000, 1, 0), (50, 45, 45, 440)]
+    {
+        let name = |nth| format!("{readers}/{nth:0name_bytes$}/");
+        let names: Vec<_> = (0..locks).map(name).collect();
         let names: Vec<_> = names.iter().map(String::as_str).collect();
         for name in &names {
             run(&client, READ, &[name], readers).await.unwrap();

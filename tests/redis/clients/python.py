@@ -16,16 +16,24 @@ import redis_lock
 import walrus
 from redis.backoff import ConstantBackoff, NoBackoff
 from redis.retry import Retry
-from redis.sentinel import Sentinel
+from redis.sentinel import Sentinel, SentinelManagedConnection
 
 library, contenders, *ports = sys.argv[1:]
 is_check = contenders == "0"
 is_alone = "ALONE" in os.environ
 TTL = 3600 if is_check or is_alone else 5
 nodes = [("127.0.0.1", int(port)) for port in ports]
+
+
+class AsksAgain(SentinelManagedConnection):
+    def send_packed_command(self, *arguments, **options):
+        self.connect()
+        super().send_packed_command(*arguments, **options)
+
+
 ask_once = {"socket_timeout": 0.5, "retry": Retry(NoBackoff(), 0)}
 client = Sentinel(nodes, sentinel_kwargs=ask_once).master_for(
-    "lockring", socket_timeout=3, retry=Retry(ConstantBackoff(0.1), 100)
+    "lockring", socket_timeout=3, retry=Retry(ConstantBackoff(0.1), 100), connection_class=AsksAgain
 )
 
 

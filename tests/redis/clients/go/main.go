@@ -101,7 +101,8 @@ func main() {
 	}
 	client := redis.NewFailoverClient(&redis.FailoverOptions{
 		MasterName: "lockring", SentinelAddrs: nodes,
-		MaxRetries: 100, MaxRetryBackoff: 100 * time.Millisecond,
+		MaxRetries: 10, DialerRetries: 1,
+		MinRetryBackoff: 100 * time.Millisecond, MaxRetryBackoff: 100 * time.Millisecond,
 	})
 	take := libraryOf(label, client)
 	_, isAlone := os.LookupEnv("ALONE")
