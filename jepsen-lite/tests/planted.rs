@@ -21,3 +21,17 @@ fn releases_without_a_fence_check_are_found() {
     let output = run_until(run, |_| false);
     exits_with(&output, 1, "BROKEN  answers-match-log");
 }
+
+#[test]
+fn late_writes_in_the_cache_are_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |slowness| {
+        let mut run = tool();
+        run.args(["run", "--workload", "cache", "--nemesis", "cache-link"]);
+        run.args(["--time", &format!("{}s", 15 * slowness)]);
+        run.args(["--plant", "late-cache-write", "--binary"]);
+        run.arg(lockring()).arg("--out").arg(dir.path());
+        run
+    };
+    exits_with(&run_until(run, |_| false), 1, "BROKEN  never-older");
+}

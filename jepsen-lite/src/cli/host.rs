@@ -131,6 +131,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
 
 async fn host(args: &Args, recorder: Option<&Recorder>) -> anyhow::Result<()> {
     let mut nemeses: Vec<Nemesis> = selection("nemesis", &args.nemesis)?;
+    nemeses.retain(|nemesis| !nemesis.is_of_cache());
     if args.command.is_empty() {
         nemeses.retain(|nemesis| !matches!(nemesis, Nemesis::Holder | Nemesis::Crash));
     }

@@ -33,7 +33,7 @@ pub(super) struct Args {
 /// The bugs that this command tests. `core/src/planted.rs` and `src/planted.rs` describe them. The
 /// simulation finds others. Each line has the name of the bug, the workloads, the faults and the
 /// duration in seconds of the run that finds it, and the rules of which it must violate one.
-const BUGS: [&str; 14] = [
+const BUGS: [&str; 16] = [
     "no-fence-check lock none 10 answers-match-log",
     "no-owner-check lock none 10 answers-match-log",
     "wall-clock-fence lock clock 15 log-is-legal",
@@ -48,6 +48,8 @@ const BUGS: [&str; 14] = [
     "idle-time-lost quiet transfer 60 holds-end-in-time",
     "ring-epoch-not-bumped ring none 15 epochs-rise,joins-show",
     "two-owners-in-a-move ring none 30 one-owner-per-slot",
+    "late-cache-write cache cache-link 40 never-older",
+    "destination-changes cache cache-restart 120 counters-stay",
 ];
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {

@@ -59,13 +59,16 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         "only `host` starts clients again after a crash"
     );
     let mut nemeses: Vec<Nemesis> = selection("nemesis", &args.nemesis)?;
-    // With `all`.
-    nemeses.retain(|nemesis| *nemesis != Nemesis::Crash);
+    let workloads: Vec<Workload> = selection("workload", &args.workload)?;
+    if args.nemesis.iter().any(|name| name == "all") {
+        let has_cache = workloads.contains(&Workload::Cache);
+        nemeses.retain(|it| *it != Nemesis::Crash && (has_cache || !it.is_of_cache()));
+    }
     let surroundings = args.surroundings.resolve();
     let ttl = Duration::from_secs(2) + (surroundings.round_trip + surroundings.sync) * 10;
     let plan = Plan {
         binary: args.binary.unwrap_or_else(default_binary),
-        workloads: selection("workload", &args.workload)?,
+        workloads,
         nemeses,
         nodes: args.nodes,
         time: args.time,

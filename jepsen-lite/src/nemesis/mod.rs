@@ -7,6 +7,7 @@
 //! A function returns an error if its fault had no effect, for example because a program is
 //! missing. If no fault of a requested kind had an effect, the run is inconclusive.
 
+mod cache;
 mod damage;
 mod machine;
 mod network;
@@ -24,6 +25,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::history::Event;
 use crate::{hostile, random};
 
+pub(crate) use cache::CacheNode;
 pub(crate) use machine::{Tracer, clock_environment};
 pub(crate) use target::{ClientProcess, Target};
 
@@ -86,6 +88,10 @@ pub(crate) enum Nemesis {
     Disk,
     /// let a client with its own access token take as much as it can
     Hostile,
+    /// hold back the data between cache nodes, and deliver it later
+    CacheLink,
+    /// restart two cache nodes at overlapping times, also when they are full
+    CacheRestart,
 }
 
 impl fmt::Display for Nemesis {
@@ -98,8 +104,16 @@ impl fmt::Display for Nemesis {
 impl Nemesis {
     /// Whether this fault needs a healthy cluster.
     const fn runs_alone(self) -> bool {
-        use Nemesis::{Comeback, Corrupt, Disk, Member, Stutter};
-        matches!(self, Stutter | Comeback | Member | Corrupt | Disk)
+        use Nemesis::{CacheRestart, Comeback, Corrupt, Disk, Member, Stutter};
+        matches!(
+            self,
+            Stutter | Comeback | Member | Corrupt | Disk | CacheRestart
+        )
+    }
+
+    /// Whether this fault needs cache nodes.
+    pub(crate) const fn is_of_cache(self) -> bool {
+        matches!(self, Self::CacheLink | Self::CacheRestart)
     }
 
     /// Injects the fault for about the time `hold`. Returns what was done.
@@ -119,6 +133,8 @@ impl Nemesis {
             Self::Comeback => faults.comeback(hold).await,
             Self::Member => faults.add_and_remove(hold).await,
             Self::Corrupt => faults.corrupt().await,
+            Self::CacheLink => faults.stall_cache_link(hold).await,
+            Self::CacheRestart => faults.restart_caches().await,
             Self::Disk => faults.slow_or_broken_disk(hold).await,
         }
     }

@@ -1,5 +1,6 @@
 //! The cluster and the clients that faults act on.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -12,7 +13,7 @@ use serde_json::json;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::timeout;
 
-use super::Fault;
+use super::{CacheNode, Fault};
 use crate::api::Api;
 use crate::clock;
 use crate::cluster::Cluster;
@@ -49,6 +50,7 @@ pub(crate) struct Target {
     cluster: Mutex<Cluster>,
     /// The client processes, which may hold locks.
     pub(crate) holders: Mutex<Vec<ClientProcess>>,
+    pub(crate) caches: Arc<[CacheNode]>,
     /// The TTL of the clients' sessions.
     pub(super) ttl: Duration,
     /// Changes whenever a client uses a lock, if that is known.
@@ -83,6 +85,7 @@ impl Target {
         Self {
             cluster: Mutex::new(cluster),
             holders: Mutex::new(holders),
+            caches: Arc::new([]),
             ttl,
             entered: None,
             began,

@@ -99,7 +99,8 @@ pub(crate) async fn run(plan: &Plan) -> anyhow::Result<Results> {
     let cluster = Cluster::start(plan.options()).await?;
     let began = clock::now();
     let processes = Processes::start(plan, &cluster, began).await?;
-    let target = Target::new(cluster, processes.client_processes(), plan.ttl, began);
+    let mut target = Target::new(cluster, processes.client_processes(), plan.ttl, began);
+    target.caches = processes.caches.clone();
     let results = inject_and_check(plan, &target, processes, began).await;
     // If a worker has crashed, the logs may show why.
     for path in log_files(target.cluster().dir()) {

@@ -1,8 +1,6 @@
 //! Starts the workers and the cache nodes of a run, serves the external resources, and collects the
 //! history.
 
-use std::fs::File;
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +18,7 @@ use crate::client::{CLIENTS_EACH, Spec, WORKERS_EACH};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::history::{Event, Kind};
-use crate::nemesis::ClientProcess;
-use crate::options::TOKEN;
+use crate::nemesis::{CacheNode, ClientProcess};
 use crate::resource::{self, Sets};
 use crate::workload::Workload;
 
@@ -29,8 +26,6 @@ use crate::workload::Workload;
 const CACHES: u64 = 3;
 /// Steps of all clients together in a second. A step is one or more calls.
 const RATE: u64 = 150;
-/// Time limit for a cache node to start and join the ring.
-const READY_WITHIN: Duration = Duration::from_secs(60);
 /// Longer than a worker needs to stop.
 const WOUND_UP_WITHIN: Duration = Duration::from_secs(30);
 
@@ -47,9 +42,8 @@ pub(super) fn callers(workloads: &[Workload]) -> u64 {
 /// All processes of a run except the cluster.
 pub(super) struct Processes {
     began: u64,
-    out: PathBuf,
     workers: Vec<(String, Child)>,
-    caches: Vec<(String, Child)>,
+    pub(super) caches: Arc<[CacheNode]>,
     resources: Vec<(Workload, Arc<Sets>)>,
     serving: JoinSet<()>,
     readers: JoinSet<anyhow::Result<Vec<Event>>>,
@@ -58,22 +52,25 @@ pub(super) struct Processes {
 impl Processes {
     pub(super) async fn start(plan: &Plan, cluster: &Cluster, began: u64) -> anyhow::Result<Self> {
         let urls = |worker| cluster.ids().map(move |id| cluster.url_for(worker, id));
-        let mut processes = Self {
-            began,
-            out: plan.out.clone(),
-            workers: Vec::new(),
-            caches: Vec::new(),
-            resources: Vec::new(),
-            serving: JoinSet::new(),
-            readers: JoinSet::new(),
-        };
         let workers = plan.workloads.len() as u64 * WORKERS_EACH;
         let mut caches = Vec::new();
         for nth in 1..=callers(&plan.workloads) - workers {
             let servers: Vec<String> = urls(workers + nth).collect();
-            let servers = servers.join(",");
-            caches.push(processes.start_cache(plan, nth, &servers).await?);
+            let (name, mut command) = (format!("cache-{nth}"), Command::new(&plan.binary));
+            command.args(["cache", "--servers", &servers.join(",")]);
+            command.args(["--ttl", &format!("{}ms", plan.ttl.as_millis())]);
+            command.envs(plan.plant.iter().map(|plant| ("LOCKRING_PLANT", plant)));
+            let log = plan.out.join(format!("{name}.log"));
+            caches.push(CacheNode::new(name, command, log).await?);
         }
+        let mut processes = Self {
+            began,
+            workers: Vec::new(),
+            caches: caches.into(),
+            resources: Vec::new(),
+            serving: JoinSet::new(),
+            readers: JoinSet::new(),
+        };
         let mut worker = 0;
         for workload in &plan.workloads {
             let resource = match workload.has_resource() {
@@ -92,7 +89,11 @@ impl Processes {
                         .map(|id| cluster.redis(id).to_owned())
                         .collect(),
                     resource,
-                    caches: caches.clone(),
+                    caches: processes
+                        .caches
+                        .iter()
+                        .map(|it| it.address.clone())
+                        .collect(),
                     ttl_ms: u64::try_from(plan.ttl.as_millis())?,
                     pause_ms: 1_000 * plan.workloads.len() as u64 * CLIENTS_EACH / RATE,
                     began,
@@ -141,53 +142,29 @@ impl Processes {
         Ok(())
     }
 
-    async fn start_cache(
-        &mut self,
-        plan: &Plan,
-        nth: u64,
-        servers: &str,
-    ) -> anyhow::Result<String> {
-        let name = format!("cache-{nth}");
-        let log = File::create(self.out.join(format!("{name}.log")))?;
-        let ttl = format!("{}ms", plan.ttl.as_millis());
-        let mut process = Command::new(&plan.binary)
-            .args(["cache", "--json", "--exit-with-parent", "--workers", "1"])
-            .args(["--servers", servers, "--member", &name, "--ttl", &ttl])
-            .args(["--listen", "127.0.0.1:0"])
-            .env("LOCKRING_TOKEN", TOKEN)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .with_context(|| format!("cannot start {}", plan.binary.display()))?;
-        let stdout = process.stdout.take().context("missing stdout")?;
-        let (mut stdout, mut line) = (BufReader::new(stdout), String::new());
-        let read = timeout(READY_WITHIN, stdout.read_line(&mut line)).await;
-        read.with_context(|| format!("{name} did not become ready"))??;
-        let ready: Value = serde_json::from_str(&line)
-            .with_context(|| format!("{name} is not ready: {line:?}"))?;
-        let address = ready["address"].as_str();
-        let address = address.with_context(|| format!("no address: {line}"))?;
-        self.caches.push((name, process));
-        Ok(address.to_owned())
-    }
-
     /// The processes that nemeses can pause: workers and cache nodes.
     pub(super) fn client_processes(&self) -> Vec<ClientProcess> {
-        let all = self.workers.iter().chain(&self.caches);
-        all.filter_map(|(name, process)| ClientProcess::new(name, process))
-            .collect()
+        let workers = self.workers.iter();
+        let workers = workers.filter_map(|(name, process)| ClientProcess::new(name, process));
+        let caches = self.caches.iter().filter_map(CacheNode::client);
+        workers.chain(caches).collect()
     }
 
     /// Waits until a worker or a cache node ends unexpectedly.
     pub(super) async fn fail(&mut self) -> anyhow::Error {
+        let ended = |name: &str, process: &mut Child| {
+            let how = process.try_wait().ok()??;
+            Some(anyhow::anyhow!("{name} ended unexpectedly: {how}"))
+        };
         loop {
-            for (name, process) in self.workers.iter_mut().chain(&mut self.caches) {
-                if let Ok(Some(how)) = process.try_wait() {
-                    return anyhow::anyhow!("{name} ended unexpectedly: {how}");
-                }
+            let worker = self
+                .workers
+                .iter_mut()
+                .find_map(|(name, it)| ended(name, it));
+            let mut caches = self.caches.iter();
+            let cache = caches.find_map(|it| ended(&it.name, it.process.lock().as_mut()?));
+            if let Some(error) = worker.or(cache) {
+                return error;
             }
             sleep(Duration::from_millis(200)).await;
         }
@@ -231,8 +208,11 @@ impl Processes {
                 });
             }
         }
-        for (_, process) in &mut self.caches {
-            process.kill().await?;
+        for cache in &*self.caches {
+            let process = cache.process.lock().take();
+            if let Some(mut process) = process {
+                process.kill().await?;
+            }
         }
         Ok(events)
     }

@@ -22,8 +22,8 @@ pub(super) async fn run(mut client: Client) {
     }
 }
 
-/// The name of a writer's key. After a write with an unknown outcome, which may still take effect
-/// later, the writer continues with its next key.
+/// The name of a writer's key. After a write without a reply, which may still take effect later,
+/// the writer continues with its next key.
 fn key(writer: u64, nth: u64) -> String {
     format!("cache/{writer}/{nth}")
 }
@@ -55,9 +55,9 @@ async fn write(client: &mut Client) {
                 client.complete(Kind::Fail, Event { error, ..event });
             }
             other => {
+                nth += u64::from(other.is_err());
                 let error = Some(format!("{other:?}"));
                 client.complete(Kind::Info, Event { error, ..event });
-                nth += 1;
             }
         }
         for _ in 0..2 {
@@ -102,12 +102,31 @@ async fn read(client: &mut Client) {
     }
 }
 
-pub(super) const RULES: [Rule; 1] = [Rule {
-    name: "never-older",
-    promise: "a cache may lose values, but never returns one that is older than a value that \
+pub(super) const RULES: [Rule; 2] = [
+    Rule {
+        name: "never-older",
+        promise: "a cache may lose values, but never returns one that is older than a value that \
                   was acknowledged or read before, also after slots have moved",
-    check: check_values,
-}];
+        check: check_values,
+    },
+    Rule {
+        name: "counters-stay",
+        promise: "no counter begins again because cache nodes are restarted; in a full cache, at \
+                  most a tenth of those that are in use",
+        check: check_counters,
+    },
+];
+
+fn check_counters(history: &History, findings: &mut Findings) {
+    for event in history.observed("counters") {
+        let value = event.value.as_ref().unwrap_or(&Value::Null);
+        let [all, lost] = ["counters", "lost"].map(|it| value[it].as_u64().unwrap_or_default());
+        findings.checked += 1;
+        if lost > if value["full"] == true { all / 10 } else { 0 } {
+            findings.report_events(format!("{lost} of {all} counters began again"), [event]);
+        }
+    }
+}
 
 fn check_values(history: &History, findings: &mut Findings) {
     let calls = history.calls().iter();

@@ -1,0 +1,217 @@
+//! The cache nodes of a run, and faults among them.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use parking_lot::Mutex;
+use rand::Rng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+use tokio::time::{sleep, timeout};
+
+use super::{ClientProcess, Faults, Target};
+use crate::client::{Reply, Resp};
+use crate::history::Event;
+use crate::link::{Flow, Proxy};
+use crate::options::TOKEN;
+use crate::wait::wait_for;
+use crate::{ports, random};
+
+/// Time limit for a node to join the ring or to leave it, and for the ring to settle.
+const MOVED_WITHIN: Duration = Duration::from_secs(180);
+const MEMORY_MIB: usize = 16;
+/// So many that each batch of slots has some.
+const COUNTERS: usize = 1_000;
+/// What nodes log if they had a reason to lose values: they were too slow for their timeouts.
+const EXCUSES: [&str; 2] = ["session lost", "could not send"];
+
+/// A cache node. Clients connect to it directly, and other nodes through a proxy.
+#[derive(Debug)]
+pub(crate) struct CacheNode {
+    pub(crate) name: String,
+    pub(crate) address: String,
+    command: Mutex<Command>,
+    log: PathBuf,
+    link: Proxy,
+    /// `None` while a fault restarts it.
+    pub(crate) process: Mutex<Option<Child>>,
+}
+
+impl CacheNode {
+    /// Starts a node. `command` is `lockring cache`, with the options for the cluster.
+    pub(crate) async fn new(
+        name: String,
+        mut command: Command,
+        log: PathBuf,
+    ) -> anyhow::Result<Self> {
+        let mut listeners = ports::free(2)?;
+        let proxy = listeners.remove(0);
+        let address = format!("127.0.0.1:{}", ports::release(listeners)?[0]);
+        let link = Proxy::open(proxy, address.parse()?, Duration::ZERO)?;
+        command
+            .args(["--json", "--exit-with-parent", "--workers", "1"])
+            .args(["--member", &name, "--listen", &address])
+            .args(["--announce", &link.address().to_string()])
+            .args(["--memory", &format!("{MEMORY_MIB}MiB")])
+            .env("LOCKRING_TOKEN", TOKEN)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(File::create(&log)?)
+            .process_group(0)
+            .kill_on_drop(true);
+        let (command, process) = (Mutex::new(command), Mutex::default());
+        let node = Self {
+            name,
+            address,
+            command,
+            log,
+            link,
+            process,
+        };
+        node.start().await?;
+        Ok(node)
+    }
+
+    async fn start(&self) -> anyhow::Result<()> {
+        let (name, mut line) = (&self.name, String::new());
+        let mut process = self
+            .command
+            .lock()
+            .spawn()
+            .context("cannot start a cache node")?;
+        let mut stdout = BufReader::new(process.stdout.take().context("missing stdout")?);
+        let read = timeout(MOVED_WITHIN, stdout.read_line(&mut line)).await;
+        ensure!(
+            matches!(read, Ok(Ok(1..))),
+            "{name} did not become ready: see {:?}",
+            self.log
+        );
+        *self.process.lock() = Some(process);
+        Ok(())
+    }
+
+    /// Sends SIGTERM after a delay, and starts the node again when it has ended.
+    async fn restart(&self, delay: Duration, target: &Target) -> anyhow::Result<()> {
+        sleep(delay).await;
+        self.client().context("it has ended")?.signal(Signal::TERM);
+        let mut process = self.process.lock().take().context("it has ended")?;
+        // Waiting would close its input, at which it exits at once.
+        let _input = process.stdin.take();
+        timeout(MOVED_WITHIN, process.wait()).await??;
+        self.start().await?;
+        let mut holders = target.holders.lock();
+        holders.retain(|holder| holder.name != self.name);
+        holders.extend(self.client());
+        Ok(())
+    }
+
+    pub(crate) fn client(&self) -> Option<ClientProcess> {
+        ClientProcess::new(&self.name, self.process.lock().as_ref()?)
+    }
+
+    fn excuses(&self) -> usize {
+        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        EXCUSES.iter().map(|it| log.matches(it).count()).sum()
+    }
+}
+
+impl Faults<'_> {
+    /// Holds back what other cache nodes send to one of them, and then delivers it, three times.
+    pub(super) async fn stall_cache_link(&mut self, hold: Duration) -> anyhow::Result<String> {
+        let node = self.target.caches.choose(&mut self.rng);
+        let node = node.context("it needs the workload `cache`")?;
+        let before = node.link.affected();
+        for _ in 0..3 {
+            node.link.change(|it| it.there = Flow::Stalled);
+            sleep(hold / 4).await;
+            node.link.change(|it| it.there = Flow::Clear);
+            sleep(hold / 8).await;
+        }
+        ensure!(node.link.affected() > before, "no traffic on the link");
+        Ok(format!("Stalled to {}", node.name))
+    }
+
+    /// Restarts two cache nodes, the second one while the first one drains. In a third of the
+    /// cases, the cache is full. Records how many counters have begun again.
+    pub(super) async fn restart_caches(&mut self) -> anyhow::Result<String> {
+        let target = self.target;
+        let mut nodes: Vec<&CacheNode> = target.caches.iter().collect();
+        ensure!(!nodes.is_empty(), "it needs the workload `cache`");
+        nodes.shuffle(&mut self.rng);
+        let (is_full, delay) = (
+            self.rng.random_ratio(1, 3),
+            random::ms(&mut self.rng, 100..=500),
+        );
+        let excuses = || nodes.iter().map(|node| node.excuses()).sum::<usize>();
+        settled(target).await?;
+        let (mut client, excused) = (Resp::connect(&nodes[2].address).await?, excuses());
+        ensure!(
+            client.request(&["FLUSHDB"]).await? == Reply::Text("OK".into()),
+            "no FLUSHDB"
+        );
+        let filler = "x".repeat(32 << 10);
+        for nth in 0..usize::from(is_full) * (nodes.len() + 1) * MEMORY_MIB * 32 {
+            client
+                .request(&["SET", &format!("filler/{nth}"), &filler])
+                .await?;
+        }
+        for _ in 0..3 {
+            count(&mut client).await?;
+        }
+        // This gives the second change more time to overlap with a batch of the first one.
+        let set_flows = |flow| {
+            nodes
+                .iter()
+                .for_each(|it| it.link.change(|it| it.back = flow))
+        };
+        set_flows(Flow::Late(Duration::from_millis(5)));
+        let (first, second) = (
+            nodes[0].restart(Duration::ZERO, target),
+            nodes[1].restart(delay, target),
+        );
+        let restarted = tokio::join!(first, second);
+        set_flows(Flow::Clear);
+        restarted.0.and(restarted.1)?;
+        settled(target).await?;
+        let lost = count(&mut client).await?;
+        if excuses() == excused {
+            let value = json!({"counters": COUNTERS, "lost": lost, "full": is_full});
+            let event = Event::observed(target.now(), "counters", value);
+            target.observations.lock().push(event);
+        }
+        Ok(format!(
+            "{} and {}, {delay:?} apart",
+            nodes[0].name, nodes[1].name
+        ))
+    }
+}
+
+/// Increments all counters. Returns how many did not exist.
+async fn count(client: &mut Resp) -> anyhow::Result<usize> {
+    let mut new = 0;
+    for nth in 0..COUNTERS {
+        let reply = client.request(&["INCR", &format!("counter/{nth}")]).await?;
+        new += usize::from(reply == Reply::Text("1".into()));
+    }
+    Ok(new)
+}
+
+/// Waits until all cache nodes have their share.
+async fn settled(target: &Target) -> anyhow::Result<()> {
+    wait_for("the cache to settle", MOVED_WITHIN, async || {
+        let ring = target.api(1).get("/v1/rings/cache").await.ok()?.body;
+        let active = ring["members"]
+            .as_array()?
+            .iter()
+            .filter(|it| it["state"] == "active");
+        let is_still = ring["table"]["moving"].as_array()?.is_empty();
+        (is_still && active.count() == target.caches.len()).then_some(())
+    })
+    .await
+}
