@@ -195,8 +195,10 @@ pub use error::{Error, LostCause};
 pub use events::{Events, EventsBuilder, Notice};
 pub use lockring_core::{Fence, LockName, MemberName, Mode, SessionId, SlotRange};
 pub use response::{ClusterId, Response};
-pub use ring::{Membership, MembershipBuilder, MembershipState, NotServed, SlotGuard};
+pub use ring::{LeftCause, Membership, MembershipBuilder, MembershipState, NotServed, SlotGuard};
 pub use ring::{RingSnapshot, RingView};
+#[cfg(feature = "tower")]
+pub use ring::{ShardLayer, ShardLimits, Sharded};
 pub use ring::{SlotHandler, SlotSet};
 pub use session::{
     LockGuard, LockRequest, LocksRequest, MultiGuard, Revocation, Session, SessionBuilder, State,

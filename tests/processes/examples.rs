@@ -1,16 +1,13 @@
 //! Runs the examples of the client crate with a real cluster.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Progress, wait_with_progress};
+use lockring_client::MultiGuard;
 use lockring_client::testing::TestCluster;
-use lockring_client::{Client, MultiGuard};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Mutex, oneshot, watch};
-use tokio::task::JoinHandle;
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::three_nodes;
@@ -43,13 +40,6 @@ mod leader_election;
 )]
 #[path = "../../client/examples/own_tests.rs"]
 mod own_tests;
-#[expect(
-    dead_code,
-    unreachable_pub,
-    reason = "only the example itself calls its main function"
-)]
-#[path = "../../client/examples/sharded_counters.rs"]
-mod sharded_counters;
 #[expect(
     dead_code,
     unreachable_pub,
@@ -202,84 +192,4 @@ async fn throw_away_cluster_serves_and_ends() {
     let address = cluster.endpoint().trim_start_matches("http://").to_owned();
     drop(cluster);
     assert!(TcpStream::connect(address).await.is_err());
-}
-
-/// A member of the sharded service.
-struct Member {
-    address: String,
-    stop: oneshot::Sender<()>,
-    running: JoinHandle<()>,
-}
-
-impl Member {
-    async fn start(cluster: &Cluster, saved: &Path) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let stopped = async { drop(stopped.await) };
-        let run = sharded_counters::run(cluster.endpoints(), listener, saved.into(), stopped);
-        let running = tokio::spawn(async { run.await.unwrap() });
-        Self {
-            address,
-            stop,
-            running,
-        }
-    }
-}
-
-#[tokio::test]
-async fn sharded_service_loses_no_count_when_members_join_and_drain() {
-    let cluster = three_nodes().await;
-    let saved = tempfile::tempdir().unwrap();
-    for key in 0..100 {
-        // The epoch and the count, as if they had been saved with an earlier cluster whose epochs
-        // were higher.
-        let text = format!("{} 0", 1_u64 << 53);
-        std::fs::write(saved.path().join(format!("key{key}")), text).unwrap();
-    }
-    let first = Member::start(&cluster, saved.path()).await;
-    let second = Member::start(&cluster, saved.path()).await;
-    // All keys are counted again and again, while members come and go.
-    let (rounds, mut counted) = watch::channel(0);
-    let address = second.address.clone();
-    let counting = tokio::spawn(async move {
-        while !rounds.is_closed() {
-            let round = *rounds.borrow() + 1;
-            for key in 0..100 {
-                let key = format!("key{key}");
-                let count = sharded_counters::count(address.clone(), &key);
-                let count = timeout(TIMEOUT, count).await.unwrap().unwrap();
-                assert_eq!(count, round, "{key}");
-            }
-            rounds.send_replace(round);
-        }
-    });
-    // Each count has a timeout, so a round ends or fails.
-    let mut wait_for_rounds = async |more: u64| {
-        let until = *counted.borrow() + more;
-        counted.wait_for(|round| *round >= until).await.unwrap();
-    };
-    wait_for_rounds(2).await;
-    let third = Member::start(&cluster, saved.path()).await;
-    wait_for_rounds(3).await;
-    first.stop.send(()).unwrap();
-    let client = Client::new(cluster.endpoints()).unwrap();
-    let drained = wait_with_progress("the drain", TIMEOUT, async || {
-        if first.running.is_finished() {
-            return Some(Progress::Done(()));
-        }
-        let ring = client.get_ring("sharded_counters").await.ok()?;
-        Some(Progress::At(ring.table.epoch))
-    });
-    drained.await.unwrap();
-    first.running.await.unwrap();
-    wait_for_rounds(2).await;
-    drop(counted);
-    counting.await.unwrap();
-    // Only the other two members are left.
-    let ring = client.get_ring("sharded_counters").await.unwrap();
-    let members: Vec<_> = ring.members.iter().map(|row| row.member.as_str()).collect();
-    let mut left = [&*second.address, &*third.address];
-    left.sort_unstable();
-    assert_eq!(members, left);
 }

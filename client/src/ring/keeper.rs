@@ -10,15 +10,15 @@ use std::time::Duration;
 use lockring_core::{Addresses, MemberName, MemberState, SessionId, SlotRange, Weight};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::heartbeat::Heartbeat;
-use super::member::{MembershipState, Shared, SlotHandler};
+use super::member::{LeftCause, MembershipState, Shared, SlotHandler};
 use super::owned_slots::{HandlerCall, OwnedSlots, Step};
 use super::view::{RingSnapshot, RingView};
 use crate::client::Client;
 use crate::error::{Error, LostCause};
-use crate::wire::{ChangeSlots, DrainMember, ErrorCode, JoinRing, RingChanged};
+use crate::wire::{ChangeSlots, ConfirmSlots, DrainMember, ErrorCode, JoinRing, RingChanged};
 
 /// Pause between two attempts of a request.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -29,6 +29,7 @@ pub(super) struct Joining {
     pub(super) ring: RingView,
     pub(super) member: MemberName,
     pub(super) ttl: Duration,
+    pub(super) stall_timeout: Duration,
     pub(super) weight: Weight,
     pub(super) addresses: Addresses,
 }
@@ -107,6 +108,8 @@ enum Done {
     Called(Step),
     /// The cluster has taken or released slots, and the table shows it.
     Requested(Vec<SlotRange>),
+    /// The same for a confirmation.
+    Confirmed,
     /// An operator has drained the member while it had no slots.
     Drained,
     /// Nothing follows from it.
@@ -130,6 +133,9 @@ pub(super) struct Keeper<H> {
     on_ring: Option<SessionId>,
     /// Whether the member was draining when a table last included it, or was drained after that.
     was_draining: bool,
+    is_confirming: bool,
+    /// When the member leaves, if it is stalled.
+    gives_up_at: Option<Instant>,
 }
 
 /// Reports the end of the membership, also if the task was aborted or the handler has panicked.
@@ -140,7 +146,7 @@ impl<H> Drop for Keeper<H> {
         }
         // When nothing refers to the session any more, it is closed.
         self.shared.session.store(None);
-        self.shared.state.send_replace(MembershipState::Left);
+        self.shared.set_state(MembershipState::Left);
     }
 }
 
@@ -155,18 +161,26 @@ impl<H: SlotHandler> Keeper<H> {
             now: joining.ring.now(),
             on_ring: None,
             was_draining: false,
+            is_confirming: false,
+            gives_up_at: None,
             joining,
             shared,
         }
     }
 
-    /// Runs until the member has been drained, or the handler has panicked.
+    /// Runs until the member has been drained or is stalled, or the handler has panicked.
     pub(super) async fn run(mut self, session: Arc<Heartbeat>) {
         let ring = self.joining.ring.clone();
         let shared = self.shared.clone();
         self.joined(session);
         while !self.has_left() {
+            let stalled = sleep_until(self.gives_up_at.unwrap_or_else(Instant::now));
             tokio::select! {
+                () = stalled, if self.gives_up_at.is_some() => {
+                    let cause = shared.left.get_or_init(|| LeftCause::Stalled);
+                    tracing::error!(ring = ring.name(), %cause, "leaving the ring");
+                    break;
+                }
                 _ = ring.newer_than(self.now.epoch()) => self.update_table(),
                 () = shared.gates.unused.notified() => self.start_due(),
                 // If the session was lost, the cluster moves the slots anyway.
@@ -178,6 +192,7 @@ impl<H: SlotHandler> Keeper<H> {
                     Ok(done) => self.finish(done),
                     Err(error) => {
                         tracing::error!(ring = ring.name(), %error, "slot handler failed");
+                        shared.left.get_or_init(|| LeftCause::Panicked);
                         break;
                     }
                 },
@@ -240,6 +255,7 @@ impl<H: SlotHandler> Keeper<H> {
 
     /// Starts the calls and the requests that are due.
     fn start_due(&mut self) {
+        let gave_up_at = self.gives_up_at.take();
         // While the countdown of the session is over, another member may have the slots already.
         if self.session.as_ref().is_some_and(|it| !it.is_valid()) {
             return;
@@ -265,8 +281,34 @@ impl<H: SlotHandler> Keeper<H> {
                     ranges,
                 };
                 let (ring, member) = (self.joining.ring.clone(), member.clone());
-                self.work.spawn(request(ring, member, slots, takes));
+                self.work.spawn(async move {
+                    let (client, name, member) = (ring.client(), ring.name(), member.as_str());
+                    match takes {
+                        true => request(&ring, || client.take_slots(name, member, &slots)).await,
+                        false => {
+                            request(&ring, || client.release_slots(name, member, &slots)).await
+                        }
+                    }
+                    Done::Requested(slots.ranges)
+                });
             }
+        }
+        let Some((session, row)) = self.on_ring.zip(self.now.member(member.as_str())) else {
+            return;
+        };
+        if row.stalled {
+            let timeout = self.joining.stall_timeout;
+            self.gives_up_at = gave_up_at.or(Instant::now().checked_add(timeout));
+        }
+        if row.loading && !self.is_confirming && self.owned_slots.is_loaded(table, member) {
+            self.is_confirming = true;
+            let (ring, member, epoch) = (self.joining.ring.clone(), member.clone(), table.epoch());
+            self.work.spawn(async move {
+                let (client, confirm) = (ring.client(), ConfirmSlots { session, epoch });
+                let send = || client.confirm_slots(ring.name(), member.as_str(), &confirm);
+                request(&ring, send).await;
+                Done::Confirmed
+            });
         }
     }
 
@@ -290,6 +332,10 @@ impl<H: SlotHandler> Keeper<H> {
             Done::Called(step) => self.owned_slots.finish(&step),
             Done::Requested(ranges) => {
                 self.owned_slots.requested(&ranges);
+                return self.update_table();
+            }
+            Done::Confirmed => {
+                self.is_confirming = false;
                 return self.update_table();
             }
             Done::Drained => self.was_draining |= self.on_ring.is_none(),
@@ -320,34 +366,27 @@ impl<H: SlotHandler> Keeper<H> {
     }
 }
 
-/// Takes or releases slots, and waits for the table that shows it. Retries after temporary errors.
-/// A late request does no harm: the cluster ignores slots that were taken since the epoch in it.
-async fn request(ring: RingView, member: MemberName, slots: ChangeSlots, takes: bool) -> Done {
-    let (client, name, member) = (ring.client(), ring.name(), member.as_str());
+/// Changes slots, and waits for the table that shows it. Retries after temporary errors. A late
+/// request does no harm: the cluster ignores slots that were taken since the epoch in it.
+async fn request<F>(ring: &RingView, send: impl Fn() -> F)
+where
+    F: Future<Output = Result<RingChanged, Error>>,
+{
     loop {
-        let changed: Result<RingChanged, Error> = match takes {
-            true => client.take_slots(name, member, &slots).await,
-            false => client.release_slots(name, member, &slots).await,
-        };
-        match changed {
-            Ok(changed) => {
-                ring.newer_than(changed.epoch.saturating_sub(1)).await;
-                break;
-            }
+        match send().await {
+            Ok(changed) => return drop(ring.newer_than(changed.epoch.saturating_sub(1)).await),
             Err(error) if error.is_temporary() => {
-                tracing::warn!(ring = name, %error, takes, "cannot change slots, retrying");
+                tracing::warn!(ring = ring.name(), %error, "cannot change slots, retrying");
                 sleep(PAUSE).await;
             }
             // The member is no longer on the ring with this session.
             Err(error) => {
-                tracing::debug!(ring = name, %error, takes, "cannot change slots");
+                tracing::debug!(ring = ring.name(), %error, "cannot change slots");
                 // The next table will show that. Until then, the same request is due again.
-                sleep(PAUSE).await;
-                break;
+                return sleep(PAUSE).await;
             }
         }
     }
-    Done::Requested(slots.ranges)
 }
 
 /// Finds out why a member is no longer in the table. If its session still exists, an operator has

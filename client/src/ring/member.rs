@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -65,8 +65,9 @@ impl SlotSet {
 /// exists during the call. Calls for other slots can run at the same time.
 ///
 /// If your store fails, retry until it succeeds. The slots are unavailable meanwhile. If it rejects
-/// the epoch, return: another member has taken over. A panic in a call ends the membership, and
-/// [`Membership::watch`] reports [`MembershipState::Left`]. Then exit the process.
+/// the epoch, return: another member has taken over. A call that panics, or that exceeds the
+/// [stall timeout](MembershipBuilder::stall_timeout), ends the membership, and
+/// [`Membership::left`] returns. Then exit the process.
 pub trait SlotHandler: Send + Sync + 'static {
     /// Prepares to serve these slots, for example by loading their data. They are served when the
     /// future is ready.
@@ -118,6 +119,7 @@ pub struct MembershipBuilder {
     ring: RingView,
     member: String,
     ttl: Duration,
+    stall_timeout: Duration,
     weight: u64,
     addresses: BTreeMap<String, String>,
 }
@@ -158,6 +160,7 @@ impl RingView {
             ring: self.clone(),
             member: name.into(),
             ttl: Duration::from_secs(10),
+            stall_timeout: Duration::from_secs(20),
             weight: 1,
             addresses: BTreeMap::new(),
         }
@@ -169,6 +172,13 @@ impl MembershipBuilder {
     /// Default: 10 s.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
+        self
+    }
+
+    /// The cluster shows a member as stalled if a call of its handler or a request has delayed a
+    /// move for 10 s. After this further time, the member leaves the ring. Default: 20 s.
+    pub const fn stall_timeout(mut self, timeout: Duration) -> Self {
+        self.stall_timeout = timeout;
         self
     }
 
@@ -197,6 +207,7 @@ impl MembershipBuilder {
         let joining = Joining {
             member: MemberName::parse(&self.member).map_err(|why| invalid("member name", why))?,
             ttl: self.ttl,
+            stall_timeout: self.stall_timeout,
             weight: Weight::parse(self.weight).map_err(|why| invalid("weight", why))?,
             addresses: Addresses::parse(self.addresses).map_err(|why| invalid("addresses", why))?,
             ring: self.ring,
@@ -208,6 +219,7 @@ impl MembershipBuilder {
             gates: Arc::new(SlotGates::new()),
             session: ArcSwapOption::empty(),
             state: watch::Sender::new(MembershipState::Joined),
+            left: OnceLock::new(),
             drains: watch::Sender::new(false),
         });
         let mut task = JoinSet::new();
@@ -227,9 +239,22 @@ pub enum MembershipState {
     /// The member has not reached the cluster in time, and serves nothing. It continues by itself,
     /// unless it is being drained.
     Lost,
-    /// The member serves nothing any more: it was drained or dropped, or a call of its
-    /// [`SlotHandler`] has panicked.
+    /// The member serves nothing any more: it was dropped, or has a [`LeftCause`].
     Left,
+}
+
+/// Why a member has left its ring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LeftCause {
+    /// The program or an operator has drained it.
+    #[error("the member was drained")]
+    Drained,
+    /// See [`MembershipBuilder::stall_timeout`].
+    #[error("a call of the slot handler, or a request, did not end in time")]
+    Stalled,
+    /// A call of its [`SlotHandler`] has panicked.
+    #[error("the slot handler has panicked")]
+    Panicked,
 }
 
 #[derive(Debug)]
@@ -240,6 +265,7 @@ pub(super) struct Shared {
     /// The session with which the member serves. It changes only while all gates are closed.
     pub(super) session: ArcSwapOption<Heartbeat>,
     pub(super) state: watch::Sender<MembershipState>,
+    pub(super) left: OnceLock<LeftCause>,
     /// Whether the member is asked to drain.
     pub(super) drains: watch::Sender<bool>,
 }
@@ -251,6 +277,9 @@ impl Shared {
             *state = new;
             is_changed
         });
+        if new != MembershipState::Joined {
+            self.gates.closing.notify_waiters();
+        }
     }
 }
 
@@ -260,7 +289,7 @@ impl Shared {
 /// [`Self::drain`] first, so that the service can hand them over.
 #[derive(Debug)]
 pub struct Membership {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     _task: JoinSet<()>,
 }
 
@@ -321,10 +350,16 @@ impl Membership {
     /// continues in the background, until the membership is dropped.
     pub async fn drain(&self) {
         self.shared.drains.send_replace(true);
+        self.left().await;
+    }
+
+    /// Waits until the state is [`MembershipState::Left`].
+    pub async fn left(&self) -> LeftCause {
         let mut states = self.watch();
         let has_left = |state: &MembershipState| *state == MembershipState::Left;
         let left = states.wait_for(has_left).await;
         left.expect("the sender is in shared");
+        *self.shared.left.get_or_init(|| LeftCause::Drained)
     }
 
     /// The current state. It is [`MembershipState::Lost`] as soon as [`Self::serve`] fails because
@@ -372,6 +407,18 @@ impl SlotGuard {
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.session.is_valid()
+    }
+
+    /// Waits until the slot begins to move, or this member may no longer serve it. A long request,
+    /// such as a WebSocket, should then send its client away and drop the guard.
+    pub async fn moving(&self) {
+        loop {
+            let closing = self.gates.closing.notified();
+            if self.gates.is_closed(self.slot) || !self.is_valid() {
+                return;
+            }
+            closing.await;
+        }
     }
 
     /// The epoch of the slot, a fencing token: see [`SlotSet::epoch`].

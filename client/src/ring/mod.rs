@@ -1,6 +1,8 @@
 //! Hash rings: which member serves a key, and serving keys as a member.
 //!
 //! ```text
+//! sharded     a tower layer that forwards HTTP requests to other members
+//!    │
 //! member      Membership, SlotHandler: what a service uses to be a member
 //!    │
 //! keeper      the task of a member: joins the ring, and calls the handler
@@ -16,11 +18,15 @@ mod heartbeat;
 mod keeper;
 mod member;
 mod owned_slots;
+#[cfg(feature = "tower")]
+mod sharded;
 mod slot_gates;
 #[cfg(test)]
 mod tests;
 mod view;
 
+pub use member::{LeftCause, SlotHandler, SlotSet};
 pub use member::{Membership, MembershipBuilder, MembershipState, NotServed, SlotGuard};
-pub use member::{SlotHandler, SlotSet};
+#[cfg(feature = "tower")]
+pub use sharded::{ShardLayer, ShardLimits, Sharded};
 pub use view::{RingSnapshot, RingView};

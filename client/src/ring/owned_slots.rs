@@ -6,7 +6,8 @@
 //!
 //! 1. The table assigns the slot to this member, and nobody serves it: the member takes it.
 //! 2. The table confirms that: the handler's `take_over` is called.
-//! 3. The gate of the slot is opened: the service can serve requests for the slot.
+//! 3. The gate of the slot is opened: the service can serve requests for the slot. The member
+//!    confirms that, so that it can get further slots.
 //! 4. The slot moves to another member, or the session is lost: the gate is closed.
 //! 5. The last request has left the gate: the handler's `give_up` or `lose` is called.
 //! 6. If the slot is moving, it is released, so that its new owner can take it.
@@ -34,7 +35,7 @@ enum Phase {
     /// The service does not have the slot.
     Absent,
     /// The handler is being called.
-    Busy,
+    Busy(HandlerCall),
     /// The service has the slot.
     Owned(Ownership),
 }
@@ -104,6 +105,17 @@ impl OwnedSlots {
         self.slots.iter().all(|slot| slot.phase == Phase::Absent)
     }
 
+    /// Whether the service has taken over all slots that `member` serves in this table.
+    pub(super) fn is_loaded(&self, table: &RingTable, member: &MemberName) -> bool {
+        let slots = (0..).zip(&self.slots);
+        let mut served = slots.filter(|(number, _)| table.server(*number) == Some(member));
+        served.all(|(number, slot)| match slot.phase {
+            Phase::Owned(ownership) => ownership.epoch == table.slot_epoch(number),
+            Phase::Absent | Phase::Busy(HandlerCall::GiveUp) => table.owner(number) != Some(member),
+            Phase::Busy(HandlerCall::TakeOver | HandlerCall::Lose) => false,
+        })
+    }
+
     /// Compares the slots with a table, opens and closes their gates, and returns what is due. The
     /// caller must execute that. `session` is the session with which `member` is in the table, or
     /// `None` if the member is not in it or has lost this session.
@@ -151,7 +163,7 @@ impl OwnedSlots {
                 }
                 _ => continue,
             };
-            slot.phase = Phase::Busy;
+            slot.phase = Phase::Busy(call.0);
             let before = std::mem::take(&mut slot.before);
             calls.entry(call).or_default().push((number, before));
         }

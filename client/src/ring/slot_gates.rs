@@ -23,6 +23,10 @@ pub(super) struct SlotGates {
     gates: Box<[SlotGate]>,
     /// Notified when the last request has left a closed gate.
     pub(super) unused: Notify,
+    /// Notified when a gate with requests inside is closed, or the state of the member changes.
+    pub(super) closing: Notify,
+    /// Notified when a gate is opened.
+    pub(super) opened: Notify,
 }
 
 impl SlotGates {
@@ -35,6 +39,8 @@ impl SlotGates {
         Self {
             gates: (0..SLOTS).map(gate).collect(),
             unused: Notify::new(),
+            closing: Notify::new(),
+            opened: Notify::new(),
         }
     }
 
@@ -59,6 +65,7 @@ impl SlotGates {
         if gate.state.load(Ordering::Relaxed) & CLOSED != 0 {
             gate.epoch.store(epoch, Ordering::Relaxed);
             gate.state.fetch_and(!CLOSED, Ordering::Release);
+            self.opened.notify_waiters();
         }
     }
 
@@ -66,7 +73,14 @@ impl SlotGates {
     pub(super) fn close(&self, slot: usize) -> bool {
         // Acquire: the caller sees everything that the requests wrote before they left.
         let before = (self.gates[slot].state).fetch_or(CLOSED, Ordering::Acquire);
+        if (1..CLOSED).contains(&before) {
+            self.closing.notify_waiters();
+        }
         before & !CLOSED == 0
+    }
+
+    pub(super) fn is_closed(&self, slot: u16) -> bool {
+        self.gates[usize::from(slot)].state.load(Ordering::Relaxed) & CLOSED != 0
     }
 }
 

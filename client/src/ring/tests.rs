@@ -40,6 +40,7 @@ struct Member {
     steps: Vec<Step>,
     /// Takes and releases in progress.
     changes: VecDeque<(Change, SlotsOf)>,
+    confirmation: Option<RingOp>,
     /// Slots with a request in progress, and the sessions under which they have begun.
     requests: Vec<(u16, SessionId)>,
     /// The epoch under which the handler has given up each slot last.
@@ -85,6 +86,7 @@ impl Ring {
                 table: table.clone(),
                 steps: Vec::new(),
                 changes: VecDeque::new(),
+                confirmation: None,
                 requests: Vec::new(),
                 given_up: vec![0; SLOTS],
             }
@@ -183,6 +185,15 @@ impl Ring {
             assert_eq!(member.given_up[slot], epoch, "slot {slot} was not given up");
         }
         member.steps.extend(due.steps);
+        let is_loaded = member.owned_slots.is_loaded(&member.table, &member.name);
+        if let Some(session) = session.filter(|_| is_loaded) {
+            member.confirmation = Some(RingOp::Confirm {
+                ring: self.name.clone(),
+                member: member.name.clone(),
+                session,
+                epoch: member.table.epoch(),
+            });
+        }
         let changes: [(Change, _); 2] = [(RingOp::Take, due.take), (RingOp::Release, due.release)];
         for (change, ranges) in changes {
             if let Some(session) = session.filter(|_| !ranges.is_empty()) {
@@ -198,8 +209,15 @@ impl Ring {
         }
     }
 
+    fn confirm(&mut self, nth: usize) {
+        if let Some(confirmation) = self.members[nth].confirmation.take() {
+            self.apply(Op::Ring(confirmation));
+        }
+    }
+
     /// A take or a release arrives at the cluster. It may arrive late, several times, or never.
     fn change_slots(&mut self, nth: usize) {
+        self.confirm(nth);
         let Some((change, slots)) = self.members[nth].changes.front().cloned() else {
             return;
         };
@@ -334,7 +352,7 @@ impl Ring {
 
     /// Lets all members finish, without further faults.
     fn settle(&mut self) {
-        for _ in 0..200 {
+        for _ in 0..400 {
             for nth in 0..MEMBERS {
                 if !self.members[nth].is_on_ring {
                     self.join(nth);
@@ -347,6 +365,7 @@ impl Ring {
                     self.members[nth].owned_slots.finish(&finished);
                     self.update_slots(nth);
                 }
+                self.confirm(nth);
                 while let Some((change, slots)) = self.members[nth].changes.pop_front() {
                     self.members[nth].owned_slots.requested(&slots.ranges);
                     self.apply(Op::Ring(change(slots)));
@@ -363,7 +382,9 @@ impl Ring {
                     entered
                 })
             };
-            if self.newest().moving().is_empty() && self.probes().iter().all(is_served) {
+            let rows = self.machine.ring(&self.name).view().members;
+            let is_done = self.newest().moving().is_empty() && !rows.iter().any(|it| it.is_loading);
+            if is_done && self.probes().iter().all(is_served) {
                 return;
             }
         }

@@ -1,0 +1,404 @@
+//! A tower layer that sends each HTTP request to the member that serves its key.
+//!
+//! The layers of all clients follow the same rules, so members in different languages can forward
+//! to each other. A request is forwarded at most once: the receiver serves it, or refuses it. Only
+//! a refused request, or one for which there was no connection, is sent again.
+
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER, UPGRADE};
+use http::request::Parts;
+use http::{Request, Response, StatusCode, Version};
+use http_body_util::channel::Channel;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Body;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::{Connect, HttpConnector};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use lockring_core::{MemberState, slot_of};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+use tower::{BoxError, Layer, Service, ServiceExt};
+
+use super::member::{Membership, SlotGuard};
+use super::view::RingSnapshot;
+use crate::wire::RingMember;
+
+/// In a request, the session of the member for which it is meant. In a response, a refusal.
+const FORWARDED: &str = "lockring-forwarded";
+const FORWARDED_FOR: &str = "x-forwarded-for";
+const OWNER: &str = "lockring-owner";
+/// Headers that are about one connection. `Connection` can name further ones.
+const HOP_BY_HOP: &str = "connection, keep-alive, proxy-authenticate, proxy-authorization, \
+                          proxy-connection, te, trailer, transfer-encoding, upgrade, expect";
+/// The most requests that wait for their slots.
+const HELD_MAX: usize = 1024;
+/// A held request is tried again after each change of the ring, and at least this often.
+const PAUSE: Duration = Duration::from_millis(100);
+const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+/// Shorter than the idle timeout of any common server. Otherwise, that could close a connection
+/// while a request is on its way, and it would be unknown whether the request has run.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+
+type Answer = Response<UnsyncBoxBody<Bytes, BoxError>>;
+type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
+
+/// Makes an HTTP service sharded: a request is served by the member that owns its key, whichever
+/// member has received it. Members need an [address](super::MembershipBuilder::address) for `http`.
+///
+/// The service finds the [`SlotGuard`] of a request in its extensions, as an `Arc<SlotGuard>`. If
+/// these contain a [`SocketAddr`], that is added to `X-Forwarded-For`.
+///
+/// Members see the credentials of the requests that they forward.
+#[derive(Clone, Debug)]
+pub struct ShardLayer<C = HttpConnector> {
+    shared: Arc<Shared>,
+    client: Client<C, Full<Bytes>>,
+    limits: ShardLimits,
+}
+
+/// The limits of a [`ShardLayer`].
+#[derive(Clone, Copy, Debug)]
+pub struct ShardLimits {
+    /// A request with a larger body gets status 413. Default: 8 MiB.
+    pub body_bytes_max: usize,
+    /// How long a request waits for a slot that moves, until it gets status 503. Default: 10 s.
+    pub hold_timeout: Duration,
+    /// How long another member can take to begin its response, until status 504. Default: 30 s.
+    pub forward_timeout: Duration,
+    /// How long a request can go on after its slot has begun to move. Default: 5 s.
+    pub grace: Duration,
+}
+
+impl Default for ShardLimits {
+    fn default() -> Self {
+        Self {
+            body_bytes_max: 8 << 20,
+            hold_timeout: Duration::from_secs(10),
+            forward_timeout: Duration::from_secs(30),
+            grace: Duration::from_secs(5),
+        }
+    }
+}
+
+struct Shared {
+    member: Arc<Membership>,
+    key_of: Box<KeyOf>,
+    held: Semaphore,
+}
+
+impl std::fmt::Debug for Shared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.member.fmt(f)
+    }
+}
+
+impl ShardLayer {
+    /// `key_of` finds the key of a request. One without a key is served here.
+    pub fn new(
+        member: Arc<Membership>,
+        key_of: impl Fn(&Parts) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) -> Self {
+        let mut connector = HttpConnector::new();
+        connector.set_connect_timeout(Some(CONNECT_WITHIN));
+        connector.set_nodelay(true);
+        let (key_of, held) = (Box::new(key_of), Semaphore::new(HELD_MAX));
+        Self {
+            shared: Arc::new(Shared {
+                member,
+                key_of,
+                held,
+            }),
+            client: client_with(connector),
+            limits: ShardLimits::default(),
+        }
+    }
+
+    /// Connects to other members in another way, such as with TLS. It needs a short timeout.
+    pub fn connector<C: Connect + Clone>(self, connector: C) -> ShardLayer<C> {
+        ShardLayer {
+            shared: self.shared,
+            client: client_with(connector),
+            limits: self.limits,
+        }
+    }
+
+    /// Sets other limits.
+    #[must_use]
+    pub fn limits(self, limits: ShardLimits) -> Self {
+        Self { limits, ..self }
+    }
+}
+
+fn client_with<C: Connect + Clone>(connector: C) -> Client<C, Full<Bytes>> {
+    let mut builder = Client::builder(TokioExecutor::new());
+    builder.pool_timer(TokioTimer::new());
+    builder.pool_idle_timeout(IDLE_MAX).build(connector)
+}
+
+impl<S, C: Clone> Layer<S> for ShardLayer<C> {
+    type Service = Sharded<S, C>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        let layer = self.clone();
+        Sharded { layer, inner }
+    }
+}
+
+/// A service in a [`ShardLayer`].
+#[derive(Clone, Debug)]
+pub struct Sharded<S, C = HttpConnector> {
+    layer: ShardLayer<C>,
+    inner: S,
+}
+
+impl<S, C, B, R> Service<Request<B>> for Sharded<S, C>
+where
+    S: Service<Request<Full<Bytes>>, Response = Response<R>, Future: Send, Error: Send>,
+    S: Clone + Send + 'static,
+    C: Connect + Clone + Send + Sync + 'static,
+    B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+    R: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+{
+    type Response = Answer;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Answer, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let Self { layer, inner } = self.clone();
+        Box::pin(async move {
+            let (mut head, body) = request.into_parts();
+            let meant_for = head.headers.remove(FORWARDED);
+            let body = match Limited::new(body, layer.limits.body_bytes_max)
+                .collect()
+                .await
+            {
+                Ok(body) => Full::new(body.to_bytes()),
+                Err(error) if error.is::<LengthLimitError>() => {
+                    return Ok(text(StatusCode::PAYLOAD_TOO_LARGE, "the body is too large"));
+                }
+                Err(_) => return Ok(text(StatusCode::BAD_REQUEST, "the body is incomplete")),
+            };
+            let guard = match layer.route(&head, &body, meant_for.as_ref()).await {
+                Ok(guard) => guard.map(Arc::new),
+                Err(answer) => return Ok(answer),
+            };
+            let mut request = Request::from_parts(head, body);
+            if let Some(guard) = &guard {
+                request.extensions_mut().insert(Arc::clone(guard));
+            }
+            let served = async {
+                let mut response = inner.oneshot(request).await?;
+                response.headers_mut().remove(FORWARDED);
+                Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
+            };
+            match guard {
+                Some(guard) => guarded(served, guard, layer.limits.grace).await,
+                None => served.await,
+            }
+        })
+    }
+}
+
+impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
+    /// Waits until the request can be served here. An `Err` is its response if it cannot.
+    async fn route(
+        &self,
+        head: &Parts,
+        body: &Full<Bytes>,
+        meant_for: Option<&HeaderValue>,
+    ) -> Result<Option<SlotGuard>, Answer> {
+        let Shared {
+            member,
+            key_of,
+            held,
+        } = &*self.shared;
+        let (own, slot) = (&member.shared, key_of(head).map(|key| slot_of(&key)));
+        let (until, mut place) = (Instant::now() + self.limits.hold_timeout, None);
+        loop {
+            let (now, opened) = (own.ring.now(), own.gates.opened.notified());
+            let session = || own.session.load().as_ref().map(|it| it.id.short());
+            if meant_for.is_some_and(|meant| session().is_none_or(|own| *meant != own)) {
+                return Err(refusal());
+            }
+            let Some(slot) = slot else { return Ok(None) };
+            if let Ok(guard) = member.serve_slot(slot) {
+                return Ok(Some(guard));
+            }
+            if meant_for.is_some() && now.table.owner(slot) != Some(&own.member) {
+                return Err(refusal());
+            }
+            if let Some(other) = server(&now, slot).filter(|it| it.member != own.member)
+                && let Some(answer) = self.forward(head, body, other).await
+            {
+                return Err(answer);
+            }
+            place = place.or_else(|| held.try_acquire().ok());
+            if place.is_none() || Instant::now() >= until {
+                let mut answer = text(StatusCode::SERVICE_UNAVAILABLE, "no member serves the key");
+                answer.headers_mut().insert(RETRY_AFTER, 1.into());
+                return Err(meant_for.map_or(answer, |_| refusal()));
+            }
+            tokio::select! {
+                _ = own.ring.newer_than(now.epoch()) => {}
+                () = opened => {}
+                () = sleep(PAUSE) => {}
+            }
+        }
+    }
+
+    /// Sends a request to another member. `None` if it has certainly not run there.
+    async fn forward(&self, head: &Parts, body: &Full<Bytes>, to: &RingMember) -> Option<Answer> {
+        let address = to.addresses.get("http")?;
+        if items(&head.headers, &UPGRADE).any(|it| it.eq_ignore_ascii_case("websocket")) {
+            let mut answer = text(StatusCode::MISDIRECTED_REQUEST, "connect to the owner");
+            answer.headers_mut().insert(OWNER, address.parse().ok()?);
+            return Some(answer);
+        }
+        let scheme = if address.contains("://") {
+            ""
+        } else {
+            "http://"
+        };
+        let (base, target) = (address.trim_end_matches('/'), head.uri.path_and_query()?);
+        let mut request = Request::new(body.clone());
+        *request.method_mut() = head.method.clone();
+        *request.uri_mut() = format!("{scheme}{base}{target}").parse().ok()?;
+        *request.headers_mut() = forwarded_headers(head, &to.session)?;
+        let response =
+            match timeout(self.limits.forward_timeout, self.client.request(request)).await {
+                Ok(Ok(response)) => response,
+                Ok(Err(error)) if error.is_connect() => return None,
+                Ok(Err(_)) => return Some(may_have_run(StatusCode::BAD_GATEWAY)),
+                Err(_) => return Some(may_have_run(StatusCode::GATEWAY_TIMEOUT)),
+            };
+        let (mut head, body) = response.into_parts();
+        if head.headers.remove(FORWARDED).is_some()
+            && head.status == StatusCode::MISDIRECTED_REQUEST
+        {
+            return None;
+        }
+        remove_hop_by_hop(&mut head.headers);
+        head.version = Version::default();
+        Some(Response::from_parts(
+            head,
+            body.map_err(Into::into).boxed_unsync(),
+        ))
+    }
+}
+
+/// The live member that serves a slot that does not move.
+fn server(now: &RingSnapshot, slot: u16) -> Option<&RingMember> {
+    let stays = |_: &_| now.table.moving_at(slot).is_none();
+    let row = now.member(now.table.server(slot).filter(stays)?.as_str())?;
+    (row.state != MemberState::Lost).then_some(row)
+}
+
+/// Keeps the guard until the response has ended, but only for `grace` after the slot moves.
+async fn guarded<E>(
+    served: impl Future<Output = Result<Answer, E>>,
+    guard: Arc<SlotGuard>,
+    grace: Duration,
+) -> Result<Answer, E> {
+    let own = Arc::clone(&guard);
+    let mut is_over = Box::pin(async move {
+        own.moving().await;
+        sleep(grace).await;
+    });
+    let (head, mut body) = tokio::select! {
+        response = served => response?.into_parts(),
+        () = &mut is_over => return Ok(may_have_run(StatusCode::BAD_GATEWAY)),
+    };
+    if !guard.is_valid() {
+        return Ok(may_have_run(StatusCode::BAD_GATEWAY));
+    }
+    // A body is not polled while its client does not read, so a task has to watch the time.
+    let (mut sender, channel) = Channel::new(1);
+    tokio::spawn(async move {
+        let copied = async {
+            while let Some(frame) = body.frame().await {
+                sender.send(frame?).await?;
+            }
+            Ok(())
+        };
+        let copied = tokio::select! {
+            copied = pin!(copied) => copied,
+            () = is_over => Err("the slot has moved".into()),
+        };
+        copied.unwrap_or_else(|error| sender.abort(error));
+    });
+    Ok(Response::from_parts(head, channel.boxed_unsync()))
+}
+
+fn forwarded_headers(head: &Parts, session: &str) -> Option<HeaderMap> {
+    let mut headers = head.headers.clone();
+    remove_hop_by_hop(&mut headers);
+    // HTTP/2 has the host in the URI.
+    if let Some(host) = head.uri.authority() {
+        headers.entry("host").or_insert(host.as_str().parse().ok()?);
+    }
+    if let Some(client) = head
+        .extensions
+        .get::<SocketAddr>()
+        .map(|it| it.ip().to_string())
+    {
+        let name = HeaderName::from_static(FORWARDED_FOR);
+        let all: Vec<_> = items(&head.headers, &name).chain([&*client]).collect();
+        headers.insert(FORWARDED_FOR, all.join(", ").parse().ok()?);
+    }
+    headers.insert(FORWARDED, session.parse().ok()?);
+    Some(headers)
+}
+
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let named: Vec<_> = items(headers, &CONNECTION).map(str::to_owned).collect();
+    for name in HOP_BY_HOP
+        .split(", ")
+        .chain(named.iter().map(String::as_str))
+    {
+        headers.remove(name);
+    }
+}
+
+/// The items of a header that is a list.
+fn items<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> {
+    let lines = headers
+        .get_all(name)
+        .into_iter()
+        .flat_map(HeaderValue::to_str);
+    lines.flat_map(|line| line.split(',').map(str::trim))
+}
+
+fn text(status: StatusCode, text: &'static str) -> Answer {
+    let mut answer = Response::new(Full::from(text).map_err(Into::into).boxed_unsync());
+    *answer.status_mut() = status;
+    answer
+}
+
+fn may_have_run(status: StatusCode) -> Answer {
+    text(
+        status,
+        "the member with the key has failed; the request may have run",
+    )
+}
+
+fn refusal() -> Answer {
+    let mut answer = text(
+        StatusCode::MISDIRECTED_REQUEST,
+        "this member does not serve the key",
+    );
+    answer
+        .headers_mut()
+        .insert(FORWARDED, HeaderValue::from_static("refused"));
+    answer
+}
