@@ -1,4 +1,6 @@
 //! The tests of the Python client, against real nodes.
+//!
+//! They also run the programs in `docs/rings/http.md` and `docs/rings/few-keys.md`.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +14,7 @@ async fn tests_of_the_python_client_pass() {
     let pids: Vec<String> = pids.collect();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let directory = root.join("client/python");
-    // `tests/setup` has installed gevent and pytest there.
+    // `tests/setup` has installed gevent, pytest and uvicorn there.
     let tests = Command::new(root.join("target/tools/python/bin/python"))
         .args([
             "-B",

@@ -8,8 +8,10 @@ import os
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, Callable, Optional
 
+ROOT = Path(__file__).absolute().parents[3]
 ENDPOINTS = os.environ["LOCKRING_ENDPOINTS"].split(",")
 #: A TTL that is longer than the tests.
 LONG = 3600

@@ -1,5 +1,6 @@
 """Tests of the members of a ring."""
 
+import json
 import threading
 import time
 import unittest
@@ -7,12 +8,13 @@ import urllib.parse
 from functools import partial
 from typing import Any, Callable
 
-from cluster import ENDPOINTS, LONG, call, wait_until
+from cluster import ENDPOINTS, LONG, ROOT, call, wait_until
 from faults import after_responses
 
-from lockring import Client, Member, NotServed, Slots, Unavailable
+from lockring import Client, Member, NotServed, Slots, Stalled, Unavailable
 from lockring._background import run, soon
-from lockring._ring import _close, slot_of
+from lockring._ring import _close
+from lockring._slots import slot_of
 
 
 def wait_until_served(member: Member, key: str) -> None:
@@ -201,7 +203,7 @@ class RingTest(unittest.TestCase):
         member = self.client.join_ring("maintained", "m")
         wait_until_served(member, "k")
         call("POST", "/v1/rings/maintained/members/m/drain")
-        wait_for_moves("maintained", lambda: not member._worker.is_alive())
+        wait_for_moves("maintained", member.left.is_set)
 
     def test_callback_that_fails_is_called_again(self) -> None:
         attempts: list[int] = []
@@ -219,10 +221,23 @@ class RingTest(unittest.TestCase):
         member.drain()
         self.assertEqual(member.state, "left")
 
-    def test_slots_are_those_of_the_cluster(self) -> None:
-        for key in ("123456789", "{user}.x", "ä", ""):
-            path = f"/v1/rings/any/lookup?key={urllib.parse.quote(key)}"
-            self.assertEqual(slot_of(key), call("GET", path)["slot"], key)
+    def test_request_is_told_when_its_member_stalls(self) -> None:
+        member = self.client.join_ring("stuck", "m", ttl=LONG, stall_timeout=0.5)
+        wait_until_served(member, "k")
+        with member.serve("k") as slot, self.assertLogs("lockring", "ERROR"):
+            self.assertFalse(slot.moving.is_set())
+            # The drain cannot end, because this request does not.
+            with self.assertRaises(Stalled):
+                member.drain()
+            self.assertTrue(slot.moving.is_set())
+            self.assertFalse(slot.is_valid())
+        self.assertEqual((member.state, member.left.reason), ("left", "stalled"))
+
+    def test_slots_are_those_of_the_test_vectors_and_the_cluster(self) -> None:
+        for vector in json.loads((ROOT / "tests/vectors/slots.json").read_text()):
+            path = f"/v1/rings/any/lookup?key={urllib.parse.quote(vector['key'])}"
+            self.assertEqual(slot_of(vector["key"]), vector["slot"], vector)
+            self.assertEqual(call("GET", path)["slot"], vector["slot"], vector)
 
 
 if __name__ == "__main__":

@@ -19,10 +19,12 @@ from ._errors import (
     LockTimeout,
     NotServed,
     Refused,
+    Stalled,
     Unavailable,
 )
 from ._lock import Lock
-from ._ring import Member, Slot, Slots
+from ._ring import Member
+from ._slots import Slot, Slots
 
 __all__ = [
     "Client",
@@ -41,5 +43,6 @@ __all__ = [
     "Refused",
     "Slot",
     "Slots",
+    "Stalled",
     "Unavailable",
 ]

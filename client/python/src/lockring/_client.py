@@ -8,9 +8,10 @@ from ._background import Call, can_wait, keep, run, soon
 from ._election import Observer
 from ._hold import Terms, path_of
 from ._lock import Lock
-from ._ring import Member, Slots
+from ._ring import Member
 from ._sessions import Sessions
 from ._settings import File, Settings
+from ._slots import Slots
 
 
 class Client:
@@ -126,6 +127,7 @@ class Client:
         addresses: Optional[dict[str, str]] = None,
         ttl: float = 10.0,
         weight: int = 1,
+        stall_timeout: float = 20.0,
         take_over: Optional[Callable[[Slots], None]] = None,
         give_up: Optional[Callable[[Slots], None]] = None,
         lose: Optional[Callable[[Slots], None]] = None,
@@ -142,10 +144,15 @@ class Client:
         - `lose(slots)` removes the data, because the session was lost. Do not save anything:
           another member may serve the keys already.
 
+        If the ring waits 10 s for this member, for example because a callback fails or hangs, it
+        shows the member as stalled. After `stall_timeout` more seconds, the member stops serving
+        and leaves for good, see `Member.left`. The process should then exit.
+
         If another live session uses the name of the member, this waits for its end.
         """
         settings = {"weight": weight, "addresses": addresses or {}}
-        return Member(self._sessions(), ring, member, settings, ttl, take_over, give_up, lose)
+        callbacks = (take_over, give_up, lose)
+        return Member(self._sessions(), ring, member, settings, ttl, stall_timeout, *callbacks)
 
     def look_up(self, ring: str, key: str) -> Optional[str]:
         """The member that serves a key. `None` while the key moves to another member."""

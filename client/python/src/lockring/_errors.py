@@ -41,6 +41,10 @@ class NotServed(Error):
         super().__init__(f"ask member {member!r}" if member else "try again in a moment")
 
 
+class Stalled(Error):
+    """A ring member has left its ring, because it made no progress for its `stall_timeout`."""
+
+
 class Unavailable(Error):
     """No node has answered in time. The request may have had an effect."""
 

@@ -3,107 +3,61 @@
 A member has a thread that calls the callbacks of the service. For each slot, this is the order of
 events: the member takes the slot, `take_over`, requests, the last request ends, `give_up`, and the
 slot is released to its next member. If the session is lost, `lose` is called instead of `give_up`.
+
+A callback can hang. So other threads follow the table, tell requests that their slot moves, and end
+the membership if the ring waits too long for this member.
 """
 
-import hashlib
 import logging
 import threading
 import time
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Callable, Optional, Union
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional
 from urllib.parse import quote
 
-from ._background import ends_within, run
-from ._errors import Closed, Error, NotServed, Refused
+from ._background import Notice, ends_within, run
+from ._errors import Closed, Error, NotServed, Refused, Stalled
 from ._session import Session
+from ._slots import Key, Slot, Slots, Table, slot_of
 
 if TYPE_CHECKING:
     from ._cluster import Answer
     from ._sessions import Sessions
 
-Key = Union[str, bytes]
-
-_SLOTS = 16384
 # The time until the next attempt or check, in seconds.
 _PAUSE = 0.5
+# How often a member checks whether its session has ended, and whether it is stalled.
+_CHECK_EVERY = 0.1
 # How long a member waits until its session is closed. This then continues in the background.
 _CLOSE_WITHIN = 3.0
 _log = logging.getLogger("lockring")
 
 
-def slot_of(key: Key) -> int:
-    """The slot of a key: the first 14 bits of its SHA-1."""
-    data = key.encode() if isinstance(key, str) else key
-    return int.from_bytes(hashlib.sha1(data).digest()[:2], "big") >> 2
+class Route(NamedTuple):
+    """What the table says about a key."""
 
-
-class Slots:
-    """Slots that a member gets or loses together. `key in slots` tells whether a key is in one."""
-
-    def __init__(self, epochs: dict[int, int]) -> None:
-        self._epochs = epochs
-
-    def __contains__(self, key: Key) -> bool:
-        return slot_of(key) in self._epochs
-
-    def __len__(self) -> int:
-        return len(self._epochs)
-
-    def epoch(self, key: Key) -> int:
-        """The fencing token for writes about this key: higher than that of any earlier member."""
-        return self._epochs[slot_of(key)]
-
-
-class Slot:
-    """The right to serve a request for a key."""
-
-    def __init__(self, epoch: int, session: Session) -> None:
-        #: The fencing token of the slot: higher than that of any earlier member.
-        self.epoch = epoch
-        self._session = session
-
-    def is_valid(self) -> bool:
-        """Whether this member may still serve the key. Check this before each answer and write."""
-        return self._session.remaining() > 0.0
-
-
-class _Table:
-    """The members and the slots of one epoch."""
-
-    def __init__(self) -> None:
-        self.epoch = 0
-        self.members: dict[str, dict[str, Any]] = {}
-        self.owners: list[Optional[str]] = [None] * _SLOTS
-        self.epochs = [0] * _SLOTS
-        #: The members that still serve moving slots, or `None`.
-        self.moving: dict[int, Optional[str]] = {}
-
-    def apply(self, event: dict[str, Any]) -> None:
-        """Applies an event: a whole table, or the changes since the last one."""
-        table = event["table"]
-        self.epoch = table["epoch"]
-        self.members = {row["member"]: row for row in event["members"]}
-        for first, last, owner in table["ranges"]:
-            self.owners[first : last + 1] = [owner] * (last - first + 1)
-        for first, last, epoch in table["epochs"]:
-            self.epochs[first : last + 1] = [epoch] * (last - first + 1)
-        self.moving = {
-            slot: row["from"]
-            for row in table["moving"]
-            for slot in range(row["first"], row["last"] + 1)
-        }
-
-    def server(self, slot: int) -> Optional[str]:
-        """The only member that may serve a slot now."""
-        return self.moving.get(slot, self.owners[slot])
+    #: Whether this member has the slot, or is about to get it.
+    is_owner: bool
+    #: The row of the owner, if that is another member, and is not lost.
+    other: Optional[dict[str, Any]]
+    is_moving: bool
 
 
 async def _close(session: Session) -> None:
     """Closes a session, and waits a moment for the confirmation."""
     await ends_within(_CLOSE_WITHIN, session.close())
+
+
+def _ranges(slots: Iterable[int]) -> list[list[int]]:
+    ranges: list[list[int]] = []
+    for slot in sorted(slots):
+        if ranges and ranges[-1][1] == slot - 1:
+            ranges[-1][1] = slot
+        else:
+            ranges.append([slot, slot])
+    return ranges
 
 
 def _nothing(_: Slots) -> None:
@@ -120,11 +74,15 @@ class Member:
         name: str,
         settings: dict[str, Any],
         ttl: float,
+        stall_timeout: float,
         take_over: Optional[Callable[[Slots], None]],
         give_up: Optional[Callable[[Slots], None]],
         lose: Optional[Callable[[Slots], None]],
     ) -> None:
         self.name = name
+        #: Set when the membership has ended for good. The reason is `drained`, `stalled`, or
+        #: `closed` if the client was closed.
+        self.left = Notice()
         self._sessions = sessions
         self._cluster = sessions.cluster
         ring_path = f"/v1/rings/{quote(ring, safe='')}"
@@ -132,29 +90,35 @@ class Member:
         self._path = f"{ring_path}/members/{quote(name, safe='')}"
         self._settings = settings
         self._ttl = ttl
+        self._stall_timeout = stall_timeout
         self._take_over = take_over or _nothing
         self._give_up = give_up or _nothing
         self._lose = lose or _nothing
         #: Locks the following fields, and is notified when they change.
         self._changed = threading.Condition()
-        self._table = _Table()
+        #: Set and replaced when the table or the open slots change. Tasks wait for this.
+        self._next_change = Notice()
+        self._table = Table()
+        #: Whether the table is still needed after this member has left, to forward requests.
+        self._forwards = False
         #: The slots that the service has taken over and not given up, with their epochs.
         self._held: dict[int, int] = {}
         #: The held slots that accept requests.
         self._open: set[int] = set()
-        #: The number of requests in progress for each slot.
-        self._requests: Counter[int] = Counter()
+        #: The requests in progress for each slot.
+        self._requests: dict[int, set[Slot]] = {}
         self._drains = self._has_left = False
+        #: Since when the table shows this member as stalled.
+        self._stalled_since: Optional[float] = None
         #: The epoch of the first table with this member and its session.
         self._joined_at = 0
         self._session = self._join()
-        threading.Thread(target=self._follow, daemon=True).start()
-        self._worker = threading.Thread(target=self._run, daemon=True)
-        self._worker.start()
+        for work in (self._follow, self._supervise, self._run):
+            threading.Thread(target=work, daemon=True).start()
 
     @property
     def state(self) -> str:
-        """`joined`; `lost` while the cluster cannot be reached; or `left` after a drain."""
+        """`joined`; `lost` while the cluster cannot be reached; or `left`, which is final."""
         if self._has_left:
             return "left"
         return "joined" if self._session.remaining() > 0.0 else "lost"
@@ -168,30 +132,36 @@ class Member:
         """
         slot = slot_of(key)
         with self._changed:
-            session = self._session
-            if slot not in self._open or session.remaining() == 0.0:
+            if not self._accepts(slot):
                 owner = self._table.owners[slot]
                 row = self._table.members.get(owner or "", {})
                 other = owner if owner != self.name else None
                 raise NotServed(other, row.get("addresses", {}) if other else {})
-            self._requests[slot] += 1
-            epoch = self._held[slot]
+            request = Slot(self._held[slot], self._session)
+            self._requests.setdefault(slot, set()).add(request)
         try:
-            yield Slot(epoch, session)
+            yield request
         finally:
             with self._changed:
-                self._requests[slot] -= 1
-                if self._requests[slot] == 0:
+                request._has_ended = True
+                self._requests[slot].remove(request)
+                if not self._requests[slot]:
                     del self._requests[slot]
-                    self._changed.notify_all()
+                    if slot not in self._open:
+                        self._changed.notify_all()
 
     def drain(self, timeout: Optional[float] = None) -> bool:
-        """Gives up all slots and leaves the ring. Returns whether that was done in time."""
+        """Gives up all slots and leaves the ring. Returns whether that was done in time.
+
+        Raises `Stalled` if the member has left without handing over its slots for this reason.
+        """
         with self._changed:
             self._drains = True
             self._changed.notify_all()
-        self._worker.join(timeout)
-        return not self._worker.is_alive()
+        has_left = self.left.wait(timeout)
+        if self.left.reason == "stalled":
+            raise Stalled(f"ring member {self.name} was stalled, and has lost its slots")
+        return has_left
 
     def __enter__(self) -> "Member":
         return self
@@ -203,6 +173,48 @@ class Member:
         trace: Optional[TracebackType],
     ) -> None:
         self.drain()
+
+    def _row(self) -> Optional[dict[str, Any]]:
+        """The row of this member, if it is on the ring with its present session."""
+        row = self._table.members.get(self.name)
+        # Tables have only the first 8 digits of a session.
+        is_on_ring = row and row["session"] == self._session.id[:8] and row["state"] != "lost"
+        return row if is_on_ring and not self._has_left else None
+
+    def _serves(self, slot: int) -> bool:
+        """Whether the table still has this member as the server of a held slot."""
+        table = self._table
+        is_server = table.server(slot) == self.name and table.epochs[slot] == self._held[slot]
+        return is_server and self._row() is not None
+
+    def _accepts(self, slot: int) -> bool:
+        """Whether a request may begin. `_open` lags behind the table while a callback runs."""
+        stays = slot in self._open and self._table.owners[slot] == self.name
+        return stays and self._serves(slot) and self._session.remaining() > 0.0
+
+    def _route(self, key: Key) -> Route:
+        slot = slot_of(key)
+        with self._changed:
+            owner = self._table.owners[slot]
+            row = self._table.members.get(owner or "")
+            is_owner = row is not None and row is self._row()
+            is_other = row is not None and not is_owner and row["state"] != "lost"
+            # An earlier session of this member can still be in the table, with the same address.
+            other = row if is_other and (owner != self.name or self._has_left) else None
+            return Route(is_owner, other, slot in self._table.moving)
+
+    def _announce_change(self) -> None:
+        self._changed.notify_all()
+        change, self._next_change = self._next_change, Notice()
+        change._set()
+
+    def _warn_requests(self) -> None:
+        """Tells the requests in progress if their slots move or are lost."""
+        for slot, requests in self._requests.items():
+            if not self._accepts(slot):
+                for request in requests:
+                    request._has_ended |= not self._serves(slot)
+                    request.moving._set("moving" if request.is_valid() else "lost")
 
     def _join(self) -> Session:
         """Joins with a new session. Waits while another session has the name of this member."""
@@ -228,20 +240,61 @@ class Member:
 
     def _follow(self) -> None:
         """Keeps the table up to date."""
-        while not self._has_left:
+
+        def is_needed() -> bool:
+            return not self._has_left or (self._forwards and not self._sessions.closed.is_set())
+
+        while is_needed():
             # The first event of each connection has the whole table.
             events = self._cluster.events(self._watch_path)
             try:
-                while not self._has_left:
+                while is_needed():
                     if event := run(events.asend(None)):
                         with self._changed:
-                            self._table.apply(event)
-                            self._changed.notify_all()
+                            self._apply(event)
             except (Error, LookupError):
                 # `LookupError`: the response is that of another service.
                 time.sleep(_PAUSE)
             finally:
                 run(events.aclose())
+
+    def _apply(self, event: dict[str, Any]) -> None:
+        self._table.apply(event)
+        if not (self._row() or {}).get("stalled"):
+            self._stalled_since = None
+        elif self._stalled_since is None:
+            self._stalled_since = time.monotonic()
+        self._warn_requests()
+        self._announce_change()
+
+    def _supervise(self) -> None:
+        """Reacts to what no table announces: the end of the session, and the stall timeout."""
+        while not self.left.wait(_CHECK_EVERY):
+            with self._changed:
+                if self._session.remaining() == 0.0:
+                    self._warn_requests()
+                since = self._stalled_since if self._row() else None
+            if since is not None and time.monotonic() - since >= self._stall_timeout:
+                _log.error(
+                    "ring member %s was stalled for %g s and leaves the ring: a callback or a "
+                    "request fails or does not end",
+                    self.name,
+                    self._stall_timeout,
+                )
+                self._leave("stalled")
+
+    def _leave(self, reason: str) -> None:
+        """Stops serving, and then closes the session, so that others get the remaining slots."""
+        with self._changed:
+            if self._has_left:
+                return
+            self._has_left = True
+            self._warn_requests()
+            self._announce_change()
+        try:
+            run(_close(self._session))
+        finally:
+            self.left._set(reason)
 
     def _run(self) -> None:
         """Calls the callbacks and changes slots, until the member is drained."""
@@ -250,12 +303,11 @@ class Member:
             while self._join_again():
                 self._serve_session()
         finally:
-            self._has_left = True
-            run(_close(self._session))
+            self._leave("drained" if self._drains else "closed")
 
     def _call(self, callback: Callable[[Slots], None], slots: dict[int, int]) -> bool:
         """Calls a callback until it succeeds. Returns `False` if the session is lost before."""
-        while True:
+        while not self._has_left:
             try:
                 callback(Slots(slots))
                 return True
@@ -263,20 +315,22 @@ class Member:
                 _log.exception("a callback of ring member %s failed, trying again", self.name)
             time.sleep(_PAUSE)
             if callback is not self._lose and self._session.has_ended():
-                return False
+                break
+        return False
 
     def _join_again(self) -> bool:
-        """Joins again after the session was lost. Returns `False` if the member was drained."""
+        """Joins again after the session was lost. Returns `False` if the member has left."""
         # All slots were lost with the session. Other members may already serve them.
         with self._changed:
             self._open.clear()
-            self._changed.wait_for(lambda: not self._requests)
+            self._warn_requests()
+            self._changed.wait_for(lambda: not self._requests or self._has_left)
             lost, self._held = self._held, {}
         if lost:
             self._call(self._lose, lost)
         # The cluster may still have the session. It would then keep the name of this member.
         run(_close(self._session))
-        while not self._drains:
+        while not self._drains and not self._has_left:
             try:
                 self._session = self._join()
                 return True
@@ -292,7 +346,7 @@ class Member:
         # it has taken them again.
         released: dict[int, int] = {}
         drains_since: Optional[int] = None
-        while not self._session.has_ended():
+        while not self._session.has_ended() and not self._has_left:
             if self._drains and drains_since is None:
                 drains_since = self._ask_to_drain()
             with self._changed:
@@ -300,10 +354,8 @@ class Member:
                     # Another member may have the slots already.
                     self._changed.wait(_PAUSE)
                     continue
-                epoch = self._table.epoch
-                row = self._table.members.get(self.name, {})
-                # Tables have only the first 8 digits of a session.
-                is_on_ring = row.get("session") == self._session.id[:8] and row["state"] != "lost"
+                epoch, row = self._table.epoch, self._row() or {}
+                is_on_ring = bool(row)
                 if not is_on_ring and drains_since is not None and drains_since <= epoch:
                     return
                 if is_on_ring and row["state"] == "draining":
@@ -312,7 +364,7 @@ class Member:
                 ours, to_take, leaving = self._assigned(released) if is_on_ring else ({}, [], {})
                 # Without this member in the table, others may have its slots already.
                 held = self._held if is_on_ring else {}
-                self._open = {slot for slot, since in held.items() if ours.get(slot) == since}
+                self._set_open({slot for slot, since in held.items() if ours.get(slot) == since})
                 kept = self._open | self._requests.keys()
                 to_give_up = {slot: since for slot, since in held.items() if slot not in kept}
                 # A slot that is already moving on is taken over, too: its data may be here.
@@ -320,7 +372,8 @@ class Member:
                 to_take_over = {slot: at for slot, at in absent.items() if released.get(slot) != at}
                 to_release = {slot: at for slot, at in absent.items() if released.get(slot) == at}
                 to_take = [slot for slot in to_take if slot not in held]
-                is_idle = not (to_give_up or to_take_over or to_release or to_take)
+                confirms = row.get("loading") and not to_take_over
+                is_idle = not (to_give_up or to_take_over or to_release or to_take or confirms)
                 if is_idle:
                     self._changed.wait(_PAUSE)
             if is_idle:
@@ -333,12 +386,19 @@ class Member:
                         for slot in to_give_up:
                             del self._held[slot]
             elif to_release:
-                self._change_slots("release", to_release, epoch)
+                self._report("release", epoch, ranges=_ranges(to_release))
             elif to_take:
-                self._change_slots("take", to_take, epoch)
+                self._report("take", epoch, ranges=_ranges(to_take))
+            elif confirms:
+                self._report("confirm", epoch)
             elif self._call(self._take_over, to_take_over):
                 with self._changed:
                     self._held.update(to_take_over)
+
+    def _set_open(self, slots: set[int]) -> None:
+        if slots != self._open:
+            self._open = slots
+            self._announce_change()
 
     def _assigned(
         self, released: dict[int, int]
@@ -356,15 +416,9 @@ class Member:
                 leaving[slot] = epoch
         return ours, to_take, leaving
 
-    def _change_slots(self, how: str, slots: Iterable[int], epoch: int) -> None:
-        """Takes or releases slots, and waits for the table that shows it."""
-        ranges: list[list[int]] = []
-        for slot in sorted(slots):
-            if ranges and ranges[-1][1] == slot - 1:
-                ranges[-1][1] = slot
-            else:
-                ranges.append([slot, slot])
-        body = {"session": self._session.id, "epoch": epoch, "ranges": ranges}
+    def _report(self, how: str, epoch: int, **more: object) -> None:
+        """Takes, confirms or releases slots, and waits for the table that shows it."""
+        body = {"session": self._session.id, "epoch": epoch, **more}
         try:
             answer = self._change("POST", f"{self._path}/{how}", body)
             with self._changed:

@@ -1,0 +1,356 @@
+"""Lets each request of an ASGI application run in the ring member that owns its key.
+
+member = client.join_ring("carts", name, addresses={"http": "10.0.0.3:8080"})
+app = Sharded(app, member, key=lambda scope: scope["path"].split("/")[-1])
+
+This needs asyncio and h11: install `lockring[asgi]`. `docs/rings/http.md` has the rules, which are
+the same in all clients.
+"""
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Awaitable, Iterable, MutableMapping
+from contextlib import ExitStack
+from typing import Any, Callable, Optional
+from urllib.parse import quote
+
+import h11
+
+from ._background import create, within
+from ._errors import NotServed
+from ._forwarder import Connection, NotSent, Pool
+from ._ring import Member
+from ._slots import Key, Slot
+
+__all__ = ["Sharded"]
+
+Scope = MutableMapping[str, Any]
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+App = Callable[[Scope, Receive, Send], Awaitable[None]]
+Header = tuple[bytes, bytes]
+
+_FORWARDED = b"lockring-forwarded"
+_REFUSED = (_FORWARDED, b"refused")
+_HOP_BY_HOP = (
+    b"connection",
+    b"keep-alive",
+    b"proxy-authenticate",
+    b"proxy-authorization",
+    b"proxy-connection",
+    b"te",
+    b"trailer",
+    b"transfer-encoding",
+    b"upgrade",
+)
+# The messages with which an application begins a response.
+_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
+_HELD_MAX = 1024
+# A held request is tried again after this time, even if nothing has changed.
+_RETRY_EVERY = 0.1
+_log = logging.getLogger("lockring")
+
+
+class Sharded:
+    """An ASGI application that serves a request with `app`, or forwards it to the owner of its key.
+
+    `key` gets the scope of a request. If it returns `None`, `app` serves the request here.
+    Otherwise `app` finds the `Slot` of the key in `scope["lockring.slot"]`. Times are in seconds.
+
+    - `body_bytes_max`: the whole body is read first. A larger one gets the status 413.
+    - `hold_timeout`: how long a request waits for a member that serves its key. Then it gets 503.
+    - `forward_timeout`: how long the owner has to begin its response. Then the request gets 504.
+    - `grace`: how long a request may go on after its slot began to move. Then it is cancelled.
+    - `tls`: for members whose address begins with `https://`.
+
+    It goes on forwarding after the member has left, until the member's client is closed.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        member: Member,
+        key: Callable[[Scope], Optional[Key]],
+        *,
+        body_bytes_max: int = 8 << 20,
+        hold_timeout: float = 10.0,
+        forward_timeout: float = 30.0,
+        grace: float = 5.0,
+        tls: Optional[ssl.SSLContext] = None,
+    ) -> None:
+        self._app = app
+        self._member = member
+        self._key = key
+        self._body_bytes_max = body_bytes_max
+        self._hold_timeout = hold_timeout
+        self._forward_timeout = forward_timeout
+        self._grace = grace
+        self._pool = Pool(tls)
+        self._held = 0
+        member._forwards = True
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] not in ("http", "websocket"):
+            return await self._app(scope, receive, send)
+        request = _Request(scope, receive, send)
+        if not self._is_meant(request):
+            return await request.refuse()
+        key = self._key(request.scope)
+        if key is None:
+            return await self._app(request.scope, receive, request.send)
+        if not await request.read(self._body_bytes_max):
+            return
+        try:
+            await self._dispatch(request, key)
+        finally:
+            request.following.cancel()
+
+    def _is_meant(self, request: "_Request") -> bool:
+        """False if the request was forwarded to another process, which had this address before."""
+        return request.forwarded_to in ([], [self._member._session.id[:8].encode()])
+
+    async def _dispatch(self, request: "_Request", key: Key) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._hold_timeout
+        while not request.is_abandoned():
+            change = self._member._next_change
+            if await self._attempt(request, key):
+                return
+            left = deadline - loop.time()
+            if left <= 0.0 or self._held >= _HELD_MAX:
+                if request.forwarded_to:
+                    return await request.refuse()
+                text = "no member serves this key now; the request has not run"
+                return await request.answer(503, text, (b"retry-after", b"1"))
+            self._held += 1
+            changed = create(change)
+            try:
+                await asyncio.wait({changed}, timeout=min(left, _RETRY_EVERY))
+            finally:
+                changed.cancel()
+                self._held -= 1
+
+    async def _attempt(self, request: "_Request", key: Key) -> bool:
+        """Returns `False` if the request has not run, and must be held."""
+        if not self._is_meant(request):
+            await request.refuse()
+            return True
+        with ExitStack() as stack:
+            try:
+                slot = stack.enter_context(self._member.serve(key))
+            except NotServed:
+                pass
+            else:
+                if not await self._serve(request, slot):
+                    # The slot must not wait for a client that does not read.
+                    stack.close()
+                    await request.fail(502, "the key has moved to another member")
+                return True
+        route = self._member._route(key)
+        if request.forwarded_to and not route.is_owner:
+            await request.refuse()
+            return True
+        if route.other is None or not (address := route.other["addresses"].get("http")):
+            return False
+        if request.is_websocket:
+            owner = (b"lockring-owner", address.encode())
+            await request.answer(421, f"connect to the owner of this key, {address}", owner)
+            return True
+        if route.is_moving:
+            return False
+        forwarding = create(self._forward(request, address, route.other["session"]))
+        await _first(forwarding, request.following)
+        return forwarding.cancelled() or forwarding.result()
+
+    async def _serve(self, request: "_Request", slot: Slot) -> bool:
+        """
+        Returns only when the application has returned, because the slot can then move. Returns
+        `False` if it was cancelled.
+        """
+        is_late = False
+
+        async def send(message: Message) -> None:
+            nonlocal is_late
+            if message["type"] in _STARTS and not is_late and not slot.is_valid():
+                is_late = True
+                await request.fail(502, "this member has lost the key")
+            if is_late:
+                raise ConnectionAbortedError("this member has lost the key")
+            await request.send(message)
+
+        async def wait_for_end_of_grace() -> None:
+            await slot.moving
+            await asyncio.sleep(self._grace)
+
+        scope = {**request.scope, "lockring.slot": slot}
+        serving = create(self._app(scope, request.receive, send))
+        grace = create(wait_for_end_of_grace())
+        try:
+            await _first(serving, grace)
+        finally:
+            grace.cancel()
+        if is_late:
+            return True
+        if serving.cancelled():
+            return False
+        serving.result()
+        return True
+
+    async def _forward(self, request: "_Request", address: str, session: str) -> bool:
+        """Returns `False` if the request has certainly not run."""
+        try:
+            head = request.head_for(address, session)
+        except h11.LocalProtocolError as error:
+            await request.answer(400, f"the request cannot be forwarded: {error}")
+            return True
+        try:
+            async with self._pool.connection(address) as connection:
+                responding = connection.request(head, request.body)
+                response = await within(self._forward_timeout, responding)
+                if response.status_code == 421 and _REFUSED in list(response.headers):
+                    return False
+                await _relay(response, connection, request)
+        except NotSent as error:
+            _log.debug("%s", error)
+            return False
+        except OSError as error:
+            _log.warning("a request that was forwarded to %s has failed: %s", address, error)
+            status = 504 if isinstance(error, TimeoutError) else 502
+            await request.fail(status, "the owner of this key has not answered")
+        return True
+
+
+class _Request:
+    """An HTTP request, or the handshake of a WebSocket."""
+
+    def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        headers = list(scope["headers"])
+        self.scope: Scope = {**scope, "headers": _without(headers, _FORWARDED)}
+        self.forwarded_to = _values(headers, _FORWARDED)
+        upgrades = _tokens(headers, b"upgrade")
+        self.is_websocket = scope["type"] == "websocket" or b"websocket" in upgrades
+        self.body = b""
+        self._receive = receive
+        self._send = send
+        self._unread: list[Message] = []
+        self._has_started = self._has_ended = False
+
+    async def read(self, bytes_max: int) -> bool:
+        """Reads the body. Returns `False` if it is too large, or the client has gone."""
+        body, has_more = bytearray(), True
+        while has_more:
+            message = await self._receive()
+            if message["type"].endswith(".disconnect"):
+                return False
+            body += message.get("body", b"")
+            if len(body) > bytes_max:
+                await self.answer(413, f"the body must have at most {bytes_max} bytes")
+                return False
+            has_more = message.get("more_body", False)
+        self.body = bytes(body)
+        self._unread = [{**message, "body": self.body} if body else message]
+        #: The next message. Before a response, that can only be a disconnect.
+        self.following = create(self._receive())
+        self._has_read_following = False
+        return True
+
+    def is_abandoned(self) -> bool:
+        return self.following.done()
+
+    async def receive(self) -> Message:
+        """For the application: the messages that were read ahead, and then the others."""
+        if self._unread:
+            return self._unread.pop()
+        if self._has_read_following:
+            return await self._receive()
+        message = await asyncio.shield(self.following)
+        self._has_read_following = True
+        return message
+
+    async def send(self, message: Message) -> None:
+        """Sends a message of the application, or of the owner. It cannot look like a refusal."""
+        if message["type"] in _STARTS:
+            self._has_started = True
+            message = {**message, "headers": _without(message.get("headers", []), _FORWARDED)}
+        await self._send(message)
+        if message["type"] == "http.response.body":
+            self._has_ended = not message.get("more_body")
+
+    async def answer(self, status: int, text: str, *more: Header) -> None:
+        kind = "http.response"
+        if self.scope["type"] == "websocket":
+            kind = "websocket.http.response"
+            if kind not in (self.scope.get("extensions") or {}):
+                return await self._send({"type": "websocket.close"})
+        body = f"{text}\n".encode()
+        headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body)), *more]
+        await self._send({"type": f"{kind}.start", "status": status, "headers": headers})
+        await self._send({"type": f"{kind}.body", "body": body})
+
+    async def refuse(self) -> None:
+        await self.answer(421, "this member does not serve the key", _REFUSED)
+
+    async def fail(self, status: int, why: str) -> None:
+        """Ends a request that may have run."""
+        if not self._has_started:
+            await self.answer(status, f"{why}; the request may have run")
+        elif not self._has_ended:
+            # In ASGI, only an exception closes the connection.
+            raise ConnectionAbortedError(why)
+
+    def head_for(self, address: str, session: str) -> h11.Request:
+        """The head with which this request is forwarded."""
+        scope, original = self.scope, self.scope["headers"]
+        headers = _end_to_end(original, b"content-length", b"expect", b"x-forwarded-for")
+        if not _values(headers, b"host"):
+            headers.append((b"host", address.split("://")[-1].rstrip("/").encode()))
+        if self.body or _values(original, b"content-length"):
+            headers.append((b"content-length", b"%d" % len(self.body)))
+        clients = _values(original, b"x-forwarded-for")
+        if client := scope.get("client"):
+            clients.append(client[0].encode())
+        if clients:
+            headers.append((b"x-forwarded-for", b", ".join(clients)))
+        headers.append((_FORWARDED, session.encode()))
+        target = scope.get("raw_path") or quote(scope["path"]).encode()
+        if query := scope.get("query_string"):
+            target += b"?" + query
+        return h11.Request(method=scope["method"], target=target, headers=headers)
+
+
+async def _relay(response: h11.Response, connection: Connection, request: _Request) -> None:
+    # The server of this process adds its own `date` and `server`.
+    headers = _end_to_end(list(response.headers), b"date", b"server")
+    start = {"type": "http.response.start", "status": response.status_code, "headers": headers}
+    await request.send(start)
+    while (part := await connection.read()) is not None:
+        await request.send({"type": "http.response.body", "body": part, "more_body": True})
+    await request.send({"type": "http.response.body"})
+
+
+async def _first(work: "asyncio.Task[Any]", limit: "asyncio.Task[Any]") -> None:
+    """Waits for the end of `work`, and cancels it when `limit` ends or the caller is cancelled."""
+    try:
+        await asyncio.wait({work, limit}, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        if work.cancel():
+            await asyncio.wait({work})
+
+
+def _values(headers: Iterable[Header], name: bytes) -> list[bytes]:
+    return [value for found, value in headers if found.lower() == name]
+
+
+def _tokens(headers: Iterable[Header], name: bytes) -> list[bytes]:
+    return [token.strip() for token in b",".join(_values(headers, name)).lower().split(b",")]
+
+
+def _without(headers: Iterable[Header], *names: bytes) -> list[Header]:
+    return [(name, value) for name, value in headers if name.lower() not in names]
+
+
+def _end_to_end(headers: list[Header], *others: bytes) -> list[Header]:
+    """The headers that a proxy passes on, except for `others`."""
+    return _without(headers, *_HOP_BY_HOP, *_tokens(headers, b"connection"), *others)

@@ -1,0 +1,147 @@
+"""Runs the programs of `docs/rings/http.md` and `docs/rings/few-keys.md`."""
+
+import asyncio
+import random
+import re
+import runpy
+import socket
+import ssl
+import statistics
+import subprocess
+import tempfile
+import threading
+import unittest
+from collections import Counter
+from typing import Any
+from unittest import mock
+
+import httpx
+import uvicorn
+from cluster import ENDPOINTS, LONG, ROOT, wait_until
+from starlette.applications import Starlette
+from starlette.routing import WebSocketRoute
+from websockets import ConnectionClosed
+
+from lockring import Client, Closed, Lock
+from lockring.asgi import App, Sharded
+
+
+def programs(page: str, **names: object) -> dict[str, Any]:
+    for program in re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.S):
+        exec(program, names)
+    return names
+
+
+async def send_changes(websocket: Any) -> None:
+    await websocket.send_text(f"127.0.0.1:{websocket.scope['server'][1]}")
+    async for text in websocket.iter_text():
+        await websocket.send_text(text)
+
+
+class HttpTest(unittest.IsolatedAsyncioTestCase):
+    def setUp(self) -> None:
+        self.page = programs("docs/rings/http.md", send_changes=send_changes)
+        self.client = Client(ENDPOINTS)
+        self.addCleanup(self.client.close)
+        self.listeners: dict[str, socket.socket] = {}
+
+    def listen(self) -> str:
+        listener = socket.create_server(("127.0.0.1", 0))
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        self.listeners[address] = listener
+        return address
+
+    def serve(self, address: str, app: App, **options: Any) -> None:
+        server = uvicorn.Server(uvicorn.Config(app, log_config=None, **options))
+        thread = threading.Thread(target=server.run, args=([self.listeners[address]],))
+        thread.start()
+        self.addCleanup(thread.join)
+        self.addCleanup(setattr, server, "should_exit", True)
+
+    async def test_request_is_forwarded_with_tls(self) -> None:
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        key, certificate = f"{folder.name}/key", f"{folder.name}/certificate"
+        create = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=member -addext".split()
+        files = ["subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", certificate]
+        subprocess.run([*create, *files], check=True, capture_output=True)
+        trusting, doubting, owner = self.listen(), self.listen(), self.listen()
+        app = self.page["sharded"](self.client, f"https://{owner}")
+        self.serve(owner, app, ssl_keyfile=key, ssl_certfile=certificate)
+        wait_until(lambda: self.client.look_up("carts", "/carts/7"))
+        # This member leaves, so it forwards all requests.
+        member = self.client.join_ring("carts", "entry", ttl=LONG)
+        tls, key_of = ssl.create_default_context(cafile=certificate), self.page["key_of"]
+        self.serve(trusting, Sharded(Starlette(), member, key_of, hold_timeout=60, tls=tls))
+        self.serve(doubting, Sharded(Starlette(), member, key_of, hold_timeout=0.5))
+        member.drain()
+        async with httpx.AsyncClient(timeout=90, trust_env=False) as http:
+            self.assertGreater((await http.get(f"http://{trusting}/carts/7")).json()["fence"], 0)
+            self.assertEqual((await http.get(f"http://{doubting}/carts/7")).status_code, 503)
+
+    async def test_websocket_is_sent_away_and_finds_the_next_owner(self) -> None:
+        def start(name: str, weight: int) -> str:
+            address = self.listen()
+            member = self.client.join_ring(
+                "followed", name, addresses={"http": address}, weight=weight, ttl=LONG
+            )
+            app = Starlette(routes=[WebSocketRoute("/{key}", self.page["follow_cart"])])
+            self.serve(address, Sharded(app, member, lambda it: it["path"][1:], hold_timeout=60))
+            return address
+
+        # The slot of this key is 0, and is among the first that move.
+        first, path = start("first", 1), "/key-17368"
+        websocket = await self.page["connect_to_owner"](first, path)
+        self.assertEqual(await websocket.recv(), first)
+        for text in ("one", "two"):
+            await websocket.send(text)
+            self.assertEqual(await websocket.recv(), text)
+        second = start("second", 16)
+        with self.assertRaises(ConnectionClosed):
+            await asyncio.wait_for(websocket.recv(), 60)
+        self.assertEqual(websocket.close_code, 1012)
+        async with await self.page["connect_to_owner"](first, path) as websocket:
+            self.assertEqual(await websocket.recv(), second)
+
+
+class FewKeysTest(unittest.TestCase):
+    def test_busiest_of_ten_members_has_twice_its_share_of_thirty_keys(self) -> None:
+        ring = runpy.run_path(str(ROOT / "tests/vectors/lr2.py"))
+        members, keys = [f"member-{n}" for n in range(10)], random.Random(1)
+        circle = sorted((at, it) for it in members for at in ring["points"]("ring", it, 1))
+        shares = [
+            Counter(ring["owner"](circle, str(keys.random())) for _ in range(30))
+            for _ in range(1000)
+        ]
+        self.assertEqual(statistics.median(max(share.values()) for share in shares), 6)
+
+    def test_locks_divide_thirty_keys_also_after_two_failures(self) -> None:
+        page, keys = programs("docs/rings/few-keys.md"), [str(n) for n in range(30)]
+        clients = {f"host-{n}": Client(ENDPOINTS) for n in range(10)}
+        observer = Client(ENDPOINTS)
+        ends: list[Any] = []
+
+        def serve(_: str, lock: Lock) -> None:
+            lock.lost.wait()
+
+        def shares() -> "Counter[str]":
+            return Counter(page["address_of"](observer, key) for key in keys)
+
+        # The threads end with an exception when their client is closed.
+        with mock.patch("threading.excepthook", ends.append), observer, self.assertLogs("lockring"):
+            for address, client in clients.items():
+                self.addCleanup(client.close)
+                page["start"](client, address, keys, 4, serve)
+            for failures in (0, 2):
+                for address, _ in shares().most_common(failures):
+                    clients.pop(address).close()
+                wait_until(lambda: shares().keys() <= clients.keys())
+                self.assertLessEqual(max(shares().values()), 4)
+            for client in clients.values():
+                client.close()
+            wait_until(lambda: len(ends) == 40)
+        self.assertEqual({end.exc_type for end in ends}, {Closed})
+
+
+if __name__ == "__main__":
+    unittest.main()
