@@ -38,6 +38,9 @@ type settings struct {
 	mode                    any
 	value                   string
 	waits                   bool
+	// The ring member that has the session. Its session survives the end of its time: if a later
+	// renewal succeeds, no other member has got its slots.
+	member string
 }
 
 // Shared takes the lock together with others that use this option, as a reader.

@@ -102,7 +102,7 @@ func defaultOwner() string {
 }
 
 // Close releases all locks of the client, so stop the work that needs them first. Calls that still
-// wait, and all later ones, fail with an [ErrClosed].
+// wait, and all later ones, fail with an [ErrClosed]. Members of rings leave without a hand-over.
 //
 // During an outage, it gives up after 10 s. The locks are then free when their TTL has passed.
 func (c *Client) Close() error {

@@ -447,6 +447,7 @@ func TestReadme(t *testing.T) {
 	// The other blocks are declarations, which must compile.
 	others := []byte(`package main
 		import ("context"; "crypto/tls"; "crypto/x509"; "errors"; "log"; "testing"; "time")
+		import "net/http"
 		import lockring "github.com/lockring/lockring/client/go"
 		import "github.com/lockring/lockring/client/go/lockringtest"
 	`)

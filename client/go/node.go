@@ -175,6 +175,7 @@ func (r *request) read(response *http.Response, timeout *time.Timer) error {
 	if r.kind == kindStream && response.StatusCode == http.StatusOK {
 		r.onLine(nil)
 		lines := bufio.NewScanner(response.Body)
+		lines.Buffer(nil, answerBytesMax) // The table of a ring is one line.
 		for lines.Scan() {
 			timeout.Reset(r.kind.timeout())
 			r.onLine(lines.Bytes())

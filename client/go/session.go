@@ -53,7 +53,7 @@ func (c *Client) open(ctx context.Context, settings settings) (*session, error) 
 	}
 	r := request{method: "POST", path: "/v1/sessions", answer: &opened, patience: patience}
 	r.body = map[string]any{
-		"owner":         c.config.Owner,
+		"owner":         cmp.Or(settings.member, c.config.Owner),
 		"ttl_ms":        milliseconds(settings.ttl),
 		"lock_delay_ms": milliseconds(settings.lockDelay),
 	}
@@ -84,7 +84,9 @@ func newSession(c *Client, id string, settings settings, expires time.Duration) 
 	}
 	s.held, s.end = context.WithCancelCause(context.Background())
 	s.timer = time.AfterFunc(forever, s.watch)
-	s.watch()
+	if s.member == "" {
+		s.watch()
+	}
 	return s
 }
 
@@ -94,6 +96,16 @@ func (s *session) check() error {
 	defer s.mu.Unlock()
 	s.expire()
 	return context.Cause(s.held)
+}
+
+// remaining returns for how long the session certainly exists.
+func (s *session) remaining() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.held.Err() != nil {
+		return 0
+	}
+	return max(s.expires-now(), 0)
 }
 
 // watch reports the loss when it is time.
@@ -107,7 +119,7 @@ func (s *session) watch() {
 func (s *session) expire() {
 	if at := now(); s.limit <= min(at, s.expires) {
 		s.end(s.limitCause)
-	} else if s.expires <= at {
+	} else if s.expires <= at && s.member == "" {
 		s.end(errExpired)
 	}
 }

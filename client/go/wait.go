@@ -25,9 +25,14 @@ type backoff time.Duration
 func (b *backoff) sleep(ctx context.Context) {
 	pause := min(max(2*time.Duration(*b), pauseMin), pauseMax)
 	*b = backoff(pause)
+	sleep(ctx, pause/2+rand.N(pause/2))
+}
+
+// sleep returns after this time, or when ctx is done.
+func sleep(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():
-	case <-time.After(pause/2 + rand.N(pause/2)):
+	case <-time.After(d):
 	}
 }
 

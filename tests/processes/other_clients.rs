@@ -22,8 +22,13 @@ fn run(client: &str, command: &str) {
 fn tests_of_the_go_client_pass() {
     run(
         "go",
-        "gofmt -l . | grep . && exit 1; go vet ./... && go test -count=1 ./...",
+        "gofmt -l . | grep . && exit 1; go vet ./... && go test -count=1 -skip ^TestRing ./...",
     );
+}
+
+#[test]
+fn rings_of_the_go_client_have_no_data_race() {
+    run("go", "go test -count=1 -race -run ^TestRing .");
 }
 
 #[test]
