@@ -8,6 +8,7 @@ import { Lock } from "./lock.js";
 import { type Holder, observe, readHolders } from "./observer.js";
 import type { ClientOptions, LockOptions } from "./options.js";
 import { Renewer } from "./renewer.js";
+import { Ring } from "./ring/ring.js";
 import type { Context } from "./session.js";
 import { tokenSource } from "./token.js";
 
@@ -79,8 +80,16 @@ export class Client {
   }
 
   /**
-   * Releases all locks. Waits and later calls throw a `ClientClosedError`. Call this before
-   * `process.exit()`.
+   * Gets a copy of a ring, and keeps it up to date until the ring or the client is closed. The ring
+   * need not have members yet.
+   */
+  followRing(name: string): Promise<Ring> {
+    return Ring.follow(this.#context, name);
+  }
+
+  /**
+   * Releases all locks. Waits and later calls throw a `ClientClosedError`, and members of rings
+   * leave without a hand-over. Call this before `process.exit()`.
    */
   async close(): Promise<void> {
     const { cluster, life, sessions } = this.#context;

@@ -149,8 +149,7 @@ export class Cluster {
   /** Sends a request once, and remembers what the response says about the cluster. */
   async attempt<Body>(node: Node, request: Request, timeoutMs: number): Promise<Answer<Body>> {
     const { status, headers, content, sentAt } = await this.send(node, request, timeoutMs);
-    const [number, generation] = String(headers["lockring-cluster"] ?? "").split("-");
-    if (number) this.#identify(number, Number(generation));
+    this.identify(headers);
     let body;
     try {
       body = JSON.parse(content);
@@ -195,8 +194,10 @@ export class Cluster {
    * Fails if a node belongs to another cluster than the one before, or to one from before a
    * recovery. Such a cluster would grant the same locks again.
    */
-  #identify(number: string, generation: number): void {
-    const known = this.#identity;
+  identify(headers: Response["headers"]): void {
+    const [number, digits] = String(headers["lockring-cluster"] ?? "").split("-");
+    if (!number) return;
+    const [known, generation] = [this.#identity, Number(digits)];
     if (known && (known.number !== number || known.generation > generation)) {
       throw new Foreign("this node belongs to another cluster than the one before");
     }

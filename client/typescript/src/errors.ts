@@ -43,6 +43,16 @@ export class ClientClosedError extends LockringError {
   override readonly name = "ClientClosedError";
 }
 
+/** The slot of a request has begun to move to another member of its ring, or is lost. */
+export class SlotMovedError extends LockringError {
+  override readonly name = "SlotMovedError";
+}
+
+/** A member has left its ring, because a callback or a request did not finish. */
+export class MemberStalledError extends LockringError {
+  override readonly name = "MemberStalledError";
+}
+
 /** The cluster has refused a request. `/docs` on each node lists the codes. */
 export class RefusedError extends LockringError {
   override readonly name = "RefusedError";

@@ -28,7 +28,7 @@ const DESCRIPTORS_TO_CONNECT = 4;
 const waitingSockets = new Set<Socket>();
 
 export interface Request {
-  method: "DELETE" | "GET" | "POST";
+  method: "DELETE" | "GET" | "POST" | "PUT";
   path: string;
   headers?: http.OutgoingHttpHeaders;
   content?: string;
@@ -36,6 +36,8 @@ export interface Request {
   waitMs?: number;
   /** Renewals have connections that nothing else uses. */
   isRenewal?: boolean;
+  /** Gets the head of the response. If this throws, the request fails. */
+  onHead?: (status: number, headers: http.IncomingHttpHeaders) => void;
   /** Gets the parts of a stream, the first of which is empty. Each part restarts the timeout. */
   onPart?: (part: string) => void;
   signals?: Signals;
@@ -119,8 +121,13 @@ export class Node {
       sent.on("response", (body) => {
         const { statusCode: status = 0, headers } = body;
         let content = "";
-        onPart?.("");
         body.setEncoding("utf8").on("error", reject);
+        try {
+          request.onHead?.(status, headers);
+        } catch (error) {
+          return reject(error);
+        }
+        onPart?.("");
         body.on("data", (part: string) => {
           if (!onPart) return void (content += part);
           limit(timeoutMs, "the stream is silent");

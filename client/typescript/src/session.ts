@@ -28,7 +28,7 @@ export interface Context {
   renewer: Renewer;
   life: Life;
   /** The sessions that are not closed. */
-  sessions: Set<Session>;
+  sessions: Set<Pick<Session, "abandon">>;
   warn: (message: string) => void;
 }
 

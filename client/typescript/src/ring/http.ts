@@ -1,0 +1,244 @@
+/** Makes an HTTP service sharded: each request runs in the member that serves its key. */
+
+import { type IncomingMessage, ServerResponse } from "node:http";
+import type { Socket } from "node:net";
+import type { Duplex } from "node:stream";
+import type { SecureContextOptions } from "node:tls";
+
+import { Forwarder } from "./forward.js";
+import type { Guard } from "./guard.js";
+import type { Keeper } from "./keeper.js";
+import type { Member } from "./member.js";
+import {
+  answer,
+  FORWARDED,
+  guardResponse,
+  peekBody,
+  takeForwarded,
+  whenClosed,
+} from "./messages.js";
+import { type Key, slotOf } from "./table.js";
+
+const HELD_MAX = 1_024;
+const HELD_CHECK_MS = 100;
+const GRACE_MS = 5_000;
+
+export interface ShardOptions {
+  /**
+   * The key of a request, without reading its body. This must be the same function in all members.
+   * A request without a key is served here, without a guard.
+   */
+  key: (request: IncomingMessage) => Key | undefined;
+  /** Limits the body of a request with a key, which is read first. Default: 8 MiB. */
+  bodyBytesMax?: number;
+  /** How long a request waits while no member serves its key. Default: 10 s. */
+  holdMs?: number;
+  /** How long another member may take to begin its response. Default: 30 s. */
+  forwardMs?: number;
+  /** A connection is aborted so long after the slot of its request began to move. Default: 5 s. */
+  graceMs?: number;
+  /** For members with an https address. */
+  tls?: SecureContextOptions;
+}
+
+const guards = new WeakMap<IncomingMessage, Guard>();
+
+/** The guard of a request, unless it has no key. `shard` and `shardUpgrades` release it. */
+export function guardOf(request: IncomingMessage): Guard | undefined {
+  return guards.get(request);
+}
+
+/**
+ * Returns a listener that calls `handler` for the keys that this member serves, and forwards other
+ * requests to their members, with their credentials. It also does so after the member has left.
+ *
+ * A request is never repeated if it may have run. The status 503 says that it has not run; after
+ * 502 or 504, that is unknown.
+ *
+ * The guard is held until the response is closed and the promise of the handler has settled. If the
+ * handler returns none, as an Express app, its call of `end` counts instead. After the client has
+ * gone, it has `graceMs` for that.
+ */
+export function shard(
+  member: Member,
+  handler: (request: IncomingMessage, response: ServerResponse) => unknown,
+  options: ShardOptions,
+): (request: IncomingMessage, response: ServerResponse) => Promise<void> {
+  const router = new Router(member.keeper, options);
+  return (request, response) =>
+    router.route(response, async (guard) => {
+      const ended = guardResponse(response, guard);
+      if (!guard) return void (await handler(request, response));
+      const grace = new Grace(guard, response, options);
+      try {
+        const result = handler(request, response);
+        await (result instanceof Promise ? result : Promise.race([ended, grace.over]));
+        await Promise.race([grace.closed, grace.over]);
+      } finally {
+        grace.stop();
+      }
+    });
+}
+
+/**
+ * As `shard`, for the event `upgrade` of a server. WebSockets are not forwarded: another member
+ * answers with 421, and the address of the owner in the header `Lockring-Owner`. The guard is held
+ * until the socket is closed. Close it when the signal of the guard aborts.
+ */
+export function shardUpgrades(
+  member: Member,
+  handler: (request: IncomingMessage, socket: Duplex, head: Buffer) => unknown,
+  options: ShardOptions,
+): (request: IncomingMessage, socket: Duplex, head: Buffer) => Promise<void> {
+  const router = new Router(member.keeper, options);
+  return (request, socket, head) => {
+    // The server has removed its own listener. `close` follows each error.
+    socket.on("error", () => undefined);
+    const response = new ServerResponse(request);
+    response.shouldKeepAlive = false;
+    response.assignSocket(socket as Socket);
+    response.on("finish", () => (socket as Socket).destroySoon());
+    const serve = async (guard?: Guard): Promise<void> => {
+      response.detachSocket(socket as Socket);
+      const grace = guard && new Grace(guard, socket, options);
+      try {
+        await handler(request, socket, head);
+        await grace?.closed;
+      } finally {
+        grace?.stop();
+      }
+    };
+    return router.route(response, serve, "upgrade");
+  };
+}
+
+/** Aborts a connection a while after the slot has begun to move, or the client has gone. */
+class Grace {
+  readonly closed: Promise<void>;
+  readonly over: Promise<void>;
+  #timer?: NodeJS.Timeout;
+  #isStopped = false;
+
+  constructor(guard: Guard, connection: ServerResponse | Duplex, options: ShardOptions) {
+    this.closed =
+      connection instanceof ServerResponse
+        ? whenClosed(connection)
+        : new Promise((resolve) => connection.once("close", resolve));
+    this.over = new Promise((resolve) => {
+      const abort = (): void => {
+        connection.destroy();
+        resolve();
+      };
+      const start = (): void => {
+        if (!this.#isStopped) this.#timer ??= setTimeout(abort, options.graceMs ?? GRACE_MS);
+      };
+      const { signal } = guard;
+      if (signal.aborted) start();
+      signal.addEventListener("abort", start);
+      void this.closed.then(start);
+    });
+  }
+
+  stop(): void {
+    this.#isStopped = true;
+    clearTimeout(this.#timer);
+  }
+}
+
+/** A request with a key. */
+interface Routed {
+  response: ServerResponse;
+  closed: Promise<void>;
+  slot: number;
+  /** There is none if the request must not be forwarded. */
+  body?: Buffer;
+  /** The session for which it is meant, if it was forwarded. */
+  meantFor?: string;
+  serve: (guard: Guard) => Promise<void>;
+}
+
+class Router {
+  readonly #keeper: Keeper;
+  readonly #options: ShardOptions;
+  readonly #forwarder: Forwarder;
+  #held = 0;
+
+  constructor(keeper: Keeper, options: ShardOptions) {
+    this.#keeper = keeper;
+    this.#options = options;
+    this.#forwarder = new Forwarder(options.forwardMs ?? 30_000, options.tls);
+  }
+
+  /** Calls `serve`, or answers the request in another way. */
+  async route(
+    response: ServerResponse,
+    serve: (guard?: Guard) => Promise<void>,
+    event: "request" | "upgrade" = "request",
+  ): Promise<void> {
+    const { req: request } = response;
+    // Such a request could only be forwarded without its body, or with a part of its path.
+    if (request.readableDidRead || (request as { baseUrl?: string }).baseUrl) {
+      return answer(response, 500, "put the whole Express app into `shard`, not `shard` into it");
+    }
+    const meantFor = takeForwarded(request);
+    const key = this.#options.key(request);
+    if (key === undefined) return this.#isForOther(meantFor) ? refuse(response) : serve();
+    const closed = whenClosed(response);
+    const routed: Routed = { response, closed, slot: slotOf(key), meantFor, serve };
+    if (event === "request") {
+      const { bodyBytesMax = 8 << 20 } = this.#options;
+      const body = await peekBody(request, bodyBytesMax);
+      if (!body) {
+        request.resume();
+        return answer(response, 413, `the body must have at most ${bodyBytesMax} bytes`);
+      }
+      if (request.headers.upgrade?.toLowerCase() !== "websocket") routed.body = body;
+    }
+    const endsAt = performance.now() + (this.#options.holdMs ?? 10_000);
+    while (!request.socket.destroyed && !(await this.#try(routed))) {
+      const isOver = performance.now() >= endsAt;
+      if (isOver && meantFor !== undefined) return refuse(response);
+      if (isOver || this.#held >= HELD_MAX) {
+        const text = "no member serves this key now; the request has not run";
+        return answer(response, 503, text, { "retry-after": 1 });
+      }
+      this.#held++;
+      await this.#keeper.changes.next([], HELD_CHECK_MS);
+      this.#held--;
+    }
+  }
+
+  /** Answers a request, unless it must be held. */
+  async #try({ response, closed, slot, body, meantFor, serve }: Routed): Promise<boolean> {
+    const guard = this.#isForOther(meantFor) ? undefined : this.#keeper.serve(slot);
+    if (guard) {
+      guards.set(response.req, guard);
+      await serve(guard).finally(() => guard.release());
+      return true;
+    }
+    const { table } = this.#keeper.view;
+    const owner = table.members.get(table.owners[slot] ?? "");
+    const isOwner = owner?.session === this.#keeper.session.short;
+    if (this.#isForOther(meantFor) || (meantFor !== undefined && !isOwner)) {
+      refuse(response);
+      return true;
+    }
+    if (isOwner || !owner?.addresses.http || owner.state === "lost") return false;
+    if (body && table.moving.has(slot)) return false;
+    if (body) return this.#forwarder.forward(response, closed, body, owner);
+    const headers = { "lockring-owner": owner.addresses.http };
+    answer(response, 421, "connect to the owner of this key", headers);
+    return true;
+  }
+
+  /** Whether a request was forwarded to a member that had this address before. */
+  #isForOther(meantFor?: string): boolean {
+    const { ended, short } = this.#keeper.session;
+    return meantFor !== undefined && (ended.aborted || meantFor !== short);
+  }
+}
+
+/** Tells the member that has forwarded a request that it has not run. */
+function refuse(response: ServerResponse): void {
+  answer(response, 421, "this member does not serve the key", { [FORWARDED]: "refused" });
+}

@@ -1,0 +1,278 @@
+/**
+ * Keeps a member on its ring.
+ *
+ * After each change of the table, the session or a slot, it takes a step, which starts all that is
+ * due. A step waits for nothing, so a callback that hangs delays neither the others nor the stall
+ * timeout.
+ */
+
+import { bootTime, checkAt, keepAlive } from "../clock.js";
+import { type Call, isRefused } from "../cluster.js";
+import { ClientClosedError, LockLostError, MemberStalledError } from "../errors.js";
+import { abortable, pause, type Signals } from "../waiting.js";
+import type { Guard } from "./guard.js";
+import type { MemberOptions } from "./member.js";
+import { MemberSession } from "./session.js";
+import { OwnedSlots, rangesOf, type SlotCall, Slots } from "./slots.js";
+import type { MemberInfo, Table } from "./table.js";
+import { Changes, type View } from "./view.js";
+
+/** The pause before a request or a callback is repeated. */
+const PAUSE_MS = 250;
+const JOIN_PAUSE_MS = 1_000;
+
+/** The time of a member with one session. */
+interface Term {
+  readonly session: MemberSession;
+  /** Whether the member was draining when a table last had it, or was drained after that. */
+  wasDraining?: boolean;
+  /** Since when the tables show it as stalled, by `bootTime`. */
+  stalledSince?: number;
+  /** Which requests are running, or need not be sent again. */
+  asksToDrain?: boolean;
+  confirms?: boolean;
+  asksForSession?: boolean;
+  joinsAgain?: boolean;
+}
+
+export class Keeper {
+  /** Tells of each step. */
+  readonly changes = new Changes();
+  readonly left: Promise<Error | undefined>;
+  readonly #options: MemberOptions;
+  readonly #slots = new OwnedSlots();
+  readonly #leaving = new AbortController();
+  #term!: Term;
+  /** Whether this program has asked for a drain. */
+  #drains = false;
+  #isStepDue = false;
+  #timer?: NodeJS.Timeout;
+  #onLeft!: (error?: Error) => void;
+
+  static async join(view: View, name: string, options: MemberOptions): Promise<Keeper> {
+    const keeper = new Keeper(view, name, options);
+    keeper.#begin(await keeper.#join([options.signal]));
+    view.changes.listeners.add(keeper.#wake);
+    abortable(keeper.left, view.closed)
+      .catch((closed) => keeper.leave(closed))
+      .finally(keepAlive());
+    return keeper;
+  }
+
+  private constructor(
+    readonly view: View,
+    readonly name: string,
+    options: MemberOptions,
+  ) {
+    this.#options = options;
+    this.left = new Promise((resolve) => (this.#onLeft = resolve));
+  }
+
+  get session(): MemberSession {
+    return this.#term.session;
+  }
+
+  get hasLeft(): boolean {
+    return this.#leaving.signal.aborted;
+  }
+
+  serve(slot: number): Guard | undefined {
+    return this.#slots.enter(slot, this.#wake);
+  }
+
+  drain(): void {
+    this.#drains = true;
+    this.#wake();
+  }
+
+  /** Stops serving at once. There is no error after a drain. */
+  leave(error?: Error): void {
+    if (this.hasLeft) return;
+    const reason = error ?? new ClientClosedError("the member was drained");
+    this.#leaving.abort(reason);
+    clearTimeout(this.#timer);
+    this.view.changes.listeners.delete(this.#wake);
+    void this.session.abandon(reason).then(() => this.#onLeft(error));
+    this.#slots.dismiss();
+  }
+
+  #begin(session: MemberSession): void {
+    this.#term = { session };
+    session.onChange = this.#wake;
+    this.#wake();
+  }
+
+  /** Asks for a step. */
+  readonly #wake = (): void => {
+    if (this.#isStepDue) return;
+    this.#isStepDue = true;
+    queueMicrotask(() => {
+      this.#isStepDue = false;
+      if (!this.hasLeft && !this.view.closed.some((signal) => signal?.aborted)) this.#step();
+      this.#slots.dismiss();
+      this.changes.notify();
+    });
+  };
+
+  #step(): void {
+    const [term, { session }, { table }] = [this.#term, this.#term, this.view];
+    const row = table.members.get(this.name);
+    const isListed = row?.session === session.short && row.state !== "lost";
+    const isOnRing = isListed && !session.ended.aborted;
+    if (isOnRing) term.wasDraining = row.state === "draining";
+    term.stalledSince = isOnRing && row.stalled ? (term.stalledSince ?? bootTime()) : undefined;
+    const leavesAt = (term.stalledSince ?? Infinity) + (this.#options.stallTimeoutMs ?? 20_000);
+    if (bootTime() >= leavesAt) {
+      const why = "has stalled: a callback or a request does not finish";
+      this.#warn(`${why}; leaving the ring`);
+      return this.leave(new MemberStalledError(`the member "${this.name}" ${why}`));
+    }
+    // If the time of the session is over, another member may have the slots. A renewal decides.
+    const { isValid, validUntil } = session;
+    clearTimeout(this.#timer);
+    this.#timer = checkAt(Math.min(leavesAt, isValid ? validUntil : Infinity), this.#wake);
+    if (!isOnRing) this.#stepOffRing(term, table);
+    else if (isValid) this.#stepOnRing(term, table, row);
+  }
+
+  #stepOnRing(term: Term, table: Table, row: MemberInfo): void {
+    const [{ session }, { epoch }] = [term, table];
+    const due = this.#slots.update(table, this.name, session);
+    for (const call of due.calls) void this.#call(call);
+    for (const action of ["take", "release"] as const) {
+      if (due[action].length === 0) continue;
+      const body = { epoch, ranges: rangesOf(due[action]) };
+      void this.#request(session, action, body, () => this.#slots.requested(due[action]));
+    }
+    if (row.loading && due.isLoaded && !term.confirms) {
+      term.confirms = true;
+      void this.#request(session, "confirm", { epoch }, () => (term.confirms = false));
+    }
+    if (this.#drains && !term.asksToDrain) {
+      term.asksToDrain = true;
+      void this.#request(session, "drain", {}, (isDone) => (term.asksToDrain = isDone));
+    }
+  }
+
+  #stepOffRing(term: Term, table: Table): void {
+    for (const call of this.#slots.update(table, this.name).calls) void this.#call(call);
+    if (this.#drains || term.wasDraining) {
+      if (this.#slots.isEmpty) this.leave();
+    } else if (term.session.ended.aborted) {
+      if (!term.joinsAgain) void this.#joinAgain();
+      term.joinsAgain = true;
+    } else if (!term.asksForSession) {
+      void this.#findOutIfDrained(term);
+    }
+  }
+
+  async #call(call: SlotCall): Promise<void> {
+    const { callback, session, epoch, before } = call;
+    try {
+      await this.#options[callback]?.(new Slots(epoch, before), session.ended);
+      this.#slots.succeeded(call);
+    } catch (error) {
+      if (!this.hasLeft) this.#warn(`calls ${callback} again, because it has failed: ${error}`);
+      await pause(PAUSE_MS, []);
+      this.#slots.failed(call);
+    }
+    this.#wake();
+  }
+
+  /** A late request does no harm: the cluster ignores it for slots taken after its epoch. */
+  async #request(
+    session: MemberSession,
+    action: string,
+    fields: object,
+    finish: (isDone: boolean) => void,
+  ): Promise<void> {
+    try {
+      await this.#change(session, "POST", `/${action}`, fields, []);
+      finish(true);
+    } catch (error) {
+      await pause(PAUSE_MS, []);
+      if (!session.ended.aborted) this.#warn(`cannot ${action}, trying again: ${error}`);
+      finish(false);
+    }
+    this.#wake();
+  }
+
+  /** Sends a request of this member, and waits for the table that shows its result. */
+  async #change(
+    session: MemberSession,
+    method: Call["method"],
+    suffix: string,
+    fields: object,
+    signals: Signals,
+  ): Promise<void> {
+    signals = [...signals, session.ended];
+    const { body } = await this.view.context.cluster.call<{ epoch: number }>({
+      method,
+      path: `${this.view.path}/members/${encodeURIComponent(this.name)}${suffix}`,
+      body: () => ({ ...fields, session: session.id }),
+      timeoutMs: Infinity,
+      signals,
+    });
+    await this.view.newerThan(body.epoch - 1, signals);
+  }
+
+  /** Joins with a new session, and with another one if that ends first. */
+  async #join(signals: Signals): Promise<MemberSession> {
+    const { addresses, weight, ttlMs = 10_000 } = this.#options;
+    for (let session, hasWarned = false; ; ) {
+      try {
+        session ??= await MemberSession.open(this.view.context, this.name, ttlMs, signals);
+        await this.#change(session, "PUT", "", { addresses, weight }, signals);
+        return session;
+      } catch (error) {
+        if (isRefused(error, "held")) {
+          if (!hasWarned) this.#warn("waits until its name is no longer in use");
+          hasWarned = true;
+        } else {
+          // The request may have succeeded. An open session would then keep the name.
+          await session?.abandon(error);
+          session = undefined;
+          if (!isRefused(error, "session_gone") && !(error instanceof LockLostError)) throw error;
+        }
+      }
+      await pause(PAUSE_MS, []);
+    }
+  }
+
+  async #joinAgain(): Promise<void> {
+    this.#warn(`joins again: ${this.session.ended.reason.message}`);
+    while (!this.hasLeft) {
+      try {
+        const session = await this.#join([this.#leaving.signal]);
+        if (this.hasLeft) return await session.abandon(this.#leaving.signal.reason);
+        return this.#begin(session);
+      } catch (error) {
+        if (!this.hasLeft) this.#warn(`cannot join, trying again: ${error}`);
+        await pause(JOIN_PAUSE_MS, []);
+      }
+    }
+  }
+
+  /**
+   * Asks why the table no longer has this member. One without slots leaves at once if an operator
+   * drains it, so no table shows it as draining. Its session then still exists.
+   */
+  async #findOutIfDrained(term: Term): Promise<void> {
+    const { session } = term;
+    term.asksForSession = true;
+    try {
+      const path = `/v1/sessions/${session.id}`;
+      await this.view.context.cluster.call({ method: "GET", path, signals: [session.ended] });
+      term.wasDraining = true;
+    } catch (error) {
+      if (isRefused(error, "session_gone")) void session.abandon(new LockLostError(error.message));
+      else await pause(PAUSE_MS, []);
+    }
+    term.asksForSession = false;
+    this.#wake();
+  }
+
+  #warn(message: string): void {
+    this.view.context.warn(`the ring member "${this.name}" ${message}`);
+  }
+}

@@ -1,0 +1,120 @@
+/** Reads and changes the request and the response that a handler gets. */
+
+import type { IncomingMessage, ServerResponse } from "node:http";
+
+import type { Guard } from "./guard.js";
+
+/** In a request: the session of the member for which it is meant. In a response: `refused`. */
+export const FORWARDED = "lockring-forwarded";
+
+/** Sends a response of the wrapper itself. */
+export function answer(response: ServerResponse, status: number, text: string, headers = {}): void {
+  const body = `${text}\n`;
+  const head = { "content-type": "text/plain", "content-length": body.length, ...headers };
+  response.writeHead(status, head).end(body);
+}
+
+/**
+ * Resolves when a response is complete, or its client has gone. A response that waits behind
+ * another one on its connection has no event for the latter.
+ */
+export function whenClosed(response: ServerResponse): Promise<void> {
+  const { socket } = response.req;
+  return new Promise((resolve) => {
+    const onClose = (): void => {
+      socket.off("close", onClose);
+      resolve();
+    };
+    response.once("close", onClose);
+    if (!response.socket) socket.once("close", onClose);
+  });
+}
+
+/** Filters a list in which names and values alternate. `names` are in lower case. */
+export function without<T>(headers: T[], names: string[]): T[] {
+  return headers.filter((_, at) => !names.includes(`${headers[at - (at % 2)]}`.toLowerCase()));
+}
+
+/** Removes the header of a forwarded request, and returns its value. */
+export function takeForwarded(request: IncomingMessage): string | undefined {
+  const value = request.headers[FORWARDED];
+  if (value === undefined) return undefined;
+  delete request.headers[FORWARDED];
+  delete request.headersDistinct[FORWARDED];
+  request.rawHeaders = without(request.rawHeaders, [FORWARDED]);
+  return `${value}`;
+}
+
+/**
+ * Reads the whole body, and puts it back for the handler. Returns `undefined` if it is too large,
+ * or if the client has gone.
+ *
+ * A stream that has emitted `end` cannot be read again. It does so after a read of its empty
+ * buffer, so this function avoids such a read when the request is complete.
+ */
+export function peekBody(request: IncomingMessage, bytesMax: number): Promise<Buffer | undefined> {
+  const parts: Buffer[] = [];
+  let bytes = 0;
+  return new Promise((resolve) => {
+    const finish = (body?: Buffer): void => {
+      request.off("readable", read).off("close", finish);
+      if (body?.length) request.unshift(body);
+      resolve(body);
+    };
+    const read = (): void => {
+      while (request.readableLength > 0) {
+        parts.push(request.read());
+        if ((bytes += parts.at(-1)!.length) > bytesMax) return finish();
+      }
+      if (request.complete) finish(Buffer.concat(parts));
+    };
+    if (request.complete) return read();
+    // Otherwise the listener would start a read later, when the request may be complete.
+    request.read(0);
+    request.on("readable", read).on("close", finish);
+  });
+}
+
+/**
+ * Removes the header of a refusal from the response of a handler, and replaces the response if it
+ * begins when the guard is not valid. The promise resolves when the handler calls `end`.
+ */
+export function guardResponse(response: ServerResponse, guard?: Guard): Promise<void> {
+  let state: "new" | "open" | "replacing" | "replaced" = "new";
+  const begin = (): void => {
+    state = "open";
+    response.removeHeader(FORWARDED);
+    if (!guard || guard.isValid) return;
+    for (const name of response.getHeaderNames()) response.removeHeader(name);
+    response.statusMessage = "";
+    state = "replacing";
+    answer(response, 502, "the member has lost the key; the request may have run");
+    state = "replaced";
+  };
+  return new Promise((onEnd) => {
+    for (const name of ["writeHead", "flushHeaders", "write", "end"] as const) {
+      const original = response[name] as (...values: unknown[]) => unknown;
+      const guarded = (...values: unknown[]): unknown => {
+        if (state === "new") begin();
+        if (name === "end" && state !== "replacing") onEnd();
+        if (state !== "replaced") {
+          return original.apply(response, name === "writeHead" ? values.map(clean) : values);
+        }
+        const done = values.at(-1);
+        if (typeof done === "function") process.nextTick(done);
+        return name === "write" || response;
+      };
+      Object.assign(response, { [name]: guarded });
+    }
+  });
+}
+
+/** Removes the header of a refusal from an argument of `writeHead`. */
+function clean(value: unknown): unknown {
+  if (typeof value !== "object" || value === null) return value;
+  if (Array.isArray(value)) {
+    return without(Array.isArray(value[0]) ? value.flat() : value, [FORWARDED]);
+  }
+  const headers = Object.entries(value).filter(([name]) => name.toLowerCase() !== FORWARDED);
+  return Object.fromEntries(headers);
+}

@@ -1,0 +1,106 @@
+/** Follows the table of a ring. */
+
+import type { Cluster } from "../cluster.js";
+import { ClientClosedError } from "../errors.js";
+import type { Request } from "../node.js";
+import type { Context } from "../session.js";
+import { abortable, pause, type Signals } from "../waiting.js";
+import { type RingEvent, Table } from "./table.js";
+
+/** A stream has a comment every second. */
+const SILENCE_MS_MAX = 4_000;
+const PAUSE_MS_MIN = 20;
+const PAUSE_MS_MAX = 1_000;
+
+/** Tells of changes. */
+export class Changes {
+  readonly listeners = new Set<() => void>();
+
+  notify(): void {
+    for (const listener of this.listeners) listener();
+  }
+
+  /** Waits for the next change, or at most for `ms`. */
+  async next(signals: Signals, ms?: number): Promise<void> {
+    let listener!: () => void;
+    const changed = new Promise<void>((resolve) => this.listeners.add((listener = resolve)));
+    const over = ms === undefined ? abortable(changed, signals) : pause(ms, signals, changed);
+    await over.finally(() => this.listeners.delete(listener));
+  }
+}
+
+export class View {
+  readonly changes = new Changes();
+  readonly #closed = new AbortController();
+  /** One of them aborts when the ring or the client is closed. */
+  readonly closed: Signals;
+
+  static async open(context: Context, name: string): Promise<View> {
+    const path = `/v1/rings/${encodeURIComponent(name)}`;
+    const { body } = await context.cluster.call<RingEvent>({ method: "GET", path });
+    return new View(context, path, new Table(body));
+  }
+
+  private constructor(
+    readonly context: Context,
+    readonly path: string,
+    public table: Table,
+  ) {
+    this.closed = [this.#closed.signal, context.cluster.closed];
+    // This only fails when a signal aborts.
+    this.#follow(context.cluster).catch(() => undefined);
+  }
+
+  async newerThan(epoch: number, signals: Signals): Promise<Table> {
+    while (this.table.epoch <= epoch) await this.changes.next([...signals, ...this.closed]);
+    return this.table;
+  }
+
+  close(): void {
+    this.#closed.abort(new ClientClosedError("the ring is closed"));
+  }
+
+  async #follow(cluster: Cluster): Promise<never> {
+    for (let pauseMs = PAUSE_MS_MIN; ; ) {
+      const [node, before] = [cluster.preferred, this.table];
+      const failure = await cluster.send(node, this.#stream(), SILENCE_MS_MAX).catch((it) => it);
+      const isNew = pauseMs < PAUSE_MS_MAX;
+      pauseMs = this.table === before ? Math.min(2 * pauseMs, PAUSE_MS_MAX) : PAUSE_MS_MIN;
+      cluster.avoid(node);
+      await pause(pauseMs, this.closed);
+      if (isNew && pauseMs === PAUSE_MS_MAX) {
+        const why = failure.message ?? "the stream has ended";
+        this.context.warn(`cannot follow ${this.path}, trying again: ${node.url}: ${why}`);
+      }
+    }
+  }
+
+  /** A request whose response updates the table. */
+  #stream(): Request {
+    const invalid = new AbortController();
+    // Each stream begins with a whole table, which is an old one if its node lags.
+    let last: Table | undefined;
+    let rest = "";
+    const onHead: Request["onHead"] = (status, headers) => {
+      this.context.cluster.identify(headers);
+      if (status !== 200) throw new Error(`the response has the status ${status}`);
+    };
+    const onPart = (part: string): void => {
+      const lines = part.split("\n");
+      lines[0] = rest + lines[0];
+      rest = lines.pop()!;
+      for (const line of lines.filter((line) => line.startsWith("data:"))) {
+        try {
+          last = new Table(JSON.parse(line.slice("data:".length)), last);
+        } catch (error) {
+          return invalid.abort(error);
+        }
+        if (last.epoch < this.table.epoch) continue;
+        this.table = last;
+        this.changes.notify();
+      }
+    };
+    const signals = [...this.closed, invalid.signal];
+    return { method: "GET", path: `${this.path}/watch`, onHead, onPart, signals };
+  }
+}
