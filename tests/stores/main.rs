@@ -5,5 +5,6 @@
 mod databases;
 mod entered;
 mod installed;
+mod langgraph;
 mod paused_holder;
 mod redis;
