@@ -76,3 +76,14 @@ fn keys_have_the_same_owners_as_in_the_second_implementation() {
         }
     }
 }
+
+/// The server and the client for Rust use the same function.
+#[test]
+fn slots_of_keys_are_those_of_the_vectors() {
+    let vectors: Vec<serde_json::Value> =
+        serde_json::from_str(include_str!("vectors/slots.json")).unwrap();
+    for vector in vectors {
+        let key = vector["key"].as_str().unwrap();
+        assert_eq!(slot_of(key.as_bytes()), vector["slot"], "{key:?}");
+    }
+}

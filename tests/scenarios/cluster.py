@@ -20,9 +20,10 @@ LOCKRING = Path(os.environ.get("LOCKRING", ROOT / "target/debug/lockring")).abso
 
 
 class Cluster:
-    """Three nodes, and the programs that use them."""
+    """Nodes, and the programs that use them."""
 
-    def __init__(self, directory, adapter):
+    def __init__(self, directory, adapter, size=3):
+        self.size = size
         self.directory = self.data = directory
         self.adapter = adapter
         self.programs = []
@@ -33,6 +34,7 @@ class Cluster:
 
     def start_nodes(self, base_port):
         options = ["--json", "--exit-with-parent", f"--base-port={base_port}"]
+        options.append(f"--nodes={self.size}")
         self.dev = subprocess.Popen(
             [LOCKRING, "dev", *options, f"--data-dir={self.data}"],
             stdin=subprocess.PIPE,

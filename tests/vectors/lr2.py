@@ -50,4 +50,5 @@ def rings():
         yield {"ring": ring, "members": list(members.items()), "owners": owners}
 
 
-print(json.dumps(list(rings())))
+if __name__ == "__main__":
+    print(json.dumps(list(rings())))

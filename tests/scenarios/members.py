@@ -1,0 +1,91 @@
+"""Scenarios for ring members that fail, and for members in different languages."""
+
+import itertools
+
+from program import until
+from ring import BATCH, SLOTS, Peer
+
+
+def _assert_stalls_and_leaves(ring, member):
+    ring.wait(lambda table: table.rows["a"]["stalled"])
+    assert member.wait_for("left") == ["stalled"]
+    ring.wait(lambda table: "a" not in table.rows or table.rows["a"]["state"] == "lost")
+
+
+def _assert_stays_away(ring, member, peer):
+    """The peer gets all slots, and the member forwards to it without another callback."""
+    peer.cooperate(lambda: ring.table().slots("peer") == SLOTS)
+    lines = list(member.lines)
+    request = member.send("k")
+    peer.receive().answer()
+    assert request.answer().body == b"peer" and peer.receives_nothing()
+    assert list(ring.table().rows) == ["peer"]
+    assert member.lines == lines and not member.said("lose")
+
+
+def take_over_fails(ring):
+    """The member gets only one batch, is shown as stalled, and leaves for good."""
+    peer, member = ring.second_member(TAKE_OVER="fail", STALL_MS=2000)
+    peer.cooperate(lambda: ring.table().rows["a"]["stalled"])
+    row = ring.table().rows["a"]
+    assert (row["slots"], row["loading"]) == (BATCH, True)
+    _assert_stalls_and_leaves(ring, member)
+    assert set(member.said("take_over")) == {BATCH}
+    _assert_stays_away(ring, member, peer)
+
+
+def take_over_hangs(ring):
+    """The member leaves without waiting for its callback."""
+    peer, member = ring.second_member(TAKE_OVER="hang", STALL_MS=2000)
+    peer.release()
+    _assert_stalls_and_leaves(ring, member)
+    _assert_stays_away(ring, member, peer)
+
+
+def give_up_hangs(ring):
+    """The member keeps its slots until it leaves. Its drain returns, and its requests are told."""
+    member = ring.first_member(GIVE_UP="hang", STALL_MS=2000)
+    peer = Peer(ring)
+    member.wait_for("give_up")
+    watching = member.send(ring.table().key("a"), body=b"here,", Do="watch").getresponse()
+    member.process.terminate()
+    assert ring.wait(lambda table: table.rows["a"]["stalled"]).slots("a") == SLOTS
+    _assert_stalls_and_leaves(ring, member)
+    member.wait_for("drained")
+    assert watching.read() == b"here,moved"
+    _assert_stays_away(ring, member, peer)
+
+
+def member_confirms_each_batch(ring):
+    """So it gets further ones. An operator can then drain it."""
+    peer, member = ring.second_member()
+    peer.cooperate(lambda: ring.table().slots("a") >= 3 * BATCH)
+    ring.call("POST", "/rings/test/members/a/drain")
+    peer.cooperate(lambda: member.said("left"))
+    assert member.said("left") == ["drained"]
+    assert sum(member.said("give_up")) == sum(member.said("take_over")) >= 3 * BATCH
+
+
+def member_joins_again_after_its_session_has_ended(ring):
+    """It loses its data, and serves with a higher epoch."""
+    member = ring.first_member(TTL_MS=6000)
+    epoch, session = int(member.ask("k").headers["Epoch"]), ring.table().rows["a"]["session"]
+    ring.call("DELETE", f"/sessions/{session}?reason=test")
+    until(lambda: len(member.said("take_over")) == 2)
+    assert int(member.ask("k").headers["Epoch"]) > epoch
+    assert (member.said("lose"), member.said("give_up")) == ([SLOTS], [])
+
+
+def mixed_members_forward_to_each_other(ring):
+    """Each member forwards to each other one, while slots move."""
+    members = [ring.member(f"member-{n}") for n in range(max(2, len(ring.clients)))]
+    ring.wait(lambda table: all(table.slots(member.name) for member in members))
+    for entry, owner in itertools.product(members, members):
+
+        def is_served(entry=entry, owner=owner):
+            key = ring.wait(lambda table: table.slots(owner.name)).key(owner.name)
+            response = entry.ask(key, body=b"hello")
+            assert (response.status, response.body) == (200, b"hello")
+            return response.headers["Member"] == owner.name
+
+        until(is_served)
