@@ -243,7 +243,7 @@ impl Node {
             origin.load(&part.words[1])
         });
         let loaded = loaded.await.clone();
-        // The first one stores the value. Until then, nobody needs to load it again.
+        // The first one stores the value. Until then, others need not load it again.
         if let (true, Ok((value, lives_for)), Some(version)) = (is_first, &loaded, version)
             && *lives_for > 0
         {

@@ -147,7 +147,7 @@ async fn join(node: &Arc<Node>) -> Result<Membership, String> {
     joined.map_err(|error| format!("cannot join the ring: {error}"))
 }
 
-/// Waits until other nodes reach this one. Otherwise, it would get keys that nobody can use.
+/// Waits until other nodes reach this one. Otherwise, it would get keys that they cannot use.
 async fn check_address(node: &Node) -> Result<(), String> {
     let deadline = Instant::now() + REACHED_WITHIN;
     while let Err(problem) = node.is_reached().await {

@@ -294,7 +294,7 @@ def long_requests_do_not_block_a_move(ring):
 
 
 def paused_member_does_not_answer_for_a_lost_slot(ring):
-    """A running request gets 502, a stream is told, and a waiting request goes to the new owner."""
+    """A running request gets 502, a stream is notified, and a held one goes to the new owner."""
     member = ring.first_member(TTL_MS=4000)
     peer = Peer(ring)
     watching = member.send("k", body=b"here,", Do="watch").getresponse()

@@ -43,7 +43,7 @@ def take_over_hangs(ring):
 
 
 def give_up_hangs(ring):
-    """The member keeps its slots until it leaves. Its drain returns, and its requests are told."""
+    """The member keeps its slots until it leaves. Its drain returns, and its guards signal it."""
     member = ring.first_member(GIVE_UP="hang", STALL_MS=2000)
     peer = Peer(ring)
     member.wait_for("give_up")

@@ -17,7 +17,7 @@ from ._background import within
 
 _CONNECT_WITHIN = 1.0
 # Less than any common server waits. If the server closed a connection while a request is on its
-# way, nobody would know whether that has run.
+# way, it would be unknown whether that has run.
 _IDLE_MAX = 1.0
 _READ_BYTES = 64 * 1024
 

@@ -18,7 +18,7 @@ def slot_of(key: Key) -> int:
 
 
 class Slots:
-    """Slots that a member gets or loses together. `key in slots` tells whether a key is in one."""
+    """Slots that a member gets or loses together. `key in slots` is true if a key is in one."""
 
     def __init__(self, epochs: dict[int, int]) -> None:
         self._epochs = epochs
