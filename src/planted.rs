@@ -32,11 +32,19 @@ pub enum Plant {
     HiddenRevocations,
     /// A node without data creates a cluster although another one counts it as a member.
     FoundAgain,
+    /// A member that has lost its disk still counts as a voter.
+    ForgetfulVoter,
+    /// A process that was replaced counts as its successor, when their address leads to it again.
+    TwinVotes,
+    /// A new leader does not know that the old one has begun to replace a member.
+    ForgetsRejoining,
+    /// The cluster takes back a node that an operator has removed.
+    RemovedRejoins,
 }
 
 impl Plant {
     /// All bugs of the server.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 12] = [
         Self::KeptAnchor,
         Self::StaleLeaderRead,
         Self::AckBeforeSync,
@@ -45,6 +53,10 @@ impl Plant {
         Self::KeepsClients,
         Self::HiddenRevocations,
         Self::FoundAgain,
+        Self::ForgetfulVoter,
+        Self::TwinVotes,
+        Self::ForgetsRejoining,
+        Self::RemovedRejoins,
     ];
 
     /// The name of the bug in [`VARIABLE`].
@@ -59,6 +71,10 @@ impl Plant {
             Self::KeepsClients => "keeps-clients",
             Self::HiddenRevocations => "hidden-revocations",
             Self::FoundAgain => "found-again",
+            Self::ForgetfulVoter => "forgetful-voter",
+            Self::TwinVotes => "twin-votes",
+            Self::ForgetsRejoining => "forgets-rejoining",
+            Self::RemovedRejoins => "removed-rejoins",
         }
     }
 }

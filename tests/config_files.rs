@@ -129,15 +129,3 @@ fn dev_toml_configures_the_first_of_three_nodes() {
     assert_eq!(config.cluster.members.len(), 3);
     assert_eq!(config.node.api_listen.to_string(), "127.0.0.1:7420");
 }
-
-/// Without a leader, no node is ready, and the service `lockring` has no endpoints. Operators must
-/// still see which nodes are down.
-#[test]
-fn commands_in_kubernetes_reach_nodes_that_are_not_ready() {
-    let path = format!("{}/cluster/kubernetes.yaml", env!("CARGO_MANIFEST_DIR"));
-    let text = std::fs::read_to_string(path).unwrap();
-    for id in 1..=3 {
-        let address = format!("https://lockring-{id}.lockring-nodes:7420");
-        assert!(text.contains(&address), "{address}");
-    }
-}

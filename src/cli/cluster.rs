@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
 use lockring_client::wire::{self, AddNode, InitCluster, NodeRole};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::exit::Exit;
 use super::options::CallOptions;
@@ -15,6 +15,8 @@ use super::{duration, print};
 const CHECKS_MAX: u32 = 2;
 /// Time between these checks. An election takes less than a second.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a change waits until a member answers. DNS caches keep a missing name for 30 s.
+const MEMBER_WITHIN: Duration = Duration::from_secs(60);
 /// Time limit of a transfer of leadership. It takes a few seconds on slow disks.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Exit code if the cluster has no leader or no majority.
@@ -87,7 +89,8 @@ struct Add {
 /// Replace a node that lost its data directory, or move a node to another address
 ///
 /// First start the node: with an empty data directory, or at its new address. It keeps its ID. A
-/// node without data joins as a new replica and receives a copy.
+/// node without data joins as a new replica and receives a copy. A cluster with a secret does that
+/// by itself, unless `auto_replace` is off.
 #[derive(Debug, Args)]
 struct Replace {
     /// ID of the node
@@ -135,7 +138,7 @@ impl Cluster {
             Command::Add(add) => add.run().await,
             Command::Replace(replace) => replace.run().await,
             Command::Remove(Remove { id, options }) => {
-                require_majority(&any_report(&options).await?)?;
+                require_majority(&any_report(&options, MEMBER_WITHIN).await?)?;
                 let client = options.endpoints.client_for_long_calls()?;
                 print_cluster(&client.remove_node(id).await?, options.json)
             }
@@ -160,15 +163,18 @@ async fn print_status(options: &CallOptions) -> anyhow::Result<()> {
 
 /// The cluster as reported by a node that reaches the leader. If no node does, the report of any
 /// node.
-async fn status(options: &CallOptions) -> Result<wire::Cluster, lockring_client::Error> {
-    let cluster = any_report(options).await?;
+async fn status(options: &CallOptions) -> anyhow::Result<wire::Cluster> {
+    let cluster = any_report(options, CHECK_INTERVAL).await?;
     // A report without nodes comes from a node that is not a member, and names no others to ask.
     if cluster.nodes.is_empty() || require_leader(&cluster).is_ok() {
         return Ok(cluster);
     }
     // An election may be in progress, or only the node that answered is cut off from the leader.
     for _ in 0..CHECKS_MAX {
-        let reports = cluster.nodes.iter().map(|node| report_of(node, options));
+        let reports = cluster
+            .nodes
+            .iter()
+            .map(|node| report_of(&node.api, options));
         let (reports, ()) = tokio::join!(join_all(reports), sleep(CHECK_INTERVAL));
         let mut reports = reports.into_iter().flatten();
         if let Some(report) = reports.find(|report| require_leader(report).is_ok()) {
@@ -178,28 +184,33 @@ async fn status(options: &CallOptions) -> Result<wire::Cluster, lockring_client:
     Ok(cluster)
 }
 
-async fn report_of(node: &wire::Node, options: &CallOptions) -> Option<wire::Cluster> {
+async fn report_of(url: &str, options: &CallOptions) -> Option<wire::Cluster> {
     let mut endpoint = options.endpoints.clone();
-    endpoint.urls = vec![node.api.clone()];
+    endpoint.urls = vec![url.to_owned()];
     let client = endpoint.client_with_timeouts(CHECK_INTERVAL, CHECK_INTERVAL);
     client.ok()?.cluster().await.ok()
 }
 
 /// The cluster as one of its members reports it. A node that waits to be added answers as well, but
-/// lists no nodes: then each endpoint is tried.
-async fn any_report(options: &CallOptions) -> Result<wire::Cluster, lockring_client::Error> {
+/// lists no nodes. That counts only if all endpoints say so: a member may be starting.
+async fn any_report(options: &CallOptions, within: Duration) -> anyhow::Result<wire::Cluster> {
     let report = options.client()?.cluster().await?;
-    if !report.nodes.is_empty() {
-        return Ok(report);
-    }
-    let mut endpoint = options.endpoints.clone();
-    for url in &options.endpoints.urls {
-        endpoint.urls = vec![url.clone()];
-        if let Ok(other) = endpoint.client()?.cluster().await
-            && !other.nodes.is_empty()
-        {
-            return Ok(other);
+    let (urls, deadline) = (&options.endpoints.urls, Instant::now() + within);
+    while report.nodes.is_empty() {
+        let reports = join_all(urls.iter().map(|url| report_of(url, options))).await;
+        if let Some(report) = reports.iter().flatten().find(|it| !it.nodes.is_empty()) {
+            return Ok(report.clone());
         }
+        let Some((silent, _)) = urls.iter().zip(reports).find(|(_, it)| it.is_none()) else {
+            break;
+        };
+        if Instant::now() >= deadline {
+            let message = format!(
+                "{silent} does not answer, and the nodes that do are not in a cluster. Start it"
+            );
+            return Err(unavailable(message).into());
+        }
+        sleep(CHECK_INTERVAL).await;
     }
     Ok(report)
 }
@@ -277,13 +288,17 @@ pub(super) fn require_leader(cluster: &wire::Cluster) -> Result<(), Exit> {
     if leader.is_some_and(|leader| leader.reachable) {
         return Ok(());
     }
-    Err(Exit {
+    Err(unavailable(
+        "no leader; until one is elected, the cluster grants no locks. An election takes less than \
+         a second, unless disks or links are slow. If it fails, see the logs of the nodes",
+    ))
+}
+
+fn unavailable(message: impl Into<String>) -> Exit {
+    Exit {
         code: UNAVAILABLE,
-        message: "no leader; until one is elected, the cluster grants no locks. An election takes \
-                  less than a second, unless disks or links are slow. If it fails, see the logs of \
-                  the nodes"
-            .to_owned(),
-    })
+        message: message.into(),
+    }
 }
 
 /// Reports at once that there is no majority. Without this check, a change of the members would
@@ -301,14 +316,12 @@ fn require_majority(cluster: &wire::Cluster) -> Result<(), Exit> {
     if up * 2 > all {
         return Ok(());
     }
-    Err(Exit {
-        code: UNAVAILABLE,
-        message: format!(
-            "only {up} of {all} voters can be reached; without a majority, the cluster grants no \
-             locks and cannot change its members. `lockring cluster status` shows the reasons. \
-             Only if most of the nodes have lost their data for good, see `lockring recover --help`"
-        ),
-    })
+    Err(unavailable(format!(
+        "only {up} of {all} voters can be reached; without a majority, the cluster grants no locks \
+         and repairs nothing. `lockring cluster status` shows the reasons. You have to decide: \
+         start more nodes with their data, which loses nothing. Or, only if their data is lost for \
+         good, continue with one node, which can lose changes: see `lockring recover --help`"
+    )))
 }
 
 /// Prints the cluster after a node has joined it, and checks the node's address for clients. The
@@ -320,7 +333,7 @@ async fn print_joined(
 ) -> anyhow::Result<()> {
     print_cluster(cluster, options.json)?;
     if let Some(node) = find(cluster, id)
-        && report_of(node, options).await.is_none()
+        && report_of(&node.api, options).await.is_none()
     {
         print::message(format_args!(
             "warning: no node answers at {}. Clients need this address. To change it, run \
@@ -334,7 +347,7 @@ async fn print_joined(
 impl Add {
     async fn run(self) -> anyhow::Result<()> {
         let client = self.options.endpoints.client_for_long_calls()?;
-        let cluster = any_report(&self.options).await?;
+        let cluster = any_report(&self.options, MEMBER_WITHIN).await?;
         require_majority(&cluster)?;
         if find(&cluster, self.id).is_some() {
             let message = format!(
@@ -356,7 +369,7 @@ impl Add {
 impl Replace {
     async fn run(self) -> anyhow::Result<()> {
         let client = self.options.endpoints.client_for_long_calls()?;
-        let cluster = any_report(&self.options).await?;
+        let cluster = any_report(&self.options, MEMBER_WITHIN).await?;
         require_majority(&cluster)?;
         let Some(node) = find(&cluster, self.id) else {
             let message = format!(
@@ -377,9 +390,9 @@ impl Replace {
 
 fn not_a_member() -> Exit {
     Exit::usage(
-        "the node that answered is not a member of a cluster. To create one, run `lockring cluster \
-         init`. If it exists, pass the address of a member with --endpoints. The node's /readyz \
-         says more",
+        "the nodes that answered are not in a cluster. If it exists, pass the address of a member \
+         with --endpoints. If all its data is lost, see `lockring restore --help`. To create a new \
+         one, run `lockring cluster init`. The /readyz of a node says more",
     )
 }
 

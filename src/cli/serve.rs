@@ -2,6 +2,7 @@
 
 use std::env::{self, VarError};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
 use clap::builder::PossibleValue;
@@ -26,8 +27,8 @@ Examples:
     --member 2=http://10.0.0.2:7420,10.0.0.2:7421 \\
     --member 3=http://10.0.0.3:7420,10.0.0.3:7421 --insecure
 
-SIGTERM and SIGINT shut the node down gracefully; a second signal stops it immediately. SIGHUP
-reloads its access tokens and all certificates.")]
+SIGTERM and SIGINT shut the node down gracefully; a second signal stops it immediately. The node
+reloads its access tokens and certificates when their files change, and on SIGHUP.")]
 pub(super) struct Serve {
     #[command(flatten)]
     settings: Settings,
@@ -126,11 +127,10 @@ impl Serve {
         // The data has session ids, which are as good as passwords.
         umask(Mode::RWXG | Mode::RWXO);
         let shutdown = Shutdown::new(self.exit_with_parent);
+        let reread = Arc::new(move || self.settings.resolve());
         // The server has already logged the error.
-        server::run(config, self.adopt_data, shutdown, || {
-            self.settings.resolve()
-        })
-        .map_err(|server::Failed| Exit::silent(1).into())
+        server::run(config, self.adopt_data, shutdown, reread)
+            .map_err(|server::Failed| Exit::silent(1).into())
     }
 }
 

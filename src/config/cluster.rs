@@ -42,6 +42,9 @@ pub struct ClusterConfig {
     /// A follower starts an election if it receives nothing from the leader for up to twice this
     /// time. It may differ between the nodes.
     pub election_ms: u64,
+    /// Whether the leader takes back members that return with an empty data directory. It may
+    /// differ between the nodes.
+    pub auto_replace: bool,
 }
 
 /// A text that does not appear in logs.
@@ -158,6 +161,13 @@ impl ClusterConfig {
         })
     }
 
+    /// Whether this node accepts only nodes that prove a secret.
+    #[must_use]
+    pub fn requires_secret(&self) -> bool {
+        let previous = self.previous_secret.as_ref();
+        self.secret.is_some() && previous.is_none_or(|it| it.0.chars().count() >= SECRET_CHARS_MIN)
+    }
+
     /// The settings that must be equal. The text must not change between versions.
     fn settings(&self) -> String {
         format!(
@@ -224,6 +234,7 @@ pub(super) fn resolve(draft: &Draft) -> Result<ClusterConfig, ConfigError> {
         ttl_ms_default,
         outcomes_max,
         election_ms,
+        auto_replace: settings.auto_replace.as_ref().is_none_or(|it| it.value),
     })
 }
 

@@ -71,6 +71,7 @@ pub struct ClusterDraft {
     pub ttl_ms_default: Option<Setting<u64>>,
     pub outcomes_max: Option<Setting<u64>>,
     pub election_ms: Option<Setting<u64>>,
+    pub auto_replace: Option<Setting<bool>>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -110,6 +111,7 @@ pub struct TlsDraft {
 pub struct TokenDraft {
     pub name: String,
     pub sha256: Option<String>,
+    pub file: Option<PathBuf>,
     pub certificate: Option<String>,
     #[serde(default)]
     pub permissions: Vec<Permission>,

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use lockring_core::{NodeId, Usage, limits};
 use serde::Deserialize;
+use sha2::{Digest, Sha256};
 
 use super::cluster::is_host_and_port;
 use super::draft::{Draft, Setting, TokenDraft};
@@ -347,18 +348,24 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
     let token = setting.value.clone();
     let name = &token.name;
     let invalid = |message: String| Err(draft.source.invalid(setting, message));
-    let sha256 = match &token.sha256 {
-        Some(digits) => match parse_sha256(digits) {
+    let sha256 = match (&token.sha256, &token.file) {
+        (Some(digits), None) => match parse_sha256(digits) {
             Some(sha256) => Some(sha256),
             None => {
                 let message = format!("sha256 of token {name:?} must be 64 hexadecimal digits");
                 return invalid(message);
             }
         },
-        None if token.certificate.is_none() => {
-            return invalid(format!("token {name:?} needs `sha256` or `certificate`"));
+        (None, Some(path)) => match std::fs::read_to_string(path).as_deref().map(str::trim) {
+            Ok("") => return invalid(format!("{} is empty", path.display())),
+            Ok(text) => Some(Sha256::digest(text).into()),
+            Err(error) => return invalid(format!("cannot read {}: {error}", path.display())),
+        },
+        (None, None) if token.certificate.is_some() => None,
+        _ => {
+            let needs = "needs `sha256` or `certificate`, or `file` instead of `sha256`";
+            return invalid(format!("token {name:?} {needs}"));
         }
-        None => None,
     };
     if token.permissions.is_empty() && token.rules.is_empty() {
         return invalid(format!(

@@ -9,10 +9,12 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use lockring_core::NodeId;
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout_at};
 
-use super::replica::Parts;
+use super::health::SILENT_TICKS;
+use super::replica::{Parts, Replica};
 use super::role::wait_for_new_leader;
 use super::status::Role;
 use crate::clock;
@@ -27,7 +29,49 @@ const CURRENT_FOR_MIN: Duration = Duration::from_secs(1);
 /// at each election.
 const LIMIT_MIN: Duration = Duration::from_secs(2);
 
+impl Replica {
+    /// Waits until the others can count on this node, so that one of them may stop. The error says
+    /// why they cannot.
+    ///
+    /// That this node reaches them is not enough: after a restart, their DNS caches may still have
+    /// its old address.
+    pub async fn wait_reachable(&self, within: Duration) -> Result<(), String> {
+        let health = &self.parts.links.health;
+        let (deadline, mut ticks) = (clock::now() + within + health.link_slack(), health.ticks());
+        loop {
+            let checked = self.parts.check_reachable();
+            if checked.is_ok() || timeout_at(deadline, ticks.changed()).await.is_err() {
+                return checked;
+            }
+        }
+    }
+}
+
 impl Parts {
+    /// Checks that this is a voter which the leader reaches, and so does each possible next leader.
+    /// A voter that reaches no majority does not count, or it would make all others unready.
+    fn check_reachable(&self) -> Result<(), String> {
+        let (id, role, voters) = (self.id, self.role.borrow().clone(), self.links.voters());
+        if !self.links.is_member() || !voters.contains(&id) {
+            return Err(format!("node {id} is not a voter"));
+        }
+        let health = &self.links.health;
+        let misses_this_node = |other: &NodeId| {
+            let leads = role.leader == Some(*other);
+            match health.of(*other) {
+                Some(pong) => !pong.reaches_caller && (leads || pong.can_lead),
+                None => leads || health.tick() < SILENT_TICKS,
+            }
+        };
+        let mut others = voters.into_iter().filter(|other| *other != id);
+        match others.find(misses_this_node).filter(|_| !role.leads) {
+            None => Ok(()),
+            Some(other) => Err(format!(
+                "node {other} does not reach node {id} at its peer address"
+            )),
+        }
+    }
+
     /// Checks the contact until the replica stops. [`Self::watch_role`] owns `role`, and drops it
     /// when openraft has stopped.
     pub(super) async fn check_contact(self: Arc<Self>, role: Weak<watch::Sender<Role>>) {

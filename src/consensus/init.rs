@@ -156,6 +156,7 @@ impl Parts {
                 peer: founder.peer.clone(),
                 incarnation,
                 lineage,
+                rejoining: BTreeMap::new(),
             };
             (founder.id, member)
         });
@@ -254,7 +255,8 @@ impl Parts {
 /// Explains that a cluster still counts on the data that node `id` has lost.
 pub(super) fn lost(id: NodeId, by: NodeId) -> String {
     format!(
-        "node {id} has no data, but is a member of the cluster of node {by}. Run `lockring cluster \
+        "node {id} has no data, but is a member of the cluster of node {by}. With a majority and \
+         `auto_replace`, the cluster takes it back by itself. Otherwise, run `lockring cluster \
          replace {id}` with the address of node {by} in --endpoints"
     )
 }

@@ -370,6 +370,26 @@ impl Links {
         calls.is_some_and(|(_, calls)| matches!(*calls.link().borrow(), Link::Down { .. }))
     }
 
+    /// Whether this is the own node, or a member that replies to it. The connection shows at once
+    /// that a process has ended, and the pings show that it is paused.
+    pub(super) fn is_up(&self, id: NodeId) -> bool {
+        self.health.is_alive(id) && !self.is_down(id)
+    }
+
+    /// Whether a node with another data directory answers at the address of a member.
+    pub(super) fn has_other_incarnation(&self, id: NodeId) -> bool {
+        let open = self.open.lock();
+        open.get(&(id, wire::CONTROL)).is_some_and(|(_, calls)| {
+            matches!(
+                *calls.link().borrow(),
+                Link::Down {
+                    why: CallError::Refused(Rejection::WrongIncarnation { .. }),
+                    ..
+                }
+            )
+        })
+    }
+
     /// The ids of the voters.
     pub(super) fn voters(&self) -> Vec<NodeId> {
         let membership = self.membership();
@@ -390,6 +410,6 @@ pub(super) fn target(id: NodeId, member: &Member) -> Target {
     Target {
         id,
         address: member.peer.clone(),
-        incarnation: Some(member.incarnation),
+        incarnation: Some(member.incarnation).filter(|_| !planted::is(Plant::ForgetfulVoter)),
     }
 }

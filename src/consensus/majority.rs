@@ -64,10 +64,8 @@ impl Parts {
 
     /// Whether this leader and the voters that reply to it are a majority, if `without` is not
     /// counted.
-    fn majority(&self, without: Option<NodeId>) -> Result<(), NoMajority> {
-        // The connection shows at once that a process has ended, and the pings show that it is
-        // paused.
-        let is_up = |id| self.links.health.is_alive(id) && !self.links.is_down(id);
+    pub(super) fn majority(&self, without: Option<NodeId>) -> Result<(), NoMajority> {
+        let is_up = |id| self.links.is_up(id);
         check_majority(&self.links.membership().unwrap_or_default(), without, is_up)
     }
 
@@ -96,6 +94,11 @@ impl Parts {
             let why = "an earlier change of the members is not committed yet, and may take effect";
             MembershipError::Indeterminate(why.into())
         })
+    }
+
+    /// Whether no change of the members is in progress.
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_committed() && !self.status().changing
     }
 
     fn is_committed(&self) -> bool {

@@ -8,7 +8,7 @@
 //! old member (see `admission.rs`). So the old member is removed first. To commit the removal, a
 //! majority of the remaining voters must store it and all entries before it. After that, no
 //! committed entry depends on the lost disk, and the node joins like any other. `join` does all
-//! this, and can be repeated after a failure.
+//! this, and can be repeated after a failure. `repair.rs` does it without an operator.
 //!
 //! **Without a majority**, a change would wait in the log, and take effect much later. So
 //! `majority.rs` checks first that a majority of the voters replies, before and after the change.
@@ -31,12 +31,14 @@ use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::majority::CHECK_EVERY;
-use super::raft::Member;
+use super::raft::{Addresses, Member};
 use super::replica::{Parts, Replica};
-use super::status::{MemberRole, MemberStatus, MembershipError};
+use super::status::MembershipError;
+use super::transfer::TRANSFER_WITHIN;
 use super::wire::{self, Change};
 use crate::clock::now;
-use crate::network::{CallError, Target};
+use crate::network::{CallError, Target, Welcome};
+use crate::planted::{self, Plant};
 
 /// How long a new node may take to catch up. After that, the caller must repeat the request.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(60);
@@ -45,17 +47,8 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(60);
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 const CONNECT_PAUSE: Duration = Duration::from_millis(200);
 
-/// A learner has caught up when it has entries, and lacks at most this many.
-const CAUGHT_UP_LAG: u64 = 64;
-
 /// How long a change may take, including the time to catch up.
 const CHANGE_WITHIN: Duration = Duration::from_secs(75);
-
-/// The time limit for an entry before a planned change of the leader.
-const COMMIT_TIME_WITHIN: Duration = Duration::from_millis(500);
-
-/// The time limit of a transfer of leadership.
-const TRANSFER_WITHIN: Duration = Duration::from_secs(3);
 
 /// How often a leader checks for an unfinished change.
 const FINISH_EVERY: Duration = Duration::from_millis(250);
@@ -195,19 +188,6 @@ impl Parts {
         self.change_members(no_voters, false).await
     }
 
-    /// The members, and whether each is a voter.
-    fn members(&self) -> BTreeMap<NodeId, (Member, bool)> {
-        let Some(membership) = self.links.membership() else {
-            return BTreeMap::new();
-        };
-        let membership = membership.membership();
-        let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
-        let nodes = membership.nodes();
-        nodes
-            .map(|(id, member)| (*id, (member.clone(), voters.contains(id))))
-            .collect()
-    }
-
     async fn join(&self, id: NodeId, api: String, peer: String) -> Result<(), MembershipError> {
         let target = Target {
             id,
@@ -227,74 +207,131 @@ impl Parts {
             }
         };
         let welcome = welcome.map_err(|error| cannot_join(id, &peer, &error))?;
+        self.check_level(id, &welcome)?;
+        let addresses = Addresses { api, peer };
+        self.enlist(id, addresses, welcome.incarnation).await?;
+        if !self.links.voters().contains(&id) {
+            self.wait_caught_up(id).await?;
+            self.promote(id).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_level(&self, id: NodeId, welcome: &Welcome) -> Result<(), MembershipError> {
         // The next log entry may enable a newer level than the state machine has.
         let level = self.applied.machine.read().level();
         let level = level.max(self.applied.level.load(Ordering::Relaxed));
         if welcome.level < level {
             return Err(MembershipError::Refused(format!(
-                "node {id} at {peer} runs a version of lockring that is too old: it supports \
+                "node {id} runs a version of lockring that is too old: it supports \
                  feature level {}, and the cluster uses {level}",
                 welcome.level
             )));
         }
+        Ok(())
+    }
+
+    /// Makes a node a learner, unless it is a member with these addresses and this incarnation.
+    pub(super) async fn enlist(
+        &self,
+        id: NodeId,
+        addresses: Addresses,
+        incarnation: u64,
+    ) -> Result<(), MembershipError> {
         let lineage = self.links.dialer.identity().lineage.get();
         let joining = Member {
-            api,
-            peer,
-            incarnation: welcome.incarnation,
+            api: addresses.api.clone(),
+            peer: addresses.peer.clone(),
+            incarnation,
             lineage: *lineage.expect("this node leads a cluster"),
+            rejoining: self.rejoining_without(id),
         };
-        match self.members().get(&id) {
-            Some((member, true)) if *member == joining => return Ok(()),
-            Some((member, false)) if *member == joining => {}
-            // The node has lost its data, or has a new address. It must be removed first, because
-            // `AddNodes` does not change an existing member.
-            Some((_, voter)) => {
+        match self.links.member(id) {
+            Some(member) if member == joining => return Ok(()),
+            // The node has lost its data, or has a new address. It must be removed first, so that
+            // openraft forgets what it has confirmed.
+            Some(_) => {
                 tracing::info!(
                     node = id,
                     "removing a member to add it again, its data or address has changed"
                 );
-                self.drop_member(id, *voter).await?;
-                self.add_learner(id, joining).await?;
+                let returns_at = Some(addresses).filter(|_| !planted::is(Plant::ForgetsRejoining));
+                self.drop_member(id, returns_at).await?;
             }
-            None => self.add_learner(id, joining).await?,
+            None => {}
         }
-        self.wait_caught_up(id).await?;
+        let learner = ChangeMembers::AddNodes(BTreeMap::from([(id, joining)]));
+        let change = self.with_rejoining(learner, id, None);
+        self.change_members(change, true).await
+    }
+
+    pub(super) async fn promote(&self, id: NodeId) -> Result<(), MembershipError> {
         let voter = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         self.change_members(voter, true).await
     }
 
-    async fn add_learner(&self, id: NodeId, member: Member) -> Result<(), MembershipError> {
-        let learner = ChangeMembers::AddNodes(BTreeMap::from([(id, member)]));
-        self.change_members(learner, true).await
+    /// See [`Member::rejoining`].
+    pub(super) fn rejoining(&self) -> BTreeMap<NodeId, Addresses> {
+        let own = self.links.member(self.id);
+        own.map(|own| own.rejoining).unwrap_or_default()
     }
 
-    async fn drop_member(&self, id: NodeId, voter: bool) -> Result<(), MembershipError> {
-        if voter {
+    fn rejoining_without(&self, id: NodeId) -> BTreeMap<NodeId, Addresses> {
+        let mut rejoining = self.rejoining();
+        rejoining.remove(&id);
+        rejoining
+    }
+
+    /// Extends a change, so that its entry also says where node `id` is expected back, if at all.
+    fn with_rejoining(
+        &self,
+        change: ChangeMembers<NodeId, Member>,
+        id: NodeId,
+        returns_at: Option<Addresses>,
+    ) -> ChangeMembers<NodeId, Member> {
+        let mut rejoining = self.rejoining_without(id);
+        rejoining.extend(returns_at.map(|addresses| (id, addresses)));
+        let membership = self.links.membership().unwrap_or_default();
+        let members = membership.nodes().map(|(id, member)| {
+            let mut member = member.clone();
+            member.rejoining.clone_from(&rejoining);
+            (*id, member)
+        });
+        ChangeMembers::Batch(vec![ChangeMembers::SetNodes(members.collect()), change])
+    }
+
+    async fn drop_member(
+        &self,
+        id: NodeId,
+        returns_at: Option<Addresses>,
+    ) -> Result<(), MembershipError> {
+        let is_voter = self.links.voters().contains(&id);
+        if is_voter {
             self.check_majority_without(id).await?;
-            return self.drop_voter(id).await;
         }
-        let learner = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
-        self.change_members(learner, false).await
-    }
-
-    pub(super) async fn drop_voter(&self, id: NodeId) -> Result<(), MembershipError> {
-        let voter = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
-        self.change_members(voter, false).await
+        let removal = match is_voter {
+            true => ChangeMembers::RemoveVoters(BTreeSet::from([id])),
+            false => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
+        };
+        let change = self.with_rejoining(removal, id, returns_at);
+        self.change_members(change, false).await
     }
 
     async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
-        let members = self.members();
-        let (_, voter) = members.get(&id).ok_or(MembershipError::NotFound(id))?;
-        self.drop_member(id, *voter).await
+        let member = self.links.member(id);
+        if member.is_none() && !self.rejoining().contains_key(&id) {
+            return Err(MembershipError::NotFound(id));
+        }
+        let member = member.filter(|_| planted::is(Plant::RemovedRejoins));
+        let returns_at = member.map(|Member { api, peer, .. }| Addresses { api, peer });
+        self.drop_member(id, returns_at).await
     }
 
     /// Transfers leadership first, so that clients do not have to wait for an election. Then the
     /// new leader removes this node.
     async fn remove_self(&self) -> Result<NodeId, MembershipError> {
         let id = self.id;
-        let voters = self.members().into_values().filter(|(_, voter)| *voter);
-        if voters.count() == 1 {
+        if self.links.voters().len() == 1 {
             let why = format!("node {id} is the only voter, and a cluster needs one");
             return Err(MembershipError::Refused(why));
         }
@@ -318,7 +355,7 @@ impl Parts {
     }
 
     /// Changes the membership. `retain` keeps removed voters as learners.
-    async fn change_members(
+    pub(super) async fn change_members(
         &self,
         change: ChangeMembers<NodeId, Member>,
         retain: bool,
@@ -349,9 +386,7 @@ impl Parts {
                 let mut members = self.status().members.into_iter();
                 let member = members.find(|member| member.id == id);
                 let member = member.ok_or(MembershipError::NotFound(id))?;
-                // If the log is short, a node without any entry has a small lag, too.
-                let has_entries = member.matched.is_some();
-                if has_entries && member.lag.is_some_and(|lag| lag <= CAUGHT_UP_LAG) {
+                if member.has_caught_up() {
                     return Ok(());
                 }
                 sleep(CHECK_EVERY).await;
@@ -364,102 +399,6 @@ impl Parts {
                     format!("node {id} is a learner and has not caught up yet; repeat the join");
                 Err(MembershipError::Indeterminate(why))
             })
-    }
-
-    pub(super) async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
-        let id = self.id;
-        // Also if no other node can lead. This one may be about to restart, and to lead again.
-        let deadline = self.deadline(COMMIT_TIME_WITHIN);
-        self.batcher.commit_time(deadline).await;
-        let to = self.caught_up_leader(to).await?;
-        if to == id {
-            return Ok(id);
-        }
-        let triggered = self.raft.trigger().transfer_leader(to).await;
-        triggered.map_err(|_| MembershipError::Unready)?;
-        let mut role = self.role.clone();
-        let moved = role.wait_for(|role| role.leader.is_some_and(|leader| leader != id));
-        // If all nodes are stopping, this one need not wait for the timeout.
-        let ended = async {
-            while !self.links.has_ended(to) {
-                sleep(CHECK_EVERY).await;
-            }
-        };
-        let within = TRANSFER_WITHIN + self.links.health.slack();
-        let moved = tokio::select! {
-            biased;
-            moved = timeout(within, moved) => moved,
-            () = ended => {
-                let why = format!("node {to} has stopped");
-                return Err(MembershipError::Indeterminate(why));
-            }
-        };
-        match moved {
-            Ok(Ok(role)) if role.leader == Some(to) => Ok(to),
-            Ok(Ok(role)) => Err(MembershipError::Refused(format!(
-                "node {to} did not take over; node {} leads",
-                role.leader.expect("the condition of the wait above")
-            ))),
-            Ok(Err(_)) => Err(MembershipError::Unready),
-            Err(_) => Err(MembershipError::Indeterminate(format!(
-                "node {to} has not taken over within {} ms",
-                within.as_millis()
-            ))),
-        }
-    }
-
-    /// Waits until the next leader has stored what is committed now. Once a transfer has begun, the
-    /// cluster has no leader until that node's disk has done so.
-    async fn caught_up_leader(&self, wanted: Option<NodeId>) -> Result<NodeId, MembershipError> {
-        let applied_end = self.applied.progress.borrow().next_index;
-        let deadline = self.deadline(TRANSFER_WITHIN);
-        loop {
-            let (to, members) = (self.possible_leader(wanted)?, self.status().members);
-            let has_all =
-                |it: &MemberStatus| it.id == to && it.matched >= applied_end.checked_sub(1);
-            if to == self.id || members.iter().any(has_all) {
-                return Ok(to);
-            }
-            if now() >= deadline || !self.role.borrow().leads {
-                let why = format!("node {to} has not stored the newest entries");
-                return Err(MembershipError::Refused(why));
-            }
-            sleep(CHECK_EVERY / 4).await;
-        }
-    }
-
-    /// Checks that this node can lead, or chooses the next leader.
-    fn possible_leader(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
-        let refused = |why: String| Err(MembershipError::Refused(why));
-        let Some(to) = to else {
-            let next = self.next_leader();
-            return next.map_or_else(|| refused("no other voter can be reached".into()), Ok);
-        };
-        match self.members().get(&to) {
-            Some((_, true)) if self.links.is_down(to) => {
-                refused(format!("node {to} cannot be reached"))
-            }
-            Some((_, true)) => Ok(to),
-            Some((_, false)) => {
-                refused(format!("node {to} is a learner, and only a voter can lead"))
-            }
-            None => Err(MembershipError::NotFound(to)),
-        }
-    }
-
-    /// The best of the other voters that can be reached: of those that are fit, the one with
-    /// the highest priority, and then the most up-to-date one.
-    fn next_leader(&self) -> Option<NodeId> {
-        let members = self.status().members.into_iter();
-        let others = members.filter(|member| member.role == MemberRole::Voter);
-        others
-            .filter(|member| !self.links.is_down(member.id))
-            .max_by_key(|member| {
-                let health = &self.links.health;
-                let priority = health.of(member.id).map(|ping| ping.priority);
-                (health.is_fit(member.id), priority, member.matched)
-            })
-            .map(|member| member.id)
     }
 }
 

@@ -202,6 +202,7 @@ async fn start(
     others.spawn(own().ping_members());
     others.spawn(own().replace_leaders());
     others.spawn(own().prefer_leaders());
+    others.spawn(own().repair_members());
     Ok(Tasks {
         listener,
         role,

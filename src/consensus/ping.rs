@@ -80,6 +80,7 @@ impl Parts {
                 && has_majority,
             applied_end: self.applied.progress.borrow().next_index,
             can_lead: self.is_current() && has_majority,
+            reaches_caller: true,
             priority: self.settings.leader_priority,
             sync: self.links.health.own_sync(),
         }

@@ -1,5 +1,6 @@
 //! The types and settings for openraft.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -46,6 +47,15 @@ pub struct Member {
     /// The cluster. All members have the same: openraft stores only the nodes of a membership, and
     /// this way the lineage is in every log and snapshot.
     pub lineage: Lineage,
+    /// The nodes that were removed only to be added again. All members have the same, too.
+    pub rejoining: BTreeMap<NodeId, Addresses>,
+}
+
+/// See [`Member::api`] and [`Member::peer`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Addresses {
+    pub api: String,
+    pub peer: String,
 }
 
 /// Lets fences and revisions start above those of earlier clusters, if this entry creates the

@@ -150,8 +150,9 @@ impl Saved {
         disk: Arc<dyn Disk>,
         dir: &Path,
         id: NodeId,
-        member: Member,
+        mut member: Member,
     ) -> io::Result<()> {
+        member.rejoining.clear();
         self.machine.skip_numbers(member.lineage.generation);
         let (term, index) = self
             .last

@@ -88,7 +88,10 @@ impl Parts {
         body: Bytes,
     ) -> Result<Bytes, String> {
         match kind {
-            wire::PING => Ok(wire::encode(&self.pong())),
+            wire::PING => Ok(wire::encode(&wire::Pong {
+                reaches_caller: self.links.is_up(from.id),
+                ..self.pong()
+            })),
             wire::PRE_VOTE => {
                 let agrees = self.answer_pre_vote(from.id, wire::decode(&body)?);
                 Ok(wire::encode(&agrees.await))

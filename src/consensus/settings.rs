@@ -26,6 +26,8 @@ pub struct RaftSettings {
     pub compare_every_ms: u64,
     /// A node stops if its disk does not finish a write for this long, while others go on.
     pub stall_ms_max: u64,
+    /// Whether this node, while it leads, takes back members that have lost their data.
+    pub auto_replace: bool,
 }
 
 impl RaftSettings {
@@ -48,6 +50,7 @@ impl Default for RaftSettings {
             stored_bytes_max: lockring_core::limits::STORED_MIB_DEFAULT << 20,
             compare_every_ms: 60_000,
             stall_ms_max: 20_000,
+            auto_replace: false,
         }
     }
 }

@@ -99,6 +99,15 @@ pub struct MemberStatus {
     pub lag: Option<u64>,
 }
 
+impl MemberStatus {
+    /// Whether it lacks so few entries that it can become a voter.
+    pub(super) fn has_caught_up(&self) -> bool {
+        const LAG_MAX: u64 = 64;
+        // If the log is short, a node without any entry has a small lag, too.
+        self.matched.is_some() && self.lag.is_some_and(|lag| lag <= LAG_MAX)
+    }
+}
+
 /// What a node reports about itself for the status of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {

@@ -60,6 +60,8 @@ pub(super) struct Pong {
     pub(super) applied_end: u64,
     /// Whether it has caught up with the leader, and reaches a majority.
     pub(super) can_lead: bool,
+    /// Whether its own pings of the caller are answered.
+    pub(super) reaches_caller: bool,
     pub(super) priority: u8,
     pub(super) sync: Spread,
 }

@@ -31,7 +31,8 @@ pub(super) async fn health() -> Success {
 
 /// Check that the node can serve requests
 ///
-/// Use it for load balancers. The error says why the node is not ready. The text also warns if the
+/// Use it for load balancers and rolling restarts. A node is ready when it is a voter that has
+/// caught up, and the others reach it. The error says why it is not. The text also warns if the
 /// disk is almost full.
 #[utoipa::path(
     get, path = route::READYZ, tag = "node",

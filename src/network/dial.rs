@@ -10,6 +10,7 @@ use super::frame::PeerLimits;
 use super::hello::{self, Confirmations, Identity, Purpose, Target, Welcome};
 use super::stream::FrameStream;
 use super::transport::Transport;
+use crate::planted::{self, Plant};
 
 /// Opens connections as this node.
 #[derive(Clone, Debug)]
@@ -97,7 +98,9 @@ impl Dialer {
         let hello = || self.identity.hello(target, purpose);
         let (welcome, stream) =
             hello::send_hello(duplex, &self.identity, hello, &self.limits).await?;
-        if let Some(expected) = target.incarnation {
+        if let Some(expected) = target.incarnation
+            && !planted::is(Plant::TwinVotes)
+        {
             let (id, found) = (target.id, welcome.incarnation);
             if expected != found {
                 let refusal = Rejection::WrongIncarnation {

@@ -139,6 +139,7 @@ impl Node {
         let replica = replica?;
         let settings = settings(&cluster, &history, Arc::clone(&disk));
         let service = Service::start(replica.clone(), settings);
+        service.set_founders(founders(&cluster));
         let tasks = [
             tokio::spawn(log_leaders(identity.node, replica.role())),
             tokio::spawn(log_outages(replica.clone(), service.clone())),
@@ -170,7 +171,7 @@ impl Node {
         })
     }
 
-    /// Applies the access tokens and the certificates of a configuration, also those of the CAs. If
+    /// Applies the access tokens, the certificates and the list of members of a configuration. If
     /// something is wrong, the old ones stay.
     pub(super) fn reload(&self, config: Result<Config, ConfigError>) {
         let reload = || {
@@ -184,6 +185,7 @@ impl Node {
                 (None, None) => {}
                 _ => return Err("adding or removing [tls] needs a restart".to_owned()),
             }
+            self.service.set_founders(founders(&cluster));
             self.access.set_tokens(Tokens::new(node.tokens.clone()));
             let names = node.tokens.into_iter().map(|token| token.name);
             Ok::<_, String>(names.collect::<Vec<_>>())
@@ -379,6 +381,7 @@ fn raft_settings(cluster: &ClusterConfig, node: &NodeConfig) -> RaftSettings {
         kept_entries: every_entries / 10,
         outcomes_max: cluster.outcomes_max,
         stored_bytes_max: node.limits.stored_bytes_max,
+        auto_replace: cluster.auto_replace && cluster.requires_secret(),
         ..RaftSettings::default()
     }
 }
@@ -407,7 +410,6 @@ fn settings(cluster: &ClusterConfig, history: &Arc<History>, disk: Arc<DiskSpace
     let ttl = |ms| Ttl::parse(ms).expect("the configuration was checked against the same limits");
     Settings {
         cluster: cluster.id.clone(),
-        founders: founders(cluster),
         ttl_min: ttl(cluster.ttl_ms_min),
         ttl_max: ttl(cluster.ttl_ms_max),
         ttl_default: ttl(cluster.ttl_ms_default),

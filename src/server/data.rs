@@ -171,6 +171,7 @@ pub fn restore(
             peer: member.peer.clone(),
             incarnation: rand::random(),
             lineage,
+            ..Member::default()
         };
         let identity = IdentityFile::new(&cluster.id, node.id, member.incarnation);
         saved.create_cluster(real_disk(), dir, node.id, member)?;

@@ -1,6 +1,6 @@
 //! Runs one node: starts its parts, and stops them in an orderly way.
 //!
-//! SIGHUP makes a node read its access tokens and all certificates again.
+//! A node reads its access tokens and certificates again when they change, and on SIGHUP.
 //!
 //! A node ends in one of three ways:
 //! - **Shutdown** on a signal, or if the parent process exits. Waiting clients get a response, so
@@ -19,19 +19,24 @@ pub mod data;
 mod availability;
 mod expiry;
 mod listeners;
+mod reload;
 mod assembly;
 
+pub use reload::Reread;
 pub use shutdown::{Shutdown, ShutdownReason, Signals};
 pub use telemetry::{LogFormat, Logging, start_logging};
 
 use std::io;
+use std::sync::Arc;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 
-use crate::config::{Config, ConfigError, Limits};
+use crate::config::{Config, Limits};
 use assembly::Node;
+use reload::Reloadable;
 
 /// Open files that a node needs in addition to the connections of clients: for the log, snapshots
 /// and history, and for connections to other nodes.
@@ -43,7 +48,6 @@ const FILES_RESERVED: usize = 256;
 pub struct Failed;
 
 /// Runs a node until it is shut down. `adopt_data` accepts a data directory that was copied.
-/// `reread` reads the configuration again; it is called on SIGHUP.
 ///
 /// # Errors
 /// [`Failed`].
@@ -51,7 +55,7 @@ pub fn run(
     mut config: Config,
     adopt_data: bool,
     shutdown: Shutdown,
-    reread: impl Fn() -> Result<Config, ConfigError>,
+    reread: Reread,
 ) -> Result<(), Failed> {
     raise_open_file_limit();
     limit_connections(&mut config.node.limits);
@@ -91,10 +95,12 @@ async fn run_node(
     config: Config,
     adopt_data: bool,
     shutdown: Shutdown,
-    reread: impl Fn() -> Result<Config, ConfigError>,
+    reread: Reread,
 ) -> Result<(), Failed> {
     let id = config.node.id;
     let mut hangup = signal(SignalKind::hangup()).expect("the runtime can handle this signal");
+    let (loaded, (changed, mut changes)) = (Reloadable::read(&config), mpsc::channel(1));
+    tokio::spawn(reload::watch(loaded, Arc::clone(&reread), changed));
     let requested = shutdown.requested();
     tokio::pin!(requested);
     let node = tokio::select! {
@@ -115,6 +121,7 @@ async fn run_node(
                 return Err(Failed);
             }
             _ = hangup.recv() => node.reload(reread()),
+            Some(config) = changes.recv() => node.reload(config),
         }
     };
     info!(?reason, "shutting down");

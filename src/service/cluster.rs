@@ -7,7 +7,7 @@ use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use lockring_core::NodeId;
 
 use super::{Answer, READ_WITHIN, Service, ServiceError};
-use crate::consensus::{ClusterStatus, DiskStream, MemberStatus, NewCluster, NodeReport};
+use crate::consensus::{ClusterStatus, DiskStream, Founder, MemberStatus, NewCluster, NodeReport};
 use crate::latency::Spread;
 
 /// The cluster as this node sees it.
@@ -60,7 +60,7 @@ impl Service {
         let newest = reports.iter().flatten();
         let newest = newest.map(|report| report.last_log_index);
         let newest = newest.max().flatten();
-        let founders = &self.inner.settings.founders;
+        let founders = self.inner.founders.lock().clone();
         let ids = status.members.iter().map(|member| member.id);
         let is_unlisted = |id: &NodeId| founders.iter().all(|founder| founder.id != *id);
         let unlisted = ids.filter(is_unlisted).collect();
@@ -145,6 +145,11 @@ impl Service {
         Ok(Answer::new(self.revision(), body))
     }
 
+    /// Sets the members that [`Self::init`] creates a cluster with.
+    pub fn set_founders(&self, founders: Vec<Founder>) {
+        *self.inner.founders.lock() = founders;
+    }
+
     /// Creates the cluster with the members of the configuration, unless this node belongs to one
     /// already. A cluster of a single member needs `may_be_single`: no other node could report that
     /// the cluster exists.
@@ -157,7 +162,7 @@ impl Service {
         is_certainly_new: bool,
     ) -> Result<Answer<ClusterView>, ServiceError> {
         let replica = &self.inner.replica;
-        let founders = self.inner.settings.founders.clone();
+        let founders = self.inner.founders.lock().clone();
         let is_single = founders.len() == 1 && replica.status().members.is_empty();
         if is_single && !may_be_single {
             return Err(ServiceError::Rejected {

@@ -29,6 +29,7 @@ use std::time::Duration;
 use lockring_core::{
     ClusterTime, Counts, Machine, Outcome, Refusal, Reply, SessionId, Ttl, limits,
 };
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -83,8 +84,6 @@ const PROBE_WITHIN: Duration = Duration::from_secs(1);
 pub struct Settings {
     /// The cluster's id.
     pub cluster: String,
-    /// The members that this node creates a cluster with, see [`Service::init`].
-    pub founders: Vec<Founder>,
     /// The shortest TTL of a session.
     pub ttl_min: Ttl,
     /// The longest TTL of a session.
@@ -109,6 +108,8 @@ pub struct Service {
 struct Inner {
     replica: Replica,
     settings: Settings,
+    /// See [`Service::set_founders`].
+    founders: Mutex<Vec<Founder>>,
     waiters: Waiters,
     rings: Rings,
     /// Sends renewals to the task that commits them.
@@ -189,6 +190,7 @@ impl Service {
                 history_reads: Arc::new(Semaphore::new(history::HISTORY_READS_MAX)),
                 readers: Readers::new(replica.view(Machine::revision)),
                 settings,
+                founders: Mutex::default(),
                 waiters: Waiters::default(),
                 rings: Rings::default(),
                 renewals,
@@ -349,11 +351,16 @@ impl Service {
     /// # Errors
     /// The reason why it cannot.
     pub async fn ready(&self) -> Result<(), ServiceError> {
-        let Err(error) = self.inner.replica.read_barrier(PROBE_WITHIN).await else {
-            return Ok(());
+        let replica = &self.inner.replica;
+        let error = match replica.read_barrier(PROBE_WITHIN).await {
+            Err(error) => error.into(),
+            Ok(_) => match replica.wait_reachable(PROBE_WITHIN).await {
+                Ok(()) => return Ok(()),
+                Err(why) => ServiceError::unready(why),
+            },
         };
-        match self.inner.replica.join_status().borrow().clone() {
-            JoinStatus::Member => Err(error.into()),
+        match replica.join_status().borrow().clone() {
+            JoinStatus::Member => Err(error),
             JoinStatus::Outside(why) => Err(ServiceError::unready(why)),
         }
     }

@@ -96,6 +96,17 @@ async fn node_can_get_another_address() {
     fs::write(&path, moved).unwrap();
     cluster.restart(3).unwrap();
 
+    // It reaches the others, but a rolling restart must not go on before they reach it.
+    let is_unready = async || {
+        let answer = cluster.api(3).get("/readyz").await.ok()?;
+        assert_eq!(answer.status, 503);
+        Some(())
+    };
+    for _ in 0..3 {
+        let answered = wait_for("an answer", Duration::from_secs(30), &is_unready);
+        answered.await.unwrap();
+    }
+
     let replace = async || {
         let replaced = Command::new(env!("CARGO_BIN_EXE_lockring"))
             .args(["cluster", "replace", "3", "--peer", &new, "--endpoints"])

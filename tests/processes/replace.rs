@@ -3,6 +3,7 @@
 //! With its old identity, a node without its data would be a voter that has lost its vote and its
 //! log, and two leaders could be elected. So it is rejected, and must join again as a new node.
 
+use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
@@ -158,4 +159,74 @@ async fn first_response(api: &Api) -> ApiResponse {
     wait_for("a response of the node", within, response)
         .await
         .unwrap()
+}
+
+/// Restarts the nodes with a secret, and with more settings in `[cluster]`.
+async fn with_secret(settings: &str) -> Cluster {
+    let mut cluster = three_nodes().await;
+    for id in 1..=3 {
+        cluster.kill(id).unwrap();
+        let config = fs::read_to_string(cluster.config_path(id)).unwrap();
+        let section = format!("[cluster]\nsecret = 'sixteen letters!'\n{settings}\n");
+        let config = config.replace("[cluster]\n", &section);
+        fs::write(cluster.config_path(id), config).unwrap();
+    }
+    (1..=3).for_each(|id| cluster.restart(id).unwrap());
+    for id in 1..=3 {
+        cluster.wait_ready(id).await.unwrap();
+    }
+    cluster
+}
+
+fn lose_disk(cluster: &mut Cluster, id: u64) {
+    cluster.kill(id).unwrap();
+    cluster.wipe(id).unwrap();
+    cluster.restart(id).unwrap();
+}
+
+#[tokio::test]
+async fn cluster_with_a_secret_takes_back_empty_members() {
+    let mut cluster = with_secret("").await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "held", 0).await;
+    for id in 1..=3 {
+        lose_disk(&mut cluster, id);
+        cluster.wait_ready(id).await.unwrap();
+    }
+    assert_eq!(caller.held_fence("held").await, Some(held.fence));
+    let is_audited = |id| cluster.log_tail(id).contains("auto_replace\"");
+    assert!((1..=3).any(is_audited), "{}", cluster.log_tail(1));
+}
+
+#[tokio::test]
+async fn empty_member_stays_out_if_auto_replace_is_off_or_the_secret_is_optional() {
+    for settings in ["auto_replace = false", "previous_secret = ''"] {
+        let mut cluster = with_secret(settings).await;
+        lose_disk(&mut cluster, 3);
+        wait_detail(&cluster.api(3), "lockring cluster replace 3").await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let answer = first_response(&cluster.api(3)).await;
+        assert_eq!(answer.status, 503, "{settings}");
+    }
+}
+
+#[tokio::test]
+async fn add_waits_for_a_member_instead_of_believing_an_empty_node() {
+    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    options.nodes = 1;
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let id = cluster.start_another().unwrap();
+    let (member, new) = (cluster.api(1), cluster.api(id));
+    first_response(&new).await;
+    cluster.kill(1).unwrap();
+    let mut add = Command::new(env!("CARGO_BIN_EXE_lockring"))
+        .args(["cluster", "add", "2", new.url(), cluster.peer(id)])
+        .env("LOCKRING_ENDPOINTS", [new.url(), member.url()].join(","))
+        .spawn()
+        .unwrap();
+    // Longer than the timeout of a call.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    cluster.restart(1).unwrap();
+    assert!(add.wait().unwrap().success());
 }

@@ -27,7 +27,7 @@ use openraft::vote::RaftLeaderId;
 use super::cluster::lock;
 use crate::consensus::journal;
 use crate::consensus::raft::{
-    EncodedEntry, LogEntry, LogId, Member, Membership, SnapshotMeta, Types, Vote,
+    Addresses, EncodedEntry, LogEntry, LogId, Member, Membership, SnapshotMeta, Types, Vote,
 };
 use crate::consensus::wire;
 use crate::network::Lineage;
@@ -255,11 +255,13 @@ fn log_id() -> LogId {
 }
 
 fn meta() -> SnapshotMeta {
+    let [api, peer] = ["http://10.0.0.2:7420", "10.0.0.2:7421"].map(str::to_owned);
     let member = Member {
         api: "http://10.0.0.1:7420".to_owned(),
         peer: "10.0.0.1:7421".to_owned(),
         incarnation: 5,
         lineage: lineage(),
+        rejoining: BTreeMap::from([(2, Addresses { api, peer })]),
     };
     let voters = vec![BTreeSet::from([1])];
     let membership = openraft::Membership::new(voters, BTreeMap::from([(1, member)])).unwrap();

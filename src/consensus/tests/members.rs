@@ -192,7 +192,9 @@ async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_ef
     cluster.stop(down).await;
     let replica = &cluster.nodes[&leader];
     // As if the node had stopped after the check for a majority.
-    let first = replica.parts.drop_voter(down).await.unwrap_err();
+    let removal = openraft::ChangeMembers::RemoveVoters([down].into());
+    let first = replica.parts.change_members(removal, false).await;
+    let first = first.unwrap_err();
     // The caller repeats its request.
     let second = replica.remove(down).await.unwrap_err();
     for error in [first, second] {

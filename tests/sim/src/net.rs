@@ -46,6 +46,8 @@ struct State {
     rng: Rng,
     trace: Trace,
     listeners: BTreeMap<NodeId, mpsc::Sender<Duplex>>,
+    /// The addresses that lead to another machine than the one with their number.
+    routes: BTreeMap<NodeId, NodeId>,
     /// The two directions of each connection, in the order in which they were opened.
     connections: Vec<[Arc<Mutex<Pipe>>; 2]>,
     dials: Vec<Dial>,
@@ -89,6 +91,7 @@ impl Net {
             rng,
             trace,
             listeners: BTreeMap::new(),
+            routes: BTreeMap::new(),
             connections: Vec::new(),
             dials: Vec::new(),
             cut: BTreeSet::new(),
@@ -137,6 +140,18 @@ impl Net {
         }
         let over = |pipe: &Arc<Mutex<Pipe>>| pipe.lock().is_over();
         state.connections.retain(|pipes| !pipes.iter().all(over));
+    }
+
+    /// Lets the address of a node lead to another machine. The connections to the old machine
+    /// break, but those that it has opened stay.
+    pub fn route(&self, node: NodeId, machine: NodeId) {
+        let mut state = self.0.lock();
+        let old = state.routes.insert(node, machine).unwrap_or(node);
+        for pipes in &state.connections {
+            if pipes[0].lock().to == old {
+                pipes.iter().for_each(|pipe| pipe.lock().snap(false));
+            }
+        }
     }
 
     /// Sets the range of delays on every link.
@@ -267,6 +282,7 @@ impl Transport for NodeNet {
             let (answer, opened) = oneshot::channel();
             {
                 let mut state = self.net.0.lock();
+                let to = state.routes.get(&to).copied().unwrap_or(to);
                 let (least, most) = state.latency_ms;
                 // TCP's handshake takes a round trip.
                 let from = self.node;

@@ -49,6 +49,8 @@ pub type Millis = Arc<AtomicU64>;
 pub struct Node {
     /// The node's ID.
     pub id: NodeId,
+    /// Its number in the network. It is the ID, unless two nodes have the same.
+    pub machine: NodeId,
     /// The disk, as the next process will find it.
     pub disk: FaultDisk,
     /// Identifies the data directory: a random number that changes when the disk is replaced.
@@ -120,6 +122,7 @@ impl Node {
     pub fn new(id: NodeId, rng: &mut Rng, net: &Net, trace: &Trace, now_ms: &Millis) -> Self {
         Self {
             id,
+            machine: id,
             disk: FaultDisk::new(),
             incarnation: rng.number() as u64,
             process: None,
@@ -145,7 +148,7 @@ impl Node {
     /// The log or the snapshots are damaged or cannot be read.
     pub fn start(&mut self, setup: &Setup) -> Result<(), String> {
         let now_ms = self.now_ms.load(Ordering::Relaxed);
-        self.net.back(self.id);
+        self.net.back(self.machine);
         self.disk.limit_capacity(None);
         self.disk.fail_sync_after(u64::MAX);
         self.disk_fault = false;
@@ -164,7 +167,7 @@ impl Node {
             Ok(opened) => opened,
             Err(why) => {
                 // The node may already be listening.
-                self.net.gone(self.id, false);
+                self.net.gone(self.machine, false);
                 return Err(why);
             }
         };
@@ -228,7 +231,7 @@ impl Node {
             recovered,
             snapshots,
             history: None,
-            transport: Arc::new(self.net.of(self.id)),
+            transport: Arc::new(self.net.of(self.machine)),
             limits: PeerLimits::default(),
             clock: ClusterClock::simulated(wall),
             listen: address(self.id),
@@ -298,7 +301,7 @@ impl Node {
             .note("end", &[now_ms, self.id, u64::from(silent)], &[]);
         // This must come first: dropping the runtime closes the connections, which peers must not
         // notice after a power cut.
-        self.net.gone(self.id, silent);
+        self.net.gone(self.machine, silent);
         let Process {
             runtime,
             replica,
@@ -365,7 +368,6 @@ fn settings(poll_window: Duration) -> Settings {
     let ttl = |ms| Ttl::parse(ms).expect("within the bounds");
     Settings {
         cluster: "sim".into(),
-        founders: Vec::new(),
         ttl_min: ttl(1_000),
         ttl_max: ttl(60_000),
         ttl_default: ttl(10_000),

@@ -1,7 +1,8 @@
 //! Planned operations in random order: a cluster is created, nodes are added, removed, replaced and
-//! restarted, lose their disks, or are recovered. Nothing is repaired in between.
+//! restarted, lose their disks, get a second process with the same id, or are recovered. In most
+//! runs, the cluster takes back empty members by itself.
 //!
-//! Meanwhile, every running process is asked for locks. Two rules must hold, whichever cluster a
+//! Meanwhile, every running process is asked for locks. These rules must hold, whichever cluster a
 //! process believes that it belongs to:
 //!
 //! - *fences rise*: no process grants a fence that is lower than one that was granted before. The
@@ -9,6 +10,10 @@
 //!   cluster.
 //! - *old nodes stop*: such a node stops within five seconds if one of its members has been
 //!   recovered, and can be reached.
+//! - *members come back*: an empty member becomes a voter again, even if the leader dies meanwhile.
+//! - *removed nodes stay out*, with or without their data.
+
+mod disks;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,6 +30,7 @@ use lockring_core::{
     TokenId, Ttl,
 };
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 
 use crate::net::{Net, address};
 use crate::node::{Millis, Node, Setup, WALL_MS};
@@ -58,7 +64,10 @@ struct Granted {
 }
 
 struct Operator {
+    /// The processes to which the addresses lead. A further one can have the id of one of them.
     nodes: Vec<Node>,
+    /// The changes of the members that were requested.
+    changes: Vec<JoinHandle<()>>,
     /// The nodes that have refused their data, and cannot start with it again.
     refused: Vec<bool>,
     /// Since when an old node can reach the recovered cluster.
@@ -84,7 +93,7 @@ pub fn operate(seed: u64) -> Operated {
     let (trace, clock) = (Trace::default(), Arc::new(AtomicU64::new(0)));
     let net = Net::new(Rng::of(seed, "net"), trace.clone());
     let mut rng = Rng::of(seed, "operations");
-    let nodes = (1..=NODES).map(|id| Node::new(id, &mut rng, &net, &trace, &clock));
+    let nodes = (1..=NODES + 1).map(|id| Node::new(id, &mut rng, &net, &trace, &clock));
     let nodes: Vec<Node> = nodes.collect();
     // A cluster that began with one node is the easiest one to create twice.
     let founders = *rng.pick(&[1, 1, 3, 5]);
@@ -92,11 +101,15 @@ pub fn operate(seed: u64) -> Operated {
         refused: vec![false; nodes.len()],
         met_since_ms: vec![None; nodes.len()],
         nodes,
+        changes: Vec::new(),
         founders: (1..=founders).collect(),
         setup: Setup {
             // No node creates a cluster by itself.
             founders: Vec::new(),
-            raft_settings: RaftSettings::default(),
+            raft_settings: RaftSettings {
+                auto_replace: !seed.is_multiple_of(3),
+                ..RaftSettings::default()
+            },
             poll_window: Duration::from_secs(25),
         },
         net,
@@ -138,7 +151,7 @@ impl Operator {
 
     /// The leader, if there is one that was not replaced by a recovery.
     fn leader(&self) -> Option<usize> {
-        (0..self.nodes.len()).find(|at| {
+        (0..NODES as usize).find(|at| {
             let leads = self.replica(*at).is_some_and(|it| it.role().borrow().leads);
             leads && self.lineage(*at).is_some_and(|it| !self.is_outdated(it))
         })
@@ -221,7 +234,7 @@ impl Operator {
     }
 
     fn check_old_nodes(&mut self) {
-        for at in 0..self.nodes.len() {
+        for at in 0..NODES as usize {
             let lineage = self.lineage(at).filter(|it| self.is_outdated(*it));
             let has_met = lineage.is_some_and(|old| {
                 let members = self.members(at).into_iter();
@@ -286,22 +299,21 @@ impl Operator {
         let id = self.nodes[at].id;
         let leader = self.leader();
         let is_member = leader.is_some_and(|leader| self.members(leader).contains(&id));
-        match (self.rng.between(0, 9), leader) {
+        match (self.rng.between(0, 13), leader) {
             (0..4, Some(leader)) if leader != at => self.add(at, leader),
-            (4, Some(leader)) if is_member => {
-                self.change(leader, "remove", move |replica| async move {
-                    let _ = replica.remove(id).await;
-                });
-            }
+            (4, Some(leader)) if is_member => self.remove(at, leader),
             (5..7, Some(_)) => self.lose_disk(),
             (7, _) if self.nodes[at].process.is_some() => {
                 self.count("stop");
                 self.nodes[at].kill();
             }
             (8, _) if self.lineage(at).is_some_and(|it| !self.is_outdated(it)) => self.recover(at),
+            (10..12, Some(leader)) => self.lose_disk_and_leader(leader),
+            (12, Some(leader)) => self.lose_majority(leader, false),
+            (13, Some(leader)) => self.lose_majority(leader, true),
             _ => {
                 self.count("start with old data");
-                for at in 0..self.nodes.len() {
+                for at in 0..NODES as usize {
                     self.start(at);
                 }
             }
@@ -316,7 +328,8 @@ impl Operator {
     ) {
         self.count(what);
         if let Some(process) = &self.nodes[leader].process {
-            process.runtime.spawn(change(process.replica.clone()));
+            let change = change(process.replica.clone());
+            self.changes.push(process.runtime.spawn(change));
         }
     }
 

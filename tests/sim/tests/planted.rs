@@ -137,13 +137,37 @@ fn finds_a_leader_that_loses_quiet_time() {
 
 #[test]
 fn finds_a_second_cluster_of_a_node_without_data() {
+    finds_in_operations("found-again", "fences rise");
+}
+
+#[test]
+fn finds_a_voter_that_has_lost_its_disk() {
+    finds_in_operations("forgetful-voter", "fences rise");
+}
+
+#[test]
+fn finds_two_processes_that_vote_with_one_id() {
+    finds_in_operations("twin-votes", "fences rise");
+}
+
+#[test]
+fn finds_a_replacement_that_the_next_leader_does_not_finish() {
+    finds_in_operations("forgets-rejoining", "members come back");
+}
+
+#[test]
+fn finds_a_removed_node_that_is_taken_back() {
+    finds_in_operations("removed-rejoins", "removed nodes stay out");
+}
+
+fn finds_in_operations(plant: &str, rule: &str) {
     let ran = Command::new(env!("CARGO_BIN_EXE_lockring-sim"))
-        .args(["operate", "--seeds", "8..40"])
-        .env("LOCKRING_PLANT", "found-again")
+        .args(["operate", "--seeds", "0..100"])
+        .env("LOCKRING_PLANT", plant)
         .output()
         .unwrap();
     let output = String::from_utf8_lossy(&ran.stdout);
-    assert!(output.contains("violated: fences rise"), "{output}");
+    assert!(output.contains(&format!("violated: {rule}")), "{output}");
 }
 
 #[test]

@@ -165,6 +165,7 @@ fn pong() -> wire::Pong {
         leads: true,
         applied_end: 9,
         can_lead: false,
+        reaches_caller: true,
         priority: 2,
         sync: spread(),
     }

@@ -1,0 +1,111 @@
+{{/* The labels of a component, for (list $ NAME). */}}
+{{- define "lockring.labels" -}}
+{ app.kubernetes.io/name: lockring, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }} }
+{{- end }}
+
+{{/* The host name of a node, for (list $ ID). It works in all namespaces. */}}
+{{- define "lockring.host" -}}
+{{ (first .).Release.Name }}-{{ last . }}.{{ (first .).Release.Namespace }}.svc
+{{- end }}
+
+{{- define "lockring.endpoints" -}}
+{{- range $id := untilStep 1 (int (add1 .Values.nodes)) 1 -}}
+{{ if gt $id 1 }},{{ end }}https://{{ include "lockring.host" (list $ $id) }}:7420
+{{- end }}
+{{- end }}
+
+{{/* The names in the certificate: always those of five nodes, so that a resize needs no new one. */}}
+{{- define "lockring.certificateNames" -}}
+{{- $service := printf "%s.%s" .Release.Name .Release.Namespace }}
+{{- $names := list .Release.Name $service (print $service ".svc") (print $service ".svc.cluster.local") }}
+{{- range list 1 2 3 4 5 }}
+{{- $names = append $names (include "lockring.host" (list $ .)) }}
+{{- end }}
+{{- concat $names .Values.tls.extraNames | join "," }}
+{{- end }}
+
+{{/* The tokens of the values, and those that other parts of the release need. */}}
+{{- define "lockring.tokens" -}}
+{{- $own := dict }}
+{{- if .Values.monitoring.enabled }}
+{{- $_ := set $own "prometheus" (dict "permissions" (list "read")) }}
+{{- end }}
+{{- if .Values.cache.nodes }}
+{{- $rule := dict "rings" "cache" "allow" (list "read" "lock") }}
+{{- $_ := set $own "cache" (dict "rules" (list $rule)) }}
+{{- end }}
+{{- merge $own .Values.tokens | toJson }}
+{{- end }}
+
+{{- define "lockring.toml" -}}
+{{- range $key, $value := . }}
+{{ $key }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+
+{{- define "lockring.pod" -}}
+# Otherwise Kubernetes adds variables such as LOCKRING_PORT, which look like settings.
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  fsGroup: 10001
+  # Otherwise each start changes the permissions of all files in the volume.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+priorityClassName: {{ quote .Values.priorityClassName }}
+{{- end }}
+
+{{- define "lockring.container" -}}
+image: {{ quote .Values.image }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* Prefers other zones and machines than those of the other pods, for (list $ COMPONENT). */}}
+{{- define "lockring.spread" -}}
+topologySpreadConstraints:
+{{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
+  - topologyKey: {{ . }}
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector: { matchLabels: {{ include "lockring.labels" $ }} }
+{{- end }}
+{{- end }}
+
+{{/* The files of a node. Kubernetes updates all of them in one step. */}}
+{{- define "lockring.configVolume" -}}
+name: config
+projected:
+  sources:
+    - configMap: { name: {{ .Release.Name }} }
+    - secret: { name: {{ .Release.Name }}-tls }
+    - secret: { name: {{ .Release.Name }}-tokens }
+{{- end }}
+
+{{/* The files of a client, for (list $ TOKEN). */}}
+{{- define "lockring.clientVolume" -}}
+name: client
+projected:
+  sources:
+    - secret: { name: {{ (first .).Release.Name }}-tls, items: [{ key: ca.crt, path: ca.crt }] }
+    - secret: { name: {{ (first .).Release.Name }}-tokens, items: [{ key: {{ last . }}, path: token }] }
+{{- end }}
+
+{{- define "lockring.clientEnv" -}}
+- { name: LOCKRING_ENDPOINTS, value: "https://{{ .Release.Name }}:7420" }
+- { name: LOCKRING_AUTHORITY, value: /etc/lockring/ca.crt }
+- { name: LOCKRING_TOKEN_FILE, value: /etc/lockring/token }
+{{- end }}
+
+{{- define "lockring.claim" -}}
+accessModes: [ReadWriteOnce]
+resources: { requests: { storage: {{ .size }} } }
+{{- if kindIs "string" .className }}
+storageClassName: {{ quote .className }}
+{{- end }}
+{{- end }}

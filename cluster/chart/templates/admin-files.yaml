@@ -1,0 +1,74 @@
+{{- /* A pod that `admin` runs once, for (list $ NAME SCRIPT VOLUMES). VOLUMES maps paths to claims. */}}
+{{- define "lockring.task" -}}
+{{- $root := first . }}
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ $root.Release.Name }}-{{ index . 1 }}
+  labels: {{ include "lockring.labels" (list $root "task") }}
+spec:
+  {{- include "lockring.pod" $root | nindent 2 }}
+  automountServiceAccountToken: false
+  restartPolicy: Never
+  containers:
+    - name: task
+      {{- include "lockring.container" $root | nindent 6 }}
+      command: [sh, -ec, {{ index . 2 | toJson }}, -, "@ARGUMENT@"]
+      resources: {{ toJson $root.Values.resources }}
+      volumeMounts:
+        - { name: config, mountPath: /etc/lockring, readOnly: true }
+        - { name: tmp, mountPath: /tmp }
+        {{- range $path, $_ := last . }}
+        - { name: {{ base $path }}, mountPath: {{ $path }} }
+        {{- end }}
+  volumes:
+    - {{ include "lockring.configVolume" $root | indent 6 | trim }}
+    - { name: tmp, emptyDir: {} }
+    {{- range $path, $claim := last . }}
+    - { name: {{ base $path }}, persistentVolumeClaim: { claimName: {{ quote $claim }} } }
+    {{- end }}
+{{- end }}
+
+{{- /* Lists the backups, restores one on trial, and prints its name. */}}
+{{- define "lockring.check" -}}
+cd /backups
+echo Backups: *.backup
+backup=${1:-$(ls *.backup | tail -n 1)}
+lockring restore "$backup" --trial --data-dir /tmp/trial --cluster-id trial --id 1 \
+    --member 1=http://127.0.0.1:1,127.0.0.1:2 --insecure
+echo "$backup"
+{{- end }}
+
+{{- $backups := print .Release.Name "-backups" }}
+{{- $data := printf "data-%s-" .Release.Name }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-admin
+data:
+  admin: |
+    {{- .Files.Get "admin" | nindent 4 }}
+  recover.yaml: |
+    {{- $volumes := dict "/var/lib/lockring" (print $data "@ARGUMENT@") }}
+    {{- include "lockring.task" (list . "recover" "lockring recover --yes" $volumes) | indent 4 }}
+{{- if .Values.backups.enabled }}
+  check.yaml: |
+    {{- $volumes = dict "/backups" $backups }}
+    {{- include "lockring.task" (list . "check" (include "lockring.check" .) $volumes) | indent 4 }}
+  restore.yaml: |
+    {{- $volumes = dict "/backups" $backups "/var/lib/lockring" (print $data 1) }}
+    {{- $script := `lockring restore "/backups/$1" --keep-sessions --config /etc/lockring/node-1.toml` }}
+    {{- include "lockring.task" (list . "restore" $script $volumes) | indent 4 }}
+  data.yaml: |
+    apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata: { name: {{ $data }}1, labels: {{ include "lockring.labels" (list . "node") }} }
+    spec:
+      {{- include "lockring.claim" .Values.storage | nindent 6 }}
+  backups.yaml: |
+    apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata: { name: {{ $backups }} }
+    spec:
+      {{- include "lockring.claim" .Values.backups.storage | nindent 6 }}
+{{- end }}

@@ -1,0 +1,95 @@
+{{- $name := print .Release.Name "-admin" }}
+{{- $labels := include "lockring.labels" (list . "admin") }}
+{{- $generated := list }}
+{{- range $name, $token := include "lockring.tokens" . | fromJson }}
+{{- if not (or $token.sha256 $token.certificate) }}{{ $generated = append $generated $name }}{{ end }}
+{{- end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+rules:
+  # Kubernetes cannot restrict these to names.
+  - { apiGroups: [""], resources: [configmaps, secrets, persistentvolumeclaims, pods], verbs: [create] }
+  - { apiGroups: [""], resources: [persistentvolumeclaims, pods], verbs: [get, list, watch] }
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [{{ .Release.Name }}, {{ .Release.Name }}-tls, {{ .Release.Name }}-tokens]
+    verbs: [get, patch]
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [{{ .Release.Name }}-founded]
+    verbs: [get, list, watch, patch, delete]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    resourceNames: [{{ range list 1 2 3 4 5 }}data-{{ $.Release.Name }}-{{ . }}, {{ end }}]
+    verbs: [delete]
+  - apiGroups: [""]
+    resources: [pods, pods/log]
+    resourceNames: [{{ .Release.Name }}-check, {{ .Release.Name }}-restore, {{ .Release.Name }}-recover]
+    verbs: [get, delete]
+  - apiGroups: [apps]
+    resources: [statefulsets, statefulsets/scale]
+    resourceNames: [{{ .Release.Name }}]
+    verbs: [get, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }} }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+spec:
+  strategy: { type: Recreate }
+  selector: { matchLabels: {{ $labels }} }
+  template:
+    metadata:
+      labels: {{ $labels }}
+      annotations:
+        checksum/files: {{ include (print .Template.BasePath "/admin-files.yaml") . | sha256sum }}
+    spec:
+      {{- include "lockring.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      containers:
+        - name: admin
+          {{- include "lockring.container" . | nindent 10 }}
+          command: [admin, run]
+          env:
+            - { name: PATH, value: "/opt/lockring:/usr/local/bin:/usr/bin:/bin" }
+            - { name: HOME, value: /tmp }
+            - { name: RELEASE, value: {{ quote .Release.Name }} }
+            - { name: NAMESPACE, value: {{ quote .Release.Namespace }} }
+            - { name: NODES, value: {{ quote .Values.nodes }} }
+            - name: NODE_SELECTOR
+              value: app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component=node
+            - { name: TOKENS, value: {{ join " " $generated | quote }} }
+            - name: CERTIFICATE_NAMES
+              value: "{{ if not .Values.tls.issuerRef }}{{ include "lockring.certificateNames" . }}{{ end }}"
+            # Not the service for clients, because it has no endpoints without a leader.
+            - { name: LOCKRING_ENDPOINTS, value: {{ include "lockring.endpoints" . | quote }} }
+            - { name: LOCKRING_AUTHORITY, value: /tmp/ca.crt }
+            - { name: LOCKRING_TOKEN_FILE, value: /tmp/token }
+          # `helm --wait` returns when the cluster is founded, and has its size.
+          readinessProbe:
+            exec: { command: [test, -e, /tmp/ready] }
+            periodSeconds: 5
+            timeoutSeconds: 5
+          resources:
+            requests: { cpu: 10m, memory: 64Mi }
+          volumeMounts:
+            - { name: files, mountPath: /opt/lockring, readOnly: true }
+            - { name: tmp, mountPath: /tmp }
+      volumes:
+        - { name: files, configMap: { name: {{ $name }}, defaultMode: 0555 } }
+        - { name: tmp, emptyDir: { medium: Memory } }

@@ -1,0 +1,39 @@
+{{- if .Values.backups.enabled }}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ .Release.Name }}-backup
+spec:
+  schedule: {{ quote .Values.backups.schedule }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 3
+      # Without this, a backup that hangs would prevent all later ones.
+      activeDeadlineSeconds: 1800
+      template:
+        metadata:
+          labels: {{ include "lockring.labels" (list . "backup") }}
+        spec:
+          {{- include "lockring.pod" . | nindent 10 }}
+          automountServiceAccountToken: false
+          restartPolicy: Never
+          containers:
+            - name: backup
+              {{- include "lockring.container" . | nindent 14 }}
+              workingDir: /backups
+              command:
+                - sh
+                - -ec
+                - |
+                  lockring backup --output "$(date --utc +%Y-%m-%dT%H%M%SZ).backup"
+                  rm -f *.part $(ls *.backup | head -n -{{ .Values.backups.keep }})
+              env:
+                {{- include "lockring.clientEnv" . | nindent 16 }}
+              volumeMounts:
+                - { name: backups, mountPath: /backups }
+                - { name: client, mountPath: /etc/lockring, readOnly: true }
+          volumes:
+            - { name: backups, persistentVolumeClaim: { claimName: {{ .Release.Name }}-backups } }
+            - {{ include "lockring.clientVolume" (list . "operator") | indent 14 | trim }}
+{{- end }}

@@ -1,0 +1,56 @@
+{{- if .Values.cache.nodes }}
+{{- $labels := include "lockring.labels" (list . "cache") }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-cache
+spec:
+  selector: {{ $labels }}
+  ports:
+    - { name: redis, port: 6379 }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-cache
+spec:
+  replicas: {{ .Values.cache.nodes }}
+  # A new node joins before an old one drains, so the values stay.
+  strategy: { rollingUpdate: { maxSurge: 1, maxUnavailable: 0 } }
+  selector: { matchLabels: {{ $labels }} }
+  template:
+    metadata:
+      labels: {{ $labels }}
+    spec:
+      {{- include "lockring.pod" . | nindent 6 }}
+      {{- include "lockring.spread" (list . "cache") | nindent 6 }}
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 120
+      containers:
+        - name: cache
+          {{- include "lockring.container" . | nindent 10 }}
+          args:
+            - cache
+            - --listen=0.0.0.0:6379
+            - --metrics=0.0.0.0:9121
+            - --announce=$(ADDRESS)
+            - --memory={{ .Values.cache.memory }}
+          env:
+            {{- include "lockring.clientEnv" . | nindent 12 }}
+            - { name: ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - name: LOCKRING_CACHE_PASSWORD
+              valueFrom: { secretKeyRef: { name: {{ .Release.Name }}, key: cache-password } }
+          ports:
+            - { name: redis, containerPort: 6379 }
+            - { name: metrics, containerPort: 9121 }
+          readinessProbe:
+            httpGet: { path: /readyz, port: metrics }
+            periodSeconds: 2
+          lifecycle:
+            preStop: { exec: { command: [sleep, "5"] } }
+          resources: {{ toJson .Values.cache.resources }}
+          volumeMounts:
+            - { name: client, mountPath: /etc/lockring, readOnly: true }
+      volumes:
+        - {{ include "lockring.clientVolume" (list . "cache") | indent 10 | trim }}
+{{- end }}

@@ -1,0 +1,58 @@
+{{- $settings := .Values.settings }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}
+data:
+{{- range $id := list 1 2 3 4 5 }}
+  node-{{ $id }}.toml: |
+    [cluster]
+    id = "{{ $.Release.Name }}"
+    members = [
+    {{- range untilStep 1 (int (add1 (max $id $.Values.nodes))) 1 }}
+    {{- $host := include "lockring.host" (list $ .) }}
+        { id = {{ . }}, api = "https://{{ $host }}:7420", peer = "{{ $host }}:7421" },
+    {{- end }}
+    ]
+    {{- include "lockring.toml" $settings.cluster | indent 4 }}
+    [node]
+    id = {{ $id }}
+    leader_priority = {{ index (concat $.Values.leaderPriority (list 0 0 0 0 0)) (sub $id 1) }}
+    {{- if $.Values.redis.enabled }}
+    redis_listen = "0.0.0.0:7422"
+    {{- end }}
+    {{- include "lockring.toml" $settings.node | indent 4 }}
+    {{- range $section, $values := omit $settings "cluster" "node" }}
+    [{{ $section }}]
+    {{- include "lockring.toml" $values | indent 4 }}
+    {{- end }}
+    [tls]
+    certificate = "/etc/lockring/tls.crt"
+    key = "/etc/lockring/tls.key"
+    authority = "/etc/lockring/ca.crt"
+    {{- range $name, $token := include "lockring.tokens" $ | fromJson }}
+    [[tokens]]
+    name = "{{ $name }}"
+    {{- if not (or $token.sha256 $token.certificate) }}
+    file = "/etc/lockring/{{ $name }}"
+    {{- end }}
+    {{- include "lockring.toml" (omit $token "rules") | indent 4 }}
+    {{- range $token.rules }}
+    [[tokens.rules]]
+    {{- include "lockring.toml" . | indent 4 }}
+    {{- end }}
+    {{- end }}
+{{- end }}
+{{- with .Values.tls.issuerRef }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $.Release.Name }}
+spec:
+  secretName: {{ $.Release.Name }}-tls
+  issuerRef: {{ toJson . }}
+  dnsNames: {{ include "lockring.certificateNames" $ | splitList "," | toJson }}
+  usages: [digital signature, server auth, client auth]
+  privateKey: { algorithm: ECDSA, encoding: PKCS8 }
+{{- end }}

@@ -1,0 +1,42 @@
+{{- if .Values.monitoring.enabled }}
+{{- $job := printf "%s/%s" .Release.Namespace .Release.Name }}
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson .Values.monitoring.labels }}
+spec:
+  selector: { matchLabels: {{ include "lockring.labels" (list . "node") }} }
+  endpoints:
+    - port: api
+      scheme: https
+      tlsConfig:
+        serverName: {{ .Release.Name }}
+        ca: { secret: { name: {{ .Release.Name }}-tls, key: ca.crt } }
+      authorization:
+        credentials: { name: {{ .Release.Name }}-tokens, key: prometheus }
+      relabelings:
+        - { targetLabel: job, replacement: lockring }
+        - { targetLabel: release, replacement: {{ quote $job }} }
+        - { targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name] }
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson .Values.monitoring.labels }}
+spec:
+  {{- .Files.Get "alerts.yaml" | replace `{job="lockring"}` (printf `{job="lockring",release=%q}` $job) | trim | nindent 2 }}
+    {{- if .Values.backups.enabled }}
+    {{- $backup := printf `{namespace=%q,cronjob="%s-backup"}` .Release.Namespace .Release.Name }}
+    - name: lockring-backups
+      rules:
+        - alert: LockringBackupIsOld
+          expr: >-
+            time() - max(kube_cronjob_status_last_successful_time{{ $backup }} or kube_cronjob_created{{ $backup }})
+            > {{ .Values.monitoring.backupAgeHoursMax }} * 3600
+          annotations:
+            summary: No backup of {{ $job }} has succeeded for {{ .Values.monitoring.backupAgeHoursMax }} hours
+            action: Read the log of the last job of the CronJob {{ .Release.Name }}-backup.
+    {{- end }}
+{{- end }}

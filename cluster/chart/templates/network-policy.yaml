@@ -1,0 +1,20 @@
+{{- if .Values.networkPolicy.enabled }}
+{{- $ports := dict "node" (list 7420 7422) "cache" (list 6379 9121) }}
+{{- range $component, $ports := $ports }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $.Release.Name }}-{{ $component }}
+spec:
+  podSelector: { matchLabels: {{ include "lockring.labels" (list $ $component) }} }
+  policyTypes: [Ingress]
+  ingress:
+    # The pods of this release.
+    - from:
+        - podSelector:
+            matchLabels: {{ omit (include "lockring.labels" (list $ $component) | fromYaml) "app.kubernetes.io/component" | toJson }}
+    - from: {{ toJson $.Values.networkPolicy.from }}
+      ports: [{{ range $ports }}{ port: {{ . }} }, {{ end }}]
+{{- end }}
+{{- end }}

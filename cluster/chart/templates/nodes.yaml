@@ -1,0 +1,109 @@
+{{- $labels := include "lockring.labels" (list . "node") }}
+# For clients: the nodes that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  selector: {{ $labels }}
+  ports:
+    - { name: api, port: 7420 }
+    {{- if .Values.redis.enabled }}
+    - { name: redis, port: 7422 }
+    {{- end }}
+{{- range list 1 2 3 4 5 }}
+---
+# Each node has an address that stays when its pod is replaced. The name of a pod would lead to the
+# old one for as long as DNS caches keep it. There are always five, because nodes 4 and 5 need
+# theirs until they have left the cluster.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-{{ . }}
+  labels: {{ $labels }}
+spec:
+  publishNotReadyAddresses: true
+  selector: { statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-{{ . }} }
+  ports:
+    - { name: api, port: 7420 }
+    - { name: peer, port: 7421 }
+    {{- if $.Values.redis.enabled }}
+    - { name: redis, port: 7422 }
+    {{- end }}
+{{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  maxUnavailable: 1
+  selector: { matchLabels: {{ $labels }} }
+---
+# The admin pod sets `replicas`, because a node has to leave the cluster before its pod stops.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  serviceName: {{ .Release.Name }}-nodes
+  # The id of a node is the number of its pod.
+  ordinals: { start: 1 }
+  # No node is ready without the others. Updates still restart one node at a time.
+  podManagementPolicy: Parallel
+  selector: { matchLabels: {{ $labels }} }
+  template:
+    metadata:
+      labels: {{ $labels }}
+      annotations:
+        checksum/settings: {{ pick .Values "settings" "leaderPriority" "redis" | toJson | sha256sum }}
+    spec:
+      {{- include "lockring.pod" . | nindent 6 }}
+      {{- include "lockring.spread" (list . "node") | nindent 6 }}
+      automountServiceAccountToken: false
+      # On SIGTERM a node transfers leadership, completes requests and closes its log.
+      terminationGracePeriodSeconds: 40
+      containers:
+        - name: lockring
+          {{- include "lockring.container" . | nindent 10 }}
+          env:
+            - name: LOCKRING_ID
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
+            - { name: LOCKRING_CONFIG, value: /etc/lockring/node-$(LOCKRING_ID).toml }
+            - { name: LOCKRING_LOG_FORMAT, value: json }
+            - name: LOCKRING_SECRET
+              valueFrom: { secretKeyRef: { name: {{ .Release.Name }}, key: secret } }
+            - name: LOCKRING_PREVIOUS_SECRET
+              valueFrom: { secretKeyRef: { name: {{ .Release.Name }}, key: previous-secret, optional: true } }
+          ports:
+            - { name: api, containerPort: 7420 }
+            - { name: peer, containerPort: 7421 }
+          # Reading a long log at the start can take minutes.
+          startupProbe:
+            httpGet: { path: /healthz, port: api, scheme: HTTPS }
+            periodSeconds: 1
+            failureThreshold: 600
+          # Succeeds without a leader too, because a restart would not help.
+          livenessProbe:
+            httpGet: { path: /healthz, port: api, scheme: HTTPS }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: api, scheme: HTTPS }
+            periodSeconds: 2
+            timeoutSeconds: 3
+          lifecycle:
+            # Time for the service to stop sending new connections here.
+            preStop: { exec: { command: [sleep, "5"] } }
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/lockring }
+            - { name: config, mountPath: /etc/lockring, readOnly: true }
+      volumes:
+        - {{ include "lockring.configVolume" . | indent 10 | trim }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: { name: data }
+      spec:
+        {{- include "lockring.claim" .Values.storage | nindent 8 }}

@@ -1,0 +1,92 @@
+//! Takes back members that return with an empty data directory, without an operator.
+//!
+//! The leader does what `lockring cluster replace` does, with the same checks, so nothing happens
+//! without a majority. The handshake has shown that the node has the secret of the cluster.
+//!
+//! It takes one step at a time, and finds the next one in the membership alone. So a new leader
+//! continues where the old one has stopped, and an operator never has to wait for long:
+//!
+//! 1. The old member is removed. The same entry notes it in [`Member::rejoining`], which
+//!    distinguishes it from a node that an operator has removed.
+//! 2. The empty node becomes a learner.
+//! 3. When it has caught up, it becomes a voter.
+//!
+//! A node with other data is left out. Otherwise, two processes with one id would replace each
+//! other whenever the address leads to the other one.
+//!
+//! [`Member::rejoining`]: super::raft::Member::rejoining
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockring_core::NodeId;
+use tokio::time::sleep;
+
+use super::raft::Addresses;
+use super::replica::Parts;
+use super::status::{MemberRole, MembershipError};
+use crate::network::Target;
+
+/// The pause between two steps.
+const PAUSE: Duration = Duration::from_millis(250);
+
+impl Parts {
+    /// Runs until the replica stops.
+    pub(super) async fn repair_members(self: Arc<Self>) {
+        let mut role = self.role.clone();
+        while self.settings.auto_replace && role.wait_for(|role| role.leads).await.is_ok() {
+            sleep(PAUSE).await;
+            if let Err(error) = self.repair().await {
+                tracing::warn!(%error, "cannot take back a member yet");
+            }
+        }
+    }
+
+    /// Takes the next step, if there is one.
+    async fn repair(&self) -> Result<(), MembershipError> {
+        let (before, members) = (self.links.membership(), self.status().members);
+        // An operator may have removed the node since `before`.
+        let permit = || {
+            let permit = self.change_permit.try_acquire().ok();
+            permit.filter(|_| self.links.membership() == before && self.is_settled())
+        };
+        let mut learners = members.iter().filter(|it| it.role == MemberRole::Learner);
+        if let Some(learner) = learners.find(|it| self.links.health.is_alive(it.id)) {
+            if learner.has_caught_up()
+                && self.majority(None).is_ok()
+                && let Some(_permit) = permit()
+            {
+                self.promote(learner.id).await?;
+                audit(learner.id, "the node is a voter");
+            }
+            return Ok(());
+        }
+        let changed = members.into_iter();
+        let changed = changed.filter(|it| self.links.has_other_incarnation(it.id));
+        let changed = changed.map(|it| {
+            let (api, peer) = (it.api, it.peer);
+            (it.id, Addresses { api, peer })
+        });
+        for (id, addresses) in changed.chain(self.rejoining()) {
+            let target = Target {
+                id,
+                address: addresses.peer.clone(),
+                incarnation: None,
+            };
+            if self.majority(Some(id)).is_ok()
+                && let Ok(welcome) = self.links.dialer.handshake(&target).await
+                && welcome.position.log_end == 0
+                && self.check_level(id, &welcome).is_ok()
+                && let Some(_permit) = permit()
+            {
+                audit(id, "the node has no data, adding it again as a learner");
+                return self.enlist(id, addresses, welcome.incarnation).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn audit(node: NodeId, step: &str) {
+    tracing::info!(target: "audit", call = "auto_replace", node, step, "operated");
+}

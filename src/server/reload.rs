@@ -1,0 +1,66 @@
+//! Notices that the access tokens, the certificates or the list of members have changed.
+//!
+//! It reads the files, because that works on every file system, and however they are replaced:
+//! Kubernetes swaps a link to their directory. A change counts when two readings in a row agree, so
+//! a file that is being written is not used.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::config::{Config, ConfigError, Member, Token};
+
+const READ_EVERY: Duration = Duration::from_secs(1);
+
+/// Reads the configuration.
+pub type Reread = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
+
+/// What a node can change while it runs.
+#[derive(PartialEq)]
+pub(super) struct Reloadable {
+    tokens: Vec<Token>,
+    members: Vec<Member>,
+    tls_files: Vec<Option<Vec<u8>>>,
+}
+
+impl Reloadable {
+    pub(super) fn read(config: &Config) -> Self {
+        let tls = config.node.tls.iter();
+        let paths = tls.flat_map(|tls| [&tls.certificate, &tls.key, &tls.authority]);
+        Self {
+            tokens: config.node.tokens.clone(),
+            members: config.cluster.members.clone(),
+            tls_files: paths.map(|path| fs::read(path).ok()).collect(),
+        }
+    }
+}
+
+/// Sends the configuration after each change, or the reason why it has become invalid.
+pub(super) async fn watch(
+    loaded: Reloadable,
+    reread: Reread,
+    changes: mpsc::Sender<Result<Config, ConfigError>>,
+) {
+    let (mut last, mut is_sent) = (Ok(loaded), true);
+    loop {
+        sleep(READ_EVERY).await;
+        let reread = Arc::clone(&reread);
+        let read = spawn_blocking(move || {
+            let config = reread();
+            let now = config.as_ref().map(Reloadable::read);
+            (now.map_err(ToString::to_string), config)
+        });
+        let Ok((now, config)) = read.await else {
+            return;
+        };
+        if now != last {
+            (last, is_sent) = (now, false);
+        } else if !is_sent {
+            is_sent = changes.send(config).await.is_ok();
+        }
+    }
+}

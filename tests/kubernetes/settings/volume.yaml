@@ -1,0 +1,12 @@
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: { name: volume-NUMBER }
+spec:
+  capacity: { storage: 10Gi }
+  accessModes: [ReadWriteOnce]
+  local: { path: "@WORK@/volumes/NUMBER" }
+  nodeAffinity:
+    required:
+      nodeSelectorTerms:
+        - matchExpressions: [{ key: kubernetes.io/hostname, operator: Exists }]
