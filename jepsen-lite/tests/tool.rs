@@ -37,7 +37,12 @@ fn a_short_run_finds_no_violation_and_shows_why_fences_exist() {
     exits_with(&output, 0, "no violation found in");
 
     let report = fs::read_to_string(dir.path().join("report.html")).unwrap();
-    for part in ["No violation found", "<h2>Timeline</h2>", "class=lease"] {
+    for part in [
+        "<h1>No violation found</h1>",
+        "class=lease x=",
+        "</svg>lease</span>",
+        "<td>log-is-legal<td class=valid>ok",
+    ] {
         assert!(report.contains(part), "{part}");
     }
     let is_external = report.contains("src=") || report.contains("http://");

@@ -3,12 +3,15 @@
 //! It starts copies of a program, and pauses them for longer than their TTL. Meanwhile, other
 //! copies get their locks, and write. If the database then accepts a late write of a paused copy,
 //! data can be lost. A [`recorder`] in the database notes this, so the program reports nothing.
+//! [`verdict`] has all rules.
 //!
 //! Without a program, the cluster is there for others, such as integration tests.
 
 mod programs;
 mod recorder;
+mod verdict;
 
+use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ use crate::api::Api;
 use crate::checker::Verdict;
 use crate::clock;
 use crate::cluster::Cluster;
-use crate::nemesis::{Nemesis, Target, inject, sections};
+use crate::nemesis::{Fault, Nemesis, Target, inject, sections};
 use crate::options::{Options, Public, TOKEN, Wiring};
 use crate::wait::wait_for;
 use programs::Programs;
@@ -31,7 +34,7 @@ const EXAMPLES: &str = "\
 Examples:
   # Does this service lose data if its process is paused?
   jepsen-lite host --postgres postgresql://postgres@localhost/shop --table invoices \\
-    -- ./billing
+    --invariant 'SELECT * FROM invoices WHERE total <> paid + due' -- ./billing
   # Two copies of a web service, which listen at the ports 8081 and 8082
   jepsen-lite host --postgres postgresql://postgres@localhost/shop --table invoices \\
     --copies 2 --ready http://localhost:8081/health,http://localhost:8082/health \\
@@ -72,6 +75,15 @@ pub(super) struct Args {
         requires = "postgres"
     )]
     table: Vec<String>,
+    /// Query that returns the rows that are wrong; it must return none after any commit
+    #[arg(long, value_name = "SQL", requires = "postgres")]
+    invariant: Option<String>,
+    /// Column that counts: each transaction that sets it must increase it
+    #[arg(long, value_name = "COLUMN", requires = "postgres")]
+    counter: Option<String>,
+    /// Directory for the report
+    #[arg(long, default_value = "jepsen-lite-host")]
+    out: PathBuf,
     /// Number of copies
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
     copies: u64,
@@ -111,25 +123,38 @@ pub(super) struct Args {
 /// Runs until the end of the faults, or Ctrl-C. The verdict is about everything until then.
 pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     let recorder = match &args.postgres {
-        Some(url) => Some(Recorder::install(url).await?),
+        Some(url) => {
+            let out = &args.out;
+            fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
+            Some(Recorder::install(url, &args).await?)
+        }
         None => None,
     };
+    let (began, mut faults) = (clock::now(), Vec::new());
     // This also ends all processes.
     let ran = tokio::select! {
         biased;
         ended = interrupted() => Ok(ended.map(drop)?),
-        ran = host(&args, recorder.as_ref()) => ran,
+        ran = host(&args, recorder.as_ref(), began, &mut faults) => ran,
     };
     let Some(recorder) = recorder else {
         return ran.map(|()| Verdict::Valid);
     };
+    let findings = match ran {
+        Ok(()) => recorder.findings().await,
+        Err(error) => Err(error),
+    };
     // Even if the run has failed, the triggers must be removed.
-    let records = recorder.remove().await;
-    ran?;
-    Ok(records?.judge())
+    recorder.remove().await?;
+    findings?.judge(&args.out, &faults, clock::now() - began)
 }
 
-async fn host(args: &Args, recorder: Option<&Recorder>) -> anyhow::Result<()> {
+async fn host(
+    args: &Args,
+    recorder: Option<&Recorder<'_>>,
+    began: u64,
+    faults: &mut Vec<Fault>,
+) -> anyhow::Result<()> {
     let mut nemeses: Vec<Nemesis> = selection("nemesis", &args.nemesis)?;
     nemeses.retain(|nemesis| !nemesis.is_of_cache());
     if args.command.is_empty() {
@@ -140,15 +165,24 @@ async fn host(args: &Args, recorder: Option<&Recorder>) -> anyhow::Result<()> {
         true => Some(report_deaths(args, &cluster)?),
         false => None,
     };
-    let mut programs = Programs::new(&cluster);
+    if let Some(recorder) = recorder {
+        recorder.follow(cluster.endpoints()).await?;
+        // The program may still create or fill its tables. If not, a later check fails, too.
+        let _ = recorder.check().await;
+    }
+    let mut programs = Programs::new(&cluster, faults);
     if !args.command.is_empty() {
         for nth in 1..=args.copies {
             programs.start(nth, &args.command)?;
         }
     }
-    let mut target = Target::new(cluster, programs.copies()?, args.ttl, clock::now());
+    let mut target = Target::new(cluster, programs.copies()?, args.ttl, began);
     target.entered = recorder.map(|recorder| recorder.entered.clone());
     programs.supervise(&target, are_ready(&args.ready)).await?;
+    if let Some(recorder) = recorder {
+        // If the tables exist already, this also records the first writes.
+        let _ = recorder.watch().await;
+    }
     if let Some(load) = &args.load {
         let command = ["sh", "-c", load].map(str::to_owned);
         programs.start(0, &command)?;
@@ -157,7 +191,7 @@ async fn host(args: &Args, recorder: Option<&Recorder>) -> anyhow::Result<()> {
         if !args.command.is_empty() {
             programs.supervise(&target, recorder.wait_entered()).await?;
         }
-        recorder.watch(&args.table).await?;
+        recorder.watch().await?;
     }
     programs.are_up = true;
     let time = match args.time {
@@ -168,8 +202,15 @@ async fn host(args: &Args, recorder: Option<&Recorder>) -> anyhow::Result<()> {
             ENDLESS
         }
     };
-    let faults = inject(&target, &nemeses, args.seed, PAUSE_MS, time);
-    programs.supervise(&target, faults).await
+    let injected = inject(&target, &nemeses, args.seed, PAUSE_MS, time);
+    let injected = programs.supervise(&target, injected);
+    let Some(recorder) = recorder else {
+        return injected.await;
+    };
+    tokio::select! {
+        ended = injected => ended,
+        failed = recorder.keep_checking() => failed,
+    }
 }
 
 async fn start_cluster(args: &Args, nemeses: &[Nemesis]) -> anyhow::Result<Cluster> {

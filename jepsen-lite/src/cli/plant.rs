@@ -111,6 +111,9 @@ async fn attempt(
         names.dedup();
         names.into_iter().map(str::to_owned).collect::<Vec<_>>()
     });
+    // Restarts are not judged if a cache node loses its session meanwhile, as it does with a short
+    // TTL on a slow machine.
+    let ttl_seconds = if nemeses == ["cache-restart"] { 10 } else { 2 };
     run::run(&Plan {
         binary: args.binary.clone(),
         surroundings: Surroundings::default(),
@@ -118,7 +121,7 @@ async fn attempt(
         nemeses: selection("nemesis", &nemeses)?,
         nodes: 3,
         time: Duration::from_secs(seconds),
-        ttl: Duration::from_secs(2),
+        ttl: Duration::from_secs(ttl_seconds),
         seed: args.seed,
         out: args.out.join(bug),
         plant: Some(bug.to_owned()),

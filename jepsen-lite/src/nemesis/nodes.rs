@@ -65,6 +65,7 @@ impl Faults<'_> {
         ensure!(clients.len() > 1, "there is only one client process");
         let first = self.rng.random_range(0..2);
         let mut names = Vec::new();
+        self.next_use(LATER).await;
         for half in [first, 1 - first] {
             let half: Vec<_> = clients.iter().skip(half).step_by(2).collect();
             half.iter().for_each(|client| client.signal(Signal::STOP));
@@ -99,11 +100,18 @@ impl Faults<'_> {
                 return;
             }
         }
+        self.next_use(LATER_WITHIN).await;
+        sleep(self.target.ttl.min(LATER)).await;
+        // Only clients of the other half can use a lock now, so their pause hits one at its work.
+        self.next_use(LATER).await;
+    }
+
+    /// Waits until a client uses a lock, if that is known.
+    async fn next_use(&self, within: Duration) {
         if let Some(mut entered) = self.target.entered.clone() {
             entered.mark_unchanged();
-            let _ = timeout(LATER_WITHIN, entered.changed()).await;
+            let _ = timeout(within, entered.changed()).await;
         }
-        sleep(self.target.ttl.min(LATER)).await;
     }
 
     /// Pauses the leader repeatedly, but too briefly for an election. It remains leader, and

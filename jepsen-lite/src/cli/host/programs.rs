@@ -10,16 +10,18 @@ use tokio::time::sleep;
 
 use super::super::{say, say_faults};
 use crate::cluster::Cluster;
-use crate::nemesis::{ClientProcess, Target};
+use crate::nemesis::{ClientProcess, Fault, Target};
 use crate::options::TOKEN;
 
 /// The pause between two searches for programs that have ended.
 const RESTARTED_EVERY: Duration = Duration::from_millis(500);
 
-pub(super) struct Programs {
+pub(super) struct Programs<'a> {
     /// The variables with the addresses of the cluster.
     variables: [(&'static str, String); 2],
     programs: Vec<Program>,
+    /// The faults that were printed.
+    faults: &'a mut Vec<Fault>,
     /// Whether copies may fail, and are then started again. Before, the program must be wrong.
     pub(super) are_up: bool,
 }
@@ -33,8 +35,8 @@ struct Program {
     process: Child,
 }
 
-impl Programs {
-    pub(super) fn new(cluster: &Cluster) -> Self {
+impl<'a> Programs<'a> {
+    pub(super) fn new(cluster: &Cluster, faults: &'a mut Vec<Fault>) -> Self {
         let api: Vec<String> = cluster.ids().map(|id| cluster.url_for(0, id)).collect();
         let redis: Vec<String> = cluster
             .ids()
@@ -46,6 +48,7 @@ impl Programs {
                 ("LOCKRING_REDIS", redis.join(",")),
             ],
             programs: Vec::new(),
+            faults,
             are_up: false,
         }
     }
@@ -92,7 +95,9 @@ impl Programs {
                 done = &mut work => Some(done),
                 () = sleep(RESTARTED_EVERY) => None,
             };
-            say_faults(&std::mem::take(&mut *target.faults.lock()));
+            let ended = std::mem::take(&mut *target.faults.lock());
+            say_faults(&ended);
+            self.faults.extend(ended);
             if let Some(done) = done {
                 return done;
             }

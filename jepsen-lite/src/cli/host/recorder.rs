@@ -1,21 +1,29 @@
-//! Records in PostgreSQL which holders write, and judges it.
+//! Records in PostgreSQL what holders write, the events of their leases, and the results of the
+//! invariant.
 //!
-//! A trigger runs with each write, and sees all that was committed before. If this includes a write
-//! of a later holder, the lock was certainly lost before. No clocks are involved, and nothing that
-//! the program reports.
+//! A violation must be certain, so it depends on nothing that the program reports, and no clocks
+//! are compared:
+//!
+//! - A trigger runs with each write, and sees all that was committed before. If this includes a
+//!   write of a later holder, the lock was lost before.
+//! - A release gets its number from a sequence after the cluster has reported it. A write gets its
+//!   number before it begins. If that is higher, the release came first. Delays only hide this.
+//! - The invariant runs in a connection of its own, so it only sees what was committed.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use lockring_client::{Client as Cluster, Notice};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
-use super::super::say;
-use super::UP_WITHIN;
-use crate::checker::Verdict;
+use super::verdict::{CALL_ENTER, Findings};
+use super::{Args, UP_WITHIN};
+use crate::options::TOKEN;
 
 const INSTALL: &str = include_str!("recorder.sql");
+const SEARCH: &str = include_str!("findings.sql");
 /// Also removes what a killed run has left. A `lockring.enter` that checks fences stays.
 const REMOVE: &str = "
     SET lock_timeout = '20s';
@@ -25,19 +33,22 @@ const REMOVE: &str = "
             DROP SCHEMA lockring CASCADE;
         END IF;
     END $$";
-const CALL_ENTER: &str =
-    "Begin each transaction that writes with SELECT lockring.enter(LOCK, FENCE).";
 const ENTERED: &str = "SELECT CASE WHEN is_called THEN last_value ELSE 0 END
     FROM jepsen_lite.entered";
-/// The pause between two looks at the number of transactions that have entered a lock.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The pause between two looks at the number of transactions that have entered a lock. It is short,
+/// so that a holder can be paused before it has finished its work.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-/// How many late writes are shown.
-const SHOWN_MAX: usize = 10;
+/// Records need not survive a crash of the database.
+const SETTINGS: &str = "SET synchronous_commit = off; SET statement_timeout = '5min';
+    SET default_transaction_isolation = 'read committed'";
 
 /// The recorder in a database.
-pub(super) struct Recorder {
-    url: String,
+pub(super) struct Recorder<'a> {
+    url: &'a str,
+    args: &'a Args,
+    database: Client,
     /// How often transactions have entered a lock.
     pub(super) entered: watch::Receiver<i64>,
 }
@@ -50,43 +61,61 @@ async fn connect(url: &str) -> anyhow::Result<Client> {
     let (client, connection) = connected.context("cannot connect to the database")?;
     // It ends with the client.
     tokio::spawn(connection);
+    client.batch_execute(SETTINGS).await?;
     Ok(client)
 }
 
-/// What it has recorded.
-#[derive(Debug, Default)]
-pub(super) struct Records {
-    /// How many transactions have entered a lock.
-    entered: i64,
-    /// How many holders have written.
-    holders: i64,
-    /// The writes of holders that had lost their lock.
-    late: Vec<String>,
-    /// How often a check of fences has stopped such a holder.
-    stopped: i64,
-    /// Whether there were writes without a lock.
-    has_others: bool,
-}
-
-impl Recorder {
-    pub(super) async fn install(url: &str) -> anyhow::Result<Self> {
-        let database = connect(url).await?;
+impl<'a> Recorder<'a> {
+    /// The times in the findings count from the end of this call.
+    pub(super) async fn install(url: &'a str, args: &'a Args) -> anyhow::Result<Self> {
+        let (database, counting) = (connect(url).await?, connect(url).await?);
         database.batch_execute(REMOVE).await?;
         let installed = database.batch_execute(INSTALL).await;
         installed.context("cannot record writes in the database")?;
+        let (wall, ttl) = (SystemTime::now().duration_since(UNIX_EPOCH)?, args.ttl);
+        let (wall_ms, ttl_ms) = (wall.as_millis(), ttl.as_millis());
+        let begin = format!("INSERT INTO jepsen_lite.run VALUES ({wall_ms}, {ttl_ms})");
+        database.batch_execute(&begin).await?;
+        let count = counting.prepare(ENTERED).await?;
         let (sender, entered) = watch::channel(0);
         // The query fails as soon as the recorder is removed.
         tokio::spawn(async move {
-            while let Ok(row) = database.query_one(ENTERED, &[]).await {
+            while let Ok(row) = counting.query_one(&count, &[]).await {
                 let count: i64 = row.get(0);
                 sender.send_if_modified(|before| std::mem::replace(before, count) != count);
                 sleep(LOOK_EVERY).await;
             }
         });
         Ok(Self {
-            url: url.to_owned(),
+            url,
+            args,
+            database,
             entered,
         })
+    }
+
+    /// Records the events of all leases from now on. If some are missing, less is checked.
+    pub(super) async fn follow(&self, endpoints: Vec<String>) -> anyhow::Result<()> {
+        let cluster = Cluster::builder().token(TOKEN);
+        let cluster = endpoints.iter().fold(cluster, |it, url| it.endpoint(url));
+        let mut events = cluster.build()?.events().subscribe();
+        events.connect().await.context("cannot read events")?;
+        let database = connect(self.url).await?;
+        let insert = "INSERT INTO jepsen_lite.events VALUES ($1::text::jsonb)";
+        let insert = database.prepare(insert).await?;
+        tokio::spawn(async move {
+            loop {
+                match events.next().await {
+                    Ok(Notice::Event(event)) if event.fence.is_some() => {
+                        let event = serde_json::json!(event).to_string();
+                        let _ = database.execute(&insert, &[&event]).await;
+                    }
+                    Ok(_) => {}
+                    Err(_) => sleep(CHECK_EVERY).await,
+                }
+            }
+        });
+        Ok(())
     }
 
     /// Waits until a transaction has entered a lock.
@@ -100,76 +129,64 @@ impl Recorder {
         Ok(())
     }
 
-    /// Records the writes to these tables from now on.
-    pub(super) async fn watch(&self, tables: &[String]) -> anyhow::Result<()> {
-        let database = connect(&self.url).await?;
-        for table in tables {
-            let watch = "SELECT jepsen_lite.watch($1::text::regclass)";
-            let watched = database.execute(watch, &[table]).await;
-            watched.with_context(|| format!("cannot record writes to {table}"))?;
+    /// Records the writes to the tables from now on.
+    pub(super) async fn watch(&self) -> anyhow::Result<()> {
+        let (counter, mut is_found) = (&self.args.counter, false);
+        for table in &self.args.table {
+            let watch = "SELECT jepsen_lite.watch($1::text::regclass, $2)";
+            let watched = self.database.query_one(watch, &[table, counter]).await;
+            let watched = watched.with_context(|| format!("cannot record writes to {table}"))?;
+            is_found |= watched.get::<_, bool>(0);
         }
+        ensure!(
+            is_found || counter.is_none(),
+            "--counter must be a column with numbers in a table of --table that has a primary key"
+        );
         Ok(())
     }
 
-    /// Returns the records, and removes everything from the database.
-    pub(super) async fn remove(self) -> anyhow::Result<Records> {
-        let database = connect(&self.url).await?;
-        let records = Records::read(&database).await;
-        let removed = database.batch_execute(REMOVE).await;
-        removed.context("cannot remove the triggers: run DROP SCHEMA jepsen_lite CASCADE")?;
-        records.context("cannot read the records. Has another run used this database?")
-    }
-}
-
-impl Records {
-    async fn read(database: &Client) -> Result<Self, tokio_postgres::Error> {
-        let totals = "SELECT
-            (SELECT last_value FROM jepsen_lite.stopped WHERE is_called),
-            (SELECT count(DISTINCT (lock, fence)) FROM jepsen_lite.writes WHERE fence > 0),
-            EXISTS (SELECT FROM jepsen_lite.writes WHERE fence = 0)";
-        let totals = database.query_one(totals, &[]).await?;
-        let late = "SELECT DISTINCT format('%s: a write with fence %s was accepted after one with \
-            fence %s', lock, fence, later) FROM jepsen_lite.writes WHERE later > 0";
-        let late = database.query(late, &[]).await?;
-        Ok(Self {
-            entered: database.query_one(ENTERED, &[]).await?.get(0),
-            stopped: totals.get::<_, Option<i64>>(0).unwrap_or(0),
-            holders: totals.get(1),
-            has_others: totals.get(2),
-            late: late.iter().map(|row| row.get(0)).collect(),
-        })
-    }
-
-    pub(super) fn judge(&self) -> Verdict {
-        for what in self.late.iter().take(SHOWN_MAX) {
-            say(what);
-        }
-        let (holders, late, stopped) = (self.holders, self.late.len(), self.stopped);
-        say(&format!(
-            "holders that wrote: {holders}; late ones accepted: {late}, stopped: {stopped}"
-        ));
-        if late > 0 {
-            say(
-                "VIOLATED: the database has accepted writes of holders that had lost their lock. \
-                 It does not check fences: see docs/fences.",
-            );
-            return Verdict::Invalid;
-        }
-        let unsure = if self.entered == 0 {
-            format!("no transaction has entered a lock. {CALL_ENTER}")
-        } else if self.has_others {
-            format!("some transactions wrote without a lock. {CALL_ENTER}")
-        } else if holders == 0 {
-            "no transaction has written to the tables. Let --load send requests that do.".to_owned()
-        } else if stopped == 0 {
-            "no holder has tried to write after it had lost its lock. Run it longer with --time, \
-             set --ttl to the TTL of your program, and let its copies compete for a few locks."
-                .to_owned()
-        } else {
-            say("no violation found: the database has accepted no write of a late holder");
-            return Verdict::Valid;
+    /// Runs the invariant, if there is one. Fails if it has never held: the program may then have
+    /// done nothing wrong.
+    pub(super) async fn check(&self) -> anyhow::Result<()> {
+        let Some(query) = &self.args.invariant else {
+            return Ok(());
         };
-        say(&format!("INCONCLUSIVE: {unsure}"));
-        Verdict::Unknown
+        let check = "INSERT INTO jepsen_lite.checks VALUES (jepsen_lite.offending($1)) RETURNING
+            offending::text, EXISTS (SELECT FROM jepsen_lite.checks WHERE offending IS NULL)";
+        let checked = self.database.query_one(check, &[query]).await.context(
+            "cannot run --invariant, a query such as SELECT * FROM accounts WHERE total < 0",
+        )?;
+        let (rows, has_held): (Option<&str>, bool) = (checked.get(0), checked.get(1));
+        ensure!(
+            rows.is_none() || has_held,
+            "--invariant must return no rows at the start, but returned {}. Repair the data, or \
+             the query: it must return the rows that are wrong",
+            rows.unwrap_or_default()
+        );
+        Ok(())
+    }
+
+    /// Runs the invariant again and again, but at most for a fifth of the time.
+    pub(super) async fn keep_checking(&self) -> anyhow::Result<()> {
+        loop {
+            let begun = Instant::now();
+            self.check().await?;
+            sleep(CHECK_EVERY.max(4 * begun.elapsed())).await;
+        }
+    }
+
+    pub(super) async fn findings(&self) -> anyhow::Result<Findings> {
+        self.check().await?;
+        let searched = self.database.batch_execute(SEARCH).await;
+        searched.context("cannot read the records. Has another run used this database?")?;
+        let read = "SELECT json FROM jepsen_lite.findings";
+        let row = self.database.query_one(read, &[]).await?;
+        Ok(serde_json::from_str(row.get(0))?)
+    }
+
+    /// Removes everything from the database.
+    pub(super) async fn remove(&self) -> anyhow::Result<()> {
+        let removed = connect(self.url).await?.batch_execute(REMOVE).await;
+        removed.context("cannot remove the triggers: run DROP SCHEMA jepsen_lite CASCADE")
     }
 }

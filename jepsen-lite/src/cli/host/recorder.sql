@@ -1,63 +1,180 @@
--- Records which holders write to tables, and refuses nothing. Everything is in the schema
--- `jepsen_lite`. Dropping it also removes the triggers.
+-- Records what holders do, and refuses nothing. Everything is in the schema `jepsen_lite`. Dropping
+-- it also removes the triggers. The records of a transaction that is rolled back vanish with it.
 CREATE SCHEMA jepsen_lite;
 
--- The holders whose writes were committed. If a later holder had committed a write before, `later`
--- is its fence. Writes without a lock have the fence 0.
-CREATE TABLE jepsen_lite.writes (lock text, fence bigint, later bigint);
-CREATE INDEX ON jepsen_lite.writes (lock, fence);
+-- One row. `wall_ms` is what the clock of the cluster showed at the beginning.
+CREATE TABLE jepsen_lite.run (
+    wall_ms bigint,
+    ttl_ms bigint,
+    began timestamptz DEFAULT clock_timestamp()
+);
+
+-- Orders events and writes. Times are only for display, because clocks can be set.
+CREATE SEQUENCE jepsen_lite.ticks;
 
 -- How often transactions have entered a lock, and how often a check of fences has stopped a holder
 -- that had lost its lock. Sequences also keep what transactions do before they fail.
 CREATE SEQUENCE jepsen_lite.entered;
 CREATE SEQUENCE jepsen_lite.stopped;
 
+-- The events of leases. Each has happened before its tick.
+CREATE TABLE jepsen_lite.events (event jsonb, tick bigint DEFAULT nextval('jepsen_lite.ticks'));
+
+CREATE TABLE jepsen_lite.entries (
+    lock text,
+    fence bigint,
+    at timestamptz DEFAULT clock_timestamp()
+);
+
+-- Each write of a row, once for each lock of its transaction, or once without a lock.
+CREATE TABLE jepsen_lite.writes (
+    tick bigint,
+    lock text,
+    fence bigint,
+    -- The fence of a later holder that had committed a write before.
+    later bigint,
+    -- The last tick at which the write needed the lock, see `enter`.
+    needed bigint,
+    row_name text,
+    key jsonb,
+    operation text,
+    change text,
+    xid xid8 DEFAULT pg_current_xact_id(),
+    at timestamptz DEFAULT clock_timestamp()
+);
+CREATE INDEX ON jepsen_lite.writes (lock, fence);
+
+-- Each update that sets the counter.
+CREATE TABLE jepsen_lite.counts (
+    tick bigint,
+    row_name text,
+    counter text,
+    before numeric,
+    after numeric,
+    xid xid8 DEFAULT pg_current_xact_id()
+);
+
+-- Each result of the invariant, with the transactions that it has seen.
+CREATE TABLE jepsen_lite.checks (
+    offending jsonb,
+    snapshot pg_snapshot DEFAULT pg_current_snapshot(),
+    tick bigint DEFAULT nextval('jepsen_lite.ticks'),
+    at timestamptz DEFAULT clock_timestamp()
+);
+
+-- The first rows of a query, or null. A stable function uses the snapshot of its caller.
+CREATE FUNCTION jepsen_lite.offending(query text) RETURNS jsonb STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    result jsonb;
+BEGIN
+    EXECUTE format(E'SELECT jsonb_agg(first.*) FROM (SELECT * FROM (%s\n) AS q LIMIT 3) AS first',
+        rtrim(query, E'; \n')) INTO result;
+    RETURN result;
+END $$;
+
 -- The locks that this transaction has entered, with their fences.
 CREATE FUNCTION jepsen_lite.locks() RETURNS jsonb LANGUAGE sql AS $$
     SELECT coalesce(nullif(current_setting('jepsen_lite.locks', true), ''), '{}')::jsonb
 $$;
 
+-- If the database checks fences, a transaction needs its lock only until it has entered it, because
+-- later holders then wait for its end. Otherwise, it needs it for each statement that writes.
 CREATE FUNCTION jepsen_lite.enter(lock text, fence bigint) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     locks jsonb := jepsen_lite.locks() || jsonb_build_object(lock, fence);
 BEGIN
-    -- Until the end of the transaction.
+    PERFORM nextval('jepsen_lite.entered');
+    INSERT INTO jepsen_lite.entries VALUES (lock, fence);
+    -- The settings end with the transaction.
+    IF jepsen_lite.locks() = '{}' THEN
+        PERFORM set_config('jepsen_lite.needed', nextval('jepsen_lite.ticks')::text, true);
+    END IF;
     PERFORM set_config('jepsen_lite.locks', locks::text, true);
 END $$;
 
--- Runs after each statement that writes, and sees what others have committed before.
-CREATE FUNCTION jepsen_lite.write() RETURNS trigger
+-- Runs before a statement can wait for a row.
+CREATE FUNCTION jepsen_lite.before_statement() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    locks jsonb := coalesce(nullif(jepsen_lite.locks(), '{}'), '{"": 0}');
-    has_changed boolean := EXISTS (SELECT FROM changed);
-    holder jepsen_lite.writes;
 BEGIN
-    FOR holder IN SELECT key, value FROM jsonb_each_text(locks) LOOP
-        holder.later := (SELECT max(fence) FROM jepsen_lite.writes
-            WHERE lock = holder.lock AND fence > holder.fence);
-        IF has_changed THEN
-            -- One row is enough for all writes of a holder.
-            INSERT INTO jepsen_lite.writes SELECT holder.* WHERE NOT EXISTS (
-                SELECT FROM jepsen_lite.writes WHERE lock = holder.lock AND fence = holder.fence
-                    AND (later IS NULL) = (holder.later IS NULL));
-        ELSIF holder.later IS NOT NULL THEN
-            -- A condition such as `WHERE fence <= 33` has prevented the write.
-            PERFORM nextval('jepsen_lite.stopped');
-        END IF;
-    END LOOP;
+    PERFORM set_config('jepsen_lite.needed', nextval('jepsen_lite.ticks')::text, true);
     RETURN NULL;
 END $$;
 
-CREATE FUNCTION jepsen_lite.watch(written regclass) RETURNS void LANGUAGE plpgsql AS $$
+-- The highest fence above this one with which a write was committed.
+CREATE FUNCTION jepsen_lite.later(lock text, fence bigint) RETURNS bigint LANGUAGE sql AS $$
+    SELECT max(fence) FROM jepsen_lite.writes WHERE lock = $1 AND fence > $2
+$$;
+
+-- The arguments are the table, the columns of its primary key, and in one trigger the counter.
+CREATE FUNCTION jepsen_lite.after_row() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    before jsonb := to_jsonb(OLD);
+    after jsonb := to_jsonb(NEW);
+    now bigint := nextval('jepsen_lite.ticks');
+    primary_key jsonb := (SELECT jsonb_object_agg(name, coalesce(after, before) -> name)
+        FROM unnest(TG_ARGV[1]::text[]) AS name);
+    label text := coalesce(TG_ARGV[0] || ' ' || primary_key::text, 'a row of ' || TG_ARGV[0]);
+    changes text := (SELECT string_agg(format('%s from %s to %s', key, before -> key, value), ', ')
+        FROM jsonb_each(after) WHERE value <> before -> key);
+BEGIN
+    -- Until the first lock, the program may fill its tables.
+    IF NOT (SELECT is_called FROM jepsen_lite.entered) THEN
+        RETURN NULL;
+    ELSIF TG_NARGS = 3 THEN
+        INSERT INTO jepsen_lite.counts VALUES (now, label, TG_ARGV[2],
+            (before ->> TG_ARGV[2])::numeric, (after ->> TG_ARGV[2])::numeric);
+    ELSE
+        INSERT INTO jepsen_lite.writes
+        SELECT now, key, value::bigint, jepsen_lite.later(key, value::bigint),
+            nullif(current_setting('jepsen_lite.needed', true), '')::bigint,
+            label, primary_key, TG_OP, left(changes, 200)
+        FROM (SELECT) AS once LEFT JOIN jsonb_each_text(jepsen_lite.locks()) ON true;
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Notes if a condition such as `WHERE fence <= 33` has prevented a late write.
+CREATE FUNCTION jepsen_lite.after_statement() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    PERFORM nextval('jepsen_lite.stopped') FROM jsonb_each_text(jepsen_lite.locks())
+    WHERE NOT EXISTS (SELECT FROM changed) AND jepsen_lite.later(key, value::bigint) IS NOT NULL;
+    RETURN NULL;
+END $$;
+
+-- Adds the triggers to a table. Returns whether it has the counter, and a primary key.
+CREATE FUNCTION jepsen_lite.watch(written regclass, counter text) RETURNS boolean
+LANGUAGE plpgsql AS $$
 DECLARE
     event text[];
+    keys text[] := ARRAY(SELECT attname FROM pg_index JOIN pg_attribute
+        ON attrelid = indrelid AND attnum = ANY (indkey) WHERE indrelid = written AND indisprimary);
+    has_counter boolean := keys <> '{}' AND EXISTS (
+        SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+        WHERE attrelid = written AND attname = counter AND typcategory = 'N');
 BEGIN
+    EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_row AFTER INSERT OR UPDATE OR DELETE ON %s
+        FOR EACH ROW EXECUTE FUNCTION jepsen_lite.after_row(%1$L, %2$L)', written, keys);
+    IF has_counter THEN
+        EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_counter AFTER UPDATE OF %I ON %s
+            FOR EACH ROW EXECUTE FUNCTION jepsen_lite.after_row(%2$L, %3$L, %1$L)',
+            counter, written, keys);
+    END IF;
+    IF to_regclass('lockring.fences') IS NULL THEN
+        EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_statement
+            BEFORE INSERT OR UPDATE OR DELETE ON %s FOR EACH STATEMENT
+            WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION jepsen_lite.before_statement()', written);
+    END IF;
     FOREACH event SLICE 1 IN ARRAY '{{insert, new}, {update, new}, {delete, old}}'::text[] LOOP
-        EXECUTE format('CREATE TRIGGER jepsen_lite_%1$s AFTER %1$s ON %3$s
-            REFERENCING %2$s TABLE AS changed
-            FOR EACH STATEMENT EXECUTE FUNCTION jepsen_lite.write()', event[1], event[2], written);
+        EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_%1$s AFTER %1$s ON %3$s
+            REFERENCING %2$s TABLE AS changed FOR EACH STATEMENT
+            EXECUTE FUNCTION jepsen_lite.after_statement()', event[1], event[2], written);
     END LOOP;
+    -- PostgreSQL copies triggers for rows to partitions, but not to tables that inherit.
+    PERFORM jepsen_lite.watch(inhrelid, counter) FROM pg_inherits JOIN pg_class ON oid = inhrelid
+    WHERE inhparent = written AND NOT relispartition;
+    RETURN has_counter;
 END $$;
 
 -- Runs at the start of each `lockring.enter` that checks fences.
@@ -67,7 +184,7 @@ DECLARE
     is_free boolean;
     known bigint;
 BEGIN
-    PERFORM nextval('jepsen_lite.entered');
+    PERFORM jepsen_lite.enter(NEW.lock, NEW.fence);
     PERFORM FROM lockring.fences WHERE lock = NEW.lock FOR UPDATE SKIP LOCKED;
     is_free := FOUND;
     SELECT fence INTO known FROM lockring.fences WHERE lock = NEW.lock FOR UPDATE;
@@ -75,7 +192,6 @@ BEGIN
     IF known > NEW.fence OR known < NEW.fence AND NOT is_free THEN
         PERFORM nextval('jepsen_lite.stopped');
     END IF;
-    PERFORM jepsen_lite.enter(NEW.lock, NEW.fence);
     RETURN NEW;
 END $$;
 
@@ -88,8 +204,7 @@ DO $$ BEGIN
         COMMENT ON SCHEMA lockring IS 'by jepsen-lite';
         GRANT USAGE ON SCHEMA lockring TO public;
         CREATE FUNCTION lockring.enter(lock text, fence bigint) RETURNS void
-            LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS '
-                SELECT nextval(''jepsen_lite.entered'');
-                SELECT jepsen_lite.enter(lock, fence)';
+            LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+            AS 'SELECT jepsen_lite.enter(lock, fence)';
     END IF;
 END $$;

@@ -1,0 +1,182 @@
+-- Searches the records of `recorder.sql` for violations. The view `findings` has the result, in the
+-- form of `Findings` in `verdict.rs`.
+SET LOCAL search_path = jepsen_lite;
+-- Compiling these queries would take longer than running them.
+SET jit = off;
+
+-- A time as nanoseconds since the beginning of the run, and in words.
+CREATE FUNCTION nanoseconds(at timestamptz) RETURNS bigint LANGUAGE sql STABLE
+RETURN (SELECT greatest(extract(epoch FROM at - began), 0) * 1e9 FROM run);
+CREATE FUNCTION seconds(at timestamptz) RETURNS text LANGUAGE sql STABLE
+RETURN round(nanoseconds(at) / 1e9, 3) || ' s';
+
+CREATE TABLE leases AS
+WITH timed AS (
+    SELECT event ->> 'lock' AS lock, (event -> 'fence')::bigint AS fence, event, tick,
+        began + ((event -> 'wall_ms')::bigint - wall_ms) * interval '1 ms' AS at
+    FROM events, run
+)
+SELECT lock, fence, granted.event ->> 'owner' AS owner,
+    granted.event ->> 'mode' = 'exclusive' AS is_exclusive,
+    granted.at AS granted_at, ended.at AS ended_at, ended.tick AS ended,
+    ended.event ->> 'cause' AS cause, ended.event ->> 'event' = 'expired' AS is_lost
+FROM (SELECT * FROM timed WHERE event ->> 'event' = 'granted') AS granted
+LEFT JOIN (SELECT * FROM timed WHERE event ? 'cause') AS ended USING (lock, fence);
+
+CREATE INDEX ON leases (lock, fence);
+ANALYZE leases, writes, entries, counts;
+
+-- The leases that their holders have released. Some clients do that by closing the session. Others
+-- close a session when they have not been able to renew it for its TTL, which is an expiry. So a
+-- close only counts if it came too early for that, and if it is the usual way in this run.
+CREATE TABLE releases AS
+WITH closed AS (
+    SELECT leases.* FROM leases, run
+    WHERE cause = 'closed' AND ended_at - granted_at < ttl_ms / 2 * interval '1 ms'
+), released AS (SELECT * FROM leases WHERE cause = 'released')
+SELECT * FROM released UNION ALL
+SELECT * FROM closed WHERE (SELECT count(*) FROM closed) > (SELECT count(*) FROM released);
+
+-- The writes whose holders exclude each other. A key of Redis with several holders, such as a
+-- semaphore, has a lease that is replaced for each of them.
+CREATE TABLE exclusive_writes AS
+SELECT writes.* FROM writes LEFT JOIN leases USING (lock, fence)
+WHERE lock IS NOT NULL
+    AND lock NOT IN (SELECT lock FROM leases WHERE cause = 'replaced')
+    AND coalesce(is_exclusive, lock NOT IN (SELECT lock FROM leases WHERE NOT is_exclusive));
+
+-- The writes for which it is known how the lease of one of their locks has ended.
+CREATE VIEW ended_writes AS
+SELECT tick FROM writes JOIN releases USING (lock, fence) UNION
+SELECT tick FROM writes JOIN leases USING (lock, fence) WHERE cause <> 'closed';
+
+-- Each violation, with the ticks of the writes that show it.
+CREATE TABLE violations (rule text, at timestamptz, what text, ticks bigint[]);
+
+INSERT INTO violations
+SELECT 'fences-in-order', at,
+    format('%s was written under %s with fence %s, after a write with fence %s',
+        row_name, lock, fence, later),
+    ARRAY[tick, (SELECT min(tick) FROM writes WHERE lock = late.lock AND fence = late.later)]
+FROM exclusive_writes AS late WHERE later IS NOT NULL;
+
+-- If the transaction has several locks, any of them may be the one for this row.
+INSERT INTO violations
+SELECT 'writes-before-release', min(at),
+    format('%s was written after its holder had released %s',
+        row_name, string_agg(lock || ' with fence ' || fence, ' and ')),
+    ARRAY[tick]
+FROM writes LEFT JOIN releases USING (lock, fence)
+GROUP BY tick, row_name HAVING every(coalesce(ended < needed, false));
+
+-- Only the result of a transaction counts.
+INSERT INTO violations
+SELECT 'counter-rises', min(at),
+    format('%s was written, and %s went from %s to %s', row_name, counter, before, after),
+    ARRAY[min(tick)]
+FROM (
+    SELECT xid, row_name, counter, (array_agg(before ORDER BY tick))[1] AS before,
+        (array_agg(after ORDER BY tick DESC))[1] AS after
+    FROM counts GROUP BY xid, row_name, counter
+) AS committed JOIN writes USING (xid, row_name)
+WHERE after <= before GROUP BY xid, row_name, counter, before, after;
+
+-- The first check that failed after one that passed. The cause was committed between the two. If
+-- the invariant returns the primary key, the writes of other rows are left out.
+WITH failed AS (
+    SELECT * FROM checks
+    WHERE offending IS NOT NULL AND tick > (SELECT min(tick) FROM checks WHERE offending IS NULL)
+    ORDER BY tick LIMIT 1
+), passed AS (
+    SELECT * FROM checks WHERE tick < (SELECT tick FROM failed) ORDER BY tick DESC LIMIT 1
+), suspects AS (
+    SELECT writes.tick, rank() OVER (
+        ORDER BY coalesce(failed.offending @> jsonb_build_array(key), false) DESC)
+    FROM writes, passed, failed
+    WHERE pg_visible_in_snapshot(xid, failed.snapshot)
+        AND NOT pg_visible_in_snapshot(xid, passed.snapshot)
+)
+INSERT INTO violations
+SELECT 'invariant-holds', failed.at,
+    format('the invariant returned %s; at %s it had no rows',
+        left(failed.offending::text, 500), seconds(passed.at)),
+    ARRAY(SELECT tick FROM suspects WHERE rank = 1 ORDER BY tick LIMIT 10)
+FROM passed, failed;
+
+CREATE FUNCTION step(lane text, class text, since timestamptz, until timestamptz, about text)
+RETURNS jsonb LANGUAGE sql STABLE
+RETURN jsonb_build_object('row', lane, 'class', class,
+    'from', nanoseconds(since), 'until', nanoseconds(greatest(since, until)), 'about', about);
+
+-- A counterexample: the writes of a violation, those that they have overwritten, and their holders.
+CREATE FUNCTION steps(violation violations) RETURNS jsonb LANGUAGE sql STABLE
+BEGIN ATOMIC
+    WITH shown AS (
+        SELECT * FROM writes WHERE tick = ANY (violation.ticks) OR tick IN (
+            SELECT (SELECT max(tick) FROM writes WHERE row_name = it.row_name AND tick < it.tick)
+            FROM writes AS it WHERE tick = ANY (violation.ticks))
+    ), holders AS (
+        SELECT DISTINCT lock, fence, coalesce('fence ' || fence, 'no lock') AS lane FROM shown
+    ), steps (nth, step) AS (
+        SELECT 1, step(lane, CASE WHEN is_lost THEN 'lost' ELSE 'lease' END, granted_at, ended_at,
+            format('%s got the lock %s with %s', coalesce(nullif(owner, ''), 'a client'), lock, lane))
+        FROM holders JOIN leases USING (lock, fence)
+        UNION ALL
+        SELECT 2, step(lane, 'enter', min(at), min(at), format('%s entered %s', lane, lock))
+        FROM holders JOIN entries USING (lock, fence) GROUP BY lane, lock
+        UNION ALL
+        SELECT 3, step(coalesce('fence ' || fence, 'no lock'), 'write', at, at,
+            format('%s of %s with %s%s', lower(operation), row_name,
+                coalesce('fence ' || fence, 'no lock'), ': ' || change))
+        FROM shown
+        UNION ALL
+        SELECT 4, step(lane, 'none', ended_at, ended_at,
+            format('the lease with %s ended: %s', lane, cause))
+        FROM holders JOIN leases USING (lock, fence) WHERE cause IS NOT NULL
+        UNION ALL
+        SELECT 5, step('violation', 'violation', violation.at, violation.at, violation.what)
+    )
+    SELECT jsonb_agg(step ORDER BY step -> 'from', nth) FROM steps;
+END;
+
+-- The rows that have no lock in common for all their updates and deletions.
+CREATE VIEW mixed AS
+WITH locked AS (
+    SELECT * FROM writes WHERE lock IS NOT NULL AND key IS NOT NULL AND operation <> 'INSERT'
+)
+SELECT row_name, array_to_string((array_agg(lock ORDER BY lock))[:3], ', ') AS locks
+FROM (SELECT row_name, lock, count(*) FROM locked GROUP BY row_name, lock) AS by_lock
+JOIN (SELECT row_name, count(DISTINCT tick) AS total FROM locked GROUP BY row_name) AS by_row
+    USING (row_name)
+GROUP BY row_name, total HAVING max(count) < total;
+
+-- The leases that have expired after their holders had begun to work, before others wrote.
+CREATE VIEW lost AS
+SELECT * FROM leases
+WHERE is_lost AND (lock, fence) IN (SELECT lock, fence FROM entries)
+    AND later(lock, fence) IS NOT NULL;
+
+CREATE VIEW findings AS
+SELECT jsonb_build_object(
+    'entered', (SELECT is_called FROM entered),
+    'granted', EXISTS (SELECT FROM entries JOIN leases USING (lock, fence)),
+    'writes', (SELECT count(DISTINCT tick) FROM writes),
+    'unlocked', (SELECT count(*) FROM writes WHERE lock IS NULL),
+    'stopped', (SELECT CASE WHEN is_called THEN last_value ELSE 0 END FROM stopped),
+    'lost', (SELECT coalesce(jsonb_agg(step('lost locks', 'lost', granted_at, ended_at,
+        format('%s with fence %s', lock, fence)) ORDER BY granted_at), '[]') FROM lost),
+    'mixed', (SELECT format('%s was written under different locks: %s (rows like this: %s)',
+        row_name, locks, count(*) OVER ()) FROM mixed ORDER BY row_name LIMIT 1),
+    'checked', jsonb_build_object(
+        'fences-in-order', (SELECT count(DISTINCT tick) FROM exclusive_writes),
+        'writes-before-release', (SELECT count(*) FROM ended_writes),
+        'counter-rises', (SELECT count(*) FROM counts),
+        'invariant-holds', (SELECT count(*) FROM checks)),
+    'violations', (SELECT coalesce(jsonb_object_agg(rule, jsonb_build_object(
+        'what', format('at %s (%s UTC), %s%s', seconds(at),
+            to_char(at AT TIME ZONE 'UTC', 'HH24:MI:SS.MS'), what,
+            ' (' || nullif(total, 1) || ' in total)'),
+        'steps', steps((rule, at, what, ticks)::violations))), '{}')
+        FROM (SELECT DISTINCT ON (rule) *, count(*) OVER (PARTITION BY rule) AS total
+            FROM violations ORDER BY rule, at) AS first)
+)::text AS json;

@@ -1,0 +1,190 @@
+//! Turns the findings of `findings.sql` into a verdict and a report.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use serde::Deserialize;
+
+use super::super::{say, say_properties};
+use crate::checker::{self, Property, Verdict};
+use crate::clock::MS;
+use crate::nemesis::Fault;
+use crate::report::{self, timeline, timeline::Bar};
+use crate::run::worst;
+
+pub(super) const CALL_ENTER: &str =
+    "Begin each transaction that writes with SELECT lockring.enter(LOCK, FENCE).";
+const DATA: &str = "whether the values are right. A program that reads before it has the lock \
+                    loses data, but passes. State what must hold with --invariant or --counter.";
+
+/// The name of each rule, what must be true, and what it does not check.
+const RULES: [[&str; 3]; 4] = [
+    [
+        ORDER,
+        "no write is accepted after one of a later holder; see docs/fences for a check",
+        "writes without a lock, or under a shared one",
+    ],
+    [
+        RELEASE,
+        "no holder writes after it has released its lock",
+        "writes under a lease whose end is unknown",
+    ],
+    [
+        "counter-rises",
+        "each transaction that sets the counter of a row increases it",
+        "needs --counter, and updates that set this column",
+    ],
+    [
+        "invariant-holds",
+        "the invariant returns no rows after any commit",
+        "needs --invariant",
+    ],
+];
+/// These rules are about all writes. The others are about the data, and the user states them.
+const ORDER: &str = "fences-in-order";
+const RELEASE: &str = "writes-before-release";
+
+#[derive(Deserialize)]
+pub(super) struct Findings {
+    /// Whether any lock was entered, and whether the cluster had granted one of them.
+    entered: bool,
+    granted: bool,
+    /// The number of writes of rows, and of those without a lock.
+    writes: u64,
+    unlocked: u64,
+    /// How often a check of fences has stopped a holder that had lost its lock.
+    stopped: u64,
+    /// The leases that have expired while their holders were at work.
+    lost: Vec<Bar>,
+    /// A row that was written under different locks.
+    mixed: Option<String>,
+    /// The number of cases that each rule has checked, and its first violation.
+    checked: HashMap<String, u64>,
+    violations: HashMap<String, Violation>,
+}
+
+#[derive(Deserialize)]
+struct Violation {
+    what: String,
+    steps: Vec<Bar>,
+}
+
+impl Findings {
+    /// Prints the verdict, and writes the report of a run that has ended at the time `end`.
+    pub(super) fn judge(&self, out: &Path, faults: &[Fault], end: u64) -> anyhow::Result<Verdict> {
+        let mut properties = Vec::from(RULES.map(|rule| self.property(rule)));
+        let is_data_checked = properties[2..].iter().any(|rule| rule.checked > 0);
+        let (writes, lost, stopped) = (self.writes, self.lost.len(), self.stopped);
+        let mut notes = vec![format!(
+            "Writes: {writes}. Holders that lost their lock: {lost}. Stopped by fences: {stopped}."
+        )];
+        notes.extend(self.mixed.iter().map(|mixed| {
+            format!("WARNING: {mixed}. Holders of different locks do not exclude each other.")
+        }));
+        if !is_data_checked {
+            notes.push(format!("Not checked: {DATA}"));
+        }
+        let doubt = self.weakness();
+        let doubt = doubt.or_else(|| self.blind_spot().filter(|_| !is_data_checked));
+        let findings = checker::Findings {
+            checked: 1,
+            violations: Vec::new(),
+            unsure: doubt.clone(),
+        };
+        let promise = "holders have lost their locks while others were writing";
+        if self.violations.is_empty() {
+            properties.push(Property::of("strong-enough", promise, findings));
+        }
+        say_properties(&properties);
+        say(&notes.join("\n"));
+        let verdict = worst(&properties);
+        say(&match (verdict, doubt) {
+            (Verdict::Invalid, _) => "VIOLATED: see `BROKEN` above".to_owned(),
+            (_, Some(why)) => format!("INCONCLUSIVE: {why}"),
+            (_, None) => "no violation found: see `ok` above for what was checked".to_owned(),
+        });
+        report::write_page(out, &properties, &notes, &self.timelines(faults, end))?;
+        say(&format!("report: {}", out.join("report.html").display()));
+        Ok(verdict)
+    }
+
+    fn property(&self, [name, promise, omitted]: [&'static str; 3]) -> Property {
+        let checked = self.checked[name];
+        let left = self.writes.saturating_sub(checked);
+        let (verdict, found) = match self.violations.get(name) {
+            Some(violation) => (Verdict::Invalid, violation.what.clone()),
+            None if checked == 0 => (Verdict::Unchecked, format!("not checked: {omitted}")),
+            None if left > 0 && [ORDER, RELEASE].contains(&name) => {
+                (Verdict::Valid, format!("not checked: {left} {omitted}"))
+            }
+            None => (Verdict::Valid, String::new()),
+        };
+        Property {
+            name,
+            promise,
+            verdict,
+            checked,
+            found,
+            counterexample: Vec::new(),
+        }
+    }
+
+    /// Why the run could not have shown a late write, and what to change.
+    fn weakness(&self) -> Option<String> {
+        let why = if !self.entered {
+            return Some(format!("no transaction has entered a lock. {CALL_ENTER}"));
+        } else if self.writes == 0 {
+            "no transaction has written to the tables. Let --load send requests that do."
+        } else if self.stopped > 0 || !self.lost.is_empty() {
+            return None;
+        } else if !self.granted {
+            "the cluster has granted none of the locks that were entered. Take them from \
+             LOCKRING_ENDPOINTS or LOCKRING_REDIS, and enter them with their name and fence."
+        } else {
+            "no holder has lost its lock during its work. Set --ttl to the TTL of your program, \
+             let its copies compete for a few locks, and run it longer with --time."
+        };
+        Some(why.to_owned())
+    }
+
+    /// Why the order of the writes says too little about the data.
+    fn blind_spot(&self) -> Option<String> {
+        let why = if self.unlocked > 0 {
+            format!("some transactions wrote without a lock. {CALL_ENTER}")
+        } else if self.checked[ORDER] == 0 {
+            "all writes were under shared locks. Use exclusive ones.".to_owned()
+        } else if self.mixed.is_some() && self.stopped == 0 {
+            "the copies may not compete for their locks. Use one lock for each row.".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!(
+            "{why} Or check the data with --invariant or --counter."
+        ))
+    }
+
+    /// The counterexample of each rule, and the whole run.
+    fn timelines(&self, faults: &[Fault], end: u64) -> String {
+        let mut html = String::new();
+        let mut whole = self.lost.clone();
+        for [name, ..] in RULES {
+            let Some(Violation { steps, .. }) = self.violations.get(name) else {
+                continue;
+            };
+            let first = steps.first().map_or(0, |step| step.from);
+            let last = steps.last().map_or(0, |step| step.from);
+            let margin = (last - first) / 10 + 10 * MS;
+            let shown = first.saturating_sub(margin)..last + margin;
+            let sentence = |it: &Bar| format!("{:.3} s: {}.", it.from as f64 / 1e9, it.about);
+            html += &report::counterexample(name, steps.iter().map(sentence));
+            html += &timeline::draw(faults, &[steps], shown);
+            whole.extend(
+                steps
+                    .iter()
+                    .filter(|step| step.class == "violation")
+                    .cloned(),
+            );
+        }
+        html + "<h2>Timeline</h2>" + &timeline::draw(faults, &[&whole], 0..end)
+    }
+}
