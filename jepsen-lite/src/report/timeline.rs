@@ -120,7 +120,7 @@ fn fault_bar(fault: &Fault) -> Bar {
 }
 
 /// Draws the faults and the groups of bars within a period, and a legend. The rows of each group
-/// are sorted by name.
+/// are sorted by name. The bars of a row must be in the order of their starts.
 pub(crate) fn draw(
     faults: &[Fault],
     groups: &[&[Bar]],

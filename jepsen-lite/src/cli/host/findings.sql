@@ -119,7 +119,8 @@ BEGIN ATOMIC
         SELECT DISTINCT lock, fence, coalesce('fence ' || fence, 'no lock') AS lane FROM shown
     ), steps (nth, step) AS (
         SELECT 1, step(lane, CASE WHEN is_lost THEN 'lost' ELSE 'lease' END, granted_at, ended_at,
-            format('%s got the lock %s with %s', coalesce(nullif(owner, ''), 'a client'), lock, lane))
+            format('%s got the lock %s with %s',
+                coalesce(nullif(owner, ''), 'a client'), lock, lane))
         FROM holders JOIN leases USING (lock, fence)
         UNION ALL
         SELECT 2, step(lane, 'enter', min(at), min(at), format('%s entered %s', lane, lock))
@@ -164,7 +165,7 @@ SELECT jsonb_build_object(
     'unlocked', (SELECT count(*) FROM writes WHERE lock IS NULL),
     'stopped', (SELECT CASE WHEN is_called THEN last_value ELSE 0 END FROM stopped),
     'lost', (SELECT coalesce(jsonb_agg(step('lost locks', 'lost', granted_at, ended_at,
-        format('%s with fence %s', lock, fence)) ORDER BY granted_at), '[]') FROM lost),
+        format('%s with fence %s', lock, fence))), '[]') FROM lost),
     'mixed', (SELECT format('%s was written under different locks: %s (rows like this: %s)',
         row_name, locks, count(*) OVER ()) FROM mixed ORDER BY row_name LIMIT 1),
     'checked', jsonb_build_object(

@@ -27,6 +27,8 @@ const SEARCH: &str = include_str!("findings.sql");
 /// Also removes what a killed run has left. A `lockring.enter` that checks fences stays.
 const REMOVE: &str = "
     SET lock_timeout = '20s';
+    -- First, or this can deadlock with the insertion of an event.
+    DROP TABLE IF EXISTS jepsen_lite.events CASCADE;
     DROP SCHEMA IF EXISTS jepsen_lite CASCADE;
     DO $$ BEGIN
         IF obj_description(to_regnamespace('lockring'), 'pg_namespace') = 'by jepsen-lite' THEN

@@ -164,7 +164,8 @@ BEGIN
     IF to_regclass('lockring.fences') IS NULL THEN
         EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_statement
             BEFORE INSERT OR UPDATE OR DELETE ON %s FOR EACH STATEMENT
-            WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION jepsen_lite.before_statement()', written);
+            WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION jepsen_lite.before_statement()',
+            written);
     END IF;
     FOREACH event SLICE 1 IN ARRAY '{{insert, new}, {update, new}, {delete, old}}'::text[] LOOP
         EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_%1$s AFTER %1$s ON %3$s

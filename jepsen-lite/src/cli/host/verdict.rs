@@ -185,6 +185,7 @@ impl Findings {
                     .cloned(),
             );
         }
+        whole.sort_by_key(|bar| bar.from);
         html + "<h2>Timeline</h2>" + &timeline::draw(faults, &[&whole], 0..end)
     }
 }
