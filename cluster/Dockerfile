@@ -11,6 +11,8 @@ ENV LOCKRING_DATA_DIR=/var/lib/lockring \
     LOCKRING_PEER_LISTEN=0.0.0.0:7421
 # A new volume gets the owner of this directory.
 RUN install --directory --owner=10001 --group=10001 --mode=700 /var/lib/lockring
+# For the admin pod of the Helm chart.
+COPY --from=registry.k8s.io/kubectl:v1.34.3 /bin/kubectl /usr/local/bin/
 VOLUME /var/lib/lockring
 USER 10001:10001
 EXPOSE 7420 7421

@@ -1,5 +1,6 @@
 # Three nodes in containers, available on the host at ports 7420, 7430 and 7440:
 #
+#   echo "LOCKRING_SECRET=$(openssl rand -hex 32)" > cluster/secret.env
 #   docker compose --file cluster/compose.yaml up --build --detach
 #   docker compose --file cluster/compose.yaml exec node-1 lockring cluster init
 #
@@ -7,6 +8,8 @@
 # on loopback only.
 x-node: &node
   image: lockring
+  # With a secret, the cluster takes back a node that has lost its volume.
+  env_file: secret.env
   restart: unless-stopped
   # On SIGTERM a node transfers leadership, completes requests and closes its log.
   stop_grace_period: 30s

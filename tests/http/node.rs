@@ -145,7 +145,6 @@ impl Node {
         }
         let settings = Settings {
             cluster: "test".into(),
-            founders,
             ttl_min: Ttl::parse(500).unwrap(),
             ttl_max: Ttl::parse(limits::TTL_MS_MAX).unwrap(),
             ttl_default: Ttl::parse(TTL_MS).unwrap(),

@@ -67,8 +67,14 @@ def step(text):
 
 
 def client(token="operator"):
-    tls = ssl.create_default_context(cafile=CA)
-    return lockring.Client(f"https://{HOST}:7420", token=secret("lockring-tokens", token), tls=tls)
+    token = secret("lockring-tokens", token)
+    return lockring.Client(f"https://{HOST}:7420", token=token, authority=CA)
+
+
+def take(name, **options):
+    lock = client().lock(name, **options)
+    lock.acquire()
+    return lock
 
 
 def wait_for_voters(count):
@@ -96,9 +102,10 @@ def without_gaps(writers):
         while not stop.wait(0.02):
             with contextlib.suppress(lockring.Error):
                 if writers:
-                    locks.lock(f"load/{number}").release()
+                    with locks.lock(f"load/{number}"):
+                        pass
                 else:
-                    locks.get_lock("held")
+                    locks.holders("held")
                 gaps.append(time.monotonic() - last)
                 last = time.monotonic()
         gaps.append(time.monotonic() - last)
@@ -161,7 +168,7 @@ def new_certificate_and_token():
 
     def is_accepted(locks):
         with contextlib.suppress(lockring.Error):
-            return locks.get_lock("held")
+            return locks.holders("held")
 
     pods = "kubectl get pods -l app.kubernetes.io/component=node -o jsonpath={..containerID}"
     old, old_token, before = served(1), client("billing"), run(pods)
@@ -191,10 +198,10 @@ def witness_in_another_namespace():
             sed 's/image: billing/{program}/; s/^spec:/&\\n  restartPolicy: Never/' \
                 cluster/kubernetes-witness.yaml | kubectl create -n default --filename -""")
     locks = client()
-    until("the lock of the pod", lambda: locks.get_lock("billing").holders)
+    until("the lock of the pod", lambda: locks.holders("billing"))
     container = run("kubectl get -n default pod billing -o jsonpath={..containerStatuses..containerID}")
     run(f"ctr -n k8s.io tasks kill --signal KILL {container.split('/')[-1]}")
-    until("the witness", lambda: not locks.get_lock("billing").holders)
+    until("the witness", lambda: not locks.holders("billing"))
 
 
 def rendered_again():
@@ -210,20 +217,19 @@ def rendered_again():
 
 
 def lost_majority():
-    locks = client()
-    fence = locks.lock("recovered", ttl=3600).fence
+    fence = take("recovered", ttl=3600).fence
     lose_volumes(1, 3)
     until("the advice", lambda: "have to decide" in admin("lockring cluster status", check=False))
     assert "No volume was erased" in admin("admin recover 1", check=False)
     documented("admin recover 2")
     wait_for_voters(3)
-    assert client().get_lock("recovered").holders[0].fence == fence
+    assert client().holders("recovered")[0]["fence"] == fence
 
 
 def loss_of_all_volumes():
     documented("--from=cronjob")
     run("kubectl wait --for condition=complete --timeout 5m job/backup-now")
-    fence = client().lock("after the backup").fence
+    fence = take("after the backup").fence
     lose_volumes(1, 2, 3)
     run("kubectl delete pod --selector app.kubernetes.io/component=admin")
     log = "kubectl logs deploy/lockring-admin"
@@ -231,14 +237,14 @@ def loss_of_all_volumes():
     assert "Nothing was changed" in admin("admin restore missing.backup", check=False)
     documented("admin restore")
     wait_for_voters(3)
-    assert client().lock("after the backup").fence > fence
-    assert client().get_lock("recovered").holders
+    assert take("after the backup").fence > fence
+    assert client().holders("recovered")
 
 
 def main():
     step("install")
     install()
-    held = client().lock("held")
+    held = take("held")
     for part in (
         redis_clients,
         witness_in_another_namespace,
@@ -250,8 +256,8 @@ def main():
     ):
         step(part.__name__)
         part()
-        held.check()
-        assert client().get_lock("held").holders[0].fence == held.fence
+        assert held.is_valid()
+        assert client().holders("held")[0]["fence"] == held.fence
     held.release()
     for part in (lost_majority, loss_of_all_volumes):
         step(part.__name__)

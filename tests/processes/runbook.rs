@@ -9,7 +9,7 @@ use lockring_client::{Call, Connection, Endpoint};
 const RUNBOOK: &str = include_str!("../../docs/operating/README.md");
 /// Replaces `ssh` and similar commands, so that the runbook works without other machines.
 const MACHINES: &str = include_str!("runbook.sh");
-const ALERTS: &str = include_str!("../../cluster/alerts.yaml");
+const ALERTS: &str = include_str!("../../cluster/chart/alerts.yaml");
 
 #[test]
 fn commands_of_the_runbook_work() {
@@ -52,7 +52,7 @@ fn commands_of_the_runbook_work() {
 #[tokio::test]
 async fn alerts_use_metrics_that_exist() {
     let checked = Command::new("promtool")
-        .args(["check", "rules", "cluster/alerts.yaml"])
+        .args(["check", "rules", "cluster/chart/alerts.yaml"])
         .output()
         .unwrap();
     assert!(checked.status.success(), "{checked:?}");

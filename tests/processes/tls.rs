@@ -197,21 +197,30 @@ async fn command_line_uses_the_given_ca_and_token() {
     expect_code(5, run(&["locks"], &other_ca));
 }
 
-/// Lets a node read its tokens and certificates again.
-fn hang_up(cluster: &Cluster, id: u64) {
-    let pid = rustix::process::Pid::from_raw(cluster.pid(id).unwrap().cast_signed());
-    rustix::process::kill_process(pid.unwrap(), rustix::process::Signal::HUP).unwrap();
-}
-
 #[tokio::test]
 async fn ca_of_a_running_cluster_is_replaced_without_downtime() {
     let (old, new) = (Authority::new(), Authority::new());
     let both = format!("{}{}", old.pem, new.pem);
     let mut cluster = old.three_nodes_for(&both).await;
     let ids: Vec<u64> = cluster.ids().collect();
-    let reload = async |cluster: &Cluster, times: usize| {
+    // Replaces all files in one step, as Kubernetes does with a mounted secret.
+    let dir = old.files.path();
+    let reload = async |cluster: &Cluster, times: usize, cas: &str, certificate: &Authority| {
+        let version = dir.join(times.to_string());
+        std::fs::create_dir(&version).unwrap();
+        std::fs::write(version.join("ca.pem"), cas).unwrap();
+        for name in ["127.0.0.1.pem", "127.0.0.1.key"] {
+            std::fs::copy(certificate.files.path().join(name), version.join(name)).unwrap();
+        }
+        let link = |name: &str, to: &Path| {
+            std::os::unix::fs::symlink(to, dir.join("new")).unwrap();
+            std::fs::rename(dir.join("new"), dir.join(name)).unwrap();
+        };
+        link("current", &version);
+        for name in ["ca.pem", "127.0.0.1.pem", "127.0.0.1.key"] {
+            link(name, &Path::new("current").join(name));
+        }
         for id in &ids {
-            hang_up(cluster, *id);
             let reloaded = jepsen_lite::wait_for("the new files", TIMEOUT, async || {
                 let log = cluster.log_tail(*id);
                 (log.matches("reloaded the access tokens").count() == times).then_some(())
@@ -224,15 +233,9 @@ async fn ca_of_a_running_cluster_is_replaced_without_downtime() {
             assert_eq!(acquire(&worker, &format!("{id}-{times}")).await.0, 200);
         }
     };
-    let file = |name: &str| old.files.path().join(name);
-    std::fs::write(file("ca.pem"), &both).unwrap();
-    reload(&cluster, 1).await;
-    for name in ["127.0.0.1.pem", "127.0.0.1.key"] {
-        std::fs::copy(new.files.path().join(name), file(name)).unwrap();
-    }
-    reload(&cluster, 2).await;
-    std::fs::write(file("ca.pem"), &new.pem).unwrap();
-    reload(&cluster, 3).await;
+    reload(&cluster, 1, &both, &old).await;
+    reload(&cluster, 2, &both, &new).await;
+    reload(&cluster, 3, &new.pem, &new).await;
 
     let with_old_ca = Api::trusting(cluster.api(1).url(), &old.pem).unwrap();
     with_old_ca.get("/readyz").await.unwrap_err();
@@ -277,7 +280,6 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
         .arg(ours.files.path())
         .status();
     assert!(renewed.unwrap().success());
-    hang_up(&cluster, 1);
 
     let reloaded = jepsen_lite::wait_for("the new tokens", TIMEOUT, async || {
         (acquire(&worker, "after").await.0 == 403).then_some(())

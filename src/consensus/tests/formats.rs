@@ -27,7 +27,7 @@ use openraft::vote::RaftLeaderId;
 use super::cluster::lock;
 use crate::consensus::journal;
 use crate::consensus::raft::{
-    Addresses, EncodedEntry, LogEntry, LogId, Member, Membership, SnapshotMeta, Types, Vote,
+    self, EncodedEntry, LogEntry, LogId, Member, Membership, SnapshotMeta, Types, Vote,
 };
 use crate::consensus::wire;
 use crate::network::Lineage;
@@ -261,7 +261,7 @@ fn meta() -> SnapshotMeta {
         peer: "10.0.0.1:7421".to_owned(),
         incarnation: 5,
         lineage: lineage(),
-        rejoining: BTreeMap::from([(2, Addresses { api, peer })]),
+        rejoining: BTreeMap::from([(2, raft::Addresses { api, peer })]),
     };
     let voters = vec![BTreeSet::from([1])];
     let membership = openraft::Membership::new(voters, BTreeMap::from([(1, member)])).unwrap();
