@@ -64,9 +64,10 @@ impl Machine {
             };
         }
         self.level = self.level.max(entry.level);
+        self.note_outage(entry.stamp);
+        self.stamp = entry.stamp;
         self.clock = self.clock.max(entry.stamp.at);
         self.replays.keep(entry.outcomes_max as usize);
-        self.effects.wall_ms = entry.stamp.wall_ms;
         self.effects.allowed.stored_bytes_max = entry.stored_bytes_max;
         self.effects.ends_left = self.bounds.ended_per_entry;
         self.effects.grants_left = limits::GRANTED_PER_ENTRY_MAX;

@@ -10,6 +10,7 @@
 //! and another is granted, in this order and in one revision. If the old lease was revoked, a
 //! [`What::RevokeRequested`] for the new one follows.
 
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::fence::Fence;
 use crate::mode::Mode;
 use crate::name::{LockName, Owner, Reason, RingName, SessionId};
 use crate::outcome::{Grant, Refusal, SessionEndCause};
-use crate::time::{ClusterTime, Deadline};
+use crate::time::{ClusterTime, Deadline, Outage, Ttl};
 
 /// An event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +63,8 @@ pub enum What {
         grant: Grant,
         /// The owner name that the client gave the session.
         owner: Owner,
+        /// How long the session has waited for it.
+        waited_ms: u64,
     },
     /// A lease ended.
     LeaseEnded {
@@ -77,6 +80,8 @@ pub enum What {
         fence: Fence,
         /// Why the lease ended.
         cause: LeaseEnd,
+        /// What happened before.
+        times: LeaseTimes,
     },
     /// A wait ended without a grant.
     WaitEnded {
@@ -88,6 +93,8 @@ pub enum What {
         ticket: u64,
         /// The outcome of the waiting call; `None` if the call was abandoned.
         refusal: Option<Refusal>,
+        /// How long the session has waited.
+        waited_ms: u64,
     },
     /// An operator has revoked a lease, and asks its holder to release it. Acquiring the lock again
     /// repeats this event.
@@ -156,6 +163,20 @@ pub enum LeaseEnd {
     /// A client changed the value of a key, which is its holder's token: see
     /// [`crate::KeyChange::Set`]. A new lease of the same session follows.
     Replaced,
+}
+
+/// The times that explain the end of a lease. Renewals and outages have no events of their own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTimes {
+    /// When the lease was granted.
+    pub since: ClusterTime,
+    /// The TTL of its session. [`Ttl::NEVER`] while that waits for the lease it was opened for.
+    pub ttl: Ttl,
+    /// When this TTL began last: at a renewal, or with the session. 0 for [`Ttl::NEVER`].
+    pub renewed: ClusterTime,
+    /// The outages since `renewed`, and those of the lease up to half a TTL before that, combined
+    /// into one. `None` for [`Ttl::NEVER`].
+    pub outage: Option<Box<Outage>>,
 }
 
 /// A change of a ring.

@@ -139,7 +139,7 @@ mod view;
 
 pub use apply::Applied;
 pub use command::*;
-pub use event::{Event, LeaseEnd, Message, RingEvent, What};
+pub use event::{Event, LeaseEnd, LeaseTimes, Message, RingEvent, What};
 pub use fence::Fence;
 pub use machine::Machine;
 pub use mode::Mode;
@@ -157,6 +157,6 @@ pub use ring::{
 pub use session::NewSession;
 pub use slot::{SLOTS, SlotRange, slot_of};
 pub use snapshot::{Frozen, SnapshotError};
-pub use time::{ClusterTime, Deadline, Stamp, Ttl};
+pub use time::{ClusterTime, Deadline, Outage, Stamp, Ttl};
 pub use usage::Usage;
 pub use view::{Counts, LockView, RevokedLease, SessionView, WaitRow, WaiterView};

@@ -8,6 +8,7 @@
 //! - `waits`: the queues of locks.
 //! - `sessions`: how sessions begin and end, also those that expire.
 //! - `due`: everything that expires, in its order.
+//! - `outages`: the times without a working leader, for the events of lost leases.
 //! - `replay`: repeated calls.
 //! - `rings`: the rings of ended sessions, and the deadlines of rings.
 //! - `usage`: what each access token uses, and whether it has room for more.
@@ -18,6 +19,7 @@
 
 mod due;
 mod grants;
+mod outages;
 mod refusals;
 mod replay;
 mod rings;
@@ -39,7 +41,7 @@ use crate::outcome::SessionEndCause;
 use crate::replay::Replays;
 use crate::ring;
 use crate::session;
-use crate::time::{ClusterTime, Deadline};
+use crate::time::{ClusterTime, Deadline, Outage, Stamp};
 use crate::usage::{Allowed, Table as UsageTable};
 pub(crate) use grants::{spec_of, value_of};
 
@@ -50,6 +52,10 @@ pub struct Machine {
     pub(crate) level: u8,
     pub(crate) revision: u64,
     pub(crate) clock: ClusterTime,
+    /// The stamp of the newest entry.
+    pub(crate) stamp: Stamp,
+    /// The newest outages first, each with the highest fence before it.
+    pub(crate) outages: Vec<(u64, Outage)>,
     pub(crate) fence_counter: FenceCounter,
     pub(crate) replays: Replays,
     pub(crate) sessions: session::Table,
@@ -99,7 +105,6 @@ impl Default for Bounds {
 /// What one apply has produced so far, and what the current revision still has to do.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Effects {
-    pub(crate) wall_ms: u64,
     /// The limits for the command that runs.
     pub(crate) allowed: Allowed,
     pub(crate) events: Vec<Event>,
@@ -139,7 +144,7 @@ impl Machine {
         self.effects.events.push(Event {
             revision: self.revision,
             at: self.clock,
-            wall_ms: self.effects.wall_ms,
+            wall_ms: self.stamp.wall_ms,
             what,
         });
     }

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //! "lockring" · version: u16, little-endian
-//! header:    level, revision, clock, highest fence, highest epoch of the deleted rings,
-//!            revision of the newest dropped outcome, number of rows in each table
+//! header:    level, revision, clock, newest stamp, outages, highest fence, highest epoch of the
+//!            deleted rings, revision of the newest dropped outcome, number of rows in each table
 //! waiting:   request id, digest, ticket                         in the order of the request ids
 //! outcomes:  request id, digest, revision, outcome              in the order of the revisions
 //! ended:     number, session, cause                             in the order in which they ended
@@ -41,12 +41,12 @@ use crate::planted::{self, Plant};
 use crate::replay::{Record, RecordLog, Replays, WaitingRows};
 use crate::ring::{self, Ring};
 use crate::session;
-use crate::time::ClusterTime;
+use crate::time::{ClusterTime, Outage, Stamp};
 
 /// The first bytes of a snapshot.
 const MAGIC: &[u8; 8] = b"lockring";
 /// The version of the format.
-const VERSION: u16 = 5;
+const VERSION: u16 = 6;
 /// What the simulated next version adds to the state; see [`level::newest`].
 const NEXT_LEVEL_ROW: u64 = 0x6e65_7874;
 /// The largest chunk that a sink gets, in bytes.
@@ -70,6 +70,8 @@ struct Header {
     level: u8,
     revision: u64,
     clock: ClusterTime,
+    stamp: Stamp,
+    outages: Vec<(u64, Outage)>,
     fence_counter: FenceCounter,
     deleted_epoch: u64,
     forgotten: u64,
@@ -109,6 +111,8 @@ impl Machine {
                 level: self.level,
                 revision: self.revision,
                 clock: self.clock,
+                stamp: self.stamp,
+                outages: self.outages.clone(),
                 fence_counter: self.fence_counter.clone(),
                 deleted_epoch: self.rings.deleted_epoch,
                 forgotten: self.replays.forgotten,
@@ -323,6 +327,8 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
         level: header.level,
         revision: header.revision,
         clock: header.clock,
+        stamp: header.stamp,
+        outages: header.outages,
         fence_counter: header.fence_counter,
         replays,
         sessions: session::Table::rebuild(sessions, ended)

@@ -58,6 +58,38 @@ pub struct Stamp {
     pub wall_ms: u64,
 }
 
+impl Stamp {
+    /// When the last entry is this old, the leader writes another one, if the next deadline is
+    /// `left_ms` away. The age is 1 % of that, from 1 to 10 s, so that a lock that stays closed for
+    /// 20 hours causes only a few thousand entries.
+    #[must_use]
+    pub fn age_ms_max(left_ms: u64) -> u64 {
+        (left_ms / 100).clamp(1_000, 10_000)
+    }
+}
+
+/// A time without a working leader: there was none, or it was paused, or it had no majority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outage {
+    /// The wall clock of the last entry before it.
+    pub began_wall_ms: u64,
+    /// The wall clock of the first entry after it.
+    pub ended_wall_ms: u64,
+    /// The cluster time of that entry.
+    pub ended: ClusterTime,
+    /// The longest that it can have lasted, if the wall clocks of the leaders agree.
+    pub ms: u64,
+}
+
+impl Outage {
+    /// The longest pause between two entries of a leader that does not count as an outage, if the
+    /// next deadline is `left_ms` away.
+    #[must_use]
+    pub fn pause_ms_max(left_ms: u64) -> u64 {
+        Stamp::age_ms_max(left_ms) + 1_000
+    }
+}
+
 /// How long a session lives without renewal: 500 ms to 30 days, or [`Self::NEVER`]. That of a key
 /// has [wider bounds](Self::of_key).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

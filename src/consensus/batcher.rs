@@ -15,7 +15,6 @@
 //! The batcher gives up leadership if entries are stuck although heartbeats succeed. Otherwise a
 //! leader that cannot commit anything would remain the leader.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -50,11 +49,6 @@ const GAP_MIN: Duration = Duration::from_millis(4);
 
 /// How often the leader checks for due deadlines.
 const DUE_EVERY: Duration = Duration::from_millis(20);
-
-/// While a deadline is pending, the last entry is at most this old, in milliseconds. Within these
-/// bounds, the limit is 1 % of the time until the deadline, so that a lock that stays closed for 20
-/// hours causes only a few thousand entries.
-const ENTRY_AGE_MS: RangeInclusive<u64> = 1_000..=10_000;
 
 /// Entries count as stuck if none has been applied for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
@@ -352,7 +346,7 @@ fn is_time_needed(now: ClusterTime, applied: ClusterTime, deadline: Deadline) ->
     let Some(left_ms) = deadline.ms_left(now) else {
         return false;
     };
-    let age_ms_max = (left_ms / 100).clamp(*ENTRY_AGE_MS.start(), *ENTRY_AGE_MS.end());
+    let age_ms_max = lockring_core::Stamp::age_ms_max(left_ms);
     let is_old = now.ms_since(applied) >= age_ms_max && !planted::is(Plant::IdleTimeLost);
     left_ms == 0 || is_old
 }

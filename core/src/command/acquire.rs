@@ -93,7 +93,7 @@ impl Operation for Acquire {
         let spec = spec_of(self.mode, self.max_hold_ms, &self.value);
         Ok(match is_open {
             // No caller waited for the lease, so its attachment is 0.
-            true => Outcome::Granted(machine.grant(id, lock, spec, 0)),
+            true => Outcome::Granted(machine.grant(id, lock, spec)),
             false => Outcome::Queued(machine.enqueue(id, lock, spec, until)),
         })
     }

@@ -83,7 +83,7 @@ impl Operation for AcquireAll {
                 machine.grant_again(id, &want.lock)
             } else {
                 let spec = spec_of(want.mode, self.max_hold_ms, "");
-                let grant = machine.grant(id, &want.lock, spec, 0);
+                let grant = machine.grant(id, &want.lock, spec);
                 hold_until = grant.hold_until;
                 grant
             };

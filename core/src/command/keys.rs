@@ -204,8 +204,7 @@ impl Operation for Keys {
                     let expires_at = machine.clock.plus_ms(ttl.ms());
                     machine.begin_session(&new, expires_at, State::Key(lock.clone()));
                     let spec = spec_of(Mode::Exclusive, None, value);
-                    // No caller waited for the lease, so its attachment is 0.
-                    machine.grant(new.session, lock, spec, 0);
+                    machine.grant(new.session, lock, spec);
                 }
                 (Some(KeyChange::Extend(ttl)), newest) => {
                     let id = newest.expect("it was checked before").session;

@@ -111,6 +111,12 @@ impl Table {
             .map(|(_, _, name)| name)
     }
 
+    /// The lock and the waiter of each wait, in the order of the sessions.
+    pub(crate) fn waits(&self) -> impl Iterator<Item = (&LockName, &Waiter)> {
+        let waits = self.waits.iter();
+        waits.filter_map(|((_, name), ticket)| Some((name, self.waiter(name, *ticket)?.1)))
+    }
+
     /// The locks that a session waits for and the tickets, in the order of the names.
     pub(crate) fn waits_of(&self, session: SessionId) -> impl Iterator<Item = (&LockName, u64)> {
         self.waits

@@ -6,7 +6,7 @@ use core::mem::replace;
 
 use super::Machine;
 use crate::deadlines::Due;
-use crate::event::{LeaseEnd, What};
+use crate::event::{LeaseEnd, LeaseTimes, What};
 use crate::fence::{Fence, FenceCounter};
 use crate::limits::HOLD_MS_MAX;
 use crate::lock::{Delay, Extras, Lease, LeaseSpec, Lock};
@@ -15,7 +15,7 @@ use crate::name::{LockName, Reason, SessionId};
 use crate::outcome::{Grant, Outcome, Refusal, SessionEndCause};
 use crate::planted::{self, Plant};
 use crate::session::{Session, State};
-use crate::time::Deadline;
+use crate::time::{ClusterTime, Deadline, Ttl};
 use crate::usage::Usage;
 
 impl Machine {
@@ -36,9 +36,14 @@ impl Machine {
         grant
     }
 
-    /// Grants a lock. The caller has checked that this is possible.
-    pub(crate) fn grant(
+    /// Grants a lock without a wait. The caller has checked that this is possible.
+    pub(crate) fn grant(&mut self, id: SessionId, lock: &LockName, spec: LeaseSpec) -> Grant {
+        self.grant_after(0, id, lock, spec, 0)
+    }
+
+    fn grant_after(
         &mut self,
+        waited_ms: u64,
         id: SessionId,
         lock: &LockName,
         spec: LeaseSpec,
@@ -59,7 +64,7 @@ impl Machine {
             session.expires_at = self.clock.plus_ms(session.ttl.ms());
             self.deadlines.insert(session.expires_at, Due::Session(id));
         }
-        let grant = self.begin_lease(lock, &lease);
+        let grant = self.begin_lease(lock, &lease, waited_ms);
         self.locks.grant(lock, lease);
         grant
     }
@@ -76,7 +81,7 @@ impl Machine {
             extras.attachment = 0;
             extras.value = value;
         });
-        let grant = self.begin_lease(lock, &lease);
+        let grant = self.begin_lease(lock, &lease, 0);
         self.locks.swap_lease(lock, fence, lease);
         self.request_release(lock, grant.fence);
         self.effects.freed.push_back(lock.clone());
@@ -103,7 +108,7 @@ impl Machine {
     }
 
     /// Counts a new lease, sets the deadline of its own end, and emits its event.
-    fn begin_lease(&mut self, lock: &LockName, lease: &Lease) -> Grant {
+    fn begin_lease(&mut self, lock: &LockName, lease: &Lease, waited_ms: u64) -> Grant {
         if let Some(until) = lease.hold_until() {
             let due = Due::Hold(lease.fence, lock.clone());
             self.deadlines.insert(until, due);
@@ -116,6 +121,7 @@ impl Machine {
             lock: lock.clone(),
             grant: grant.clone(),
             owner: session.owner.clone(),
+            waited_ms,
         };
         self.emit(what);
         grant
@@ -158,6 +164,10 @@ impl Machine {
         }
         let session = self.sessions.change_uses(lease.session, -1, 0);
         let session = session.expect("every lease has a session");
+        let (ttl, renewed) = match session.renewed() {
+            Some(renewed) => (session.ttl, renewed),
+            None => (Ttl::NEVER, ClusterTime(0)),
+        };
         self.usage.remove(session.token_id, lease.usage(lock));
         let what = What::LeaseEnded {
             lock: lock.clone(),
@@ -166,6 +176,12 @@ impl Machine {
             mode: lease.mode(),
             fence: lease.fence,
             cause,
+            times: LeaseTimes {
+                since: lease.since(),
+                ttl,
+                renewed,
+                outage: self.outage_of(lease.fence, ttl, renewed),
+            },
         };
         self.emit(what);
     }
@@ -231,7 +247,7 @@ impl Machine {
 
     fn next_fence(&mut self) -> Fence {
         if planted::is(Plant::WallClockFence) {
-            self.fence_counter = FenceCounter::at(self.effects.wall_ms);
+            self.fence_counter = FenceCounter::at(self.stamp.wall_ms);
         }
         self.fence_counter.next()
     }
@@ -273,7 +289,8 @@ impl Machine {
             } else {
                 self.effects.grants_left -= usize::from(!replace(&mut is_first, false));
                 let waiter = self.leave_queue(lock, ticket);
-                let grant = self.grant(id, lock, waiter.spec, waiter.attachment);
+                let waited_ms = self.clock.ms_since(waiter.since);
+                let grant = self.grant_after(waited_ms, id, lock, waiter.spec, waiter.attachment);
                 self.remember_wait(ticket, &Outcome::Granted(grant));
             }
         }

@@ -150,7 +150,7 @@ impl Machine {
             return;
         };
         let session = self.sessions.row(id).expect("every lease has a session");
-        let State::Ended { cause, reason } = &session.state else {
+        let State::Ended { cause, reason, .. } = &session.state else {
             return;
         };
         let cause = match reason {

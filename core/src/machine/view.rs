@@ -12,6 +12,7 @@ use crate::lock::{Lock, Waiter, as_count};
 use crate::name::{LockName, Owner, SessionId, TokenId};
 use crate::outcome::{Grant, LeaseRow, Queued, SessionEndCause};
 use crate::session::Session;
+use crate::time::ClusterTime;
 use crate::usage::Usage;
 use crate::view::{Counts, LockView, RevokedLease, SessionView, WaitRow, WaiterView};
 
@@ -129,6 +130,13 @@ impl Machine {
     pub fn wait(&self, session: SessionId, lock: &LockName) -> Option<Queued> {
         let (_, waiter) = self.locks.wait_of(session, lock)?;
         Some(self.queued(lock, waiter.ticket))
+    }
+
+    /// The lock and the beginning of each wait.
+    pub fn waits(&self) -> impl Iterator<Item = (&LockName, ClusterTime)> {
+        self.locks
+            .waits()
+            .map(|(lock, waiter)| (lock, waiter.since))
     }
 
     /// The lease that a session has of a lock.

@@ -133,7 +133,7 @@ impl Machine {
     /// The refusal becomes the outcome of the waiting calls. If there is no refusal, the wait was
     /// abandoned. Then the calls are forgotten, and repeating one of them starts a new wait.
     pub(crate) fn end_wait(&mut self, lock: &LockName, ticket: u64, refusal: Option<Refusal>) {
-        let session = self.leave_queue(lock, ticket).session;
+        let Waiter { session, since, .. } = self.leave_queue(lock, ticket);
         let row = self
             .sessions
             .row(session)
@@ -152,6 +152,7 @@ impl Machine {
             session,
             ticket,
             refusal,
+            waited_ms: self.clock.ms_since(since),
         });
     }
 

@@ -98,6 +98,8 @@ pub(crate) enum State {
         cause: SessionEndCause,
         /// The reason of the operator who ended it.
         reason: Option<Reason>,
+        /// See [`Session::renewed`].
+        renewed: Option<ClusterTime>,
     },
     /// As [`State::Holding`], but the lease was acquired as a key ([`crate::Keys`]). Its value is
     /// the token that the client chose.
@@ -129,6 +131,18 @@ impl Session {
                 Usage::session(&self.owner, Some(lock))
             }
             State::Ended { .. } => Usage::default(),
+        }
+    }
+
+    /// When its TTL began last; 0 if it does not expire. `None` if its TTL has not begun, because
+    /// it waits for the lease that it was opened for.
+    pub(crate) const fn renewed(&self) -> Option<ClusterTime> {
+        match self.state {
+            State::Ended { renewed, .. } => renewed,
+            State::Waiting(_) => None,
+            State::Open | State::Holding(_) | State::Key(_) => {
+                Some(ClusterTime(self.expires_at.0.saturating_sub(self.ttl.ms())))
+            }
         }
     }
 
@@ -291,8 +305,12 @@ impl Table {
             self.openings.remove(&record.call.key);
         }
         self.ended.push(id, cause);
-        let reason = reason.cloned();
-        let state = core::mem::replace(&mut session.state, State::Ended { cause, reason });
+        let ended = State::Ended {
+            cause,
+            reason: reason.cloned(),
+            renewed: session.renewed(),
+        };
+        let state = core::mem::replace(&mut session.state, ended);
         let expires_at = core::mem::replace(&mut session.expires_at, now);
         (state, expires_at)
     }

@@ -52,8 +52,12 @@ struct Session {
     /// While the session waits for the lock that it was opened for, the deadline of the wait counts
     /// instead.
     expires_at: Deadline,
+    /// Its last TTL, and when that began. Set when it ends, because `expires_at` changes then.
+    last_ttl: Option<(Ttl, ClusterTime)>,
     /// The lock, if the session was opened for a single lease.
     opened_for: Option<LockName>,
+    /// Whether that lease was granted.
+    is_granted: bool,
     /// Whether that lease was acquired as a key: see [`Keys`].
     is_key: bool,
     /// Set if the session has ended and still has leases or waits.
@@ -81,6 +85,7 @@ struct Wait {
     session: SessionId,
     ticket: u64,
     attachment: u64,
+    since: ClusterTime,
     until: Deadline,
     lock: LockName,
     mode: Mode,

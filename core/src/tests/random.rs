@@ -49,7 +49,13 @@ fn agrees_with_the_naive_model() {
         for number in 0..ENTRIES {
             let (term, entry) = log.entry();
             let before = (machine.clock(), machine.fence_counter.last());
-            let applied = machine.apply(term, &entry);
+            let mut applied = machine.apply(term, &entry);
+            // Outages decide nothing, so the model does not have them.
+            for event in &mut applied.events {
+                if let What::LeaseEnded { times, .. } = &mut event.what {
+                    times.outage = None;
+                }
+            }
             let expected = naive.apply(term, &entry);
             let context = || format!("entry {number}: {entry:#?}\n{}", reproduce(seed, "naive"));
             assert_eq!(applied, expected, "{}", context());

@@ -34,7 +34,7 @@ use super::found::Found;
 use super::gaps::{Gap, Gaps};
 use super::row::{self, Head, Row, number};
 
-const FORMAT: u8 = 4;
+const FORMAT: u8 = 5;
 const KEY_FORMAT: &[u8] = b"mformat";
 const KEY_LAST: &[u8] = b"mlast";
 const KEY_NEWEST: &[u8] = b"mnewest";

@@ -341,7 +341,9 @@ impl Naive {
             ttl: new.ttl,
             lock_delay_ms: new.lock_delay_ms,
             expires_at: self.clock.plus_ms(new.ttl.ms()),
+            last_ttl: None,
             opened_for,
+            is_granted: false,
             is_key: false,
             ended: None,
         });

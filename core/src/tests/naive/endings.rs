@@ -33,6 +33,13 @@ impl Naive {
     }
 
     pub(super) fn emit_end(&mut self, lease: &Lease, cause: LeaseEnd) {
+        let (ttl, renewed) = self.last_ttl(lease.session);
+        let times = LeaseTimes {
+            since: lease.since,
+            ttl,
+            renewed,
+            outage: None,
+        };
         self.emit(What::LeaseEnded {
             lock: lease.lock.clone(),
             session: lease.session,
@@ -40,7 +47,21 @@ impl Naive {
             mode: lease.mode,
             fence: Fence::claimed(lease.fence),
             cause,
+            times,
         });
+    }
+
+    /// The TTL of a session, and when it began. It does not run before the lease that the session
+    /// was opened for is granted.
+    fn last_ttl(&self, id: SessionId) -> (Ttl, ClusterTime) {
+        let session = self.row(id).unwrap();
+        let began = session.expires_at.0.saturating_sub(session.ttl.ms());
+        session
+            .last_ttl
+            .unwrap_or(match session.is_granted || session.opened_for.is_none() {
+                true => (session.ttl, ClusterTime(began)),
+                false => (Ttl::NEVER, ClusterTime(0)),
+            })
     }
 
     /// Ends a lease that its holder has not released.
@@ -126,6 +147,7 @@ impl Naive {
             session: wait.session,
             ticket,
             refusal,
+            waited_ms: self.clock.0 - wait.since.0,
         });
     }
 
@@ -150,8 +172,9 @@ impl Naive {
             cause,
             reason: reason.cloned(),
         });
-        let clock = self.clock;
+        let (clock, last_ttl) = (self.clock, Some(self.last_ttl(id)));
         let session = self.row_mut(id).unwrap();
+        session.last_ttl = last_ttl;
         session.expires_at = clock;
         session.ended = Some((cause, reason.cloned()));
         self.forget_opening(id);

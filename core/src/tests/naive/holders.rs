@@ -62,7 +62,7 @@ impl Naive {
         self.grant_of(id, lock)
     }
 
-    fn begin_lease(&mut self, lease: Lease) -> Outcome {
+    fn begin_lease(&mut self, waited_ms: u64, lease: Lease) -> Outcome {
         let (id, lock) = (lease.session, lease.lock.clone());
         self.leases.push(lease);
         let owner = self.session(id).unwrap().owner.clone();
@@ -71,6 +71,7 @@ impl Naive {
             lock,
             grant: grant.clone(),
             owner,
+            waited_ms,
         });
         Outcome::Granted(grant)
     }
@@ -81,18 +82,22 @@ impl Naive {
         let session = self.row_mut(id).unwrap();
         if session.opened_for.as_ref() == Some(lock) {
             session.expires_at = since.plus_ms(session.ttl.ms());
+            session.is_granted = true;
         }
-        self.begin_lease(Lease {
-            lock: lock.clone(),
-            session: id,
-            fence: self.fence,
-            since,
-            attachment: wait.attachment,
-            mode: wait.mode,
-            hold_until: wait.max_hold_ms.map(|ms| since.plus_ms(ms)),
-            value: shown(&wait.value),
-            revoked: None,
-        })
+        self.begin_lease(
+            since.0 - wait.since.0,
+            Lease {
+                lock: lock.clone(),
+                session: id,
+                fence: self.fence,
+                since,
+                attachment: wait.attachment,
+                mode: wait.mode,
+                hold_until: wait.max_hold_ms.map(|ms| since.plus_ms(ms)),
+                value: shown(&wait.value),
+                revoked: None,
+            },
+        )
     }
 
     /// Replaces a lease with a changed one, which gets a new fence. If the old one was revoked, the
@@ -103,12 +108,15 @@ impl Naive {
         self.emit_end(&old, cause);
         self.fence += 1;
         self.freed.push(old.lock.clone());
-        let outcome = self.begin_lease(Lease {
-            fence: self.fence,
-            since: self.clock,
-            revoked: old.revoked,
-            ..new
-        });
+        let outcome = self.begin_lease(
+            0,
+            Lease {
+                fence: self.fence,
+                since: self.clock,
+                revoked: old.revoked,
+                ..new
+            },
+        );
         self.request_release(self.fence);
         outcome
     }

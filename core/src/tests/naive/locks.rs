@@ -176,6 +176,7 @@ impl Naive {
             session,
             ticket: self.revision,
             attachment: self.revision,
+            since: self.clock,
             until: self.clock.plus_ms(wanted.wait_ms.min(limits::WAIT_MS_MAX)),
             lock: wanted.lock.clone(),
             mode: wanted.mode,

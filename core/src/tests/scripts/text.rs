@@ -245,6 +245,7 @@ pub(super) fn event(what: &What) -> String {
             session,
             ticket,
             refusal,
+            ..
         } => {
             let why = why_text(refusal.as_ref());
             format!(

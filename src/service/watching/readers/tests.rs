@@ -18,6 +18,7 @@ fn granted(revision: u64, lock: &str) -> Event {
                 expires_at: ClusterTime(0),
             },
             owner: Owner::default(),
+            waited_ms: 0,
         },
     }
 }

@@ -1,4 +1,6 @@
-use lockring_core::{ClusterTime, Fence, LeaseEnd, Mode, Owner, SessionEndCause, SessionId, What};
+use lockring_core::{
+    ClusterTime, Fence, LeaseEnd, LeaseTimes, Mode, Owner, SessionEndCause, SessionId, Ttl, What,
+};
 
 use super::*;
 
@@ -29,6 +31,12 @@ fn ended(revision: u64, name: &str) -> Event {
             mode: Mode::Exclusive,
             fence: Fence::claimed(revision),
             cause: LeaseEnd::Released,
+            times: LeaseTimes {
+                since: ClusterTime(0),
+                ttl: Ttl::of_key(100),
+                renewed: ClusterTime(0),
+                outage: None,
+            },
         },
     }
 }

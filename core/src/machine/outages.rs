@@ -1,0 +1,70 @@
+//! Remembers the newest outages of the cluster, to explain why leases were lost.
+//!
+//! While anything can expire, a working leader writes entries at short intervals. So an outage
+//! shows in the log as a change of the term, or as a longer pause between two entries. It is part
+//! of the state because a node that starts from a snapshot must report the same events as the
+//! others. No decision depends on it.
+
+use alloc::boxed::Box;
+
+use super::Machine;
+use crate::fence::Fence;
+use crate::time::{ClusterTime, Outage, Stamp, Ttl};
+
+/// How many outages are remembered.
+const OUTAGES_MAX: usize = 8;
+
+impl Machine {
+    /// Notes an outage if there was one before the entry with this stamp.
+    pub(crate) fn note_outage(&mut self, next: Stamp) {
+        let Some(left_ms) = self.next_deadline().and_then(|it| it.ms_left(self.clock)) else {
+            return;
+        };
+        let passed_ms = next.at.ms_since(self.clock);
+        let stalled_ms = (passed_ms > Outage::pause_ms_max(left_ms)).then_some(passed_ms);
+        // Between two leaders, cluster time stands still, and only their wall clocks go on.
+        let wall_ms = next.wall_ms.saturating_sub(self.stamp.wall_ms);
+        let leaderless_ms =
+            (next.term != self.stamp.term).then(|| wall_ms.saturating_sub(passed_ms));
+        let Some(ms) = stalled_ms
+            .into_iter()
+            .chain(leaderless_ms)
+            .reduce(u64::saturating_add)
+        else {
+            return;
+        };
+        let outage = Outage {
+            began_wall_ms: self.stamp.wall_ms,
+            ended_wall_ms: next.wall_ms,
+            ended: next.at.max(self.clock),
+            ms,
+        };
+        self.outages.truncate(OUTAGES_MAX - 1);
+        self.outages.insert(0, (self.fence_counter.last(), outage));
+    }
+
+    /// See [`crate::LeaseTimes::outage`].
+    pub(super) fn outage_of(
+        &self,
+        fence: Fence,
+        ttl: Ttl,
+        renewed: ClusterTime,
+    ) -> Option<Box<Outage>> {
+        let half_ttl_ms = ttl.limited()? / 2;
+        let recent = self.outages.iter().take_while(|(newest_fence, outage)| {
+            // A renewal that was sent during an outage can arrive after it, when the holder has
+            // already given up.
+            let was_held = fence.number() <= *newest_fence;
+            outage.ended > renewed || was_held && outage.ended.plus_ms(half_ttl_ms) >= renewed
+        });
+        let merge = |later: Outage, earlier: Outage| Outage {
+            began_wall_ms: earlier.began_wall_ms,
+            ms: later.ms.saturating_add(earlier.ms),
+            ..later
+        };
+        recent
+            .map(|(_, outage)| *outage)
+            .reduce(merge)
+            .map(Box::new)
+    }
+}
