@@ -10,6 +10,7 @@ mod duration;
 mod program;
 mod step;
 pub mod clock;
+mod timestamp;
 pub mod latency;
 pub mod config;
 pub mod consensus;

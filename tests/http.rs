@@ -32,6 +32,8 @@ mod events;
 mod session_events;
 #[path = "http/history.rs"]
 mod history;
+#[path = "http/top.rs"]
+mod top;
 #[path = "http/clients.rs"]
 mod clients;
 #[path = "http/contract.rs"]

@@ -16,8 +16,8 @@ use crate::wire::{
     AddNode, Break, Broken, ChangeSlots, Check, Closed, Cluster, ConfirmSlots, DrainMember,
     HistoryPage, HistoryQuery, InitCluster, JoinRing, Lock, LockPage, LocksQuery, Lookup,
     LookupQuery, NewLeader, OpenSession, Opened, Release, Released, Renewed, Revoke, Revoking,
-    Ring, RingChanged, RingList, Session, SessionPage, SessionsQuery, SetValue, TransferLeader,
-    ValueSet, route,
+    Ring, RingChanged, RingList, Session, SessionPage, SessionsQuery, SetValue, Top, TopQuery,
+    TransferLeader, ValueSet, Why, WhyQuery, route,
 };
 pub(crate) use acquire::Grant;
 
@@ -108,6 +108,16 @@ calls! {
     /// Gets the history of a lock, one page at a time.
     fn lock_history(lock: &str, filter: &HistoryQuery) -> HistoryPage
         = Get(query(&route::history(valid(lock)?), filter));
+
+    /// Searches the history of all locks, one page at a time.
+    fn search_history(filter: &HistoryQuery) -> HistoryPage = Get(query(route::HISTORY, filter));
+
+    /// Explains why a lock was lost.
+    fn explain_loss(lock: &str, filter: &WhyQuery) -> Why
+        = Get(query(&route::why(valid(lock)?), filter));
+
+    /// Lists the most active locks of the last minutes.
+    fn top_locks(filter: &TopQuery) -> Top = Get(query(route::TOP, filter));
 
     /// Lists all rings that have members.
     fn list_rings() -> RingList = Get(route::RINGS.to_owned());

@@ -1,25 +1,39 @@
-//! `lockring history NAME`
+//! `lockring history [NAME]`
 
 use clap::Args;
 use lockring_client::wire::{Event, Gap, HistoryQuery};
 use serde::Serialize;
 
 use super::options::CallOptions;
-use super::{event, print};
+use super::{event, print, timestamp};
 
-/// Show the history of a lock
+/// Show the history of one lock or of all
 ///
-/// Lists when the lock was granted, released, expired, revoked or broken, with owner, fence and
+/// Lists when locks were granted, released, expired, revoked or broken, with owner, fence and
 /// cause. The cluster keeps a limited history, see `[history]` in the configuration.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   lockring history db/primary
   lockring history db/primary --after 48211 --limit 20
+  lockring history --prefix db/ --since 2h
+  lockring history --owner 'worker-7/*' --since '2026-11-24 03:00' --until '2026-11-24 03:30'
   lockring history db/primary --json | jq '.events[] | select(.event == \"expired\")'")]
 pub(super) struct History {
-    /// Lock name
-    name: String,
+    /// Lock name [default: all locks that the token may read]
+    name: Option<String>,
+    /// Show only locks with this name prefix
+    #[arg(long, conflicts_with = "name")]
+    prefix: Option<String>,
+    /// Show only events that name this owner; `*` at the end matches any text
+    #[arg(long)]
+    owner: Option<String>,
+    /// Show only events from this time on: a time in UTC, or an age such as 2h
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse)]
+    since: Option<u64>,
+    /// Show only events before this time
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse)]
+    until: Option<u64>,
     /// Show only events after this revision
     #[arg(long, value_name = "REVISION")]
     after: Option<u64>,
@@ -49,8 +63,19 @@ impl History {
         if self.options.json {
             return print::json(&found);
         }
-        let titles = "TIME  EVENT  FENCE  MODE  OWNER  SESSION  CAUSE";
-        print::table(titles, found.events.iter().map(event::row))?;
+        let rows = found.events.iter().map(|event| {
+            let [time, kind, fence, mode, owner, session, cause] = event::row(event);
+            let lock = event
+                .lock
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            [time, kind, lock, fence, mode, owner, session, cause]
+        });
+        print::table(
+            "TIME  EVENT  LOCK  FENCE  MODE  OWNER  SESSION  CAUSE",
+            rows,
+        )?;
         for gap in &found.gaps {
             print::message(event::gap(gap));
         }
@@ -69,11 +94,18 @@ impl History {
                 return Ok(found);
             }
             let query = HistoryQuery {
+                prefix: self.prefix.clone(),
+                owner: self.owner.clone(),
+                since_ms: self.since,
+                until_ms: self.until,
                 after,
                 limit: Some(u32::try_from(rows).expect("a page is small")),
                 ..HistoryQuery::default()
             };
-            let page = client.lock_history(&self.name, &query).await?;
+            let page = match &self.name {
+                Some(name) => client.lock_history(name, &query).await?,
+                None => client.search_history(&query).await?,
+            };
             found.events.extend(page.events);
             for gap in page.gaps {
                 if !found.gaps.contains(&gap) {

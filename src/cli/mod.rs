@@ -30,8 +30,9 @@ mod revoke;
 mod ring;
 mod serve;
 mod session;
-mod timestamp;
+mod top;
 mod watch;
+mod why;
 #[cfg(target_os = "linux")]
 mod witness;
 
@@ -39,8 +40,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::duration;
 use crate::redis::{COMPILE_COMMAND, compile_for_parent};
+use crate::{duration, timestamp};
 use options::block_on;
 
 const AFTER_HELP: &str = "\
@@ -79,6 +80,8 @@ enum Command {
     Session(session::Session),
     Election(election::Election),
     Locks(locks::Locks),
+    Top(top::Top),
+    Why(why::Why),
     Watch(watch::Watch),
     History(history::History),
     Revoke(revoke::Revoke),
@@ -131,7 +134,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Inspect and revoke locks",
-        &["locks", "watch", "history", "revoke", "break"],
+        &["locks", "top", "why", "watch", "history", "revoke", "break"],
     ),
     (
         "Operate a cluster",
@@ -184,6 +187,8 @@ pub fn main() -> ExitCode {
         Command::Session(command) => block_on(command.run()),
         Command::Election(command) => block_on(command.run()),
         Command::Locks(command) => block_on(command.run()),
+        Command::Top(command) => block_on(command.run()),
+        Command::Why(command) => block_on(command.run()),
         Command::Watch(command) => block_on(command.run()),
         Command::History(command) => block_on(command.run()),
         Command::Revoke(command) => block_on(command.run()),

@@ -70,7 +70,7 @@ impl Watch {
                     None => String::new(),
                 };
                 let text = format!(
-                    "{time}  {kind:<16}  {lock:<20}  {fence:<10}  {mode:<9}  {owner}  {cause}"
+                    "{time}  {kind:<16}  {lock:<20}  {fence:<19}  {mode:<9}  {owner}  {cause}"
                 );
                 print::line(text.trim_end())
             }

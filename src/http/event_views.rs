@@ -7,6 +7,7 @@ use lockring_client::wire::{self, EventKind, LeaseEndCause, SessionEvent};
 use lockring_core::{ClusterTime, Event, LeaseEnd, Reason, SessionId, What};
 
 use super::error::code_of;
+use crate::config::Pattern;
 use crate::service::{EventId, Notice, SessionNotice};
 
 /// An event as it is shown to clients. `None` for events of rings.
@@ -39,6 +40,7 @@ pub fn public_view(event: &Event) -> Option<wire::Event> {
             session,
             ticket,
             refusal,
+            ..
         } => {
             view.event = EventKind::WaitEnded;
             view.lock = Some(lock.clone());
@@ -52,10 +54,20 @@ pub fn public_view(event: &Event) -> Option<wire::Event> {
     Some(view)
 }
 
+/// Whether an event names an owner that matches this [`Pattern`], if there is one.
+pub(super) fn has_owner(event: &wire::Event, pattern: Option<&str>) -> bool {
+    pattern.is_none_or(|pattern| {
+        let owner = event.owner.as_ref();
+        owner.is_some_and(|owner| Pattern(pattern.to_owned()).matches(owner.as_str()))
+    })
+}
+
 /// Describes an event of a lease, and returns its session.
 fn of_lease<'a>(view: &mut wire::Event, what: &'a What) -> Option<&'a SessionId> {
     Some(match what {
-        What::Granted { lock, grant, owner } => {
+        What::Granted {
+            lock, grant, owner, ..
+        } => {
             view.event = EventKind::Granted;
             view.lock = Some(lock.clone());
             view.owner = Some(owner.clone());
@@ -70,6 +82,7 @@ fn of_lease<'a>(view: &mut wire::Event, what: &'a What) -> Option<&'a SessionId>
             mode,
             fence,
             cause,
+            ..
         } => {
             let (kind, cause, reason) = ending(cause);
             view.event = kind;

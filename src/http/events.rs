@@ -1,4 +1,4 @@
-//! Events: the history of a lock, and streams of server-sent events.
+//! Events: the history of locks, and streams of server-sent events.
 //!
 //! A stream is produced while it is read. hyper asks for more when the connection has taken the
 //! data, so nothing accumulates for a slow client, and a client that reads nothing is disconnected
@@ -24,12 +24,12 @@ use tokio::time::timeout;
 use super::api::Api;
 use super::error::Failure;
 use super::error_sets;
-use super::event_views::{owner_view, public_view};
+use super::event_views::{has_owner, owner_view, public_view};
 use super::extract::{LastEventId, Path, Query, fresh, rows};
 use super::success::{REVISION, Success};
 use crate::access::{self, Caller, Lane, Tenant};
 use crate::config::Permission;
-use crate::service::{EventId, Gap, Notice, Subject};
+use crate::service::{EventId, Notice, Subject};
 
 const EVENT_STREAM: HeaderValue = HeaderValue::from_static(wire::EVENT_STREAM);
 /// Time after which an idle stream sends a comment. Clients leave a stream that is silent for 4 s.
@@ -57,22 +57,70 @@ pub(super) async fn lock_history(
     Path(lock): Path<LockName>,
     Query(query): Query<wire::HistoryQuery>,
 ) -> Result<Success, Failure> {
+    read_history(caller, Some(lock), query).await
+}
+
+/// Search the history of all locks
+///
+/// Returns the events of the locks that the token may read, oldest first. Continue with `next`
+/// until a page has none: a page can be empty although later events match.
+#[utoipa::path(
+    get, path = route::HISTORY, tag = "inspect", params(wire::HistoryQuery),
+    responses(
+        (status = 200, body = wire::HistoryPage, description = "A page of events."),
+        error_sets::Reads
+    ),
+)]
+pub(super) async fn search_history(
+    caller: Caller,
+    Query(query): Query<wire::HistoryQuery>,
+) -> Result<Success, Failure> {
+    read_history(caller, None, query).await
+}
+
+async fn read_history(
+    caller: Caller,
+    lock: Option<LockName>,
+    query: wire::HistoryQuery,
+) -> Result<Success, Failure> {
     let fresh = fresh(query.consistency, query.min_revision);
-    let (after, rows) = (query.after.unwrap_or(0), rows(query.limit));
+    let readable = caller
+        .tenant
+        .readable_locks(query.prefix.as_deref().unwrap_or_default());
     let history = caller.service.history(fresh).await?;
     let read = move || {
-        let page = history.body.of_lock(&lock, after, rows)?;
-        let gap = |gap: Gap| wire::Gap {
-            from: gap.after + 1,
-            to: gap.up_to,
-        };
-        let last = page.events.last().filter(|_| page.more);
-        let page = wire::HistoryPage {
-            next: last.map(|event| event.revision),
-            events: page.events.iter().filter_map(public_view).collect(),
-            gaps: page.missing.into_iter().map(gap).collect(),
-        };
-        Ok(Success::json(history.revision, &page))
+        let page = history.body.page(lock.as_ref(), query.after.unwrap_or(0))?;
+        let times = query.since_ms.unwrap_or(0)..query.until_ms.unwrap_or(u64::MAX);
+        let is_readable = |lock: &LockName| readable.iter().any(|it| it.matches(lock.as_str()));
+        let found = page.events.iter().filter(|it| times.contains(&it.wall_ms));
+        let found = found.filter_map(public_view).filter(|event| {
+            event.lock.as_ref().is_some_and(is_readable) && has_owner(event, query.owner.as_deref())
+        });
+        let (mut events, mut next) = (Vec::<wire::Event>::new(), page.next());
+        for event in found {
+            let last = events.last().map(|last| last.revision);
+            // The next page can only begin after a revision.
+            if events.len() >= rows(query.limit) && last != Some(event.revision) {
+                next = last;
+                break;
+            }
+            events.push(event);
+        }
+        // The next pages have the later gaps.
+        let gaps = page
+            .missing
+            .iter()
+            .filter(|gap| next.is_none_or(|next| gap.after < next));
+        let gaps = gaps
+            .map(|gap| wire::Gap {
+                from: gap.after + 1,
+                to: gap.up_to,
+            })
+            .collect();
+        Ok(Success::json(
+            history.revision,
+            &wire::HistoryPage { events, gaps, next },
+        ))
     };
     caller.budget.compute(Lane::Reads, read).await
 }

@@ -1,7 +1,9 @@
 //! Requests that read locks.
 
+use std::cmp::Reverse;
+
 use axum::extract::State;
-use lockring_client::wire::{self, route};
+use lockring_client::wire::{self, TopOrder, route};
 use lockring_core::{LockName, LockView};
 
 use super::error::Failure;
@@ -88,6 +90,55 @@ fn page(locks: impl Iterator<Item = LockView>, rows: usize) -> (Vec<LockView>, b
         page.push(lock);
     }
     (page, false)
+}
+
+/// List the most active locks
+///
+/// The locks with the longest waits, or the most waiters, grants or expiries in the last minutes,
+/// among those that the token may read.
+#[utoipa::path(
+    get, path = route::TOP, tag = "inspect", params(wire::TopQuery),
+    responses((status = 200, body = wire::Top, description = "The locks."), error_sets::Reads),
+)]
+pub(super) async fn top_locks(
+    caller: Caller,
+    Query(query): Query<wire::TopQuery>,
+) -> Result<Success, Failure> {
+    let readable = caller
+        .tenant
+        .readable_locks(&query.prefix.unwrap_or_default());
+    let service = caller.service;
+    let now = service
+        .read(fresh(query.consistency, None), |_, now| now)
+        .await?;
+    let list = move || {
+        let recent = service.recent_activity(now.body);
+        let mut locks = Vec::from_iter(recent.locks);
+        locks.retain(|(lock, _)| readable.iter().any(|it| it.matches(lock.as_str())));
+        locks.sort_by_cached_key(|(lock, it)| {
+            let first = match query.by.unwrap_or_default() {
+                TopOrder::Waited => it.waited_ms,
+                TopOrder::Waiters => it.waiters,
+                TopOrder::Grants => it.grants,
+                TopOrder::Expiries => it.expiries,
+            };
+            (Reverse([first, it.waited_ms, it.grants]), lock.clone())
+        });
+        let locks = locks.into_iter().map(|(lock, it)| wire::TopLock {
+            lock,
+            waited_ms: it.waited_ms,
+            waiters: it.waiters,
+            grants: it.grants,
+            expiries: it.expiries,
+        });
+        let top = wire::Top {
+            locks: locks.take(rows(query.limit)).collect(),
+            window_ms: recent.window_ms,
+            complete: recent.is_complete,
+        };
+        Success::json(now.revision, &top)
+    };
+    Ok(caller.budget.compute(Lane::Reads, list).await)
 }
 
 /// Check a fence

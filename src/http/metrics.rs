@@ -81,6 +81,16 @@ impl Metrics {
             "CPU time for which work for a client kept a thread busy, if that took over 1 ms",
             LONG_STEPS.clone(),
         );
+        registry.register(
+            "lockring_lock_wait_seconds",
+            "Time in a queue until the grant or the end of the wait, in the whole cluster",
+            service.statistics().waited.clone(),
+        );
+        registry.register(
+            "lockring_lock_hold_seconds",
+            "Time from a grant to the end of its lease, in the whole cluster",
+            service.statistics().held.clone(),
+        );
         registry.register_collector(Box::new(NodeCollector { service, access }));
         Self {
             ready,

@@ -29,6 +29,7 @@ mod leases;
 mod locks;
 mod event_views;
 mod events;
+mod why;
 mod ring;
 mod cluster;
 mod probes;

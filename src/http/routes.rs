@@ -11,7 +11,9 @@ use utoipa_axum::routes;
 
 use super::operation::{Operation, Scope};
 use super::success::{JSON, Success};
-use super::{acquire, batch, cluster, events, leases, locks, openapi, probes, ring, sessions, ui};
+use super::{
+    acquire, batch, cluster, events, leases, locks, openapi, probes, ring, sessions, ui, why,
+};
 use crate::config::Permission;
 
 static DOCUMENT: LazyLock<Bytes> =
@@ -44,6 +46,9 @@ pub(super) fn operations() -> Vec<Operation> {
         (operate, one_lock, batch, routes!(leases::break_lock)),
         (read, one_lock, batch, routes!(locks::check_fence)),
         (read, one_lock, alone, routes!(events::lock_history)),
+        (read, one_lock, alone, routes!(why::explain_loss)),
+        (read, some, alone, routes!(events::search_history)),
+        (read, some, alone, routes!(locks::top_locks)),
         (read, some, alone, routes!(events::events)),
         (read, some, alone, routes!(ring::list_rings)),
         (read, one_ring, alone, routes!(ring::get_ring)),

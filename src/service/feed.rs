@@ -2,7 +2,7 @@
 //!
 //! One task receives the events of the replica for all of them, so that a log entry does not wake a
 //! thousand of them. If events were missed, because the task was too slow or the replica installed
-//! a snapshot, all of them read the state instead.
+//! a snapshot, all of them read the state instead. The same task counts the events for statistics.
 
 use std::sync::Arc;
 
@@ -22,7 +22,10 @@ pub(super) async fn run(service: Service, mut applied: Receiver<Arc<AppliedEvent
             () = service.inner.stopping.cancelled() => return,
         };
         match received {
-            Ok(applied) => dispatch(&service, &applied),
+            Ok(applied) => {
+                dispatch(&service, &applied);
+                service.statistics().count(&applied.events);
+            }
             Err(RecvError::Lagged(missed)) => {
                 tracing::warn!(missed, "event feed lagged, waiting calls read the state");
                 notify_missed(&service);
@@ -35,6 +38,9 @@ pub(super) async fn run(service: Service, mut applied: Receiver<Arc<AppliedEvent
 /// Tells the waiting calls and the watchers that they may have missed events.
 fn notify_missed(service: &Service) {
     service.inner.waiters.notify_missed();
+    service
+        .statistics()
+        .note_missed(service.view(Machine::clock));
     service.inner.rings.notify(&service.view(Machine::rings));
 }
 
@@ -61,6 +67,7 @@ fn dispatch(service: &Service, applied: &AppliedEvents) {
                 session,
                 ticket,
                 refusal,
+                ..
             } => {
                 let outcome = refusal.clone().map(Outcome::Refused);
                 (*session, lock, Some(*ticket), outcome)

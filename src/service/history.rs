@@ -14,6 +14,9 @@ pub use crate::storage::history::{Gap, HistoryPage};
 /// and the replica needs the same threads and the same disk.
 pub(super) const HISTORY_READS_MAX: usize = 2;
 
+/// See [`HistoryReader::page`].
+const PAGE_EVENTS: usize = 4096;
+
 /// The right to read one page.
 pub(super) struct HistoryTurn {
     history: Arc<History>,
@@ -66,23 +69,16 @@ impl Service {
 pub struct HistoryReader(Arc<History>);
 
 impl HistoryReader {
-    /// A page of a lock's events after a revision, about `rows` of them.
+    /// The next events after a revision: those of one lock, or all. A page is short enough that the
+    /// history can go on writing soon.
     ///
     /// # Errors
     /// [`ServiceError::Unready`] if the history cannot be read.
-    pub fn of_lock(
-        &self,
-        lock: &LockName,
-        after: u64,
-        rows: usize,
-    ) -> Result<HistoryPage, ServiceError> {
-        let page = self.0.of_lock(lock, after, rows);
-        let mut page = page.map_err(|error| ServiceError::unready(error.to_string()))?;
-        if page.more {
-            // The next pages have the later gaps.
-            let last = page.events.last().map_or(after, |event| event.revision);
-            page.missing.retain(|gap| gap.after < last);
-        }
-        Ok(page)
+    pub fn page(&self, lock: Option<&LockName>, after: u64) -> Result<HistoryPage, ServiceError> {
+        let page = match lock {
+            Some(lock) => self.0.of_lock(lock, after, PAGE_EVENTS),
+            None => self.0.since(after, PAGE_EVENTS),
+        };
+        page.map_err(|error| ServiceError::unready(error.to_string()))
     }
 }

@@ -9,6 +9,7 @@
 //! streams events ([`watching`]).
 
 mod acquire;
+mod activity;
 mod cluster;
 mod commit;
 mod disconnect;
@@ -46,6 +47,7 @@ pub(crate) use crate::random::draw;
 pub use crate::consensus::{AppliedEvents, MemberRole, MemberStatus, ReplicaMetrics, Role};
 
 pub use acquire::Acquired;
+pub use activity::{Activity, RecentActivity, Statistics};
 pub use cluster::{ClusterView, NodeView};
 pub use commit::Allowance;
 pub use error::ServiceError;
@@ -111,6 +113,7 @@ struct Inner {
     settings: Settings,
     waiters: Waiters,
     rings: Rings,
+    statistics: Statistics,
     /// Sends renewals to the task that commits them.
     renewals: mpsc::Sender<renewals::Pending>,
     proposals: AtomicU64,
@@ -191,6 +194,7 @@ impl Service {
                 settings,
                 waiters: Waiters::default(),
                 rings: Rings::default(),
+                statistics: Statistics::new(replica.view(Machine::clock)),
                 renewals,
                 proposals: AtomicU64::new(0),
                 tasks: TaskTracker::new(),

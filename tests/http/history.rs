@@ -73,6 +73,63 @@ async fn history_is_read_in_pages() {
 }
 
 #[tokio::test]
+async fn history_is_searched_by_prefix_owner_and_time() {
+    let node = Node::alone().await;
+    for (lock, owner) in [("db1", "w1"), ("db2", "w10"), ("web", "w1")] {
+        let (path, body) = (
+            format!("/v1/locks/{lock}/acquire"),
+            format!(r#"{{"owner":"{owner}"}}"#),
+        );
+        node.post(&path, &body).await.success(200);
+    }
+    // The wall clock of this node stands still.
+    let now = lockring_core::limits::NUMBERS_SINCE_S * 1000;
+    for (query, expected) in [
+        ("prefix=db", &["db1", "db2"][..]),
+        ("owner=w1", &["db1", "web"]),
+        ("owner=w1*&prefix=db", &["db1", "db2"]),
+        ("limit=1", &["db1"]),
+        (
+            &format!("since_ms={now}&until_ms={}", now + 1),
+            &["db1", "db2", "web"],
+        ),
+        (&format!("since_ms={}", now + 1), &[]),
+        (&format!("until_ms={now}"), &[]),
+    ] {
+        let page = node.get(&format!("/v1/history?{query}")).await.success(200);
+        let locks = page["events"].as_array().unwrap().iter();
+        assert_eq!(
+            locks
+                .map(|it| it["lock"].as_str().unwrap())
+                .collect::<Vec<_>>(),
+            expected,
+            "{query}"
+        );
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn search_of_a_long_history_continues_after_an_empty_page() {
+    let node = Node::alone().await;
+    let session = node.session("busy").await;
+    for part in 0..33 {
+        let locks = (0..128).map(|nth| format!(r#"{{"lock":"busy/{part}/{nth}"}}"#));
+        let locks = locks.collect::<Vec<_>>().join(",");
+        let body = format!(r#"{{"session":"{session}","locks":[{locks}]}}"#);
+        node.post("/v1/acquire", &body).await.success(200);
+    }
+    node.hold("quiet").await;
+    let first = node.get("/v1/history?prefix=q").await.success(200);
+    assert_eq!(first["events"].as_array().unwrap().len(), 0);
+    let path = format!("/v1/history?prefix=q&after={}", first["next"]);
+    let second = node.get(&path).await.success(200);
+    assert_eq!(second["events"][0]["lock"], "quiet");
+    assert!(second.get("next").is_none());
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn unused_lock_has_an_empty_history() {
     let node = Node::alone().await;
     let page = node.get("/v1/locks/never/history").await.success(200);

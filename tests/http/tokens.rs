@@ -70,6 +70,7 @@ async fn token_gives_no_access_to_what_belongs_to_another() {
         ("POST", "/v1/acquire", json!({"session": b, "locks": wants})),
         ("GET", "/v1/locks/a%2F1", Value::Null),
         ("GET", "/v1/locks/a%2F1/history", Value::Null),
+        ("GET", "/v1/locks/a%2F1/why", Value::Null),
         ("GET", "/v1/events", Value::Null),
         ("GET", "/v1/events?prefix=a%2F", Value::Null),
         // Without the `/`, the prefix also includes locks such as `bc/1`.
@@ -109,6 +110,34 @@ async fn token_gives_no_access_to_what_belongs_to_another() {
         .await
         .success(200);
     assert_eq!(rings["rings"].as_array().unwrap().len(), 1, "{rings}");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn top_and_history_have_only_the_locks_of_the_token() {
+    let quotas = Quotas::default();
+    let node = node_for(vec![token("a", quotas), token("b", quotas)]).await;
+    for token in ["a", "b"] {
+        let path = format!("/v1/locks/{token}%2F1/acquire");
+        call(&node, token, "POST", &path, json!({}))
+            .await
+            .success(200);
+    }
+    for (path, list) in [("/v1/top", "locks"), ("/v1/history", "events")] {
+        let listed = async || {
+            let page = call(&node, "b", "GET", path, Value::Null)
+                .await
+                .success(200);
+            page[list]
+                .as_array()
+                .filter(|rows| !rows.is_empty())
+                .cloned()
+        };
+        let rows = jepsen_lite::wait_for(path, super::raw::TIMEOUT, listed)
+            .await
+            .unwrap();
+        assert_eq!((rows.len(), &rows[0]["lock"]), (1, &json!("b/1")));
+    }
     node.stop().await;
 }
 

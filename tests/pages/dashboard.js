@@ -48,7 +48,16 @@ const checkOneLock = async (page) => {
   for (const part of ["deploy-8", "December", "report-1", "Broken by an operator", "Acquired"]) {
     assert.ok(text.includes(part), `${part} is missing in:\n${text}`);
   }
+  await dialog.getByRole("button", { name: "Why was it lost?" }).click();
+  await dialog.getByText(/deploy-7 .* lost the lock: an operator broke it/).waitFor();
+  await dialog.getByText(/Next, deploy-8/).waitFor();
   await checkLayout(page, "lock");
+  const areWhole = (cells) => cells.map((cell) => {
+    const range = document.createRange();
+    range.selectNodeContents(cell);
+    return range.getClientRects().length === 1 && cell.scrollWidth <= cell.clientWidth;
+  });
+  assert.deepEqual(await dialog.locator("td.fence").evaluateAll(areWhole), Array(4).fill(true));
   await close(page, dialog);
 };
 
@@ -82,11 +91,26 @@ const checkRing = async (page) => {
   assert.equal(await page.locator("#ring tbody tr").count(), 5);
 };
 
+const checkTop = async (page) => {
+  await page.getByRole("link", { name: "Top" }).click();
+  const first = page.locator("#top tbody tr").first();
+  await first.getByText("billing/close-month").waitFor();
+  await checkLayout(page, "top");
+  await page.getByLabel("Order", { exact: true }).selectOption("grants");
+  await first.getByText("counter").waitFor();
+};
+
 const checkOtherViews = async (page) => {
   await page.getByRole("link", { name: "Sessions" }).click();
   await page.getByText("report-12", { exact: true }).first().waitFor();
   await page.getByRole("link", { name: "Events" }).click();
   await page.locator("#events").getByText("Broken by an operator").waitFor();
+  // The 240 events of the busy lock take two rows.
+  const busy = page.locator("#events tr", { hasText: "counter" });
+  await busy.nth(1).waitFor();
+  await busy.first().getByText("120", { exact: true }).waitFor();
+  assert.equal(await busy.count(), 2);
+  await checkLayout(page, "events");
   // On a narrow screen, rings have a view of their own.
   await page.setViewportSize({ width: 400, height: 900 });
   await page.getByRole("link", { name: "Rings" }).click();
@@ -101,5 +125,6 @@ open(`${url}/`, async (page) => {
   await checkTypedAddress(page);
   await checkLeftEvents(page);
   await checkRing(page);
+  await checkTop(page);
   await checkOtherViews(page);
 });

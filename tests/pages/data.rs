@@ -1,5 +1,5 @@
 //! Fills a cluster with data for the dashboard: 300 locks, long names, names that are HTML, a
-//! queue, a lock that was broken, and a ring of five members with slots that are moving.
+//! queue, a broken lock, a busy one, and a ring of five members with slots that are moving.
 
 use std::time::Duration;
 
@@ -44,7 +44,19 @@ pub(crate) async fn fill(api: &Api) -> JoinSet<()> {
     }
     let waiting = contend(api).await;
     ring(api).await;
+    keep_busy(api).await;
     waiting
+}
+
+/// One lock with more events than the page has rows for.
+async fn keep_busy(api: &Api) {
+    let session = session(api, "clerk").await;
+    for _ in 0..120 {
+        let acquire = json!({ "session": session });
+        let granted = api.post("/v1/locks/counter/acquire", acquire).await;
+        let release = json!({ "session": session, "fence": granted.unwrap().body["fence"] });
+        post(api, "/v1/locks/counter/release", release).await;
+    }
 }
 
 /// One lock that an operator took from its first holder, and for which others wait.

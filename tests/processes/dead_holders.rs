@@ -13,16 +13,17 @@ use crate::three_nodes;
 const TTL: &str = "10m";
 
 /// A command that ends with its guardian, and writes its id to a file.
-const COMMAND: &str = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 600";
+pub(crate) const COMMAND: &str =
+    "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 600";
 /// The same, with a child that does not end with it.
 const WITH_CHILD: &str = "cd \"$0\"; setsid sh -c 'echo $$ > far.new; mv far.new far; \
     exec sleep 600' & echo $$ > itself.new; mv itself.new itself; wait";
 
 /// `lockring witness`. It is killed on drop.
-struct Witness(Child);
+pub(crate) struct Witness(Child);
 
 impl Witness {
-    fn start(cluster: &Cluster) -> Self {
+    pub(crate) fn start(cluster: &Cluster) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
         command.args(["witness", "--endpoints", &cluster.endpoints().join(",")]);
         Self(command.spawn().unwrap())
@@ -37,7 +38,7 @@ impl Drop for Witness {
 }
 
 /// Kills `exec` and its guardian, as the end of a container does. Returns the command's process.
-async fn kill_both(exec: &mut Exec) -> Pid {
+pub(crate) async fn kill_both(exec: &mut Exec) -> Pid {
     let command = pid_in(&exec.file("itself")).await;
     let guardian = exec.guardian().await;
     // Otherwise, `exec` would notice the death of its guardian.

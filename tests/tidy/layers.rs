@@ -15,6 +15,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("step", &[]),
     ("latency", &[]),
     ("clock", &["core", "planted"]),
+    ("timestamp", &["clock", "duration"]),
     (
         "storage",
         &["core", "planted", "random", "latency", "clock"],
@@ -63,6 +64,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "network",
             "service",
             "step",
+            "timestamp",
             "trace",
         ],
     ),
@@ -86,8 +88,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
-            "core", "planted", "clock", "duration", "program", "redis", "server", "config",
+            "core",
+            "planted",
+            "clock",
+            "duration",
+            "program",
+            "redis",
+            "server",
+            "config",
             "client",
+            "timestamp",
         ],
     ),
     ("main", &["server", "config", "client", "cli"]),

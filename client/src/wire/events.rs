@@ -150,11 +150,19 @@ pub struct Gap {
     pub to: u64,
 }
 
-/// Query parameters of `GET /v1/locks/{name}/history`.
+/// Query parameters of `GET /v1/history` and `GET /v1/locks/{name}/history`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub struct HistoryQuery {
+    /// Only locks whose names start with this text.
+    pub prefix: Option<String>,
+    /// Only events that name this owner. A `*` at the end matches any text.
+    pub owner: Option<String>,
+    /// Only events with this `wall_ms` or a later one.
+    pub since_ms: Option<u64>,
+    /// Only events before this `wall_ms`.
+    pub until_ms: Option<u64>,
     /// Only events after this revision. To get the next page: the previous page's `next`.
     pub after: Option<u64>,
     /// Maximum number of rows. Default: 100.
@@ -165,18 +173,43 @@ pub struct HistoryQuery {
     pub min_revision: Option<u64>,
 }
 
-/// A page of a lock's history.
+/// A page of the history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HistoryPage {
     /// The events, oldest first. Events of one revision are always on the same page, so a page can
-    /// be longer than `limit`. It is shorter if its events have the names of many locks.
+    /// be longer than `limit`. A request searches a limited number of events, so a page can also
+    /// be shorter or empty, and still have a `next`.
     pub events: Vec<Event>,
     /// Revisions for which events may be missing.
     pub gaps: Vec<Gap>,
     /// Set if there are more rows: pass it as `after` to get the next page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<u64>,
+}
+
+/// Query parameters of `GET /v1/locks/{name}/why`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+pub struct WhyQuery {
+    /// Only the lease with this fencing token.
+    pub fence: Option<Fence>,
+    /// Only leases of this owner. A `*` at the end matches any text.
+    pub owner: Option<String>,
+    /// Default: `linearizable`.
+    pub consistency: Option<Consistency>,
+}
+
+/// Why a lease has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Why {
+    /// The explanation in English. Later versions can use other words.
+    pub sentences: Vec<String>,
+    /// The end of the lease. Not set if the history has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end: Option<Event>,
 }
 
 /// Query parameters of `GET /v1/events`.

@@ -167,3 +167,60 @@ pub struct Check {
     /// Fencing token of the lock's newest lease. Null if the lock is free.
     pub highest_fence: Option<Fence>,
 }
+
+/// Query parameters of `GET /v1/top`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+pub struct TopQuery {
+    /// Default: `waited`.
+    pub by: Option<TopOrder>,
+    /// Only locks whose names start with this text.
+    pub prefix: Option<String>,
+    /// Maximum number of rows. Default: 100.
+    pub limit: Option<u32>,
+    /// Default: `linearizable`.
+    pub consistency: Option<Consistency>,
+}
+
+/// The order of locks: by `waited`, `waiters`, `grants` or `expiries`, the highest first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[allow(missing_docs, reason = "the values are fields of `TopLock`")]
+pub enum TopOrder {
+    #[default]
+    Waited,
+    Waiters,
+    Grants,
+    Expiries,
+}
+
+/// The most active locks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Top {
+    /// The locks.
+    pub locks: Vec<TopLock>,
+    /// The time that the numbers cover: five to six minutes, or less if the node has just started.
+    pub window_ms: u64,
+    /// `false` if the node has missed events, or there were too many locks or waiters to count all.
+    /// Numbers may then be too low, and less active locks missing.
+    pub complete: bool,
+}
+
+/// The activity of a lock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TopLock {
+    /// Lock name.
+    pub lock: LockName,
+    /// Sum of the lengths of the waits that have ended in the window, or still go on.
+    pub waited_ms: u64,
+    /// Requests that wait now.
+    pub waiters: u64,
+    /// Leases that were granted.
+    pub grants: u64,
+    /// Leases that ended with an `expired` event.
+    pub expiries: u64,
+}

@@ -19,6 +19,10 @@ pub const ACQUIRE: &str = "/v1/acquire";
 pub const BATCH: &str = "/v1/batch";
 /// GET streams the events of all locks.
 pub const EVENTS: &str = "/v1/events";
+/// GET searches the history of all locks.
+pub const HISTORY: &str = "/v1/history";
+/// GET lists the most active locks.
+pub const TOP: &str = "/v1/top";
 /// GET lists locks in use.
 pub const LOCKS: &str = "/v1/locks";
 /// GET reads a lock.
@@ -35,6 +39,8 @@ pub const LOCK_REVOKE: &str = "/v1/locks/{name}/revoke";
 pub const LOCK_BREAK: &str = "/v1/locks/{name}/break";
 /// GET reads the history of a lock.
 pub const LOCK_HISTORY: &str = "/v1/locks/{name}/history";
+/// GET explains why a lock was lost.
+pub const LOCK_WHY: &str = "/v1/locks/{name}/why";
 /// GET checks a fencing token.
 pub const LOCK_CHECK: &str = "/v1/locks/{name}/check";
 /// GET lists rings.
@@ -115,6 +121,8 @@ paths! {
     break_now(&str) = LOCKS "/break";
     /// Path of a lock's history, without a query.
     history(&str) = LOCKS "/history";
+    /// Path that explains why a lock was lost, without a query.
+    why(&str) = LOCKS "/why";
     /// Path of a ring.
     ring(&str) = RINGS "";
     /// Path of a node.

@@ -203,6 +203,18 @@ curl http://127.0.0.1:7420/v1/locks/account%2F1/history
 #>   "gaps": []
 #> }
 
+### search_history
+curl "http://127.0.0.1:7420/v1/history?prefix=account/&owner=worker-9"
+#> {"events": [], "gaps": []}
+
+### top_locks
+curl "http://127.0.0.1:7420/v1/top?by=grants&limit=1"
+#> {
+#>   "locks": [{"lock": "account/1", "waited_ms": 0, "waiters": 0, "grants": 1, "expiries": 0}],
+#>   "window_ms": 23120,
+#>   "complete": true
+#> }
+
 ### events
 curl -N "http://127.0.0.1:7420/v1/events?prefix=account/&after=4"
 #> id: 8172372361221.0
@@ -232,6 +244,33 @@ curl http://127.0.0.1:7420/v1/locks/report-2/revoke \
 curl http://127.0.0.1:7420/v1/locks/report-2/break \
   --json '{"reason": "worker-2 does not respond"}'
 #> {"leases": 1, "replayed": false}
+
+### explain_loss
+curl http://127.0.0.1:7420/v1/locks/report-2/why
+#> {
+#>   "sentences": [
+#>     "At 2026-12-17 08:22:12.480Z, worker-2 (session 16269cb4) lost the lock: an operator broke it (\"worker-2 does not respond\").",
+#>     "An operator had revoked its lease at 2026-12-17 08:22:12.391Z: \"maintenance at 18:00\".",
+#>     "The holder had the lock with fence 8172372361221 for 696ms, since 2026-12-17 08:22:11.784Z.",
+#>     "Its TTL was 10m00s, and no renewal came after the grant.",
+#>     "From then to the end, the cluster kept its leader, and never paused for more than 7s.",
+#>     "The lock was not acquired again.",
+#>     "The lock is not held now."
+#>   ],
+#>   "end": {
+#>     "revision": 8172372361228,
+#>     "event": "broken",
+#>     "at_ms": 23424,
+#>     "wall_ms": 1797495732480,
+#>     "lock": "report-2",
+#>     "session": "16269cb4",
+#>     "owner": "worker-2",
+#>     "mode": "exclusive",
+#>     "fence": 8172372361221,
+#>     "cause": "broken",
+#>     "reason": "worker-2 does not respond"
+#>   }
+#> }
 
 ### join_ring
 SESSION=$(curl -s http://127.0.0.1:7420/v1/sessions \

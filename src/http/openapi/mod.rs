@@ -59,7 +59,12 @@ pub(super) fn describe(mut operations: Vec<Operation>) -> Value {
         )*};
     }
     // Schemas that no operation has: of errors, query parameters and streams.
-    add_schemas!(wire::Problem, wire::Consistency, wire::SessionEvent);
+    add_schemas!(
+        wire::Problem,
+        wire::Consistency,
+        wire::TopOrder,
+        wire::SessionEvent
+    );
     found.extend(
         operations
             .iter_mut()

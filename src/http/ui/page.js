@@ -6,11 +6,13 @@
 import { Denied, NoAnswer, eventsOf, get, read, revision } from "./api.js";
 import { $, count, duration, h, number, percent, show, table, time } from "./elements.js";
 import { SLOTS, circle, colour, moves } from "./ring.js";
+import { describe, lockLink, modeText, soft, who } from "./words.js";
 
 const REFRESH_MS = 2000;
 const PAGE_ROWS_MAX = 1000;
 /** How many locks are searched for waiters at first. "Show more" doubles the number. */
 const FIRST_SEARCHED = 10_000;
+const TOP_ROWS = 30;
 const EVENTS_MAX = 200;
 const EVENTS_REFRESH_MS = 250;
 /** A node that lacks more log entries than this is marked. */
@@ -142,12 +144,6 @@ const collect = async (name, parameters, filter) => {
   return shown;
 };
 
-const soft = (text) => h("span", { class: "soft" }, text);
-const modeText = (mode) =>
-  typeof mode === "string" ? mode : `${mode.permits} of ${mode.of} permits`;
-const who = ({ owner, session }) => owner || soft(`session ${session}`);
-const lockLink = (name) => h("a", { href: `#/lock/${encodeURIComponent(name)}` }, name);
-
 const holder = ({ holders: [first], holders_total }) => first ? [
   who(first),
   holders_total > 1 && soft(` and ${count(holders_total - 1, "other")}`),
@@ -169,6 +165,20 @@ const showLocks = async () => {
     holder(lock),
     lock.holders.length > 0 && duration(lock.holders[0].held_ms),
     lock.queue_total > 0 && h("b", {}, number(lock.queue_total)),
+  ])));
+};
+
+const showTop = async () => {
+  const top = await readData("/v1/top", { by: $("by").value, limit: TOP_ROWS });
+  show("top-window", `in the last ${duration(top.window_ms)}`,
+    !top.complete && "; too much to count, so numbers may be too low");
+  if (top.locks.length === 0) return show("top-rows", h("p", {}, "No lock was used."));
+  const columns = {
+    Lock: "name", Waited: "number", Waiters: "number", Grants: "number", Expiries: "number",
+  };
+  show("top-rows", table(columns, top.locks.map(({ lock, waited_ms: ms, ...counts }) => [
+    lockLink(lock), ms < 1000 ? `${ms} ms` : duration(ms),
+    ...[counts.waiters, counts.grants, counts.expiries].map(number),
   ])));
 };
 
@@ -222,7 +232,7 @@ const showLock = async () => {
       "its last holder was lost, or its job has run in this period."),
     h("h3", {}, holders.length > 0 ? "Held by" : "Not held"),
     holders.length > 0 && table(
-      { Owner: "name", Mode: "mode", Fence: "number", For: "number", "Expires in": "number" },
+      { Owner: "name", Mode: "mode", Fence: "fence", For: "number", "Expires in": "number" },
       holders.slice(0, rows.holders).map((holder) => [
         [who(holder), holder.value && h("small", {}, holder.value)],
         modeText(holder.mode), String(holder.fence), duration(holder.held_ms),
@@ -239,35 +249,6 @@ const showLock = async () => {
     rest("queue", queue, lock.queue_total));
 };
 
-/** Descriptions of events: by the cause if a lease ended, otherwise by the kind of the event. */
-const EVENTS = {
-  granted: "Acquired",
-  released: "Released",
-  closed: "Released: session closed",
-  expired: "Expired: session not renewed",
-  died: "Expired: process died",
-  max_hold: "Expired: maximum hold time reached",
-  ended_by_operator: "Session ended by an operator",
-  broken: "Broken by an operator",
-  revoked: "Ended by an operator after the deadline",
-  replaced: "Replaced by another value of the key",
-  revoke_requested: "Release requested by an operator",
-  value_set: "Value changed",
-  wait_ended: "Stopped waiting",
-  session_opened: "Session opened",
-  session_ended: "Session ended",
-};
-const describe = (event) => {
-  const mode = event.event === "granted" && event.mode !== "exclusive" && modeText(event.mode);
-  // Why a session or a wait ended.
-  const why = (event.gone ?? event.code)?.replaceAll("_", " ");
-  const details = [mode, why, event.reason, event.value].filter(Boolean);
-  return [
-    EVENTS[event.cause ?? event.event] ?? event.event,
-    details.length > 0 && h("small", {}, details.join(" · ")),
-  ];
-};
-
 const showHistory = async () => {
   const { name, events } = open;
   const path = `/v1/locks/${encodeURIComponent(name)}/history`;
@@ -280,16 +261,35 @@ const showHistory = async () => {
   const newest = events.slice(-rows.history).reverse();
   show("lock-history",
     newest.length === 0 ? h("p", {}, "Nothing is recorded.") : table(
-      { Event: "name", Owner: "who", Fence: "number", Time: "time" },
+      { Event: "name", Owner: "who", Fence: "fence", Time: "time" },
       newest.map((event) => [
-        describe(event), who(event), event.fence && String(event.fence), time(event.wall_ms),
+        [event.cause && h("button", { "data-why": event.fence }, "Why?"), describe(event)],
+        who(event), event.fence && String(event.fence), time(event.wall_ms),
       ])),
     rest("history", events));
 };
 
+/** Explains a lease, or the last one that was lost. Only on request, as it searches the history. */
+const showWhy = async (fence) => {
+  const { name } = open;
+  const { sentences } = await readData(`/v1/locks/${encodeURIComponent(name)}/why`, { fence });
+  if (open?.name !== name) return;
+  show("why", sentences.map((sentence) => h("p", {}, sentence)));
+  $("why").scrollIntoView({ block: "nearest" });
+};
+
 // ---- Events ----
 
-const events = [];
+/** The last event of each lock and kind, with their number. So a busy lock takes few rows. */
+const events = new Map();
+const addEvent = (event) => {
+  const key = JSON.stringify([event.lock, event.event, event.cause, event.gone, event.code]);
+  const times = (events.get(key)?.times ?? 0) + 1;
+  // A map keeps the order of insertion.
+  events.delete(key);
+  events.set(key, { ...event, times });
+  if (events.size > EVENTS_MAX) events.delete(events.keys().next().value);
+};
 /** The id of the last event, from which the stream resumes. */
 let lastEvent;
 /** Ends the stream of events. Not set while there is none. */
@@ -308,10 +308,11 @@ const showEvents = async () => {
     follow(following);
   }
   if (unreadable) throw unreadable;
-  show("events-rows", table({ Event: "name", Lock: "who", Owner: "who", Time: "time" },
-    events.map((event) => [
-      describe(event), event.lock && lockLink(event.lock), who(event), time(event.wall_ms),
-    ])));
+  const columns = { Event: "name", Lock: "who", Owner: "who", Count: "number", Time: "time" };
+  show("events-rows", table(columns, [...events.values()].reverse().map((event) => [
+    describe(event), event.lock && lockLink(event.lock), who(event),
+    event.times > 1 && number(event.times), time(event.wall_ms),
+  ])));
 };
 const follow = async ({ signal }) => {
   // The first stream begins some revisions ago, to show the latest events. Not every revision has
@@ -324,8 +325,7 @@ const follow = async ({ signal }) => {
       for await (const { id, kind, data } of eventsOf(stream)) {
         lastEvent = id ?? lastEvent;
         // A gap is not an event: it only says that some are missing.
-        if (kind !== "gap") events.unshift(data);
-        events.length = Math.min(events.length, EVENTS_MAX);
+        if (kind !== "gap") addEvent(data);
         eventsTimer ??= setTimeout(showEvents, EVENTS_REFRESH_MS);
       }
     } catch (error) {
@@ -375,7 +375,7 @@ const showRings = async () => {
 
 // ---- Page ----
 
-const VIEWS = { locks: showLocks, sessions: showSessions, events: showEvents };
+const VIEWS = { locks: showLocks, top: showTop, sessions: showSessions, events: showEvents };
 let view = "locks";
 
 /** Shows one part. If its call fails, the part keeps its content and says why. */
@@ -433,8 +433,7 @@ const openLock = (name) => {
   $("lock-name").textContent = name;
   $("revoke").textContent = `lockring revoke ${quoted(name)} --reason 'WHY'`;
   $("break").textContent = `lockring break ${quoted(name)} --reason 'WHY'`;
-  show("lock-now");
-  show("lock-history");
+  for (const id of ["lock-now", "lock-history", "why", "why-error"]) show(id);
   if (!$("lock").open) $("lock").showModal();
 };
 
@@ -469,12 +468,15 @@ const navigate = () => {
 
 addEventListener("hashchange", navigate);
 document.addEventListener("visibilitychange", refreshNow);
-for (const id of ["prefix", "contended", "owner"]) $(id).addEventListener("input", refreshNow);
+for (const input of document.querySelectorAll(".tools :is(input, select)")) {
+  input.addEventListener("input", refreshNow);
+}
 document.addEventListener("click", ({ target }) => {
   if (target.dataset.more) {
     rows[target.dataset.more] *= 2;
     refreshNow();
   }
+  if ("why" in target.dataset) part("why", () => showWhy(target.dataset.why));
   // A click on the page behind the dialog has the dialog itself as its target.
   if (target === $("close") || target === $("lock")) $("lock").close();
 });

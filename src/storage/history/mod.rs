@@ -104,6 +104,17 @@ pub struct HistoryPage {
     pub missing: Vec<Gap>,
 }
 
+impl HistoryPage {
+    /// The revision after which the next page begins, if there is one.
+    #[must_use]
+    pub fn next(&self) -> Option<u64> {
+        self.events
+            .last()
+            .filter(|_| self.more)
+            .map(|last| last.revision)
+    }
+}
+
 /// The events of one `apply`.
 pub type Events = Arc<dyn AsRef<[Event]> + Send + Sync>;
 

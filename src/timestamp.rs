@@ -1,6 +1,6 @@
 //! Timestamps in UTC with milliseconds, in a form that sorts by time.
 
-use crate::clock;
+use crate::{clock, duration};
 
 /// Milliseconds since 1970.
 pub(super) fn now_ms() -> u64 {
@@ -13,6 +13,30 @@ pub(super) fn format(wall_ms: u64) -> String {
     let (seconds, ms) = (wall_ms / 1000 % 86_400, wall_ms % 1000);
     let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{ms:03}Z")
+}
+
+/// Parses a timestamp of [`format()`], which may end after any part from the day on, or a duration
+/// before now. Returns milliseconds since 1970.
+pub(super) fn parse(text: &str) -> Result<u64, String> {
+    if let Ok(ago) = duration::parse(text) {
+        return Ok(now_ms().saturating_sub(duration::to_ms(ago)));
+    }
+    let text = text.trim_end_matches('Z').replace('T', " ");
+    // Timestamps sort by time, so a binary search finds the first one that begins with the text.
+    let (mut first, mut last) = (0, 1 << 47);
+    while first < last {
+        let middle = u64::midpoint(first, last);
+        match format(middle) < text {
+            true => first = middle + 1,
+            false => last = middle,
+        }
+    }
+    match matches!(text.len(), 10 | 13 | 16 | 19 | 21..) && format(first).starts_with(&text) {
+        true => Ok(first),
+        false => {
+            Err("expected a time in UTC, such as '2026-11-24 20:54', or an age, such as 2h".into())
+        }
+    }
 }
 
 /// Year, month and day for a number of days since 1970-01-01.
@@ -48,6 +72,24 @@ mod tests {
             (4_107_542_400_000, "2100-03-01 00:00:00.000Z"),
         ] {
             assert_eq!(format(ms), expected);
+            assert_eq!(parse(expected), Ok(ms));
+        }
+    }
+
+    #[test]
+    fn times_are_dates_with_optional_parts_or_ages() {
+        assert_eq!(parse("2000-02-29"), Ok(951_782_400_000));
+        assert_eq!(parse("2026-11-24T20:54Z"), Ok(1_795_553_640_000));
+        assert!(parse("2h").unwrap() <= now_ms() - 7_200_000);
+        for wrong in [
+            "",
+            "2026",
+            "2026-02-29",
+            "2026-11-24 1",
+            "2026-11-24 20:54+01:00",
+            "today",
+        ] {
+            assert!(parse(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -1,0 +1,69 @@
+//! `lockring top`
+
+use clap::Args;
+use lockring_client::wire::{TopOrder, TopQuery};
+
+use super::options::CallOptions;
+use super::{duration, print};
+
+/// List the locks with the longest waits, or the most waiters, grants or expiries
+///
+/// Covers the last five to six minutes. WAITED is the sum of all waits that have ended in this time
+/// or still go on, and WAITERS the length of the queue now.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  lockring top
+  lockring top --by expiries --prefix db/")]
+pub(super) struct Top {
+    /// Order by `waited`, `waiters`, `grants` or `expiries`
+    #[arg(long, default_value = "waited", value_name = "COLUMN", value_parser = parse_order)]
+    by: TopOrder,
+    /// List only locks with this name prefix
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Maximum number of locks
+    #[arg(long, default_value_t = 20, value_name = "N")]
+    limit: u32,
+    #[command(flatten)]
+    options: CallOptions,
+}
+
+impl Top {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let query = TopQuery {
+            by: Some(self.by),
+            prefix: self.prefix,
+            limit: Some(self.limit),
+            consistency: None,
+        };
+        let top = self.options.client()?.top_locks(&query).await?;
+        if self.options.json {
+            return print::json(&top);
+        }
+        let rows = top.locks.iter().map(|row| {
+            let [waiters, grants, expiries] =
+                [row.waiters, row.grants, row.expiries].map(|count| count.to_string());
+            [
+                row.lock.to_string(),
+                duration::format(row.waited_ms),
+                waiters,
+                grants,
+                expiries,
+            ]
+        });
+        print::table("LOCK  WAITED  WAITERS  GRANTS  EXPIRIES", rows)?;
+        print::message(format_args!(
+            "in the last {}",
+            duration::format(top.window_ms)
+        ));
+        if !top.complete {
+            print::message("the node could not count everything: numbers may be too low");
+        }
+        Ok(())
+    }
+}
+
+fn parse_order(text: &str) -> serde_json::Result<TopOrder> {
+    serde_json::from_value(text.into())
+}

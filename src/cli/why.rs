@@ -1,0 +1,49 @@
+//! `lockring why NAME`
+
+use clap::Args;
+use lockring_client::wire::{Fence, WhyQuery};
+
+use super::options::CallOptions;
+use super::print;
+
+/// Explain why a lock was lost
+///
+/// Finds the newest lease that its holder has lost, and says what ended it, when its last renewal
+/// came, whether the cluster had a leader then, and who got the lock next.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  lockring why reports/nightly
+  lockring why reports/nightly --owner 'worker-7/*'
+  lockring why reports/nightly --fence 8172372361234")]
+pub(super) struct Why {
+    /// Lock name
+    name: String,
+    /// Explain the lease with this fence
+    #[arg(long)]
+    fence: Option<u64>,
+    /// Consider only leases of this owner; `*` at the end matches any text
+    #[arg(long)]
+    owner: Option<String>,
+    #[command(flatten)]
+    options: CallOptions,
+}
+
+impl Why {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let query = WhyQuery {
+            fence: self.fence.map(Fence::claimed),
+            owner: self.owner,
+            consistency: None,
+        };
+        let why = self
+            .options
+            .client()?
+            .explain_loss(&self.name, &query)
+            .await?;
+        match self.options.json {
+            true => print::json(&why),
+            false => print::line(why.sentences.join("\n")),
+        }
+    }
+}

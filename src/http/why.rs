@@ -1,0 +1,361 @@
+//! Explains in sentences how a lease has ended, for the command line and the dashboard.
+//!
+//! The event of the end has the cause, the last renewal and the outages of the cluster. They are
+//! the same on every node. The grant, a revocation and the next holder are other events, which the
+//! history of this node may lack. The explanation then says so.
+//!
+//! The recorded cause is not always the reason. A holder that is revoked, or that cannot renew its
+//! session, stops by itself. It then releases the lock, or `lockring exec` reports its death.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+
+use lockring_client::wire::{self, Consistency, LeaseEndCause as Cause, route};
+use lockring_core::{
+    ClusterTime, Event, Fence, LeaseTimes, LockName, LockView, Machine, Outage, Owner, Reason, What,
+};
+
+use super::error::Failure;
+use super::error_sets;
+use super::event_views::{has_owner, public_view};
+use super::extract::{Path, Query, fresh};
+use super::success::Success;
+use crate::access::{Caller, Lane};
+use crate::service::Gap;
+use crate::{duration, timestamp};
+
+/// Explain why a lock was lost
+///
+/// Finds the newest lease of the lock that its holder has lost, or else the newest that has ended,
+/// and explains its end in a few sentences.
+#[utoipa::path(
+    get, path = route::LOCK_WHY, tag = "operate", params(wire::WhyQuery),
+    responses((status = 200, body = wire::Why, description = "The answer."), error_sets::Reads),
+)]
+pub(super) async fn explain_loss(
+    caller: Caller,
+    Path(lock): Path<LockName>,
+    Query(query): Query<wire::WhyQuery>,
+) -> Result<Success, Failure> {
+    let service = &caller.service;
+    let look = |machine: &Machine, _| machine.lock(&lock);
+    let now = service.read(fresh(query.consistency, None), look).await?;
+    let as_fresh = fresh(Some(Consistency::Stale), Some(now.revision));
+    let history = service.history(as_fresh).await?;
+    let explain = move || {
+        let (mut search, mut after) = (Search::default(), Some(0));
+        // The history is limited, and newer events are left out. So this ends.
+        while let Some(revision) = after.filter(|after| *after < now.revision) {
+            let page = history.body.page(Some(&lock), revision)?;
+            after = page.next();
+            search.gaps.extend(page.missing);
+            for event in page.events.iter().filter(|it| it.revision <= now.revision) {
+                search.read(event, &query);
+            }
+        }
+        let why = search.explain(&query, now.body.as_ref());
+        Ok(Success::json(now.revision, &why))
+    };
+    caller.budget.compute(Lane::Reads, explain).await
+}
+
+/// Reads the events of a lock, oldest first, and keeps the lease to explain.
+#[derive(Debug, Default)]
+struct Search {
+    /// The leases that have not ended yet.
+    held: HashMap<Fence, Earlier>,
+    found: Option<Lease>,
+    gaps: Vec<Gap>,
+}
+
+/// What the events before the end of a lease say about it.
+#[derive(Debug, Default)]
+struct Earlier {
+    /// The revision and the wall clock of the grant.
+    grant: Option<(u64, u64)>,
+    /// The end of its maximum hold time.
+    hold_until: Option<ClusterTime>,
+    /// The wall clock and the reason of its first revocation.
+    revocation: Option<(u64, Reason)>,
+}
+
+/// A lease that has ended.
+#[derive(Debug)]
+struct Lease {
+    end: wire::Event,
+    times: LeaseTimes,
+    earlier: Earlier,
+    /// The first grant after its end.
+    next: Option<wire::Event>,
+}
+
+impl Search {
+    fn read(&mut self, event: &Event, query: &wire::WhyQuery) {
+        match &event.what {
+            What::Granted { grant, .. } => {
+                let earlier = self.held.entry(grant.fence).or_default();
+                earlier.grant = Some((event.revision, event.wall_ms));
+                earlier.hold_until = grant.hold_until;
+                if let Some(found) = self.found.as_mut().filter(|found| found.next.is_none()) {
+                    found.next = public_view(event);
+                }
+            }
+            What::RevokeRequested { fence, reason, .. } => {
+                let earlier = self.held.entry(*fence).or_default();
+                earlier
+                    .revocation
+                    .get_or_insert_with(|| (event.wall_ms, reason.clone()));
+            }
+            What::LeaseEnded { fence, times, .. } => {
+                let lease = Lease {
+                    end: public_view(event).expect("events of locks are public"),
+                    times: times.clone(),
+                    earlier: self.held.remove(fence).unwrap_or_default(),
+                    next: None,
+                };
+                let is_wanted = query.fence.is_none_or(|wanted| wanted == *fence)
+                    && has_owner(&lease.end, query.owner.as_deref());
+                if is_wanted
+                    && (lease.is_lost() || !self.found.as_ref().is_some_and(Lease::is_lost))
+                {
+                    self.found = Some(lease);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn explain(self, query: &wire::WhyQuery, now: Option<&LockView>) -> wire::Why {
+        let mut sentences = Vec::new();
+        let wanted = match query.fence.is_some() || query.owner.is_some() {
+            true => "such lease",
+            false => "lease of this lock",
+        };
+        // Gaps before this revision cannot change the answer.
+        let mut matters_from = 0;
+        match &self.found {
+            None => sentences.push(format!("The history has no {wanted} that has ended.")),
+            Some(lease) => {
+                if lease.is_lost() || query.fence.is_some() {
+                    matters_from = lease.earlier.grant.map_or(0, |(revision, _)| revision);
+                } else {
+                    sentences.push(format!("The history has no {wanted} that was lost."));
+                }
+                sentences.extend(lease.sentences());
+                sentences.extend(lease.successor(&self.gaps));
+            }
+        }
+        sentences.push(
+            match now.and_then(|lock| Some((lock.holders.first()?, lock.holders_total))) {
+                None => "The lock is not held now.".to_owned(),
+                Some((holder, 1)) => {
+                    let holder = who(Some(&holder.owner), Some(&holder.session.short()));
+                    format!("Now {holder} holds the lock.")
+                }
+                Some((_, holders)) => format!("Now {holders} sessions hold the lock."),
+            },
+        );
+        if self.gaps.iter().any(|gap| gap.up_to >= matters_from) {
+            sentences.push(
+                "This node has forgotten or missed events that may belong to this answer, such as \
+                 another loss or a revocation. Another node may still have them."
+                    .to_owned(),
+            );
+        }
+        if query.consistency == Some(Consistency::Stale) {
+            sentences.push("This node may not know the newest events yet.".to_owned());
+        }
+        wire::Why {
+            sentences,
+            end: self.found.map(|lease| lease.end),
+        }
+    }
+}
+
+impl Lease {
+    /// Whether it was taken from its holder, or its holder had a reason to give it up.
+    fn is_lost(&self) -> bool {
+        !self.is_released()
+            || self.earlier.revocation.is_some()
+            || self.has_long_outage()
+            || self.is_near_limit()
+    }
+
+    fn is_released(&self) -> bool {
+        matches!(self.end.cause, Some(Cause::Released | Cause::Closed))
+    }
+
+    /// Whether an outage can have ended it. Clients renew after a third of the TTL, and `lockring
+    /// exec` gives up soon after a further third.
+    fn has_long_outage(&self) -> bool {
+        self.times.outage.as_ref().is_some_and(|outage| {
+            let is_affected = match self.end.cause {
+                Some(Cause::Expired | Cause::Died) => true,
+                _ => self.is_released() && self.times.since < outage.ended,
+            };
+            is_affected && outage.ms >= self.times.ttl.ms() / 3
+        })
+    }
+
+    /// Whether it was released in the last tenth of its maximum hold time.
+    fn is_near_limit(&self) -> bool {
+        let is_near = |until: ClusterTime| {
+            self.ms_since(self.times.since) >= until.ms_since(self.times.since) / 10 * 9
+        };
+        self.is_released() && self.earlier.hold_until.is_some_and(is_near)
+    }
+
+    /// The cluster time from `earlier` to its end.
+    const fn ms_since(&self, earlier: ClusterTime) -> u64 {
+        self.end.at_ms.saturating_sub(earlier.0)
+    }
+
+    fn sentences(&self) -> impl Iterator<Item = String> {
+        let revocation = self.earlier.revocation.as_ref().map(|(wall_ms, reason)| {
+            format!(
+                "An operator had revoked its lease at {}: \"{reason}\".",
+                timestamp::format(*wall_ms)
+            )
+        });
+        let ending = [Some(self.ending()), revocation, self.background()];
+        let before = [Some(self.beginning()), Some(self.renewal()), self.leader()];
+        ending.into_iter().chain(before).flatten()
+    }
+
+    fn ending(&self) -> String {
+        let end = &self.end;
+        let what = match end.cause.unwrap_or(Cause::Other) {
+            Cause::Released => "released the lock",
+            Cause::Closed => "released the lock by closing its session",
+            Cause::Expired => "lost the lock: its session expired",
+            Cause::Died => {
+                "lost the lock: a witness or another program on its machine reported that its \
+                 process had ended"
+            }
+            Cause::MaxHold => "lost the lock: it reached the maximum hold time that it had set",
+            Cause::Revoked => "lost the lock: it still held it at the deadline of a revocation",
+            Cause::Broken => "lost the lock: an operator broke it",
+            Cause::EndedByOperator => "lost the lock: an operator ended its session",
+            Cause::Replaced => "lost the lock: a Redis client changed the value of the key",
+            Cause::Other => "lost the lock",
+        };
+        let (time, holder) = (
+            timestamp::format(end.wall_ms),
+            who(end.owner.as_ref(), end.session.as_ref()),
+        );
+        let reason = end.reason.as_ref().map(|reason| format!(" (\"{reason}\")"));
+        format!("At {time}, {holder} {what}{}.", reason.unwrap_or_default())
+    }
+
+    /// What may be behind the recorded cause.
+    fn background(&self) -> Option<String> {
+        let is_overdue = self.ms_since(self.times.renewed) > self.times.ttl.ms() / 3 * 2;
+        let has_stopped = self.is_released() || self.end.cause == Some(Cause::Died);
+        let text = match self.end.cause? {
+            _ if has_stopped && self.earlier.revocation.is_some() => {
+                "A holder stops when it is revoked, so the revocation is the likely reason."
+            }
+            _ if self.has_long_outage() => {
+                "This followed an outage of the cluster, in which it could not renew its session. \
+                 The cluster cannot know whether it gave up for that reason or had failed, too."
+            }
+            _ if self.is_near_limit() => "Its maximum hold time was almost over.",
+            Cause::Expired => {
+                "The holder had gone silent. The cluster cannot know whether it was paused, cut \
+                 off, dead without a witness, refused by a quota, or did not try to renew."
+            }
+            Cause::Died if is_overdue => {
+                "The holder had gone silent before. The cluster cannot know whether it was dead by \
+                 then, or was paused or cut off and was stopped for that reason."
+            }
+            _ => return None,
+        };
+        Some(text.to_owned())
+    }
+
+    fn beginning(&self) -> String {
+        let time = match self.earlier.grant {
+            Some((_, wall_ms)) => {
+                let length = duration::format(self.end.wall_ms.saturating_sub(wall_ms));
+                format!("for {length}, since {}", timestamp::format(wall_ms))
+            }
+            None => format!(
+                "for at least {}",
+                duration::format(self.ms_since(self.times.since))
+            ),
+        };
+        let fence = self.end.fence.expect("a lease has a fence");
+        format!("The holder had the lock with fence {fence} {time}.")
+    }
+
+    fn renewal(&self) -> String {
+        let times = &self.times;
+        let Some(ttl) = times.ttl.limited().map(duration::format) else {
+            return "Its session needed no renewals.".to_owned();
+        };
+        if times.renewed <= times.since {
+            return format!("Its TTL was {ttl}, and no renewal came after the grant.");
+        }
+        let silent_ms = self.ms_since(times.renewed);
+        let when = match &times.outage {
+            // Cluster time may have stood still since the renewal, so the time of day is not known.
+            Some(outage) if times.renewed <= outage.ended => {
+                "plus any time without a leader".to_owned()
+            }
+            _ => format!(
+                "at {}",
+                timestamp::format(self.end.wall_ms.saturating_sub(silent_ms))
+            ),
+        };
+        let silent = duration::format(silent_ms);
+        format!("Its TTL was {ttl}, and its last renewal came {silent} before the end, {when}.")
+    }
+
+    fn leader(&self) -> Option<String> {
+        let pause = duration::format(Outage::pause_ms_max(self.times.ttl.limited()?));
+        Some(match &self.times.outage {
+            None => format!(
+                "From then to the end, the cluster kept its leader, and never paused for more than \
+                 {pause}."
+            ),
+            Some(outage) => format!(
+                "Between {} and {}, the cluster had no working leader for up to {}.",
+                timestamp::format(outage.began_wall_ms),
+                timestamp::format(outage.ended_wall_ms),
+                duration::format(outage.ms),
+            ),
+        })
+    }
+
+    /// Who got the lock next. `None` if the history cannot tell.
+    fn successor(&self, gaps: &[Gap]) -> Option<String> {
+        let until = self.next.as_ref().map_or(u64::MAX, |next| next.revision);
+        if gaps
+            .iter()
+            .any(|gap| gap.up_to >= self.end.revision && gap.after < until)
+        {
+            return None;
+        }
+        let Some(next) = &self.next else {
+            return Some("The lock was not acquired again.".to_owned());
+        };
+        let (holder, time) = (
+            who(next.owner.as_ref(), next.session.as_ref()),
+            timestamp::format(next.wall_ms),
+        );
+        Some(format!(
+            "Next, {holder} acquired the lock at {time}, with fence {}.",
+            next.fence?
+        ))
+    }
+}
+
+fn who(owner: Option<&Owner>, session: Option<&String>) -> String {
+    let session = format!("session {}", session.map_or("", String::as_str));
+    match owner.filter(|owner| !owner.as_str().is_empty()) {
+        Some(owner) => format!("{owner} ({session})"),
+        None => session,
+    }
+}

@@ -1,0 +1,278 @@
+//! Explanations of the events of a real state machine.
+
+use lockring_core::{
+    Acquire, Acquirer, Close, Command, Entry, Machine, Mode, NewSession, Op, Renew, Revoke,
+    SessionId, TokenId, Ttl,
+};
+
+use super::*;
+
+/// A cluster whose wall clock begins at midnight. All sessions have a TTL of 10 s.
+#[derive(Default)]
+struct Log {
+    machine: Machine,
+    term: u64,
+    at_ms: u64,
+    wall_ms: u64,
+    events: Vec<Event>,
+}
+
+fn lock() -> LockName {
+    LockName::parse("job").unwrap()
+}
+
+fn session(number: u128) -> SessionId {
+    SessionId::from_bits(number << 96)
+}
+
+impl Log {
+    /// The session 1 holds the lock, and has renewed it after 3 s.
+    fn held(max_hold_ms: Option<u64>) -> Self {
+        let mut log = Self::default();
+        log.acquire(1, max_hold_ms).work(3).renew(1);
+        log
+    }
+
+    fn apply(&mut self, op: Option<Op>) -> &mut Self {
+        let entry = Entry {
+            commands: op.into_iter().map(Command::from).collect(),
+            ..Entry::tick(self.term, ClusterTime(self.at_ms), self.wall_ms)
+        };
+        self.events
+            .extend(self.machine.apply(self.term, &entry).events);
+        self
+    }
+
+    /// The leader writes no entry for this time, and then one.
+    fn pause(&mut self, seconds: u64) -> &mut Self {
+        self.at_ms += seconds * 1000;
+        self.wall_ms += seconds * 1000;
+        self.apply(None)
+    }
+
+    fn work(&mut self, seconds: u64) -> &mut Self {
+        (0..seconds).fold(self, |log, _| log.pause(1))
+    }
+
+    /// All nodes stop for this time, and start again from a snapshot.
+    fn restart(&mut self, seconds: u64) -> &mut Self {
+        let mut snapshot = Vec::new();
+        self.machine
+            .freeze()
+            .encode(&mut |bytes| snapshot.extend_from_slice(bytes));
+        self.machine = Machine::thaw(&snapshot).unwrap();
+        self.term += 1;
+        self.wall_ms += seconds * 1000;
+        self.apply(None)
+    }
+
+    fn acquire(&mut self, number: u128, max_hold_ms: Option<u64>) -> &mut Self {
+        self.apply(Some(Op::Acquire(Acquire {
+            by: Acquirer::OneLease(NewSession {
+                session: session(number),
+                ttl: Ttl::parse(10_000).unwrap(),
+                owner: Owner::parse(&format!("worker-{number}")).unwrap(),
+                token_id: TokenId::default(),
+                lock_delay_ms: 0,
+            }),
+            lock: lock(),
+            mode: Mode::Exclusive,
+            wait_ms: 600_000,
+            max_hold_ms,
+            value: String::new(),
+        })))
+    }
+
+    fn renew(&mut self, number: u128) -> &mut Self {
+        let sessions = vec![session(number)];
+        self.apply(Some(Op::Renew(Renew { sessions })))
+    }
+
+    fn close(&mut self, number: u128) -> &mut Self {
+        let (session, died) = (session(number), false);
+        self.apply(Some(Op::Close(Close { session, died })))
+    }
+
+    fn report_death(&mut self) -> &mut Self {
+        let (session, died) = (session(1), true);
+        self.apply(Some(Op::Close(Close { session, died })))
+    }
+
+    fn revoke(&mut self) -> &mut Self {
+        let reason = Reason::parse("maintenance").unwrap();
+        self.apply(Some(Op::Revoke(Revoke {
+            lock: lock(),
+            reason,
+            deadline_ms: 0,
+        })))
+    }
+
+    /// The explanation at a node whose history has these gaps.
+    fn explain(&self, query: &wire::WhyQuery, gaps: &[Gap]) -> String {
+        let mut search = Search {
+            gaps: gaps.to_vec(),
+            ..Search::default()
+        };
+        for event in &self.events {
+            if !gaps
+                .iter()
+                .any(|gap| (gap.after + 1..=gap.up_to).contains(&event.revision))
+            {
+                search.read(event, query);
+            }
+        }
+        let why = search.explain(query, self.machine.lock(&lock()).as_ref());
+        why.sentences.join("\n").replace("1970-01-01 ", "")
+    }
+
+    fn why(&self) -> String {
+        self.explain(&wire::WhyQuery::default(), &[])
+    }
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in:\n{text}");
+    }
+}
+
+/// Checks that the explanation names these causes, and no others.
+#[track_caller]
+fn assert_causes(log: &Log, expected: &[&str]) {
+    let why = log.why();
+    let causes = [
+        "its process had ended",
+        "gone silent",
+        "revoked",
+        "maximum hold",
+        "outage",
+    ];
+    let found: Vec<_> = causes.into_iter().filter(|it| why.contains(it)).collect();
+    assert_eq!(found, expected, "{why}");
+}
+
+#[test]
+fn expiry_is_explained_with_holder_renewal_leader_and_successor() {
+    let why = Log::held(None).acquire(2, None).work(12).why();
+    let expected = [
+        "At 00:00:13.000Z, worker-1 (session 00000001) lost the lock: its session expired.",
+        "The holder had gone silent. The cluster cannot know whether it was paused, cut off, dead \
+         without a witness, refused by a quota, or did not try to renew.",
+        "The holder had the lock with fence 1 for 13s, since 00:00:00.000Z.",
+        "Its TTL was 10s, and its last renewal came 10s before the end, at 00:00:03.000Z.",
+        "From then to the end, the cluster kept its leader, and never paused for more than 2s.",
+        "Next, worker-2 (session 00000002) acquired the lock at 00:00:13.000Z, with fence 2.",
+        "Now worker-2 (session 00000002) holds the lock.",
+    ];
+    assert_eq!(why, expected.join("\n"));
+}
+
+#[test]
+fn causes_are_told_apart_also_if_the_holder_stops_by_itself() {
+    let (held, died) = (|| Log::held(None), "its process had ended");
+    assert_causes(held().work(1).report_death(), &[died]);
+    assert_causes(held().work(10), &["gone silent"]);
+    assert_causes(held().work(8).report_death(), &[died, "gone silent"]);
+    assert_causes(held().revoke().work(5).renew(1).work(5), &["revoked"]);
+    assert_causes(held().revoke().close(1), &["revoked"]);
+    assert_causes(held().revoke().report_death(), &[died, "revoked"]);
+    assert_has(
+        &held().revoke().report_death().why(),
+        &["the revocation is the likely reason"],
+    );
+    assert_causes(Log::held(Some(5_000)).work(2), &["maximum hold"]);
+    assert_causes(Log::held(Some(3_100)).close(1), &["maximum hold"]);
+    assert_causes(Log::held(Some(5_000)).close(1), &[]);
+    assert_causes(held().pause(15), &["outage"]);
+    assert_causes(held().restart(15).work(10), &["outage"]);
+    assert_causes(held().restart(15).work(1).renew(1).close(1), &["outage"]);
+    assert_causes(held().restart(15).report_death(), &[died, "outage"]);
+}
+
+#[test]
+fn outages_survive_a_snapshot_and_are_added_up() {
+    let why = Log::held(None).restart(60).work(2).restart(1).work(8).why();
+    assert_has(
+        &why,
+        &[
+            "for 1m14s, since 00:00:00.000Z",
+            "came 10s before the end, plus any time without a leader",
+            "Between 00:00:03.000Z and 00:01:06.000Z",
+            "leader for up to 1m01s",
+        ],
+    );
+}
+
+#[test]
+fn outage_that_is_short_or_long_ago_is_not_blamed() {
+    let mut log = Log::held(None);
+    assert_causes(log.restart(1).work(10), &["gone silent"]);
+    assert_has(&log.why(), &["no working leader for up to 1s"]);
+    let mut log = Log::held(None);
+    assert_causes(log.restart(60).work(6).renew(1).work(10), &["gone silent"]);
+    assert_has(&log.why(), &["kept its leader"]);
+    // This lease begins at the same cluster time at which the outage ends.
+    let mut log = Log::held(None);
+    assert_causes(
+        log.restart(60).close(1).acquire(2, None).work(10),
+        &["gone silent"],
+    );
+}
+
+#[test]
+fn later_releases_do_not_hide_a_loss_and_can_be_selected() {
+    let mut log = Log::held(None);
+    log.work(10)
+        .acquire(2, None)
+        .close(2)
+        .acquire(3, None)
+        .close(3);
+    assert_has(
+        &log.why(),
+        &["worker-1 (session 00000001) lost", "Next, worker-2"],
+    );
+    let mut query = wire::WhyQuery {
+        fence: Some(Fence::claimed(2)),
+        ..wire::WhyQuery::default()
+    };
+    assert_has(
+        &log.explain(&query, &[]),
+        &["00000002) released", "Next, worker-3"],
+    );
+    query.owner = Some("worker-3*".into());
+    assert_has(&log.explain(&query, &[]), &["no such lease that has ended"]);
+    query.fence = None;
+    let parts = [
+        "no such lease that was lost",
+        "00000003) released",
+        "not acquired again",
+    ];
+    assert_has(&log.explain(&query, &[]), &parts);
+}
+
+#[test]
+fn gaps_are_admitted_and_nothing_in_them_is_guessed() {
+    let mut log = Log::held(None);
+    log.work(10).acquire(2, None).close(2).acquire(3, None);
+    let with_gap = |after, up_to| log.explain(&wire::WhyQuery::default(), &[Gap { after, up_to }]);
+    // The revisions: the grant, the renewal, the expiry, and those of the next holders.
+    let no_grant = with_gap(0, 1);
+    assert_has(
+        &no_grant,
+        &[
+            "for at least 13s",
+            "at 00:00:03.000Z",
+            "Next, worker-2",
+            "forgotten",
+        ],
+    );
+    let no_successor = with_gap(3, 5);
+    assert_has(&no_successor, &["its session expired", "forgotten"]);
+    assert!(!no_successor.contains("acquired"), "{no_successor}");
+    assert_has(
+        &with_gap(0, 5),
+        &["no lease of this lock that has ended", "forgotten"],
+    );
+    assert!(!log.why().contains("forgotten"));
+}

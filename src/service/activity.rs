@@ -1,0 +1,260 @@
+//! Counts waits, grants and expiries: for each lock in the last minutes, and for all in histograms.
+//!
+//! The event history of a busy cluster covers only seconds, so each node counts the events as it
+//! applies them. It has a table for each minute of cluster time. If a table is full, only its most
+//! active locks stay, so a million lock names take no more memory than a few thousand.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use lockring_core::{ClusterTime, Event, LeaseEnd, LockName, SessionEndCause, What};
+use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::Histogram;
+
+use super::Service;
+
+const MINUTE_MS: u64 = 60_000;
+/// Complete minutes that are kept before the current one.
+const MINUTES: u64 = 5;
+/// The most locks in the table of a minute.
+const LOCKS_MAX: usize = 2048;
+/// How many locks stay in a full table for each of its three counts.
+const LOCKS_KEPT: usize = 256;
+/// The most current waits that a request reads. Meanwhile, no entry is applied.
+const WAITS_READ_MAX: usize = 10_000;
+/// The bounds of the buckets of both histograms.
+const BUCKET_SECONDS: [f64; 14] = [
+    0.001, 0.005, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 21600.0,
+];
+
+/// What has happened to a lock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Activity {
+    /// The sum of the lengths of its waits.
+    pub waited_ms: u64,
+    /// Its current waits.
+    pub waiters: u64,
+    /// Its new leases.
+    pub grants: u64,
+    /// Its leases that have expired, or whose holder has died.
+    pub expiries: u64,
+}
+
+/// The activity of the last minutes.
+#[derive(Debug)]
+pub struct RecentActivity {
+    /// The most active locks.
+    pub locks: HashMap<LockName, Activity>,
+    /// The time that the counts cover.
+    pub window_ms: u64,
+    /// Whether everything in that time was counted.
+    pub is_complete: bool,
+}
+
+/// The counts of a node.
+#[derive(Debug)]
+pub struct Statistics {
+    /// The lengths of waits. A grant without a wait counts as 0.
+    pub waited: Histogram,
+    /// The lengths of leases.
+    pub held: Histogram,
+    /// When this node began to count.
+    since: ClusterTime,
+    minutes: Mutex<VecDeque<Minute>>,
+}
+
+#[derive(Debug, Default)]
+struct Minute {
+    number: u64,
+    locks: HashMap<LockName, Activity>,
+    is_incomplete: bool,
+}
+
+impl Service {
+    /// What this node has counted.
+    #[must_use]
+    pub fn statistics(&self) -> &Statistics {
+        &self.inner.statistics
+    }
+
+    /// The activity of the last minutes, including the waits that still go on. This takes
+    /// milliseconds, so it must not be used on a thread that serves clients.
+    #[must_use]
+    pub fn recent_activity(&self, now: ClusterTime) -> RecentActivity {
+        let mut recent = self.statistics().recent(now);
+        let waits: Vec<_> = self.view(|machine| {
+            recent.is_complete &= machine.counts().waiters <= WAITS_READ_MAX;
+            let waits = machine.waits().take(WAITS_READ_MAX);
+            waits.map(|(lock, since)| (lock.clone(), since)).collect()
+        });
+        for (lock, since) in waits {
+            let activity = recent.locks.entry(lock).or_default();
+            activity.waited_ms += now.ms_since(since);
+            activity.waiters += 1;
+        }
+        recent
+    }
+}
+
+impl Statistics {
+    pub(super) fn new(since: ClusterTime) -> Self {
+        Self {
+            waited: Histogram::new(BUCKET_SECONDS),
+            held: Histogram::new(BUCKET_SECONDS),
+            since,
+            minutes: Mutex::default(),
+        }
+    }
+
+    pub(super) fn count(&self, events: &[Event]) {
+        let seconds = |ms| Duration::from_millis(ms).as_secs_f64();
+        let mut minutes = self.minutes.lock();
+        for event in events {
+            match &event.what {
+                What::Granted {
+                    lock, waited_ms, ..
+                }
+                | What::WaitEnded {
+                    lock, waited_ms, ..
+                } => {
+                    self.waited.observe(seconds(*waited_ms));
+                    let activity = minute(&mut minutes, event.at).activity(lock);
+                    activity.waited_ms += waited_ms;
+                    activity.grants += u64::from(matches!(event.what, What::Granted { .. }));
+                }
+                What::LeaseEnded {
+                    lock, cause, times, ..
+                } => {
+                    use SessionEndCause::{Died, Expired};
+                    self.held.observe(seconds(event.at.ms_since(times.since)));
+                    if matches!(cause, LeaseEnd::MaxHold | LeaseEnd::Session(Expired | Died)) {
+                        minute(&mut minutes, event.at).activity(lock).expiries += 1;
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Notes that events up to this time were not counted.
+    pub(super) fn note_missed(&self, until: ClusterTime) {
+        minute(&mut self.minutes.lock(), until).is_incomplete = true;
+    }
+
+    fn recent(&self, now: ClusterTime) -> RecentActivity {
+        let first = (now.0 / MINUTE_MS).saturating_sub(MINUTES);
+        let mut recent = RecentActivity {
+            locks: HashMap::new(),
+            window_ms: now.ms_since(self.since.max(ClusterTime(first * MINUTE_MS))),
+            is_complete: true,
+        };
+        // The tables are copied first, because new events wait for the mutex.
+        let mut tables = Vec::new();
+        for minute in self.minutes.lock().iter().filter(|it| it.number >= first) {
+            recent.is_complete &= !minute.is_incomplete;
+            tables.push(minute.locks.clone());
+        }
+        for (lock, counted) in tables.into_iter().flatten() {
+            let sum = recent.locks.entry(lock).or_default();
+            sum.waited_ms += counted.waited_ms;
+            sum.grants += counted.grants;
+            sum.expiries += counted.expiries;
+        }
+        recent
+    }
+}
+
+/// The table for this time, or a later one if there is one.
+fn minute(minutes: &mut VecDeque<Minute>, at: ClusterTime) -> &mut Minute {
+    let number = at.0 / MINUTE_MS;
+    if minutes.back().is_none_or(|last| last.number < number) {
+        minutes.retain(|old| old.number + MINUTES >= number);
+        minutes.push_back(Minute {
+            number,
+            ..Minute::default()
+        });
+    }
+    minutes.back_mut().expect("there is a table")
+}
+
+impl Minute {
+    fn activity(&mut self, lock: &LockName) -> &mut Activity {
+        if self.locks.len() >= LOCKS_MAX && !self.locks.contains_key(lock) {
+            self.is_incomplete = true;
+            let mut rest: Vec<_> = self.locks.drain().collect();
+            let counts: [fn(&Activity) -> u64; 3] =
+                [|it| it.waited_ms, |it| it.grants, |it| it.expiries];
+            for count in counts {
+                let first_kept = rest.len() - LOCKS_KEPT;
+                rest.select_nth_unstable_by_key(first_kept, |(_, activity)| count(activity));
+                self.locks.extend(rest.drain(first_kept..));
+            }
+        }
+        self.locks.entry(lock.clone()).or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockring_core::SessionId;
+
+    use super::*;
+
+    fn wait(at_ms: u64, lock: &str, waited_ms: u64) -> [Event; 1] {
+        let what = What::WaitEnded {
+            lock: LockName::parse(lock).unwrap(),
+            session: SessionId::from_bits(1),
+            ticket: 1,
+            refusal: None,
+            waited_ms,
+        };
+        [Event {
+            revision: 1,
+            at: ClusterTime(at_ms),
+            wall_ms: 0,
+            what,
+        }]
+    }
+
+    fn waited_ms(recent: &RecentActivity, lock: &str) -> Option<u64> {
+        let activity = recent.locks.get(&LockName::parse(lock).unwrap())?;
+        Some(activity.waited_ms)
+    }
+
+    #[test]
+    fn counts_are_forgotten_after_five_minutes() {
+        let statistics = Statistics::new(ClusterTime(10_000));
+        statistics.note_missed(ClusterTime(20_000));
+        statistics.count(&wait(59_999, "a", 1));
+        statistics.count(&wait(60_000, "a", 20));
+        let at = |now| {
+            let recent = statistics.recent(ClusterTime(now));
+            (
+                waited_ms(&recent, "a"),
+                recent.window_ms,
+                recent.is_complete,
+            )
+        };
+        assert_eq!(at(359_999), (Some(21), 349_999, false));
+        assert_eq!(at(360_000), (Some(20), 300_000, true));
+        assert_eq!(at(420_000), (None, 300_000, true));
+    }
+
+    #[test]
+    fn active_locks_are_found_among_many_names_in_bounded_memory() {
+        let statistics = Statistics::new(ClusterTime(0));
+        for nth in 0..50_000 {
+            let at = nth * 12;
+            statistics.count(&wait(at, &format!("once/{nth}"), 3));
+            if nth % 100 == 0 {
+                statistics.count(&wait(at, "slow", 10));
+            }
+        }
+        let recent = statistics.recent(ClusterTime(599_999));
+        assert_eq!(waited_ms(&recent, "slow"), Some(3_000));
+        assert!(!recent.is_complete);
+        let minutes = statistics.minutes.lock();
+        assert_eq!(minutes.len(), 6);
+        assert!(minutes.iter().all(|it| it.locks.len() <= LOCKS_MAX));
+    }
+}
