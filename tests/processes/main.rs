@@ -23,6 +23,7 @@ mod interrupted;
 mod lease_loss;
 mod links;
 mod lost_data;
+mod on_call;
 mod once_per;
 mod other_clients;
 mod outage;
