@@ -9,6 +9,7 @@
 //! streams events ([`watching`]).
 
 mod acquire;
+mod activity;
 mod cluster;
 mod commit;
 mod disconnect;
@@ -47,6 +48,7 @@ pub(crate) use crate::random::draw;
 pub use crate::consensus::{AppliedEvents, MemberRole, MemberStatus, ReplicaMetrics, Role};
 
 pub use acquire::Acquired;
+pub use activity::{Activity, RecentActivity, Statistics};
 pub use cluster::{ClusterView, NodeView};
 pub use commit::Allowance;
 pub use error::ServiceError;
@@ -112,6 +114,7 @@ struct Inner {
     founders: Mutex<Vec<Founder>>,
     waiters: Waiters,
     rings: Rings,
+    statistics: Statistics,
     /// Sends renewals to the task that commits them.
     renewals: mpsc::Sender<renewals::Pending>,
     proposals: AtomicU64,
@@ -193,6 +196,7 @@ impl Service {
                 founders: Mutex::default(),
                 waiters: Waiters::default(),
                 rings: Rings::default(),
+                statistics: Statistics::new(replica.view(Machine::clock)),
                 renewals,
                 proposals: AtomicU64::new(0),
                 tasks: TaskTracker::new(),
