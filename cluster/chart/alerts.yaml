@@ -65,7 +65,7 @@ groups:
         for: 5m
         annotations:
           summary: "The token `{{ $labels.token }}` has used over 80 % of its stored_mib_max"
-          action: At the limit, its acquires are refused. Look for locks that never expire, or raise its quota and send SIGHUP.
+          action: At the limit, its acquires are refused. Look for locks that never expire, or raise its quota.
       - alert: LockringTokenAtLimit
         expr: rate(lockring_token_refusals_total{job="lockring"}[1m]) + rate(lockring_token_closed_connections_total{job="lockring"}[1m]) > 0
         for: 5m

@@ -34,6 +34,17 @@ fn defaults_are_filled_in_and_members_sorted() {
 }
 
 #[test]
+fn token_can_be_in_a_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let token = "[[tokens]]\nname = 'ci'\npermissions = ['read']";
+    let text = format!("{MINIMAL}{token}\nfile = {:?}", file.path());
+    assert!(error(&text).ends_with("is empty"));
+    std::fs::write(&file, "abc\n").unwrap();
+    let sha256 = resolve(&text).unwrap().node.tokens[0].sha256.unwrap();
+    assert_eq!(sha256[..3], [0xba, 0x78, 0x16]);
+}
+
+#[test]
 fn errors_name_location_setting_bounds_and_value() {
     let text = MINIMAL.replace("[node]", "election_ms = 5\n[node]");
     let expected = "node.toml:8: cluster.election_ms must be between 30 and 60000, got 5";

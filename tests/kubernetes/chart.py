@@ -18,6 +18,7 @@ import threading
 import time
 
 import redis
+import yaml
 
 sys.path.insert(0, "client/python/src")
 import lockring
@@ -241,7 +242,27 @@ def loss_of_all_volumes():
     assert client().holders("recovered")
 
 
+def rendering():
+    """What cannot run here. The kinds of cert-manager and Prometheus have no schema here, either."""
+    template = "helm template lockring cluster/chart --namespace lockring"
+    on = "redis.enabled=true,monitoring.enabled=true,networkPolicy.enabled=true,cache.nodes=1"
+    text = run(f"{template} --set {on},tls.issuerRef.name=ca,leaderPriority={{7}}")
+    kinds = {part["kind"]: part for part in yaml.safe_load_all(text) if part}
+    names = kinds["Certificate"]["spec"]["dnsNames"]
+    assert {HOST, "lockring-5.lockring.svc"} <= set(names)
+    assert kinds["ServiceMonitor"]["spec"]["endpoints"][0]["tlsConfig"]["serverName"] in names
+    assert {"port": 7421} not in kinds["NetworkPolicy"]["spec"]["ingress"][1]["ports"]
+    assert "leader_priority = 7" in text and "topology.kubernetes.io/zone" in text
+    (WORK / "rules.yaml").write_text(yaml.dump(kinds["PrometheusRule"]["spec"]))
+    run(f"promtool check rules {WORK}/rules.yaml")
+    (WORK / "all.yaml").write_text(run(f"{template} --set {on},monitoring.enabled=false"))
+    run(f"target/tools/python/bin/kubernetes-validate --strict -k 1.28 {WORK}/all.yaml")
+    for wrong in ("nodes=4", "replicas=5", "tokens.a.permissions={write}", "tokens.operator=null"):
+        assert "specifications of the schema" in run(f"{template} --set {wrong}", check=False)
+
+
 def main():
+    rendering()
     step("install")
     install()
     held = take("held")
