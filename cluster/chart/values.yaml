@@ -35,7 +35,8 @@ redis:
 
 cache:
   # The number of cache nodes, at RELEASE-cache:6379. They use no TLS with their clients or with
-  # each other. Their password is `cache-password` in the Secret RELEASE.
+  # each other. Their password is `cache-password` in the Secret RELEASE. Restart them if you
+  # replace it, or the token `cache`.
   nodes: 0
   memory: 256MiB
   resources:

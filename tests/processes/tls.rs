@@ -299,7 +299,8 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
 
     // An invalid file changes nothing.
     std::fs::write(&path, "nonsense").unwrap();
-    hang_up(&cluster, 1);
+    let pid = rustix::process::Pid::from_raw(cluster.pid(1).unwrap().cast_signed());
+    rustix::process::kill_process(pid.unwrap(), rustix::process::Signal::HUP).unwrap();
     let refused = jepsen_lite::wait_for("the error", TIMEOUT, async || {
         let log = cluster.log_tail(1);
         log.contains("nothing was changed").then_some(())
