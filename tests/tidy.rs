@@ -126,6 +126,27 @@ fn code_in_the_documentation_is_run_by_a_test() {
     );
 }
 
+/// On that page, each link with code as its text leads to the file of a test with this name.
+#[test]
+fn guarantees_name_tests_that_exist() {
+    let tree = workspace();
+    let page = tree.read("docs/internals/guarantees.md");
+    let links = page.split("[`").filter_map(|link| {
+        let (name, rest) = link.split_once("`](../../")?;
+        Some((name, rest.split_once(')')?.0))
+    });
+    let links: Vec<_> = links.collect();
+    assert!(links.len() > 30, "only {} tests were found", links.len());
+    assert_none(links.into_iter().filter_map(|(name, path)| {
+        let text = tree.read(path);
+        let is_test = text.match_indices(&format!("fn {name}(")).any(|(at, _)| {
+            let mut above = text[..at].lines().rev().take(2);
+            above.any(|line| line.contains("#[test]") || line.contains("#[tokio::test"))
+        });
+        (!is_test).then(|| format!("{path} has no test {name}"))
+    }));
+}
+
 #[test]
 fn every_top_level_folder_has_a_readme() {
     let tree = workspace();
