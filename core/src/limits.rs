@@ -115,9 +115,9 @@ pub const LOST_RING_MS: u64 = 3_600_000;
 pub const RETURN_MS: u64 = 10_000;
 
 /// Fences, revisions and epochs of rings in a new cluster start at the number of seconds since
-/// [`NUMBERS_SINCE_S`], multiplied by this. No cluster uses so many in a second. So they are higher
-/// than those of all earlier clusters, and databases that have stored a fence accept the next one.
-/// After a restore from a backup, they start again in the same way.
+/// [`NUMBERS_SINCE_S`], multiplied by this. So they are higher than those of each earlier cluster
+/// that has used fewer per second on average, and databases that have stored a fence accept the
+/// next one. After a restore from a backup, they start again in the same way.
 pub const NUMBERS_PER_SECOND: u64 = 1 << 17;
 /// The beginning of 2025, in seconds since 1970.
 pub const NUMBERS_SINCE_S: u64 = 1_735_689_600;

@@ -50,8 +50,8 @@ pub(super) struct Serve {
     /// Write the audit log to this file, as JSON [default: part of the log]
     ///
     /// The audit log has a line for each denied request and each request of an operator, at any log
-    /// level. With the filter `info,audit=debug` in --log, it also has the locks that are acquired
-    /// and released.
+    /// level. With the filter `info,audit=debug` in --log, it also has the acquires, renewals and
+    /// releases of HTTP clients.
     #[arg(long, value_name = "FILE", env = "LOCKRING_AUDIT_LOG")]
     audit_log: Option<PathBuf>,
     /// Send traces of all requests to this OpenTelemetry collector, such as http://127.0.0.1:4318
