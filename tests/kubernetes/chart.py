@@ -27,7 +27,6 @@ WORK = pathlib.Path(os.environ["WORK"])
 CA = WORK / "lockring-ca.crt"
 HOST = "lockring.lockring.svc"
 README = pathlib.Path("cluster/README.md").read_text()
-ROLLOUTS = int(os.environ.get("ROLLOUTS", 10))
 GAP_S_MAX = 2
 
 
@@ -72,10 +71,10 @@ def client(token="operator"):
     return lockring.Client(f"https://{HOST}:7420", token=token, authority=CA)
 
 
-def take(name, **options):
-    lock = client().lock(name, **options)
-    lock.acquire()
-    return lock
+def take(name):
+    """Takes a lock for good, and returns its fence."""
+    admin(f"lockring acquire {name} --no-expiry")
+    return client().holders(name)[0]["fence"]
 
 
 def wait_for_voters(count):
@@ -135,7 +134,7 @@ def install():
 
 
 def rollouts():
-    for number in range(ROLLOUTS):
+    for number in range(10):
         with without_gaps(writers=number % 2 * 4):
             run("kubectl rollout restart statefulset/lockring")
             run("kubectl rollout status statefulset/lockring")
@@ -218,7 +217,7 @@ def rendered_again():
 
 
 def lost_majority():
-    fence = take("recovered", ttl=3600).fence
+    fence = take("recovered")
     lose_volumes(1, 3)
     until("the advice", lambda: "have to decide" in admin("lockring cluster status", check=False))
     assert "No volume was erased" in admin("admin recover 1", check=False)
@@ -230,7 +229,7 @@ def lost_majority():
 def loss_of_all_volumes():
     documented("--from=cronjob")
     run("kubectl wait --for condition=complete --timeout 5m job/backup-now")
-    fence = take("after the backup").fence
+    fence = take("later")
     lose_volumes(1, 2, 3)
     run("kubectl delete pod --selector app.kubernetes.io/component=admin")
     log = "kubectl logs deploy/lockring-admin"
@@ -238,7 +237,7 @@ def loss_of_all_volumes():
     assert "Nothing was changed" in admin("admin restore missing.backup", check=False)
     documented("admin restore")
     wait_for_voters(3)
-    assert take("after the backup").fence > fence
+    assert take("later") > fence
     assert client().holders("recovered")
 
 
@@ -265,7 +264,8 @@ def main():
     rendering()
     step("install")
     install()
-    held = take("held")
+    held = client().lock("held")
+    held.acquire()
     for part in (
         redis_clients,
         witness_in_another_namespace,
@@ -290,5 +290,5 @@ try:
     main()
 except BaseException:
     print(run("kubectl get pods,pvc -A; kubectl logs --tail 40 deploy/lockring-admin", check=False))
-    print(node_logs()[-6000:])
+    print(node_logs()[-3000:])
     raise
