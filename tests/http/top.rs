@@ -34,7 +34,7 @@ async fn top_counts_ended_and_current_waits_grants_and_expiries() {
         top["locks"][0].clone()
     };
     let check = async {
-        // No event tells of this wait, which goes on until it is longer than the other one.
+        // This wait has no event. It goes on until it is longer than the other one.
         let is_first = async || (first("").await["lock"] == "stuck").then_some(());
         wait_for("the longest wait", TIMEOUT, is_first)
             .await

@@ -28,6 +28,7 @@ CA = WORK / "lockring-ca.crt"
 HOST = "lockring.lockring.svc"
 README = pathlib.Path("cluster/README.md").read_text()
 GAP_S_MAX = 2
+NODE_PODS = "kubectl get pods --selector app.kubernetes.io/component=node"
 
 
 def run(command, check=True):
@@ -36,10 +37,14 @@ def run(command, check=True):
     return done.stdout + done.stderr * (not check)
 
 
+def line_with(words):
+    (line,) = [line for line in re.findall("^(?:helm|kubectl) .*", README, re.M) if words in line]
+    return line.replace("registry.example.com/", "")
+
+
 def documented(words):
     """Runs the line of the README that has these words."""
-    (line,) = [line for line in re.findall("^(?:helm|kubectl) .*", README, re.M) if words in line]
-    return run(line.replace("registry.example.com/", ""))
+    return run(line_with(words))
 
 
 def admin(command, check=True):
@@ -84,7 +89,14 @@ def wait_for_voters(count):
         return len(nodes) == count and all(node[0] != "learner" and node[1] == "up" for node in nodes)
 
     until(f"{count} voters", is_complete)
-    run("kubectl rollout status statefulset/lockring")
+    until("the rollout", is_rolled_out)
+
+
+def is_rolled_out():
+    nodes = json.loads(run("kubectl get statefulset lockring --output json"))
+    counts = {nodes["status"].get(count) for count in ("updatedReplicas", "readyReplicas")}
+    is_seen = nodes["status"]["observedGeneration"] == nodes["metadata"]["generation"]
+    return is_seen and counts == {nodes["spec"]["replicas"]}
 
 
 def lose_volumes(*nodes):
@@ -137,7 +149,37 @@ def rollouts():
     for number in range(10):
         with without_gaps(writers=number % 2 * 4):
             run("kubectl rollout restart statefulset/lockring")
-            run("kubectl rollout status statefulset/lockring")
+            until("the rollout", is_rolled_out)
+
+
+def upgrade_while_a_node_is_down():
+    """The node that is down comes first. It stays down, so the others must not stop."""
+    others = "kubectl get pods lockring-2 lockring-3 --output jsonpath={..metadata.uid}"
+    before, image = run(others), "kubectl set image statefulset/lockring lockring="
+    with without_gaps(writers=1):
+        run("kubectl set image pod/lockring-1 lockring=missing:1")
+        run("kubectl wait --for condition=ready=false --timeout 2m pod/lockring-1")
+        run(image + "missing:2")
+        until("the restart", lambda: "missing:2" in run("kubectl get pods --output yaml"))
+        time.sleep(20)
+        assert run(others) == before
+        run(image + "lockring:0.1.0")
+        wait_for_voters(3)
+
+
+def removed_node():
+    admin("lockring cluster remove 3")
+    advice = "adds it again: (.*)"
+    until("the advice", lambda: re.search(advice, admin_log()))
+    lose_volumes(3)
+    time.sleep(20)
+    assert not re.search("^3 ", admin("lockring cluster status"), re.M)
+    admin(re.search(advice, admin_log())[1])
+    wait_for_voters(3)
+
+
+def admin_log():
+    return run("kubectl logs deploy/lockring-admin", check=False)
 
 
 def deleted_volume():
@@ -170,7 +212,7 @@ def new_certificate_and_token():
         with contextlib.suppress(lockring.Error):
             return locks.holders("held")
 
-    pods = "kubectl get pods -l app.kubernetes.io/component=node -o jsonpath={..containerID}"
+    pods = NODE_PODS + " --output jsonpath={..containerID}"
     old, old_token, before = served(1), client("billing"), run(pods)
     documented("delete secret lockring-tls")
     run("""kubectl patch secret lockring-tokens --patch '{"data": {"billing": null}}'""")
@@ -206,13 +248,16 @@ def witness_in_another_namespace():
 
 def rendered_again():
     """As Argo CD does it, and as a new installation does."""
+    fixed = "helm upgrade lockring cluster/chart --reuse-values --set settings.cluster.ttl_ms_min=900"
+    assert "reject each other" in run(fixed, check=False)
     before = secret("lockring", "secret"), secret("lockring-tokens", "operator")
     run("""helm get values lockring --output yaml | helm template lockring cluster/chart --values - |
                kubectl apply --server-side --field-manager other --force-conflicts --filename -
            kubectl delete pod --selector app.kubernetes.io/component=admin
            kubectl rollout status deploy/lockring-admin""")
     assert (secret("lockring", "secret"), secret("lockring-tokens", "operator")) == before
-    assert "the cluster works" in admin("admin restore", check=False)
+    # Also if the nodes do not accept the token of the admin pod.
+    assert "the cluster works" in admin("env LOCKRING_TOKEN_FILE=/etc/passwd admin restore", False)
     assert "the cluster works" in admin("admin recover 1", check=False)
 
 
@@ -220,7 +265,8 @@ def lost_majority():
     fence = take("recovered")
     lose_volumes(1, 3)
     until("the advice", lambda: "have to decide" in admin("lockring cluster status", check=False))
-    assert "No volume was erased" in admin("admin recover 1", check=False)
+    until("no ready node", lambda: "true" not in run(f"{NODE_PODS} -o jsonpath={{..ready}}"))
+    assert "node 2 has newer data" in admin("admin recover 1", check=False)
     documented("admin recover 2")
     wait_for_voters(3)
     assert client().holders("recovered")[0]["fence"] == fence
@@ -228,13 +274,13 @@ def lost_majority():
 
 def loss_of_all_volumes():
     documented("--from=cronjob")
+    assert int(run(f"cd {WORK}; {line_with('backup --output')}; wc -c <lockring.backup")) > 1000
     run("kubectl wait --for condition=complete --timeout 5m job/backup-now")
     fence = take("later")
     lose_volumes(1, 2, 3)
     run("kubectl delete pod --selector app.kubernetes.io/component=admin")
-    log = "kubectl logs deploy/lockring-admin"
-    until("the advice", lambda: "are not in a cluster. If it" in run(log, check=False))
-    assert "Nothing was changed" in admin("admin restore missing.backup", check=False)
+    until("the advice", lambda: "are not in a cluster. If it" in admin_log())
+    assert "cannot be restored" in admin("admin restore missing.backup", check=False)
     documented("admin restore")
     wait_for_voters(3)
     assert take("later") > fence
@@ -272,8 +318,10 @@ def main():
         new_certificate_and_token,
         deleted_volume,
         five_nodes_and_back,
-        rendered_again,
+        removed_node,
+        upgrade_while_a_node_is_down,
         rollouts,
+        rendered_again,
     ):
         step(part.__name__)
         part()

@@ -1,4 +1,4 @@
-//! `lockring why` tells the causes of a lost lock apart, and the commands of the page for whoever
+//! `lockring why` distinguishes the causes of a loss, and the commands of the page for whoever
 //! is on call work.
 
 use std::time::Duration;

@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["core", "planted", "random", "latency", "clock"],
     ),
     ("config", &["core"]),
-    ("network", &["core", "random", "clock", "config"]),
+    ("network", &["core", "planted", "random", "clock", "config"]),
     (
         "consensus",
         &[

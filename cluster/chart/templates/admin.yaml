@@ -33,6 +33,10 @@ rules:
     resources: [pods, pods/log]
     resourceNames: [{{ .Release.Name }}-check, {{ .Release.Name }}-restore, {{ .Release.Name }}-recover]
     verbs: [get, delete]
+  - apiGroups: [""]
+    resources: [pods]
+    resourceNames: [{{ range list 1 2 3 4 5 }}{{ $.Release.Name }}-{{ . }}, {{ end }}]
+    verbs: [delete]
   - apiGroups: [apps]
     resources: [statefulsets, statefulsets/scale]
     resourceNames: [{{ .Release.Name }}]
@@ -58,6 +62,7 @@ spec:
       labels: {{ $labels }}
       annotations:
         checksum/files: {{ include (print .Template.BasePath "/admin-files.yaml") . | sha256sum }}
+        checksum/nodes: {{ include (print .Template.BasePath "/nodes.yaml") . | sha256sum }}
     spec:
       {{- include "lockring.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}
@@ -80,7 +85,7 @@ spec:
             - { name: LOCKRING_ENDPOINTS, value: {{ include "lockring.endpoints" . | quote }} }
             - { name: LOCKRING_AUTHORITY, value: /tmp/ca.crt }
             - { name: LOCKRING_TOKEN_FILE, value: /tmp/token }
-          # `helm --wait` returns when the cluster is founded, and has its size.
+          # `helm --wait` returns when the cluster is founded, has its size, and is up to date.
           readinessProbe:
             exec: { command: [test, -e, /tmp/ready] }
             periodSeconds: 5

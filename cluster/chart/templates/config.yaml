@@ -1,8 +1,14 @@
 {{- $settings := .Values.settings }}
+{{- $fixed := omit (default dict $settings.cluster) "election_ms" "auto_replace" | toJson }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace .Release.Name }}
+{{- if ne $fixed (dig "metadata" "annotations" "lockring/fixed" $fixed $installed) }}
+{{- fail "Nodes with different `settings.cluster` reject each other. To change them, run `helm uninstall`, wait for the pods to stop, and install again. The data stays." }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}
+  annotations: { lockring/fixed: {{ quote $fixed }} }
 data:
 {{- range $id := list 1 2 3 4 5 }}
   node-{{ $id }}.toml: |

@@ -40,7 +40,8 @@ spec:
   maxUnavailable: 1
   selector: { matchLabels: {{ $labels }} }
 ---
-# The admin pod sets `replicas`, because a node has to leave the cluster before its pod stops.
+# The admin pod sets `replicas`, because a node has to leave the cluster before its pod stops. So do
+# not replace this object, as `helm upgrade --force-replace` does: it would have one pod for a while.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -49,8 +50,10 @@ spec:
   serviceName: {{ .Release.Name }}-nodes
   # The id of a node is the number of its pod.
   ordinals: { start: 1 }
-  # No node is ready without the others. Updates still restart one node at a time.
+  # No node is ready without the others.
   podManagementPolicy: Parallel
+  # The admin pod restarts the nodes, each when all others are ready.
+  updateStrategy: { type: OnDelete }
   selector: { matchLabels: {{ $labels }} }
   template:
     metadata:

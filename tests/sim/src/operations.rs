@@ -400,7 +400,7 @@ impl Operator {
     }
 }
 
-/// Acquires a lock that nobody else wants, and returns the fence.
+/// Acquires a new lock, and returns the fence.
 async fn acquire(replica: &Replica) -> Option<u64> {
     let session = SessionId::from_bits(random::draw());
     let new = NewSession {
