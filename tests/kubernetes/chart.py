@@ -239,6 +239,7 @@ def witness_in_another_namespace():
                 --from-file=ca.crt={CA} --from-file={WORK}/token
             sed 's/image: billing/{program}/; s/^spec:/&\\n  restartPolicy: Never/' \
                 cluster/kubernetes-witness.yaml | kubectl create -n default --filename -""")
+    run("kubectl wait -n default --for condition=ready --timeout 5m pod/billing")
     locks = client()
     until("the lock of the pod", lambda: locks.holders("billing"))
     container = run("kubectl get -n default pod billing -o jsonpath={..containerStatuses..containerID}")

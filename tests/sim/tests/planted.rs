@@ -142,7 +142,8 @@ fn finds_a_second_cluster_of_a_node_without_data() {
 
 #[test]
 fn finds_a_voter_that_has_lost_its_disk() {
-    finds_in_operations("forgetful-voter", "fences rise");
+    // openraft notices that a log has become shorter.
+    finds_in_operations("forgetful-voter", "no panic");
 }
 
 #[test]

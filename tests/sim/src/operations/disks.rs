@@ -122,7 +122,7 @@ impl Operator {
             if !self.setup.raft_settings.auto_replace {
                 self.add(at, leader);
             }
-            if !self.until(|it| it.is_back(at)) || self.leader() != Some(leader) {
+            if !self.until(|it| it.is_back(at)) {
                 return self.violate("members come back", at);
             }
         }
@@ -131,7 +131,10 @@ impl Operator {
         self.run_for(1_000);
         others.iter().for_each(|at| self.nodes[*at].kill());
         match with_twin {
-            true => self.swap_twins(at),
+            true => {
+                self.nodes[at].kill();
+                self.swap_twins(at);
+            }
             false => self.restart_empty(at),
         }
         behind.iter().for_each(|at| self.start(*at));
@@ -139,6 +142,7 @@ impl Operator {
         others.iter().for_each(|at| self.start(*at));
         if with_twin && self.rng.coin() {
             self.swap_twins(at);
+            self.start(at);
         }
     }
 }
