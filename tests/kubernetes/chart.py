@@ -51,8 +51,8 @@ def admin(command, check=True):
     return run(f"kubectl exec deploy/lockring-admin -- {command}", check)
 
 
-def upgrade(options):
-    return run(f"helm upgrade lockring cluster/chart --reuse-values --wait {options}")
+def upgrade(options, check=True):
+    return run(f"helm upgrade lockring cluster/chart --reuse-values --wait {options}", check)
 
 
 def secret(name, key):
@@ -86,7 +86,7 @@ def wait_for_voters(count):
     def is_complete():
         status = admin("lockring cluster status", check=False)
         nodes = re.findall(r"^\d +(\w+) +(\w+)", status, re.M)
-        return len(nodes) == count and all(node[0] != "learner" and node[1] == "up" for node in nodes)
+        return [role != "learner" and state == "up" for role, state in nodes] == [True] * count
 
     until(f"{count} voters", is_complete)
     until("the rollout", is_rolled_out)
@@ -101,7 +101,12 @@ def is_rolled_out():
 
 def lose_volumes(*nodes):
     run(f"kubectl delete --wait=false pvc {' '.join(f'data-lockring-{id}' for id in nodes)}")
-    run(f"kubectl delete pod --now {' '.join(f'lockring-{id}' for id in nodes)}")
+    pods = " ".join(f"lockring-{id}" for id in nodes)
+    uids = f"kubectl get pods {pods} --ignore-not-found --output jsonpath={{..metadata.uid}}"
+    old = set(run(uids).split())
+    # kubectl can wait for ever for a pod that is replaced at once.
+    run(f"kubectl delete pod --now --wait=false {pods}")
+    until("new pods", lambda: old.isdisjoint(run(uids).split()))
 
 
 @contextlib.contextmanager
@@ -227,7 +232,8 @@ def redis_clients():
     sentinel = redis.Sentinel([(HOST, 7422)], sentinel_kwargs=options)
     with sentinel.master_for("lockring", **options).lock("redis", timeout=10) as lock:
         assert lock.owned()
-    cache = redis.Redis("lockring-cache.lockring.svc", password=secret("lockring", "cache-password"))
+    password = secret("lockring", "cache-password")
+    cache = redis.Redis("lockring-cache.lockring.svc", password=password)
     cache.set("key", "value")
     assert cache.get("key") == b"value"
 
@@ -242,17 +248,18 @@ def witness_in_another_namespace():
     run("kubectl wait -n default --for condition=ready --timeout 5m pod/billing")
     locks = client()
     until("the lock of the pod", lambda: locks.holders("billing"))
-    container = run("kubectl get -n default pod billing -o jsonpath={..containerStatuses..containerID}")
+    path = "{..containerStatuses..containerID}"
+    container = run(f"kubectl get -n default pod billing --output jsonpath={path}")
     run(f"ctr -n k8s.io tasks kill --signal KILL {container.split('/')[-1]}")
     until("the witness", lambda: not locks.holders("billing"))
 
 
 def rendered_again():
     """As Argo CD does it, and as a new installation does."""
-    fixed = "helm upgrade lockring cluster/chart --reuse-values --set settings.cluster.ttl_ms_min=900"
-    assert "reject each other" in run(fixed, check=False)
+    assert "reject each other" in upgrade("--set settings.cluster.ttl_ms_min=900", check=False)
     before = secret("lockring", "secret"), secret("lockring-tokens", "operator")
-    run("""helm get values lockring --output yaml | helm template lockring cluster/chart --values - |
+    run("""helm get values lockring --output yaml |
+               helm template lockring cluster/chart --values - |
                kubectl apply --server-side --field-manager other --force-conflicts --filename -
            kubectl delete pod --selector app.kubernetes.io/component=admin
            kubectl rollout status deploy/lockring-admin""")
@@ -289,7 +296,7 @@ def loss_of_all_volumes():
 
 
 def rendering():
-    """What cannot run here. The kinds of cert-manager and Prometheus have no schema here, either."""
+    """What cannot run here. The kinds of cert-manager and Prometheus have no schema, either."""
     template = "helm template lockring cluster/chart --namespace lockring"
     on = "redis.enabled=true,monitoring.enabled=true,networkPolicy.enabled=true,cache.nodes=1"
     text = run(f"{template} --set {on},tls.issuerRef.name=ca,leaderPriority={{7}}")
