@@ -123,7 +123,10 @@ func signal(signal syscall.Signal, nodes ...node) {
 
 func (c *cluster) leader(t *testing.T) node {
 	var cluster struct{ Leader int }
-	c.request(t, "GET", "/v1/cluster", "", &cluster)
+	until(t, "there is a leader", func() bool {
+		c.request(t, "GET", "/v1/cluster", "", &cluster)
+		return cluster.Leader != 0
+	})
 	return c.nodes[cluster.Leader-1]
 }
 

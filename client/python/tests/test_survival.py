@@ -14,7 +14,8 @@ class SurvivalTest(unittest.TestCase):
     def test_lock_survives_the_leader(self) -> None:
         client = Client(ENDPOINTS)
         with client.lock("survivor", ttl=10) as lock:
-            leader = call("GET", "/v1/cluster")["leader"]
+            while not (leader := call("GET", "/v1/cluster")["leader"]):
+                time.sleep(0.01)
             os.kill(int(os.environ["LOCKRING_PIDS"].split(",")[leader - 1]), signal.SIGKILL)
             with client.lock("after") as after:
                 self.assertGreater(after.fence, lock.fence)

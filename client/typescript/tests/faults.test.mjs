@@ -11,9 +11,10 @@ import { call, endpoints, isWaitedFor, LONG_MS, nodes, until } from "./cluster.m
 
 const client = new Client(endpoints);
 
-/** The process of the leader. */
+/** The process of the leader. After a fault, that has to be elected first. */
 async function leader() {
-  const { leader } = await call("/v1/cluster");
+  let leader;
+  await until(async () => ({ leader } = await call("/v1/cluster")).leader);
   return nodes.find(({ id }) => id === leader).pid;
 }
 
