@@ -1,7 +1,7 @@
 -- The counters that the jobs change, and what the database itself knows about the jobs.
 --
 -- A job takes a lock, reads the counter with `start`, works, and writes the new value with
--- `finish`. Between two steps of its work, it calls `step`.
+-- `finish`. After each step of its work, it calls `step`, and then checks its lock.
 --
 -- Each lock has two counters. One accepts every write. The other accepts a write only if its fence
 -- is the highest that has been used for this lock.

@@ -45,7 +45,7 @@ def trial(results, system, fault, seed, environment):
     fenced = f", with a fence {numbers['fenced_lost']:.0f}" if numbers["fenced_writes"] else ""
     print(
         f"{system}, {fault}, seed {seed}: {numbers['holders']:.0f} holders were hit, "
-        f"{numbers['lost']:.0f} updates lost{fenced}",
+        f"{numbers['late']:.0f} wrote late, {numbers['lost']:.0f} updates lost{fenced}",
         flush=True,
     )
     return numbers
@@ -77,7 +77,7 @@ def main():
     )
     parser.add_argument("systems", metavar="SYSTEM", nargs="*", help=", ".join(SYSTEMS))
     parser.add_argument("--faults", metavar="FAULT", nargs="+", choices=FAULTS, default=FAULTS)
-    parser.add_argument("--seeds", metavar="N", type=int, default=5, help="repetitions [5]")
+    parser.add_argument("--seeds", metavar="N", type=int, default=3, help="repetitions [3]")
     parser.add_argument("--jobs", metavar="N", type=int, default=4, help="runs at a time [4]")
     parser.add_argument("--adapter", metavar="COMMAND", help="your program instead of the usual")
     parser.add_argument("--quick", action="store_true", help="only check that everything works")

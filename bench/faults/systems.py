@@ -6,13 +6,14 @@ namespace. All of them sync each change to disk before they confirm it.
 
 import json
 import os
-import shutil
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).absolute().parents[2]
 TOOLS = ROOT / "target/faults"
+SERVERS = TOOLS / "servers/bin"
+JAVA = ["java", "-cp", f"{TOOLS}/java/*:{TOOLS}/classes"]
 LOCKRING = os.environ["LOCKRING"]
 HOSTS = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
 CONSUL_AGENT = "127.0.0.4"
@@ -26,7 +27,7 @@ class Server:
     name: str
     command: list
     files: dict = field(default_factory=dict)
-    user: str = "root"
+    is_postgresql: bool = False
 
 
 @dataclass
@@ -35,6 +36,7 @@ class Service:
     servers: list
     addresses: Iterable  # for clients
     prepare: list = field(default_factory=list)  # runs once, when the servers have started
+    environment: dict = field(default_factory=dict)  # for adapters
 
 
 @dataclass
@@ -70,7 +72,7 @@ def lockring():
 def redis(hosts):
     for host in hosts:
         options = ["--bind", host, "--save", "", "--appendonly", "yes", "--appendfsync", "always"]
-        yield Server(f"redis-{host}", ["redis-server", *options])
+        yield Server(f"redis-{host}", [SERVERS / "redis-server", *options])
 
 
 def etcd():
@@ -97,8 +99,8 @@ def zookeeper():
             f"clientPortAddress={host}\nadmin.enableServer=false\n{members}\n"
         )
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-        command = ["java", "-cp", "/usr/share/java/zookeeper.jar", main, "zoo.cfg"]
-        yield Server(f"zookeeper-{nth}", command, {"zoo.cfg": config, "data/myid": str(nth)})
+        files = {"zoo.cfg": config, "data/myid": str(nth)}
+        yield Server(f"zookeeper-{nth}", [*JAVA, main, "zoo.cfg"], files)
 
 
 def consul():
@@ -119,17 +121,11 @@ def consul():
 
 
 def postgresql(host):
-    command = [postgres("postgres"), "-Ddata", "-k.", f"-h{host}", "-cmax_connections=200"]
+    command = [SERVERS / "postgres", "-Ddata", "-k.", f"-h{host}", "-cmax_connections=200"]
     # A connection that is cut off ends within the TTL, and its locks with it.
     for setting, value in {"idle": 1, "interval": 1, "count": TTL - 1}.items():
         command.append(f"-ctcp_keepalives_{setting}={value}")
-    yield Server(f"postgresql-{host}", command, user="postgres")
-
-
-def postgres(program):
-    """The path of a program of PostgreSQL, which Debian does not put into `PATH`."""
-    found = shutil.which(program)
-    return found or str(max(Path("/usr/lib/postgresql").glob(f"*/bin/{program}")))
+    yield Server(f"postgresql-{host}", command, is_postgresql=True)
 
 
 def at(port, hosts=HOSTS):
@@ -138,11 +134,21 @@ def at(port, hosts=HOSTS):
 
 INIT = [LOCKRING, "cluster", "init", f"--endpoints=http://{HOSTS[0]}:7420"]
 REDIS = Service("Redis", list(redis(HOSTS[:1])), at(6379, HOSTS[:1]))
-REDLOCK = Service("Redlock", list(redis(HOSTS)), at(6379))
+REDLOCK = Service("3 × Redis", list(redis(HOSTS)), at(6379))
+AS_REDIS = Service("lockring", list(lockring()), at(7422), INIT, {"SENTINEL": "lockring"})
 
 PYTHON = [TOOLS / "python/bin/python", "-B", "adapters/adapter.py"]
 GO = [TOOLS / "bin/go-adapter"]
-JAVA = ["java", "-cp", f"{TOOLS}/java/*:{TOOLS}/classes", "Adapter"]
+
+
+def on_both(service, library, documentation, adapter):
+    """A library for Redis, with the service that it was written for and with lockring."""
+    name = library.lower()
+    return {
+        name: System(service, library, documentation, adapter),
+        f"{name}-on-lockring": System(AS_REDIS, library, documentation, adapter),
+    }
+
 
 SYSTEMS = {
     "lockring": System(
@@ -151,11 +157,24 @@ SYSTEMS = {
         "../../client/python/README.md",
         [*PYTHON, "lockring"],
     ),
-    "lockring-redis": System(
-        Service("lockring, Redis protocol", list(lockring()), at(7422), INIT),
+    **on_both(
+        REDIS,
         "redis-py",
-        "../../docs/redis/README.md",
-        [*PYTHON, "lockring_redis"],
+        "https://redis.readthedocs.io/en/stable/lock.html",
+        [*PYTHON, "redis_py"],
+    ),
+    **on_both(
+        REDIS,
+        "Redisson",
+        "https://redisson.pro/docs/data-and-services/locks-and-synchronizers/",
+        [*JAVA, "Adapter"],
+    ),
+    **on_both(REDLOCK, "redsync", "https://github.com/go-redsync/redsync", [*GO, "redsync"]),
+    **on_both(
+        REDLOCK,
+        "redlock",
+        "https://github.com/mike-marcacci/node-redlock",
+        ["node", "adapters/adapter.mjs"],
     ),
     "etcd": System(
         Service("etcd", list(etcd()), at(2379)),
@@ -174,30 +193,6 @@ SYSTEMS = {
         "api",
         "https://pkg.go.dev/github.com/hashicorp/consul/api#Lock",
         [*GO, "consul"],
-    ),
-    "redsync": System(
-        REDLOCK,
-        "redsync",
-        "https://github.com/go-redsync/redsync",
-        [*GO, "redsync"],
-    ),
-    "redlock": System(
-        REDLOCK,
-        "redlock",
-        "https://github.com/mike-marcacci/node-redlock",
-        ["node", "adapters/adapter.mjs"],
-    ),
-    "redisson": System(
-        REDIS,
-        "Redisson",
-        "https://redisson.pro/docs/data-and-services/locks-and-synchronizers/",
-        JAVA,
-    ),
-    "redis-py": System(
-        REDIS,
-        "redis-py",
-        "https://redis.readthedocs.io/en/stable/lock.html",
-        [*PYTHON, "redis_py"],
     ),
     "postgresql": System(
         Service("PostgreSQL", list(postgresql(HOSTS[0])), at(5432, HOSTS[:1])),

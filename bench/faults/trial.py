@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 
 import psycopg
-from systems import CONSUL_AGENT, ROOT, SYSTEMS, TOOLS, TTL, postgres, postgresql
+from systems import CONSUL_AGENT, ROOT, SERVERS, SYSTEMS, TOOLS, TTL, postgresql
 
 DATABASE = "127.0.0.9"  # where the counters are. No fault hits it.
 LOCKS = 16
@@ -31,6 +31,11 @@ DELAY_MAX = TTL / 2  # seconds. On a busier machine, programs can lose their loc
 if "QUICK" in os.environ:
     HOLDERS_MIN, REPETITIONS_MIN, DELAY_MAX = 4, 1, DEADLINE
 STEP = 0.2  # seconds
+# PostgreSQL refuses to run as root. Its user may read everything, to reach `target`.
+NOT_ROOT = (
+    "--reuid=nobody --securebits=+no_setuid_fixup "
+    "--inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
+).split()
 
 
 class Trial:
@@ -44,11 +49,10 @@ class Trial:
         self.clock = None  # seconds by which the clocks of the servers are ahead
         self.delay = 0  # the longest time in seconds for which this process had to wait for a CPU
 
-    def launch(self, name, command, directory, user="root", group=None, environment=()):
+    def launch(self, name, command, directory, identity=(), environment=()):
         with (self.directory / f"{name}.log").open("a") as log:
             self.processes[name] = subprocess.Popen(
-                ["setpriv", f"--reuid={user}", f"--regid={group or user}", "--clear-groups"]
-                + ["--", *command],
+                ["setpriv", "--clear-groups", *identity, "--", *command],
                 cwd=directory,
                 env={**os.environ, **dict(environment)},
                 stdin=subprocess.DEVNULL,
@@ -64,17 +68,18 @@ class Trial:
         for name, text in server.files.items():
             (directory / name).parent.mkdir(exist_ok=True)
             (directory / name).write_text(text)
-        if server.user == "postgres":
-            shutil.chown(directory, "postgres", "postgres")
-            make = [postgres("initdb"), "-Atrust", "-Upostgres", "--no-sync", "-Ddata"]
-            self.launch(server.name, make, directory, user=server.user)
+        if server.is_postgresql:
+            shutil.chown(directory, "nobody")
+            make = [SERVERS / "initdb", "-Atrust", "-Upostgres", "--no-sync", "-Ddata"]
+            self.launch(server.name, make, directory, NOT_ROOT)
             assert self.processes[server.name].wait() == 0, "initdb failed"
 
     def start(self, server):
         command = server.command
         if self.clock is not None and is_remote(server):
             command = with_clock(command, self.directory / "clock")
-        self.launch(server.name, command, self.directory / server.name, user=server.user)
+        identity = NOT_ROOT if server.is_postgresql else ()
+        self.launch(server.name, command, self.directory / server.name, identity)
 
     def start_database(self):
         server = next(postgresql(DATABASE))
@@ -109,6 +114,7 @@ class Trial:
             "STEP_MS": str(int(STEP * 1000)),
             "MODULES": str(TOOLS / "node"),
             "PYTHONPATH": str(ROOT / "client/python/src"),
+            **self.system.service.environment,
         }
         adapter = shlex.split(os.environ.get("ADAPTER", "")) or self.system.adapter
         for copy in range(1, COPIES + 1):
@@ -117,7 +123,7 @@ class Trial:
             owner = f"-m owner --gid-owner {group} ! -d {DATABASE}"
             iptables(f"-A OUTPUT {owner} -j CONNMARK --set-mark {copy}")
             environment["COPY"] = str(copy)
-            self.launch(copy, adapter, Path.cwd(), group=group, environment=environment)
+            self.launch(copy, adapter, Path.cwd(), [f"--regid={group}"], environment)
 
     def measure_delay(self):
         while True:
@@ -253,7 +259,6 @@ def main():
 
     threading.Thread(target=trial.measure_delay, daemon=True).start()
     started = time.monotonic()
-    first = trial.value("SELECT max(id) FROM jobs")
     trial.database.execute("UPDATE counters SET last_seen = clock_timestamp(), standstill = '0'")
     holders = repetitions = 0
     while holders < HOLDERS_MIN or repetitions < REPETITIONS_MIN:
@@ -265,17 +270,15 @@ def main():
         assert time.monotonic() < started + DEADLINE, f"void: only {holders} holders were hit"
         assert trial.delay < DELAY_MAX, f"void: the machine is busy, {trial.delay:.1f} s of delay"
     time.sleep((steps + 2) * STEP)  # Their jobs end.
-    jobs = trial.value("SELECT max(id) FROM jobs") - first
-    minutes = (time.monotonic() - started) / 60
     for copy in range(1, COPIES + 1):
         os.killpg(trial.processes[copy].pid, signal.SIGKILL)
     ended = "SELECT count(*) = 1 FROM pg_stat_activity WHERE datname IS NOT NULL"
     until(lambda: trial.value(ended))
     trial.database.execute("SELECT see(lock) FROM counters")
-    save(trial, Path(result), {"grants_a_minute": jobs / minutes, "steps": steps})
+    save(trial, Path(result), steps)
 
 
-def save(trial, path, numbers):
+def save(trial, path, steps):
     """Saves what the database has seen."""
     counters = """SELECT sum(writes) - sum(value) AS lost,
         sum(fenced_writes) - sum(fenced_value) AS fenced_lost, sum(fenced_writes) AS fenced_writes,
@@ -287,7 +290,7 @@ def save(trial, path, numbers):
         FROM (SELECT *, lost IS NOT NULL AND EXISTS (SELECT FROM jobs AS next
             WHERE next.lock = jobs.lock AND next.id > jobs.id AND next.started < jobs.ended
         ) AS is_late FROM jobs) AS jobs WHERE hit_after IS NOT NULL"""
-    steps = numbers.pop("steps")
+    numbers = {}
     for query, parameters in ((counters, []), (holders, [steps, steps])):
         cursor = trial.database.execute(query, parameters)
         names = [column.name for column in cursor.description]

@@ -1,8 +1,11 @@
 import java.sql.Connection;
 import java.sql.DriverManager;
+import java.sql.Types;
+import java.time.Duration;
 import org.redisson.Redisson;
 import org.redisson.api.RedissonClient;
 import org.redisson.config.Config;
+import org.redisson.config.ConstantDelay;
 
 /**
  * Does the jobs with the fenced locks of Redisson; see README.md.
@@ -16,7 +19,17 @@ public class Adapter {
     var config = new Config();
     // Redisson renews the lock until it is unlocked.
     config.setLockWatchdogTimeout(number("TTL") * 1000L);
-    config.useSingleServer().setAddress("redis://" + System.getenv("SERVERS"));
+    if (System.getenv("SENTINEL") == null) {
+      config.useSingleServer().setAddress("redis://" + System.getenv("SERVERS"));
+    } else {
+      // docs/redis/libraries.md#settings
+      var nodes = config.useSentinelServers().setMasterName(System.getenv("SENTINEL"))
+          .setScanInterval(200)
+          .setRetryDelay(new ConstantDelay(Duration.ofMillis(200))).setRetryAttempts(20);
+      for (var server : System.getenv("SERVERS").split(",")) {
+        nodes.addSentinelAddress("redis://" + server);
+      }
+    }
     client = Redisson.create(config);
     for (int lock = 0; lock < number("LOCKS"); lock++) {
       int nth = lock;
@@ -64,16 +77,24 @@ public class Adapter {
       row.next();
       long job = row.getLong("job");
       Long fencedValue = (Long) row.getObject("fenced_value");
-      for (int nth = 0; nth < number("STEPS"); nth++) {
-        step();
-        step.setLong(1, job);
-        step.execute();
-      }
-      step(); // The write is on its way.
+      step.setLong(1, job);
       finish.setLong(1, job);
-      finish.setLong(2, row.getLong("value") + 1);
-      finish.setObject(3, fencedValue == null ? null : fencedValue + 1, java.sql.Types.BIGINT);
-      finish.execute();
+      finish.setNull(2, Types.BIGINT);
+      finish.setNull(3, Types.BIGINT);
+      try {
+        for (int nth = 0; nth < number("STEPS"); nth++) {
+          step();
+          step.execute();
+          if (!lock.isHeldByCurrentThread()) {
+            return;
+          }
+        }
+        step(); // The write is on its way.
+        finish.setLong(2, row.getLong("value") + 1);
+        finish.setObject(3, fencedValue == null ? null : fencedValue + 1, Types.BIGINT);
+      } finally {
+        finish.execute();
+      }
     } finally {
       lock.unlock();
     }

@@ -10,9 +10,23 @@ const { Redis } = require("ioredis");
 const { Client } = require("pg");
 const { default: Redlock } = require("redlock");
 
-const { COPY, DATABASE, LOCKS, SERVERS, STEPS, TTL } = process.env;
+const { COPY, DATABASE, LOCKS, SENTINEL, SERVERS, STEPS, TTL } = process.env;
 const stepMs = Number(process.env.STEP_MS);
-const clients = SERVERS.split(",").map((server) => new Redis(`redis://${server}`));
+const servers = SERVERS.split(",").map((server) => {
+  const [host, port] = server.split(":");
+  return { host, port: Number(port) };
+});
+// docs/redis/libraries.md#settings
+const lockring = {
+  name: SENTINEL,
+  sentinels: servers,
+  sentinelCommandTimeout: 500,
+  sentinelRetryStrategy: () => 100,
+  socketTimeout: 3000,
+  retryStrategy: () => 100,
+  maxRetriesPerRequest: 100,
+};
+const clients = (SENTINEL ? [lockring] : servers).map((options) => new Redis(options));
 for (const client of clients) client.on("error", () => {});
 const redlock = new Redlock(clients);
 redlock.on("error", () => {});
@@ -22,23 +36,28 @@ async function work() {
   for (let part = 0; part < 10; part++) await sleep(stepMs / 10);
 }
 
-async function job(database, lock) {
-  await redlock.using([`lock-${lock}`], TTL * 1000, async (signal) => {
-    const start = await database.query("SELECT * FROM start($1, $2, NULL)", [lock, COPY]);
-    const { job, value } = start.rows[0];
-    let newValue = null;
+async function job(database, number) {
+  const name = `lock-${number}`;
+  let lock = await redlock.acquire([name], TTL * 1000);
+  try {
+    const fence = SENTINEL ? await clients[0].call("FENCE", name, "IFEQ", lock.value) : null;
+    const start = await database.query("SELECT * FROM start($1, $2, $3)", [number, COPY, fence]);
+    const { job, value, fenced_value: fencedValue } = start.rows[0];
+    let newValues = [null, null];
     try {
       for (let step = 0; step < STEPS; step++) {
         await work();
-        if (signal.aborted) throw signal.error;
         await database.query("SELECT step($1)", [job]);
+        lock = await lock.extend(TTL * 1000); // This fails if the lock is lost.
       }
       await work(); // The write is on its way.
-      newValue = Number(value) + 1;
+      newValues = [value, fencedValue].map((old) => (old === null ? null : Number(old) + 1));
     } finally {
-      await database.query("SELECT finish($1, $2, NULL)", [job, newValue]);
+      await database.query("SELECT finish($1, $2, $3)", [job, ...newValues]);
     }
-  });
+  } finally {
+    await lock.release();
+  }
 }
 
 async function repeat(lock) {

@@ -1,8 +1,8 @@
 """Does the jobs with locks of Python libraries; see README.md.
 
 Each function below takes a lock as the documentation of the library says. It yields the fence, if
-there is one, and a function that the job calls between two steps. If that function returns false or
-fails, the lock is lost.
+there is one, and the best check that the library offers. The job calls that after each step, and
+gives up if it returns false or fails.
 """
 
 import os
@@ -23,39 +23,36 @@ def redis_py():
     """https://redis.readthedocs.io/en/stable/lock.html"""
     import redis
 
-    return with_redis(redis.Redis(HOSTS[0]), fence=False)
-
-
-def lockring_redis():
-    """docs/redis/README.md"""
-    from redis.sentinel import Sentinel
-
-    nodes = Sentinel([(host, 7422) for host in HOSTS], socket_timeout=TTL)
-    return with_redis(nodes.master_for("lockring", socket_timeout=TTL), fence=True)
-
-
-def with_redis(client, fence):
-    from redis.exceptions import LockNotOwnedError
+    on_lockring = "SENTINEL" in os.environ
+    client = redis_py_on_lockring() if on_lockring else redis.Redis(HOSTS[0])
 
     @contextmanager
     def hold(name):
         with client.lock(name, timeout=TTL) as lock:
-            renewed = time.monotonic()
-
-            def is_held():
-                nonlocal renewed
-                if time.monotonic() < renewed + TTL / 3:
-                    return True
-                renewed = time.monotonic()
-                try:
-                    return lock.reacquire()
-                except LockNotOwnedError:
-                    return False
-
             request = ("FENCE", name, "IFEQ", lock.local.token)
-            yield client.execute_command(*request) if fence else None, is_held
+            yield client.execute_command(*request) if on_lockring else None, lock.reacquire
 
     return hold
+
+
+def redis_py_on_lockring():
+    """docs/redis/libraries.md#settings"""
+    from redis.backoff import ConstantBackoff, NoBackoff
+    from redis.retry import Retry
+    from redis.sentinel import Sentinel, SentinelManagedConnection
+
+    class AsksAgain(SentinelManagedConnection):
+        def send_packed_command(self, *arguments, **options):
+            self.connect()
+            super().send_packed_command(*arguments, **options)
+
+    ask_once = {"socket_timeout": 0.5, "retry": Retry(NoBackoff(), 0)}
+    return Sentinel([(host, 7422) for host in HOSTS], sentinel_kwargs=ask_once).master_for(
+        os.environ["SENTINEL"],
+        socket_timeout=3,
+        retry=Retry(ConstantBackoff(0.1), 100),
+        connection_class=AsksAgain,
+    )
 
 
 def lockring():
@@ -88,8 +85,12 @@ def kazoo():
         before = len(interruptions)
         lock = client.Lock(f"/{name}")
         with lock:
-            node = client.exists(f"{lock.path}/{lock.node}")
-            yield node.czxid, lambda: len(interruptions) == before
+            path = f"{lock.path}/{lock.node}"
+
+            def is_held():
+                return client.exists_async(path).get(timeout=TTL) and len(interruptions) == before
+
+            yield client.exists(path).czxid, is_held
 
     return hold
 
@@ -132,9 +133,9 @@ def job(database, hold, number):
         try:
             for _ in range(int(os.environ["STEPS"])):
                 step()
+                database.execute("SELECT step(%s)", [job])
                 if not is_held():
                     return
-                database.execute("SELECT step(%s)", [job])
             step()  # The write is on its way.
             new_values = [value + 1, None if fenced_value is None else fenced_value + 1]
         finally:

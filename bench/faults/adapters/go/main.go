@@ -26,7 +26,7 @@ var (
 	ttl        = time.Duration(number("TTL")) * time.Second
 )
 
-// A held lock. The job calls isHeld between two steps.
+// A held lock. isHeld is the best check that the library offers. The job calls it after each step.
 type held struct {
 	fence   *int64
 	isHeld  func() bool
@@ -39,23 +39,39 @@ type library func(name string) (held, error)
 // https://github.com/go-redsync/redsync
 func redsyncLocks() library {
 	var pools []redsyncredis.Pool
-	for _, server := range servers {
-		pools = append(pools, goredis.NewPool(redis.NewClient(&redis.Options{Addr: server})))
+	var lockring *redis.Client
+	if name := os.Getenv("SENTINEL"); name != "" {
+		// docs/redis/libraries.md#settings
+		lockring = redis.NewFailoverClient(&redis.FailoverOptions{
+			MasterName: name, SentinelAddrs: servers,
+			MaxRetries: 10, DialerRetries: 1,
+			MinRetryBackoff: 100 * time.Millisecond, MaxRetryBackoff: 100 * time.Millisecond,
+		})
+		pools = append(pools, goredis.NewPool(lockring))
+	} else {
+		for _, server := range servers {
+			pools = append(pools, goredis.NewPool(redis.NewClient(&redis.Options{Addr: server})))
+		}
 	}
 	locks := redsync.New(pools...)
 	return func(name string) (held, error) {
 		mutex := locks.NewMutex(name, redsync.WithExpiry(ttl))
-		err := mutex.Lock()
-		renewed := time.Now()
+		if err := mutex.Lock(); err != nil {
+			return held{}, err
+		}
 		isHeld := func() bool {
-			if time.Since(renewed) < ttl/3 {
-				return true
-			}
-			renewed = time.Now()
 			extended, err := mutex.Extend()
 			return extended && err == nil
 		}
-		return held{nil, isHeld, func() { _, _ = mutex.Unlock() }}, err
+		release := func() { _, _ = mutex.Unlock() }
+		if lockring == nil {
+			return held{nil, isHeld, release}, nil
+		}
+		fence, err := lockring.Do(background, "FENCE", name, "IFEQ", mutex.Value()).Int64()
+		if err != nil {
+			release()
+		}
+		return held{&fence, isHeld, release}, err
 	}
 }
 
@@ -70,7 +86,7 @@ func etcdLocks() library {
 	}
 	return func(name string) (held, error) {
 		last, found := mutexes.Load(name)
-		if !found || !isOpen(last.(withSession).Done())() {
+		if !found || !isOpen(last.(withSession).Done()) {
 			options := concurrency.WithTTL(int(ttl.Seconds()))
 			session, err := concurrency.NewSession(client, options)
 			if err != nil {
@@ -83,8 +99,14 @@ func etcdLocks() library {
 		if err := mutex.Lock(background); err != nil {
 			return held{}, err
 		}
+		isHeld := func() bool {
+			limited, cancel := context.WithTimeout(background, ttl)
+			defer cancel()
+			owner, err := client.Txn(limited).If(mutex.IsOwner()).Commit()
+			return err == nil && owner.Succeeded && isOpen(mutex.Done())
+		}
 		release := func() { _ = mutex.Unlock(background) }
-		return held{&mutex.Header().Revision, isOpen(mutex.Done()), release}, nil
+		return held{&mutex.Header().Revision, isHeld, release}, nil
 	}
 }
 
@@ -102,24 +124,33 @@ func consulLocks() library {
 			return held{}, err
 		}
 		release := func() { _ = lock.Unlock() }
-		pair, _, err := client.KV().Get(name, &api.QueryOptions{RequireConsistent: true})
-		if err != nil || pair == nil {
+		read := func() (*api.KVPair, error) {
+			limited, cancel := context.WithTimeout(background, ttl)
+			defer cancel()
+			options := api.QueryOptions{RequireConsistent: true}
+			pair, _, err := client.KV().Get(name, options.WithContext(limited))
+			return pair, err
+		}
+		taken, err := read()
+		if err != nil || taken == nil {
 			release()
 			return held{}, fmt.Errorf("no fence: %w", err)
 		}
-		fence := int64(pair.LockIndex)
-		return held{&fence, isOpen(lost), release}, nil
+		isHeld := func() bool {
+			now, err := read()
+			return err == nil && now != nil && now.Session == taken.Session && isOpen(lost)
+		}
+		fence := int64(taken.LockIndex)
+		return held{&fence, isHeld, release}, nil
 	}
 }
 
-func isOpen(lost <-chan struct{}) func() bool {
-	return func() bool {
-		select {
-		case <-lost:
-			return false
-		default:
-			return true
-		}
+func isOpen(lost <-chan struct{}) bool {
+	select {
+	case <-lost:
+		return false
+	default:
+		return true
 	}
 }
 
@@ -144,12 +175,12 @@ func job(database *pgx.Conn, take library, lock int) error {
 
 	for range number("STEPS") {
 		step()
+		_, err := database.Exec(background, "SELECT step($1)", job)
+		must(err)
 		if !held.isHeld() {
 			value, fencedValue = nil, nil
 			break
 		}
-		_, err := database.Exec(background, "SELECT step($1)", job)
-		must(err)
 	}
 	if value != nil {
 		step() // The write is on its way.
