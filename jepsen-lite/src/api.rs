@@ -193,7 +193,9 @@ impl ApiResponse {
     /// If it has another status.
     pub fn expect(self, status: u16) -> anyhow::Result<Value> {
         if self.status != status {
-            bail!("status {} instead of {status}: {}", self.status, self.body);
+            let detail = self.body["detail"].as_str().map(str::to_owned);
+            let detail = detail.unwrap_or_else(|| self.body.to_string());
+            bail!("status {} instead of {status}: {detail}", self.status);
         }
         Ok(self.body)
     }

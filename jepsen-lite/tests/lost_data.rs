@@ -86,6 +86,72 @@ async fn only_committed_results_count() {
 }
 
 #[tokio::test]
+async fn counter_is_checked_if_its_row_is_deleted_and_inserted() {
+    let database = Database::start().await;
+    let host = database.host(&["--counter", "total"]).await;
+    let save = "DELETE FROM invoices WHERE id = 7; INSERT INTO invoices VALUES (7, 1); COMMIT";
+    run(&database.holder(33).await, save).await;
+    run(&database.holder(34).await, save).await;
+    exits_with(&host.interrupt().await, 1, "total went from 1 to 1");
+    let report = fs::read_to_string(database.report()).unwrap();
+    assert!(report.contains("the commit with fence 34"), "{report}");
+}
+
+#[tokio::test]
+async fn counter_that_cannot_be_checked_is_refused() {
+    for column in ["total int", "id int PRIMARY KEY, total money"] {
+        let database = Database::start().await;
+        let create = format!("CREATE TABLE sums ({column})");
+        run(&database.connect().await, &create).await;
+        let mut tool = database.tool();
+        let output = tool
+            .args(["--table", "sums", "--counter", "total"])
+            .output();
+        exits_with(
+            &output.unwrap(),
+            3,
+            "sums: db error: ERROR: --counter needs",
+        );
+    }
+}
+
+#[tokio::test]
+async fn table_that_is_filled_again_is_never_seen_empty() {
+    let database = Database::start().await;
+    let client = database.connect().await;
+    let create = "CREATE TABLE sums (total int); INSERT INTO sums VALUES (0);
+        ALTER TABLE invoices DROP CONSTRAINT invoices_pkey, ADD PRIMARY KEY (id) INCLUDE (total)";
+    run(&client, create).await;
+    let invariant = "SELECT 1 WHERE NOT EXISTS (SELECT FROM sums)";
+    let args = ["--invariant", invariant, "--counter", "total"];
+    let host = database.host(&args).await;
+    run(&client, "BEGIN; TRUNCATE sums; INSERT INTO sums VALUES (1)").await;
+    let waits = "SELECT FROM pg_locks WHERE NOT granted";
+    database.wait_for(waits).await;
+    run(&client, "COMMIT").await;
+    // The column that the index includes does not name the row.
+    let down_and_up = "UPDATE invoices SET total = total - 1 WHERE id = 7;
+        UPDATE invoices SET total = total + 2 WHERE id = 7; COMMIT";
+    run(&database.holder(33).await, down_and_up).await;
+    lose_a_lock(&database, &host).await;
+    let output = host.interrupt().await;
+    exits_with(&output, 0, "wrong only between two of these checks");
+    exits_with(&output, 0, "Not checked: whether the database refuses");
+}
+
+#[tokio::test]
+async fn fences_of_the_test_do_not_lock_out_an_older_cluster() {
+    let database = Database::start().await;
+    database.protect().await;
+    add(&database, 33).await;
+    let host = database.host(&[]).await;
+    lose_a_lock(&database, &host).await;
+    exits_with(&host.interrupt().await, 0, "no violation found");
+    assert!(enter(&database.connect().await, 32).await.is_err());
+    add(&database, 33).await;
+}
+
+#[tokio::test]
 async fn write_after_the_release_is_found() {
     let database = Database::start().await;
     let found = r#"invoices {"id": 7} was written after its holder had released invoices/7"#;
@@ -169,7 +235,7 @@ async fn check_of_fences_protects_a_transaction_from_its_enter_on() {
         add(&database, lease.fence).await;
     }
     lose_a_lock(&database, &host).await;
-    let unknown = "not checked: 3 writes under a lease whose end is unknown";
+    let unknown = "not checked: 3 writes without a lock, or under a lease whose end is unknown";
     exits_with(&host.interrupt().await, 0, unknown);
 }
 

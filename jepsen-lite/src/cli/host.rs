@@ -19,7 +19,7 @@ use anyhow::Context;
 use lockring_client::Endpoint;
 use tokio::process::{Child, Command};
 
-use super::{choices, default_binary, duration, interrupted, say, selection};
+use super::{choices, default_binary, duration, interrupted, print_error, say, selection};
 use crate::api::Api;
 use crate::checker::Verdict;
 use crate::clock;
@@ -144,8 +144,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         Ok(()) => recorder.findings().await,
         Err(error) => Err(error),
     };
-    // Even if the run has failed, the triggers must be removed.
-    recorder.remove().await?;
+    // Even if the run has failed, the triggers must be removed. The verdict does not depend on it.
+    if let Err(error) = recorder.remove().await {
+        print_error(&format!("warning: {error:#}"));
+    }
     findings?.judge(&args.out, &faults, clock::now() - began)
 }
 

@@ -134,12 +134,19 @@ async fn until_interrupted(
     }
 }
 
-/// Waits for SIGINT or SIGTERM.
+/// Waits for SIGINT or SIGTERM, or until the terminal is closed.
 async fn interrupted() -> std::io::Result<&'static str> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
+    // Without a terminal, SIGHUP stays as it is. `nohup` ignores it.
+    let has_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
+    let mut hang_up = signal(match has_terminal {
+        true => SignalKind::hangup(),
+        false => SignalKind::terminate(),
+    })?;
     tokio::select! {
         _ = interrupt.recv() => Ok("interrupted"),
+        _ = hang_up.recv() => Ok("terminated"),
         _ = terminate.recv() => Ok("terminated"),
     }
 }

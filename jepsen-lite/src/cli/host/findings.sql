@@ -69,16 +69,17 @@ SELECT 'writes-before-release', min(at),
 FROM writes LEFT JOIN releases USING (lock, fence)
 GROUP BY tick, row_name HAVING every(coalesce(ended < needed, false));
 
--- Only the result of a transaction counts.
+-- Only the result of a transaction counts, also if it deletes a row and inserts it again.
+CREATE TABLE counted AS
+SELECT xid, row_name, counter, (array_agg(before ORDER BY tick))[1] AS before,
+    (array_agg(after ORDER BY tick DESC))[1] AS after
+FROM counts GROUP BY xid, row_name, counter;
+
 INSERT INTO violations
 SELECT 'counter-rises', min(at),
     format('%s was written, and %s went from %s to %s', row_name, counter, before, after),
     ARRAY[min(tick)]
-FROM (
-    SELECT xid, row_name, counter, (array_agg(before ORDER BY tick))[1] AS before,
-        (array_agg(after ORDER BY tick DESC))[1] AS after
-    FROM counts GROUP BY xid, row_name, counter
-) AS committed JOIN writes USING (xid, row_name)
+FROM counted JOIN writes USING (xid, row_name)
 WHERE after <= before GROUP BY xid, row_name, counter, before, after;
 
 -- The first check that failed after one that passed. The cause was committed between the two. If
@@ -131,6 +132,10 @@ BEGIN ATOMIC
                 coalesce('fence ' || fence, 'no lock'), ': ' || change))
         FROM shown
         UNION ALL
+        SELECT 4, step(coalesce('fence ' || fence, 'no lock'), 'none', max(commits.at),
+            max(commits.at), 'the commit with ' || coalesce('fence ' || fence, 'no lock'))
+        FROM shown JOIN commits USING (xid) GROUP BY xid, fence
+        UNION ALL
         SELECT 4, step(lane, 'none', ended_at, ended_at,
             format('the lease with %s ended: %s', lane, cause))
         FROM holders JOIN leases USING (lock, fence) WHERE cause IS NOT NULL
@@ -171,7 +176,7 @@ SELECT jsonb_build_object(
     'checked', jsonb_build_object(
         'fences-in-order', (SELECT count(DISTINCT tick) FROM exclusive_writes),
         'writes-before-release', (SELECT count(*) FROM ended_writes),
-        'counter-rises', (SELECT count(*) FROM counts),
+        'counter-rises', (SELECT count(after - before) FROM counted),
         'invariant-holds', (SELECT count(*) FROM checks)),
     'violations', (SELECT coalesce(jsonb_object_agg(rule, jsonb_build_object(
         'what', format('at %s (%s UTC), %s%s', seconds(at),

@@ -147,7 +147,9 @@ impl Program {
     }
 
     fn holder(&self) -> anyhow::Result<ClientProcess> {
-        let holder = ClientProcess::new(&format!("copy {}", self.nth), &self.process);
+        // The default owner of a lock has the process id.
+        let pid = self.process.id().unwrap_or_default();
+        let holder = ClientProcess::new(&format!("copy {} (pid {pid})", self.nth), &self.process);
         holder.context("the program has ended already")
     }
 }

@@ -27,7 +27,17 @@ const SEARCH: &str = include_str!("findings.sql");
 /// Also removes what a killed run has left. A `lockring.enter` that checks fences stays.
 const REMOVE: &str = "
     SET lock_timeout = '20s';
-    -- First, or this can deadlock with the insertion of an event.
+    DO $$ BEGIN
+        IF to_regclass('jepsen_lite.fences') IS NOT NULL THEN
+            DROP TRIGGER jepsen_lite ON lockring.fences;
+            DELETE FROM lockring.fences
+            WHERE fence >= (SELECT min((event -> 'fence')::bigint) FROM jepsen_lite.events);
+            INSERT INTO lockring.fences TABLE jepsen_lite.fences ON CONFLICT DO NOTHING;
+        END IF;
+    EXCEPTION WHEN undefined_table OR invalid_schema_name OR undefined_object THEN
+        -- The check of fences was removed meanwhile.
+    END $$;
+    -- Before the others, or this can deadlock with the insertion of an event.
     DROP TABLE IF EXISTS jepsen_lite.events CASCADE;
     DROP SCHEMA IF EXISTS jepsen_lite CASCADE;
     DO $$ BEGIN
@@ -142,7 +152,7 @@ impl<'a> Recorder<'a> {
         }
         ensure!(
             is_found || counter.is_none(),
-            "--counter must be a column with numbers in a table of --table that has a primary key"
+            "--counter must be a column with numbers in a table of --table"
         );
         Ok(())
     }
@@ -153,11 +163,15 @@ impl<'a> Recorder<'a> {
         let Some(query) = &self.args.invariant else {
             return Ok(());
         };
-        let check = "INSERT INTO jepsen_lite.checks VALUES (jepsen_lite.offending($1)) RETURNING
-            offending::text, EXISTS (SELECT FROM jepsen_lite.checks WHERE offending IS NULL)";
-        let checked = self.database.query_one(check, &[query]).await.context(
+        let check = "SELECT offending::text,
+            EXISTS (SELECT FROM jepsen_lite.checks WHERE offending IS NULL)
+            FROM jepsen_lite.check_invariant($1)";
+        let checked = self.database.query_opt(check, &[query]).await.context(
             "cannot run --invariant, a query such as SELECT * FROM accounts WHERE total < 0",
         )?;
+        let Some(checked) = checked else {
+            return Ok(());
+        };
         let (rows, has_held): (Option<&str>, bool) = (checked.get(0), checked.get(1));
         ensure!(
             rows.is_none() || has_held,
@@ -189,6 +203,9 @@ impl<'a> Recorder<'a> {
     /// Removes everything from the database.
     pub(super) async fn remove(&self) -> anyhow::Result<()> {
         let removed = connect(self.url).await?.batch_execute(REMOVE).await;
-        removed.context("cannot remove the triggers: run DROP SCHEMA jepsen_lite CASCADE")
+        removed.context(
+            "cannot remove the triggers. End all transactions that use the tables. Then repeat the \
+             test, or run DROP SCHEMA jepsen_lite CASCADE",
+        )
     }
 }

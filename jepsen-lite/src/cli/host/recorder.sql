@@ -44,7 +44,21 @@ CREATE TABLE jepsen_lite.writes (
 );
 CREATE INDEX ON jepsen_lite.writes (lock, fence);
 
--- Each update that sets the counter.
+-- When each transaction with writes began to commit.
+CREATE TABLE jepsen_lite.commits (
+    xid xid8 DEFAULT pg_current_xact_id(),
+    at timestamptz DEFAULT clock_timestamp()
+);
+CREATE FUNCTION jepsen_lite.before_commit() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    INSERT INTO jepsen_lite.commits DEFAULT VALUES;
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER before_commit AFTER INSERT ON jepsen_lite.writes
+    INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION jepsen_lite.before_commit();
+
+-- Each write that sets the counter, or deletes its row.
 CREATE TABLE jepsen_lite.counts (
     tick bigint,
     row_name text,
@@ -62,14 +76,20 @@ CREATE TABLE jepsen_lite.checks (
     at timestamptz DEFAULT clock_timestamp()
 );
 
--- The first rows of a query, or null. A stable function uses the snapshot of its caller.
-CREATE FUNCTION jepsen_lite.offending(query text) RETURNS jsonb STABLE LANGUAGE plpgsql AS $$
+-- Runs the invariant, and records its first rows. Does nothing if one of its tables is locked: to
+-- wait for it could be a deadlock with the program.
+CREATE FUNCTION jepsen_lite.check_invariant(query text) RETURNS SETOF jepsen_lite.checks
+LANGUAGE plpgsql SET lock_timeout = '200ms' AS $$
 DECLARE
-    result jsonb;
+    head text := format(E'SELECT * FROM (%s\n) AS q LIMIT ', rtrim(query, E'; \n'));
 BEGIN
-    EXECUTE format(E'SELECT jsonb_agg(first.*) FROM (SELECT * FROM (%s\n) AS q LIMIT 3) AS first',
-        rtrim(query, E'; \n')) INTO result;
-    RETURN result;
+    -- This locks the tables before the snapshot is taken. To an older snapshot, a table that was
+    -- truncated and filled again is empty.
+    EXECUTE head || 0;
+    RETURN QUERY EXECUTE format('INSERT INTO jepsen_lite.checks
+        SELECT jsonb_agg(first.*) FROM (%s) AS first RETURNING *', head || 3);
+EXCEPTION WHEN lock_not_available THEN
+    RETURN;
 END $$;
 
 -- The locks that this transaction has entered, with their fences.
@@ -143,21 +163,28 @@ BEGIN
     RETURN NULL;
 END $$;
 
--- Adds the triggers to a table. Returns whether it has the counter, and a primary key.
-CREATE FUNCTION jepsen_lite.watch(written regclass, counter text) RETURNS boolean
-LANGUAGE plpgsql AS $$
+-- Adds the triggers to a table. Returns whether it has the counter. `keys` are the columns of the
+-- primary key of its parent, which is not inherited.
+CREATE FUNCTION jepsen_lite.watch(written regclass, counter text, keys text[] DEFAULT '{}')
+RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     event text[];
-    keys text[] := ARRAY(SELECT attname FROM pg_index JOIN pg_attribute
-        ON attrelid = indrelid AND attnum = ANY (indkey) WHERE indrelid = written AND indisprimary);
-    has_counter boolean := keys <> '{}' AND EXISTS (
-        SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
-        WHERE attrelid = written AND attname = counter AND typcategory = 'N');
+    is_number boolean := (SELECT typcategory = 'N' AND typname <> 'money'
+        FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+        WHERE attrelid = written AND attname = counter);
+    has_counter boolean := is_number IS NOT NULL;
 BEGIN
+    keys := coalesce((SELECT array_agg(attname::text) FROM pg_index JOIN pg_attribute
+        ON attrelid = indrelid AND attnum = ANY ((indkey::smallint[])[:indnkeyatts - 1])
+        WHERE indrelid = written AND indisprimary), keys);
+    IF has_counter AND (NOT is_number OR keys = '{}') THEN
+        RAISE EXCEPTION '--counter needs a column with numbers, and a primary key. Use --invariant';
+    END IF;
     EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_row AFTER INSERT OR UPDATE OR DELETE ON %s
         FOR EACH ROW EXECUTE FUNCTION jepsen_lite.after_row(%1$L, %2$L)', written, keys);
     IF has_counter THEN
-        EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_counter AFTER UPDATE OF %I ON %s
+        EXECUTE format('CREATE OR REPLACE TRIGGER jepsen_lite_counter
+            AFTER INSERT OR DELETE OR UPDATE OF %I ON %s
             FOR EACH ROW EXECUTE FUNCTION jepsen_lite.after_row(%2$L, %3$L, %1$L)',
             counter, written, keys);
     END IF;
@@ -173,7 +200,8 @@ BEGIN
             EXECUTE FUNCTION jepsen_lite.after_statement()', event[1], event[2], written);
     END LOOP;
     -- PostgreSQL copies triggers for rows to partitions, but not to tables that inherit.
-    PERFORM jepsen_lite.watch(inhrelid, counter) FROM pg_inherits JOIN pg_class ON oid = inhrelid
+    PERFORM jepsen_lite.watch(inhrelid, counter, keys)
+    FROM pg_inherits JOIN pg_class ON oid = inhrelid
     WHERE inhparent = written AND NOT relispartition;
     RETURN has_counter;
 END $$;
@@ -200,12 +228,16 @@ DO $$ BEGIN
     IF to_regclass('lockring.fences') IS NOT NULL THEN
         CREATE TRIGGER jepsen_lite BEFORE INSERT ON lockring.fences
             FOR EACH ROW EXECUTE FUNCTION jepsen_lite.check();
+        -- The end of the run restores these, or its fences would lock out an older cluster.
+        CREATE TABLE jepsen_lite.fences AS TABLE lockring.fences;
+    ELSIF to_regnamespace('lockring') IS NOT NULL THEN
+        RAISE EXCEPTION 'the schema lockring is not that of docs/fences/postgresql.sql. Drop it';
     ELSE
         CREATE SCHEMA lockring;
         COMMENT ON SCHEMA lockring IS 'by jepsen-lite';
         GRANT USAGE ON SCHEMA lockring TO public;
         CREATE FUNCTION lockring.enter(lock text, fence bigint) RETURNS void
             LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-            AS 'SELECT jepsen_lite.enter(lock, fence)';
+            BEGIN ATOMIC SELECT jepsen_lite.enter(lock, fence); END;
     END IF;
 END $$;

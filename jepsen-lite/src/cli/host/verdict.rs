@@ -15,7 +15,10 @@ use crate::run::worst;
 pub(super) const CALL_ENTER: &str =
     "Begin each transaction that writes with SELECT lockring.enter(LOCK, FENCE).";
 const DATA: &str = "whether the values are right. A program that reads before it has the lock \
-                    loses data, but passes. State what must hold with --invariant or --counter.";
+                    loses data, but passes. State what must hold with --invariant, or with \
+                    --counter for a column that its transactions change.";
+const REFUSAL: &str = "whether the database refuses a late write, because no fence has stopped \
+                       one. If it has no check of fences, see docs/fences.";
 
 /// The name of each rule, what must be true, and what it does not check.
 const RULES: [[&str; 3]; 4] = [
@@ -27,7 +30,7 @@ const RULES: [[&str; 3]; 4] = [
     [
         RELEASE,
         "no holder writes after it has released its lock",
-        "writes under a lease whose end is unknown",
+        "writes without a lock, or under a lease whose end is unknown",
     ],
     [
         "counter-rises",
@@ -35,14 +38,15 @@ const RULES: [[&str; 3]; 4] = [
         "needs --counter, and updates that set this column",
     ],
     [
-        "invariant-holds",
-        "the invariant returns no rows after any commit",
+        INVARIANT,
+        "the invariant returns no rows whenever it is run",
         "needs --invariant",
     ],
 ];
-/// These rules are about all writes. The others are about the data, and the user states them.
+/// The first two rules are about all writes. The user states the others, about the data.
 const ORDER: &str = "fences-in-order";
 const RELEASE: &str = "writes-before-release";
+const INVARIANT: &str = "invariant-holds";
 
 #[derive(Deserialize)]
 pub(super) struct Findings {
@@ -84,6 +88,9 @@ impl Findings {
         if !is_data_checked {
             notes.push(format!("Not checked: {DATA}"));
         }
+        if stopped == 0 && self.violations.is_empty() {
+            notes.push(format!("Not checked: {REFUSAL}"));
+        }
         let doubt = self.weakness();
         let doubt = doubt.or_else(|| self.blind_spot().filter(|_| !is_data_checked));
         let findings = checker::Findings {
@@ -116,6 +123,10 @@ impl Findings {
             None if checked == 0 => (Verdict::Unchecked, format!("not checked: {omitted}")),
             None if left > 0 && [ORDER, RELEASE].contains(&name) => {
                 (Verdict::Valid, format!("not checked: {left} {omitted}"))
+            }
+            None if name == INVARIANT => {
+                let omitted = "not checked: what was wrong only between two of these checks";
+                (Verdict::Valid, omitted.to_owned())
             }
             None => (Verdict::Valid, String::new()),
         };
