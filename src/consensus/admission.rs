@@ -56,6 +56,15 @@ impl Claims {
         sleep_until(Deadline::from_std(self.started_at + LISTEN)).await;
     }
 
+    /// Notes a call. It stays with one caller while that goes on calling, because each change of it
+    /// is logged.
+    fn note(&self, from: NodeId) {
+        let (now, mut newest) = (clock::instant(), self.newest.lock());
+        if newest.is_none_or(|(at, by)| by == from || now.saturating_duration_since(at) > LISTEN) {
+            *newest = Some((now, from));
+        }
+    }
+
     /// The node that has called, if it did so in the last seconds.
     pub(super) fn newest(&self) -> Option<NodeId> {
         let newest = *self.newest.lock();
@@ -87,7 +96,7 @@ pub(super) fn check_lineage(
         // The leader asks for the incarnation, to add this node.
         (None, None) => Ok(()),
         (None, Some(expected)) => {
-            *claims.newest.lock() = Some((clock::instant(), hello.from));
+            claims.note(hello.from);
             Err(Rejection::WrongIncarnation {
                 id: own.id,
                 expected,
@@ -131,6 +140,17 @@ mod tests {
             to_incarnation: None,
             purpose,
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_that_take_turns_are_reported_as_one() {
+        let claims = Claims::new();
+        claims.note(2);
+        claims.note(3);
+        assert_eq!(claims.newest(), Some(2));
+        tokio::time::sleep(LISTEN * 2).await;
+        claims.note(3);
+        assert_eq!(claims.newest(), Some(3));
     }
 
     #[test]
