@@ -43,10 +43,7 @@ fn machine(case: &Case) -> Machine {
         }));
     }
     let session = SessionId::from_bits(1);
-    ops.push(Op::Close(Close {
-        session,
-        died: false,
-    }));
+    ops.push(Op::Close(Close::done(session)));
     let entry = Entry {
         commands: ops.into_iter().map(Command::from).collect(),
         ..Entry::tick(1, ClusterTime(1), 0)

@@ -195,15 +195,16 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 		s.end(cause)
 		s.timer.Stop()
 		fences, isLost := maps.Clone(s.fences), context.Cause(s.held) != cause
-		// Closing a lost session would count as a release, and skip the delay.
-		mustExpire := isLost && s.isUsed && s.lockDelay > 0
 		if isLost {
 			fences = nil
 		}
+		query := ""
+		if isLost && s.isUsed {
+			// Without this, the loss would count as a release, and skip the lock delay.
+			query = "?expired=true"
+		}
 		go func() {
-			if !mustExpire {
-				s.closeResult = s.release(fences, period)
-			}
+			s.closeResult = s.release(fences, period, query)
 			s.endLife()
 			s.client.mu.Lock()
 			delete(s.client.sessions, s)
@@ -215,7 +216,8 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 }
 
 // release closes the session at the cluster. It fails if one of these leases had ended before.
-func (s *session) release(fences map[string]uint64, period time.Duration) (result error) {
+func (s *session) release(fences map[string]uint64, period time.Duration, query string) error {
+	var result error
 	call := func(method, path string, body, answer any) error {
 		return s.client.cluster.call(s.client.releasing, &request{
 			kind: kindRelease, method: method, path: path, body: body, answer: answer,
@@ -232,7 +234,7 @@ func (s *session) release(fences map[string]uint64, period time.Duration) (resul
 		Released []any
 		Replayed bool
 	}
-	err := call("DELETE", "/v1/sessions/"+s.id, nil, &ended)
+	err := call("DELETE", "/v1/sessions/"+s.id+query, nil, &ended)
 	var refusal *Error
 	switch {
 	case period > 0:

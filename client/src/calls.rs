@@ -51,6 +51,9 @@ calls! {
     /// Closes a session and releases its locks.
     fn close_session(session: SessionId) -> Closed = Delete(route::session(session));
 
+    /// Ends a session that its holder counts as lost. Its locks are lost instead of released.
+    fn expire_session(session: SessionId) -> Closed = Delete(route::expire_session(session));
+
     /// Ends a session as an operator, by the first 8 digits of its id.
     fn end_session(first_digits: &str, reason: &str) -> Closed
         = Delete(route::end_session(first_digits, reason));

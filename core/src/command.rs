@@ -44,7 +44,7 @@ pub use acquire::{Acquire, Acquirer};
 pub use acquire_all::{AcquireAll, Want, Wants};
 pub use break_lock::Break;
 use by_lock::{ByLock, ForLock};
-pub use close::Close;
+pub use close::{Close, CloseCause};
 pub use end_session::EndSession;
 #[cfg(test)]
 pub(crate) use keys::digest_of;

@@ -103,6 +103,8 @@ pub enum What {
         lock: LockName,
         /// The holder.
         session: SessionId,
+        /// The owner name that the client gave the session.
+        owner: Owner,
         /// The fence of the lease.
         fence: Fence,
         /// The operator's reason.
@@ -161,7 +163,8 @@ pub enum LeaseEnd {
         reason: Reason,
     },
     /// A client changed the value of a key, which is its holder's token: see
-    /// [`crate::KeyChange::Set`]. A new lease of the same session follows.
+    /// [`crate::KeyChange::Set`]. A new lease of the same session follows, with that client as
+    /// its owner.
     Replaced,
 }
 

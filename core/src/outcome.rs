@@ -382,8 +382,8 @@ impl fmt::Display for Limit {
 /// - `never_existed`: it was never opened, or it ended too long ago to be remembered.
 /// - `closed`: its client closed it, or the lease that it was opened for was released or never
 ///   granted.
-/// - `expired`: its client did not renew it within its TTL, or the lease that it was opened for
-///   reached its `max_hold_ms`.
+/// - `expired`: its client did not renew it within its TTL or gave it up as lost, or the lease that
+///   it was opened for reached its `max_hold_ms`.
 /// - `died`: its client's process ended without closing it. Another process on the same machine
 ///   reported that.
 /// - `ended_by_operator`: an operator ended it, or the lease that it was opened for.

@@ -220,10 +220,7 @@ mod tests {
         let command = Command {
             request: None,
             quotas: None,
-            op: Op::Close(Close {
-                session: SessionId::from_bits(7),
-                died: false,
-            }),
+            op: Op::Close(Close::done(SessionId::from_bits(7))),
         };
         let entry = Entry {
             commands: vec![command],

@@ -97,11 +97,13 @@ fn of_lease<'a>(view: &mut wire::Event, what: &'a What) -> Option<&'a SessionId>
         What::RevokeRequested {
             lock,
             session,
+            owner,
             fence,
             reason,
             deadline,
         } => {
             view.event = EventKind::RevokeRequested;
+            view.owner = Some(owner.clone());
             view.lock = Some(lock.clone());
             view.fence = Some(*fence);
             view.reason = Some(reason.clone());

@@ -83,7 +83,7 @@ impl Metrics {
         );
         registry.register(
             "lockring_lock_wait_seconds",
-            "Time in a queue until the grant or the end of the wait, in the whole cluster",
+            "Time until the grant or the end of the wait, 0 for a free lock, in the whole cluster",
             service.statistics().waited.clone(),
         );
         registry.register(

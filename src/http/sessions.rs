@@ -4,8 +4,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
 use lockring_core::{
-    Close, ClusterTime, EndSession, NewSession, Op, Outcome, Owner, Refusal, Renewal, RevokedLease,
-    SessionId, limits,
+    Close, CloseCause, ClusterTime, EndSession, NewSession, Op, Outcome, Owner, Refusal, Renewal,
+    RevokedLease, SessionId, limits,
 };
 
 use super::check::within;
@@ -245,7 +245,8 @@ pub(super) async fn list_sessions(
 /// Releases all locks of the session and cancels its waits.
 ///
 /// With `died=true`, its locks are lost instead of released: a program reports that another process
-/// on its machine, which used the session, is dead.
+/// on its machine, which used the session, is dead. The same holds for `expired=true`, with which
+/// a client reports that it has given up the session as lost.
 ///
 /// An operator can end any session by the first 8 digits of its id and a `reason`, which is
 /// recorded. This requires the permission `operate`. The client of that session may still use the
@@ -265,16 +266,20 @@ pub(super) async fn close_session(
     Query(query): Query<wire::EndQuery>,
     _: Json<Nothing>,
 ) -> Result<Success, Failure> {
-    let died = query.died;
+    let (cause, flag) = match (query.died, query.expired) {
+        (true, _) => (CloseCause::Died, Some("died")),
+        (false, true) => (CloseCause::Expired, Some("expired")),
+        (false, false) => (CloseCause::Done, None),
+    };
+    if let (SessionRef::Digits(_), Some(flag)) = (&session, flag) {
+        let bound = "omitted, unless `id` is complete";
+        return Err(Failure::invalid(flag, "true", bound));
+    }
     let op = match (session, query.reason) {
-        (SessionRef::Id(session), None) => Op::Close(Close { session, died }),
+        (SessionRef::Id(session), None) => Op::Close(Close { session, cause }),
         (SessionRef::Id(_), Some(reason)) => {
             let bound = "omitted, unless `id` has only the first 8 digits";
             return Err(Failure::invalid("reason", reason.as_str(), bound));
-        }
-        (SessionRef::Digits(_), _) if died => {
-            let bound = "omitted, unless `id` is complete";
-            return Err(Failure::invalid("died", "true", bound));
         }
         (SessionRef::Digits(_), None) => return Err(Failure::missing("reason")),
         (SessionRef::Digits(first), Some(reason)) => {

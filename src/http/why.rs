@@ -5,7 +5,7 @@
 //! history of this node may lack. The explanation then says so.
 //!
 //! The recorded cause is not always the reason. A holder that is revoked, or that cannot renew its
-//! session, stops by itself. It then releases the lock, or `lockring exec` reports its death.
+//! session, stops by itself. It then releases the lock, or lets its session expire early.
 
 #[cfg(test)]
 mod tests;
@@ -23,7 +23,7 @@ use super::event_views::{has_owner, public_view};
 use super::extract::{Path, Query, fresh};
 use super::success::Success;
 use crate::access::{Caller, Lane};
-use crate::service::Gap;
+use crate::service::{DELETED_BY, Gap};
 use crate::{duration, timestamp};
 
 /// Explain why a lock was lost
@@ -147,8 +147,12 @@ impl Search {
                 sentences.extend(lease.successor(&self.gaps));
             }
         }
+        let is_delayed = now.is_some_and(|lock| lock.delayed_until.is_some());
         sentences.push(
             match now.and_then(|lock| Some((lock.holders.first()?, lock.holders_total))) {
+                None if is_delayed => {
+                    "The lock is not held now, but closed for a delay.".to_owned()
+                }
                 None => "The lock is not held now.".to_owned(),
                 Some((holder, 1)) => {
                     let holder = who(Some(&holder.owner), Some(&holder.session.short()));
@@ -177,34 +181,37 @@ impl Search {
 impl Lease {
     /// Whether it was taken from its holder, or its holder had a reason to give it up.
     fn is_lost(&self) -> bool {
-        !self.is_released()
-            || self.earlier.revocation.is_some()
-            || self.has_long_outage()
-            || self.is_near_limit()
+        !self.is_released() || self.earlier.revocation.is_some() || self.is_near_limit()
     }
 
     fn is_released(&self) -> bool {
         matches!(self.end.cause, Some(Cause::Released | Cause::Closed))
     }
 
+    /// Whether its session has expired before its time, because the holder has asked for that.
+    fn was_given_up(&self) -> bool {
+        self.end.cause == Some(Cause::Expired)
+            && self.ms_since(self.times.renewed) < self.times.ttl.ms()
+    }
+
     /// Whether an outage can have ended it. Clients renew after a third of the TTL, and `lockring
     /// exec` gives up soon after a further third.
     fn has_long_outage(&self) -> bool {
         self.times.outage.as_ref().is_some_and(|outage| {
-            let is_affected = match self.end.cause {
-                Some(Cause::Expired | Cause::Died) => true,
-                _ => self.is_released() && self.times.since < outage.ended,
-            };
+            // A renewal can arrive after an outage, when its sender has already given up.
+            let is_affected = self.was_given_up()
+                || matches!(self.end.cause, Some(Cause::Expired | Cause::Died))
+                    && self.times.renewed <= outage.ended;
             is_affected && outage.ms >= self.times.ttl.ms() / 3
         })
     }
 
-    /// Whether it was released in the last tenth of its maximum hold time.
+    /// Whether its holder has ended it in the last tenth of its maximum hold time.
     fn is_near_limit(&self) -> bool {
         let is_near = |until: ClusterTime| {
             self.ms_since(self.times.since) >= until.ms_since(self.times.since) / 10 * 9
         };
-        self.is_released() && self.earlier.hold_until.is_some_and(is_near)
+        (self.is_released() || self.was_given_up()) && self.earlier.hold_until.is_some_and(is_near)
     }
 
     /// The cluster time from `earlier` to its end.
@@ -226,9 +233,16 @@ impl Lease {
 
     fn ending(&self) -> String {
         let end = &self.end;
-        let what = match end.cause.unwrap_or(Cause::Other) {
+        let is_at_limit = self.earlier.hold_until.is_some_and(|it| it.0 <= end.at_ms);
+        // A revocation does not postpone that limit.
+        let (cause, reason) = match end.cause.unwrap_or(Cause::Other) {
+            Cause::Revoked if is_at_limit => (Cause::MaxHold, None),
+            cause => (cause, end.reason.as_ref()),
+        };
+        let what = match cause {
             Cause::Released => "released the lock",
             Cause::Closed => "released the lock by closing its session",
+            Cause::Expired if self.was_given_up() => "gave up the lock as lost",
             Cause::Expired => "lost the lock: its session expired",
             Cause::Died => {
                 "lost the lock: a witness or another program on its machine reported that its \
@@ -236,6 +250,9 @@ impl Lease {
             }
             Cause::MaxHold => "lost the lock: it reached the maximum hold time that it had set",
             Cause::Revoked => "lost the lock: it still held it at the deadline of a revocation",
+            Cause::Broken if reason.is_some_and(|it| it.as_str().starts_with(DELETED_BY)) => {
+                "lost the lock: a Redis client, maybe itself, deleted it without naming its token"
+            }
             Cause::Broken => "lost the lock: an operator broke it",
             Cause::EndedByOperator => "lost the lock: an operator ended its session",
             Cause::Replaced => "lost the lock: a Redis client changed the value of the key",
@@ -245,16 +262,19 @@ impl Lease {
             timestamp::format(end.wall_ms),
             who(end.owner.as_ref(), end.session.as_ref()),
         );
-        let reason = end.reason.as_ref().map(|reason| format!(" (\"{reason}\")"));
+        let reason = reason.map(|reason| format!(" (\"{reason}\")"));
         format!("At {time}, {holder} {what}{}.", reason.unwrap_or_default())
     }
 
     /// What may be behind the recorded cause.
     fn background(&self) -> Option<String> {
-        let is_overdue = self.ms_since(self.times.renewed) > self.times.ttl.ms() / 3 * 2;
-        let has_stopped = self.is_released() || self.end.cause == Some(Cause::Died);
-        let text = match self.end.cause? {
-            _ if has_stopped && self.earlier.revocation.is_some() => {
+        let ttl_ms = self.times.ttl.ms();
+        let is_overdue = self.ms_since(self.times.renewed) > ttl_ms / 3 * 2;
+        let is_revoked = self.earlier.revocation.is_some();
+        let cause = self.end.cause?;
+        let has_stopped = self.is_released() || self.was_given_up() || cause == Cause::Died;
+        let text = match cause {
+            _ if has_stopped && is_revoked => {
                 "A holder stops when it is revoked, so the revocation is the likely reason."
             }
             _ if self.has_long_outage() => {
@@ -262,6 +282,19 @@ impl Lease {
                  The cluster cannot know whether it gave up for that reason or had failed, too."
             }
             _ if self.is_near_limit() => "Its maximum hold time was almost over.",
+            Cause::Expired if has_stopped && !is_overdue => {
+                "Its renewals did arrive, so their answers were too late, unless it had lost \
+                 another lock. Look for slow disks of the nodes, and at the network."
+            }
+            Cause::Expired if is_revoked => {
+                "A Redis client cannot extend a revoked lock. Any other holder had stopped for \
+                 that reason, or had gone silent."
+            }
+            // A pause that does not count as an outage is enough to miss two renewals.
+            Cause::Expired if ttl_ms / 3 * 2 <= Outage::pause_ms_max(ttl_ms) => {
+                "No renewal came in time. With so short a TTL, the cluster cannot know whether \
+                 the holder had gone silent, or the cluster itself had paused briefly."
+            }
             Cause::Expired => {
                 "The holder had gone silent. The cluster cannot know whether it was paused, cut \
                  off, dead without a witness, refused by a quota, or did not try to renew."
@@ -302,7 +335,7 @@ impl Lease {
         let when = match &times.outage {
             // Cluster time may have stood still since the renewal, so the time of day is not known.
             Some(outage) if times.renewed <= outage.ended => {
-                "plus any time without a leader".to_owned()
+                "plus the time of any change of the leader".to_owned()
             }
             _ => format!(
                 "at {}",

@@ -13,7 +13,7 @@ use super::turns::Queue;
 use super::value::{Error, over_limit};
 use crate::access::{AccessScope, Lane};
 use crate::config::Permission;
-use crate::service::new_session_id;
+use crate::service::{DELETED_BY, new_session_id};
 
 /// The longest key that an acquire can create. A release can create longer ones, because libraries
 /// put further text around the name of the lock.
@@ -184,7 +184,7 @@ impl Transaction<'_> {
             None if can_release => KeyChange::Release,
             None => {
                 let owner = &self.client.owner;
-                let reason = Reason::parse(&format!("deleted by the Redis client {owner}"));
+                let reason = Reason::parse(&format!("{DELETED_BY} {owner}"));
                 let reason = reason.map_err(|bound| format!("ERR the reason {bound}"))?;
                 let reason = tenant.recorded_reason(reason);
                 KeyChange::Break { reason }

@@ -58,6 +58,9 @@ pub use rings::RingWatch;
 pub use sessions::{RenewedSession, session_page};
 pub use watching::{Batch, EventId, Notice, SessionNotice, SessionWatch, Subject, Watch};
 
+/// The beginning of the reason of a lock that `DEL` has broken. The name of the client follows.
+pub(crate) const DELETED_BY: &str = "deleted by the Redis client";
+
 use rings::Rings;
 use waiters::Waiters;
 use watching::Readers;

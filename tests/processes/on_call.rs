@@ -6,6 +6,8 @@ use std::time::Duration;
 use jepsen_lite::{Cluster, wait_for};
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::calls::{Caller, fresh_key};
 use crate::commands::run;
@@ -49,7 +51,8 @@ async fn why_tells_the_causes_of_lost_locks_apart_on_every_node() {
 
     let (_exec, fence) = start_job(&cluster, "10m").await;
     assert_eq!(run(&cluster, "revoke job --reason deploy").await.1, 0);
-    explained(&cluster, fence, "An operator had revoked").await;
+    let why = explained(&cluster, fence, "An operator had revoked").await;
+    assert!(!why.contains("a witness"), "{why}");
 
     let body = json!({"ttl_ms": 600_000, "max_hold_ms": 100});
     let granted = caller
@@ -75,6 +78,33 @@ async fn why_tells_the_causes_of_lost_locks_apart_on_every_node() {
             .await;
         assert_eq!(answer["sentences"], json!(why.lines().collect::<Vec<_>>()));
     }
+}
+
+#[tokio::test]
+async fn answers_name_the_right_redis_client() {
+    let cluster = three_nodes().await;
+    let send = async |name: &str, command: &str| {
+        let mut node = TcpStream::connect(cluster.redis(1)).await.unwrap();
+        let request = format!("CLIENT SETNAME {name}\r\n{command}\r\nQUIT\r\n");
+        node.write_all(request.as_bytes()).await.unwrap();
+        node.read_to_end(&mut Vec::new()).await.unwrap();
+    };
+    send("alice", "SET job a PX 600000").await;
+    send("bob", "SET job b PX 600000").await;
+    assert_eq!(run(&cluster, "revoke job --reason deploy").await.1, 0);
+    let (why, _) = run(&cluster, "why job").await;
+    assert!(
+        why.contains(", alice (") && why.contains("Next, bob ("),
+        "{why}"
+    );
+    let (history, _) = run(&cluster, "history --owner bob").await;
+    assert!(history.contains("deploy"), "{history}");
+    send("bob", "DEL job").await;
+    let (why, _) = run(&cluster, "why job").await;
+    assert!(
+        why.contains("a Redis client, maybe itself, deleted it"),
+        "{why}"
+    );
 }
 
 #[tokio::test]

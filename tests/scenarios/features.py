@@ -44,11 +44,15 @@ def lock_has_a_delay(cluster):
     holder.lock("a", lock_delay_ms=60_000).release()
     other.lock("a", wait_ms=0).release()
     lock = holder.lock("a", ttl_ms=2_000, lock_delay_ms=60_000)
+    plain = holder.lock("b", ttl_ms=2_000)
     with cluster.outage():
         lock.wait_for_loss()
-        release = lock.send("release")
-    assert "error" in holder.answer(release)
-    until(lambda: not cluster.fences("a"))
+        plain.wait_for_loss()
+        releases = [lock.send("release"), plain.send("release")]
+    assert all("error" in holder.answer(release) for release in releases)
+    until(lambda: not cluster.fences("a") and not cluster.fences("b"))
+    # Also without a delay, the history does not show a loss as a release.
+    assert cluster.get("/v1/locks/b/history")["events"][-1]["event"] == "expired"
     assert "held" in other.request("a", wait_ms=0).answer()
 
 

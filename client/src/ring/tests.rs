@@ -111,10 +111,7 @@ impl Ring {
     /// Closes the session of a member if it still has one, and joins with a new session.
     fn join(&mut self, nth: usize) {
         if let Some(session) = self.members[nth].session.take() {
-            self.apply(Op::Close(Close {
-                session,
-                died: false,
-            }));
+            self.apply(Op::Close(Close::done(session)));
         }
         self.update_slots(nth);
         self.sessions += 1;
@@ -262,10 +259,7 @@ impl Ring {
                     self.expire();
                 }
                 // If it has expired, this changes nothing.
-                self.apply(Op::Close(Close {
-                    session,
-                    died: false,
-                }));
+                self.apply(Op::Close(Close::done(session)));
             }
             (2..5, Some(_)) => {
                 let drain = RingOp::Drain {

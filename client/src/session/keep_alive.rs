@@ -46,17 +46,17 @@ pub(super) async fn run(
         _ => tracing::warn!(session = shared.digits(), %cause, "session lost"),
     }
     drop(close_requests);
-    // If the session was lost because no renewal succeeded, the cluster may still have it. Closing
-    // it releases its locks earlier. If the session has a lock delay, it has to expire instead,
-    // because the delay does not apply after a close.
-    let has_delay = shared.settings.lock_delay_ms.is_some_and(|ms| ms > 0);
-    if cause == LostCause::Closed || (cause == LostCause::Unreachable && !has_delay) {
-        if cause == LostCause::Unreachable {
+    // If the session was lost because no renewal succeeded, the cluster may still have it. Ending
+    // it frees its locks earlier.
+    if matches!(cause, LostCause::Closed | LostCause::Unreachable) {
+        let closed = if cause == LostCause::Closed {
+            shared.client.close_session(shared.id).await
+        } else {
             // The tasks of the holder need some time to notice the loss, because the locks can be
             // granted to other sessions at once.
             tokio::time::sleep((shared.ttl / DRIFT_DIVISOR).min(CHECK_INTERVAL)).await;
-        }
-        let closed = shared.client.close_session(shared.id).await;
+            shared.client.expire_session(shared.id).await
+        };
         let has_ended = match &closed {
             Ok(_) => true,
             Err(error) => error.session_lost().is_some(),

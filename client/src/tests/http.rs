@@ -85,7 +85,11 @@ impl Request {
             }),
             ("DELETE", ["sessions", id]) => Op::Close(Close {
                 session: session(id),
-                died: query == "died=true",
+                cause: match query {
+                    "died=true" => lockring_core::CloseCause::Died,
+                    "expired=true" => lockring_core::CloseCause::Expired,
+                    _ => lockring_core::CloseCause::Done,
+                },
             }),
             ("POST", ["locks", lock, "acquire"]) => {
                 let acquire: wire::Acquire = self.body();

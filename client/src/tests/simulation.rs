@@ -346,7 +346,7 @@ impl Simulation {
         if self.cluster.has_leader() {
             let op = Op::Close(Close {
                 session,
-                died: true,
+                cause: lockring_core::CloseCause::Died,
             });
             let (reply, events) = self.cluster.apply(self.now, None, op);
             let has_ended = matches!(reply.outcome, Outcome::Closed { .. });

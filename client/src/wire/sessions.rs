@@ -204,6 +204,10 @@ pub struct EndQuery {
     /// continue elsewhere, for example in a database. So the session's `lock_delay_ms` begins.
     #[serde(default)]
     pub died: bool,
+    /// With the whole id: the client gives up, because it is no longer sure of its leases. The
+    /// session ends as if it had expired, so its `lock_delay_ms` begins.
+    #[serde(default)]
+    pub expired: bool,
 }
 
 /// The session was closed.

@@ -47,7 +47,7 @@ pub(crate) fn healthy(request: &Request) -> Act {
         SESSION => session(r#"{"lock":"db","mode":"exclusive","fence":3}"#),
         EVENTS => Act::Stream(String::new(), String::new()),
         ACQUIRE => granted("exclusive", 3, ""),
-        CLOSE => Act::ok(r#"{"released":[]}"#),
+        line if line.starts_with(CLOSE) => Act::ok(r#"{"released":[]}"#),
         line if line.ends_with("/release") => Act::ok(r#"{"released":true}"#),
         other => panic!("unexpected request: {other}"),
     }

@@ -18,6 +18,7 @@ const LOST_AFTER: Duration = Duration::from_millis(1_980);
 pub(crate) const RENEW: &str = "POST /v1/sessions/00000000000000000000000000000007/renew";
 const SESSION: &str = "GET /v1/sessions/00000000000000000000000000000007";
 const CLOSE: &str = "DELETE /v1/sessions/00000000000000000000000000000007";
+const EXPIRE: &str = "DELETE /v1/sessions/00000000000000000000000000000007?expired=true";
 const ACQUIRE: &str = "POST /v1/locks/db/acquire";
 const RELEASE: &str = "POST /v1/locks/db/release";
 const EVENTS: &str = "GET /v1/sessions/00000000000000000000000000000007/events";
@@ -43,7 +44,7 @@ pub(crate) fn healthy(request: &Request) -> Act {
             ),
         ),
         RENEW => Act::ok(format!(r#"{{"expires_in_ms":{ttl_ms}}}"#)),
-        CLOSE => Act::ok(r#"{"released":[{"lock":"db","fence":3}]}"#),
+        CLOSE | EXPIRE => Act::ok(r#"{"released":[{"lock":"db","fence":3}]}"#),
         ACQUIRE => granted(3),
         RELEASE => Act::ok(r#"{"released":true}"#),
         GET_LOCK => {
@@ -121,7 +122,7 @@ async fn close_returns_the_released_locks_and_ends_the_guards() {
 #[tokio::test]
 async fn lease_is_lost_before_its_ttl_without_renewals() {
     let fake = Fake::start(|request| match &*request.line {
-        RENEW | CLOSE => Act::Hang,
+        RENEW | EXPIRE => Act::Hang,
         _ => healthy(request),
     })
     .await;
@@ -146,33 +147,18 @@ async fn lease_is_lost_before_its_ttl_without_renewals() {
         "the lease is not lost too early"
     );
     assert!(!guard.is_valid());
-    fake.until(
-        "the session is closed, because it may still exist",
-        |seen| seen.count(CLOSE) >= 1,
-    )
+    fake.until("the session is ended, because it may still exist", |seen| {
+        seen.count(EXPIRE) >= 1
+    })
     .await;
+    // That would be a release, and skip the lock delay.
+    assert_eq!(fake.seen().count(CLOSE), 0);
     assert!(before.elapsed() >= TTL, "closed too early");
     let error = session.acquire("db").await.unwrap_err();
     assert!(
         matches!(error, Error::Lost(LostCause::Unreachable)),
         "{error}"
     );
-}
-
-/// Regression test: the lock delay did not apply, because the client closed the session.
-#[tokio::test]
-async fn unreachable_session_with_a_lock_delay_is_not_closed() {
-    let fake = Fake::start(|request| match &*request.line {
-        RENEW => Act::Hang,
-        _ => healthy(request),
-    })
-    .await;
-    let client = Client::new([&*fake.url]).unwrap();
-    let session = client.session().lock_delay(Duration::from_secs(5));
-    let session = session.open().await.unwrap();
-    assert_eq!(lost(&session).await, LostCause::Unreachable);
-    timeout(TIMEOUT, client.settled()).await.unwrap();
-    assert_eq!(fake.seen().count(CLOSE), 0);
 }
 
 #[tokio::test]

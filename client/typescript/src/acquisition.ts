@@ -96,7 +96,7 @@ export class Acquisition {
         timeoutMs,
         signals: [signal],
       });
-      return new Session(this.#context, this.#names, lockDelayMs, opened);
+      return new Session(this.#context, this.#names, opened);
     } catch (error) {
       if (!isRefused(error, "session_gone")) throw error;
       // The answer to an earlier attempt was lost, and its session has expired since.

@@ -54,7 +54,6 @@ export class Session implements Renewable {
   /** Whether the program has got the locks. Before that, the session has nothing to lose. */
   isHeld = false;
   readonly #context: Context;
-  readonly #hasLockDelay: boolean;
   readonly #lost = new AbortController();
   readonly #revoked = new AbortController();
   /** When the session ends if it is not renewed, by `bootTime`. */
@@ -65,13 +64,12 @@ export class Session implements Renewable {
   #isLost = false;
   #closed?: Promise<void>;
 
-  constructor(context: Context, names: string[], lockDelayMs: number, opened: Answer<Opened>) {
+  constructor(context: Context, names: string[], opened: Answer<Opened>) {
     const { body, sentAt } = opened;
     this.id = body.session;
     this.ttlMs = body.ttl_ms;
     this.label = `the lock "${names.join('" + "')}"`;
     this.#context = context;
-    this.#hasLockDelay = lockDelayMs > 0;
     this.#expiresAt = endOf(sentAt, body.expires_in_ms);
     context.sessions.add(this);
     // The answer to a repeated request has only the rest of the TTL.
@@ -180,8 +178,6 @@ export class Session implements Renewable {
   }
 
   async #end(oncePerMs?: number): Promise<void> {
-    // Closing the session would count as a release, and skip the delay.
-    if (this.#isLost && this.isHeld && this.#hasLockDelay) return;
     if (oncePerMs === undefined) return this.#delete();
     try {
       for (const [name, fence] of this.fences) {
@@ -198,7 +194,9 @@ export class Session implements Renewable {
 
   /** Ends the session, and with it the leases and the wait. */
   async #delete(): Promise<void> {
-    const call = { method: "DELETE", path: `/v1/sessions/${this.id}` } as const;
+    // Without this, a loss would count as a release, and skip the lock delay.
+    const query = this.#isLost && this.isHeld ? "?expired=true" : "";
+    const call = { method: "DELETE", path: `/v1/sessions/${this.id}${query}` } as const;
     try {
       const { body } = await this.#free<Closed>(call);
       if (body.replayed || body.released.length >= Math.min(this.leases, LISTED_MAX)) return;

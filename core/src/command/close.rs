@@ -7,9 +7,29 @@ use super::*;
 pub struct Close {
     /// The session.
     pub session: SessionId,
-    /// The process that used the session is dead. What it has begun may continue elsewhere, for
-    /// example in a database, so the lock delay begins.
-    pub died: bool,
+    /// Why it is closed.
+    pub cause: CloseCause,
+}
+
+/// Why a session is closed. Unless its holder is done, its leases are lost instead of released:
+/// what the holder has begun may continue, for example in a database, so the lock delay begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CloseCause {
+    /// The holder no longer needs it.
+    Done,
+    /// The process that used it is dead.
+    Died,
+    /// The holder has given up, because it was no longer sure of its leases.
+    Expired,
+}
+
+impl Close {
+    /// Closes a session that its holder no longer needs.
+    #[must_use]
+    pub const fn done(session: SessionId) -> Self {
+        let cause = CloseCause::Done;
+        Self { session, cause }
+    }
 }
 
 impl Operation for Close {
@@ -25,9 +45,10 @@ impl Operation for Close {
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
-        let cause = match self.died {
-            true => SessionEndCause::Died,
-            false => SessionEndCause::Closed,
+        let cause = match self.cause {
+            CloseCause::Done => SessionEndCause::Closed,
+            CloseCause::Died => SessionEndCause::Died,
+            CloseCause::Expired => SessionEndCause::Expired,
         };
         Ok(machine.close(self.session, cause, None))
     }

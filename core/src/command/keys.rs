@@ -71,7 +71,8 @@ pub enum KeyChange {
         ttl: Option<Ttl>,
         /// The value, which identifies the holder. At most [`limits::KEY_VALUE_BYTES_MAX`].
         value: String,
-        /// Whether another value means another holder. The lease then gets a new fence.
+        /// Whether another value means another holder. The lease then gets a new fence, and
+        /// the owner of these changes.
         changes_holder: bool,
     },
     /// Releases the lock, which must have been acquired as a key.
@@ -194,7 +195,7 @@ impl Operation for Keys {
                     }
                     match (is_same, changes_holder) {
                         (true, _) => {}
-                        (false, true) => machine.replace(lock, fence, value),
+                        (false, true) => machine.replace(lock, fence, &self.owner, value),
                         (false, false) => machine.set_value(lock, fence, value),
                     }
                 }
@@ -299,9 +300,20 @@ impl Keys {
             let token_id = held.map_or(self.token_id, |(_, session)| session.token_id);
             let (added, freed) = growth.entry(token_id).or_default();
             match (change, held) {
-                (Some(KeyChange::Set { value, .. }), Some((lease, _))) => {
+                (
+                    Some(KeyChange::Set {
+                        value,
+                        changes_holder,
+                        ..
+                    }),
+                    Some((lease, session)),
+                ) => {
                     *added = *added + Usage::lease(lock, value);
                     *freed = *freed + lease.usage(lock);
+                    if *changes_holder && lease.value().map_or("", |it| it) != value {
+                        *added = *added + Usage::session(&self.owner, Some(lock));
+                        *freed = *freed + session.usage();
+                    }
                 }
                 (Some(KeyChange::Set { value, .. }), None) => {
                     let session = Usage::session(&self.owner, Some(lock));

@@ -11,7 +11,7 @@ use crate::fence::{Fence, FenceCounter};
 use crate::limits::HOLD_MS_MAX;
 use crate::lock::{Delay, Extras, Lease, LeaseSpec, Lock};
 use crate::mode::Mode;
-use crate::name::{LockName, Reason, SessionId};
+use crate::name::{LockName, Owner, Reason, SessionId};
 use crate::outcome::{Grant, Outcome, Refusal, SessionEndCause};
 use crate::planted::{self, Plant};
 use crate::session::{Session, State};
@@ -69,12 +69,20 @@ impl Machine {
         grant
     }
 
-    /// Replaces a lease with one that has another value and a new fence, in one step. If the old
-    /// one was revoked, so is the new one, and its holder is asked to release it.
-    pub(crate) fn replace(&mut self, lock: &LockName, fence: Fence, value: Option<Arc<str>>) {
+    /// Replaces a lease with one that has another value, another owner and a new fence. If the
+    /// old one was revoked, so is the new one, and its holder is asked to release it.
+    pub(crate) fn replace(
+        &mut self,
+        lock: &LockName,
+        fence: Fence,
+        owner: &Owner,
+        value: Option<Arc<str>>,
+    ) {
         let row = self.locks.get(lock).expect("the lock is held");
         let mut lease = row.lease(fence).expect("the lease exists").clone();
         self.finish_lease(lock, &lease, LeaseEnd::Replaced);
+        let (token_id, old, new) = self.sessions.set_owner(lease.session, owner);
+        self.usage.replace(token_id, old, new);
         lease.fence = self.next_fence();
         lease.set_since(self.clock);
         lease.change(|extras| {
@@ -234,9 +242,11 @@ impl Machine {
         let row = self.locks.get(lock).expect("the lock is held");
         let lease = row.lease(fence).expect("the lease exists");
         if let (Some(reason), Some(deadline)) = (lease.revoked(), lease.hold_until()) {
+            let session = self.sessions.row(lease.session);
             let what = What::RevokeRequested {
                 lock: lock.clone(),
                 session: lease.session,
+                owner: session.expect("every lease has a session").owner.clone(),
                 fence,
                 reason: reason.clone(),
                 deadline,

@@ -11,8 +11,16 @@ use super::Machine;
 use crate::fence::Fence;
 use crate::time::{ClusterTime, Outage, Stamp, Ttl};
 
-/// How many outages are remembered.
+/// How many outages are remembered. With more, those that are closest in time become one.
 const OUTAGES_MAX: usize = 8;
+
+const fn merge(later: Outage, earlier: Outage) -> Outage {
+    Outage {
+        began_wall_ms: earlier.began_wall_ms,
+        ms: later.ms.saturating_add(earlier.ms),
+        ..later
+    }
+}
 
 impl Machine {
     /// Notes an outage if there was one before the entry with this stamp.
@@ -39,8 +47,14 @@ impl Machine {
             ended: next.at.max(self.clock),
             ms,
         };
-        self.outages.truncate(OUTAGES_MAX - 1);
         self.outages.insert(0, (self.fence_counter.last(), outage));
+        if self.outages.len() > OUTAGES_MAX {
+            let ended = |nth: usize| self.outages[nth].1.ended;
+            let closest = (0..OUTAGES_MAX).min_by_key(|nth| ended(*nth).ms_since(ended(nth + 1)));
+            let later = closest.expect("there are outages");
+            let (_, earlier) = self.outages.remove(later + 1);
+            self.outages[later].1 = merge(self.outages[later].1, earlier);
+        }
     }
 
     /// See [`crate::LeaseTimes::outage`].
@@ -57,11 +71,6 @@ impl Machine {
             let was_held = fence.number() <= *newest_fence;
             outage.ended > renewed || was_held && outage.ended.plus_ms(half_ttl_ms) >= renewed
         });
-        let merge = |later: Outage, earlier: Outage| Outage {
-            began_wall_ms: earlier.began_wall_ms,
-            ms: later.ms.saturating_add(earlier.ms),
-            ..later
-        };
         recent
             .map(|(_, outage)| *outage)
             .reduce(merge)

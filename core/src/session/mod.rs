@@ -275,6 +275,16 @@ impl Table {
         assert!(!twice, "a session is opened once");
     }
 
+    /// Changes the owner of a live session. Returns its token, and its usage before and after.
+    pub(crate) fn set_owner(&mut self, id: SessionId, owner: &Owner) -> (TokenId, Usage, Usage) {
+        let session = self.rows.get_mut(&id).expect("the session is alive");
+        let before = session.usage();
+        let old = core::mem::replace(&mut session.owner, owner.clone());
+        self.owners.remove(&(old, id));
+        self.owners.insert((owner.clone(), id));
+        (session.token_id, before, session.usage())
+    }
+
     /// The live sessions of an owner after this id, in order.
     pub(crate) fn of_owner(
         &self,

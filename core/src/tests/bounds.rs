@@ -13,19 +13,7 @@ fn oldest_ended_sessions_are_forgotten() {
     let mut machine = Machine::new();
     for number in 1..=most + 1 {
         let id = session(number);
-        machine.apply(
-            1,
-            &entry(
-                0,
-                [
-                    open(id, 500),
-                    Op::Close(Close {
-                        session: id,
-                        died: false,
-                    }),
-                ],
-            ),
-        );
+        machine.apply(1, &entry(0, [open(id, 500), Op::Close(Close::done(id))]));
     }
     assert_eq!(
         machine.session(session(1)),
@@ -74,15 +62,7 @@ fn closing_a_large_session_is_spread_over_several_entries() {
     }
     let last = name(3 * slice - 1);
     machine.apply(1, &entry(0, [acquire(other, &last, 5_000)]));
-    let reply = apply_one(
-        &mut machine,
-        1,
-        1,
-        Op::Close(Close {
-            session: large,
-            died: false,
-        }),
-    );
+    let reply = apply_one(&mut machine, 1, 1, Op::Close(Close::done(large)));
     let Outcome::Closed { released } = reply.outcome else {
         panic!("the session was alive");
     };

@@ -131,11 +131,7 @@ impl Simulation {
                 session: None,
             })]
             .to_vec(),
-            86..89 => [Op::Close(Close {
-                session: member.session,
-                died: false,
-            })]
-            .to_vec(),
+            86..89 => [Op::Close(Close::done(member.session))].to_vec(),
             89..92 => {
                 let session = member.session;
                 if let Ok(view) = self.machine.session(session) {

@@ -42,15 +42,7 @@ fn busy(locks: u64) -> Machine {
     machine.apply(1, &entry(9, (0..3).flat_map(other_kinds)));
     let id = session(50);
     machine.apply(1, &entry(9, [open(id, 500)]));
-    apply_one(
-        &mut machine,
-        9,
-        1 << 90,
-        Op::Close(Close {
-            session: id,
-            died: false,
-        }),
-    );
+    apply_one(&mut machine, 9, 1 << 90, Op::Close(Close::done(id)));
     let counts = machine.counts();
     // Nearly all locks are held.
     assert!(counts.leases > counts.locks - 20, "{counts:?}");

@@ -299,12 +299,7 @@ fn ending_a_ring_member_costs_as_much_as_a_change_of_its_ring() {
         join(member, "r", 16),
     ];
     machine.apply(1, &entry(0, ops));
-    let close = |session| {
-        Op::Close(Close {
-            session,
-            died: false,
-        })
-    };
+    let close = |session| Op::Close(Close::done(session));
     assert_eq!(machine.cost(&close(other).rules()), 1);
     assert!(machine.cost(&close(member).rules()) > 128);
     let change = join(other, "r", 1);

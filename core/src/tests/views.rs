@@ -135,16 +135,7 @@ fn sessions_are_listed_by_owner_in_pages() {
     );
     for gone in [2, 4] {
         let gone = session(gone);
-        machine.apply(
-            1,
-            &entry(
-                0,
-                [Op::Close(Close {
-                    session: gone,
-                    died: false,
-                })],
-            ),
-        );
+        machine.apply(1, &entry(0, [Op::Close(Close::done(gone))]));
     }
     let rows = machine.sessions(Some("a"), None, 9);
     assert_eq!(rows.len(), 1, "ended sessions are not listed");

@@ -137,8 +137,7 @@ impl State {
             Content::Request(Call::Acquire) => self.acquire(client),
             Content::Request(Call::Renew) => self.renew(client, sent),
             Content::Request(Call::Close) => {
-                let (session, died) = (session(client), false);
-                self.apply(Op::Close(Close { session, died }));
+                self.apply(Op::Close(Close::done(session(client))));
             }
             Content::Granted => own.has_grant = true,
             Content::Renewed(left, revoked) => {

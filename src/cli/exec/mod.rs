@@ -211,6 +211,9 @@ impl Exec {
                 self.release(guard, session, period).await;
             }
             // Others get the lock right away, or after the lock delay.
+            Ended::LeaseLost => {
+                _ = timeout(CLOSE_WITHIN, client.expire_session(session.id())).await;
+            }
             _ => _ = timeout(CLOSE_WITHIN, client.report_death(session.id())).await,
         }
         match ended {

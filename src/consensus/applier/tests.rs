@@ -34,8 +34,7 @@ fn history_in(directory: &TempDir) -> Arc<History> {
 /// Applies an entry that closes an unknown session, which increases the revision without an
 /// event. The entry is stamped with cluster time `1_000 * index`.
 async fn apply(applier: &mut Applier, stamp_term: u64, log_term: u64, index: u64) {
-    let (session, died) = (SessionId::from_bits(9), false);
-    let op = Op::Close(Close { session, died });
+    let op = Op::Close(Close::done(SessionId::from_bits(9)));
     apply_op(applier, op, stamp_term, log_term, index).await;
 }
 

@@ -213,7 +213,7 @@ fn ends() -> Vec<Op> {
         }),
         Op::Close(Close {
             session: session(1),
-            died: true,
+            cause: lockring_core::CloseCause::Expired,
         }),
     ]
 }

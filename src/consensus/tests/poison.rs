@@ -26,10 +26,7 @@ async fn node_with_a_failed_disk_stops_and_the_others_continue() {
     granted(&cluster.nodes[&2], session, "goes on").await;
     let reason = timeout(TIMEOUT, failing.on_fatal()).await.unwrap().reason;
     assert!(reason.contains("sync"), "{reason}");
-    let close = Op::Close(Close {
-        session: SessionId::from_bits(1),
-        died: false,
-    });
+    let close = Op::Close(Close::done(SessionId::from_bits(1)));
     let command = Command::from(close);
     let refused = timeout(
         TIMEOUT,

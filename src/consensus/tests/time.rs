@@ -80,14 +80,7 @@ async fn idle_cluster_without_deadlines_writes_nothing() {
     let opened = leader.metrics().last_log_index;
     sleep(QUIET).await;
     assert!(leader.metrics().last_log_index > opened);
-    send(
-        leader,
-        Op::Close(Close {
-            session,
-            died: false,
-        }),
-    )
-    .await;
+    send(leader, Op::Close(Close::done(session))).await;
     loop {
         let closed = leader.metrics();
         sleep(QUIET).await;

@@ -120,14 +120,7 @@ async fn all_nodes_publish_the_same_events_in_order() {
     for number in 0..20 {
         granted(replica, session, &format!("lock-{number}")).await;
     }
-    send(
-        replica,
-        Op::Close(Close {
-            session,
-            died: false,
-        }),
-    )
-    .await;
+    send(replica, Op::Close(Close::done(session))).await;
     let mut all_events = Vec::new();
     for listener in &mut listeners {
         let mut events = Vec::new();
@@ -187,10 +180,7 @@ async fn commands_and_reads_fail_without_a_majority() {
         (!replica.metrics().leads).then_some(())
     })
     .await;
-    let close = Op::Close(Close {
-        session: lockring_core::SessionId::from_bits(1),
-        died: false,
-    });
+    let close = Op::Close(Close::done(lockring_core::SessionId::from_bits(1)));
     let command = Command::from(close);
     assert!(
         replica

@@ -1,8 +1,8 @@
 //! Explanations of the events of a real state machine.
 
 use lockring_core::{
-    Acquire, Acquirer, Close, Command, Entry, Machine, Mode, NewSession, Op, Renew, Revoke,
-    SessionId, TokenId, Ttl,
+    Acquire, Acquirer, Close, CloseCause, Command, Entry, Machine, Mode, NewSession, Op, Renew,
+    Revoke, SessionId, TokenId, Ttl,
 };
 
 use super::*;
@@ -89,13 +89,17 @@ impl Log {
     }
 
     fn close(&mut self, number: u128) -> &mut Self {
-        let (session, died) = (session(number), false);
-        self.apply(Some(Op::Close(Close { session, died })))
+        self.apply(Some(Op::Close(Close::done(session(number)))))
     }
 
     fn report_death(&mut self) -> &mut Self {
-        let (session, died) = (session(1), true);
-        self.apply(Some(Op::Close(Close { session, died })))
+        let (session, cause) = (session(1), CloseCause::Died);
+        self.apply(Some(Op::Close(Close { session, cause })))
+    }
+
+    fn give_up(&mut self) -> &mut Self {
+        let (session, cause) = (session(1), CloseCause::Expired);
+        self.apply(Some(Op::Close(Close { session, cause })))
     }
 
     fn revoke(&mut self) -> &mut Self {
@@ -147,6 +151,7 @@ fn assert_causes(log: &Log, expected: &[&str]) {
         "revoked",
         "maximum hold",
         "outage",
+        "slow disks",
     ];
     let found: Vec<_> = causes.into_iter().filter(|it| why.contains(it)).collect();
     assert_eq!(found, expected, "{why}");
@@ -186,7 +191,11 @@ fn causes_are_told_apart_also_if_the_holder_stops_by_itself() {
     assert_causes(Log::held(Some(5_000)).close(1), &[]);
     assert_causes(held().pause(15), &["outage"]);
     assert_causes(held().restart(15).work(10), &["outage"]);
-    assert_causes(held().restart(15).work(1).renew(1).close(1), &["outage"]);
+    assert_causes(held().restart(15).work(1).renew(1).give_up(), &["outage"]);
+    assert_causes(held().work(1).give_up(), &["slow disks"]);
+    assert_causes(held().work(8).give_up(), &["gone silent"]);
+    assert_causes(held().revoke().give_up(), &["revoked"]);
+    assert_causes(Log::held(Some(3_100)).give_up(), &["maximum hold"]);
     assert_causes(held().restart(15).report_death(), &[died, "outage"]);
 }
 
@@ -197,11 +206,27 @@ fn outages_survive_a_snapshot_and_are_added_up() {
         &why,
         &[
             "for 1m14s, since 00:00:00.000Z",
-            "came 10s before the end, plus any time without a leader",
+            "came 10s before the end, plus the time of any change of the leader",
             "Between 00:00:03.000Z and 00:01:06.000Z",
             "leader for up to 1m01s",
         ],
     );
+}
+
+#[test]
+fn outage_is_not_pushed_out_by_many_changes_of_the_leader() {
+    let mut log = Log::held(None);
+    log.restart(60);
+    for _ in 0..20 {
+        log.restart(0);
+    }
+    assert_has(&log.work(10).why(), &["an outage", "up to 1m"]);
+}
+
+#[test]
+fn maximum_hold_time_that_ends_a_revoked_lease_is_named() {
+    let why = Log::held(Some(5_000)).revoke().work(2).why();
+    assert_has(&why, &["reached the maximum hold time", "had revoked"]);
 }
 
 #[test]
@@ -212,6 +237,9 @@ fn outage_that_is_short_or_long_ago_is_not_blamed() {
     let mut log = Log::held(None);
     assert_causes(log.restart(60).work(6).renew(1).work(10), &["gone silent"]);
     assert_has(&log.why(), &["kept its leader"]);
+    // The holder has renewed its session after the outage.
+    let mut log = Log::held(None);
+    assert_causes(log.restart(60).work(1).renew(1).work(10), &["gone silent"]);
     // This lease begins at the same cluster time at which the outage ends.
     let mut log = Log::held(None);
     assert_causes(

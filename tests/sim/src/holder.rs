@@ -106,7 +106,10 @@ impl Holder {
             86..94 => operate(rng, others),
             94..97 => Op::Close(Close {
                 session,
-                died: rng.coin(),
+                cause: match rng.coin() {
+                    true => lockring_core::CloseCause::Died,
+                    false => lockring_core::CloseCause::Done,
+                },
             }),
             _ => Op::Renew(Renew {
                 sessions: vec![session],

@@ -159,10 +159,7 @@ impl Member {
             // and the response were lost, it would serve slots that others have already got.
             7..8 => {
                 self.forget_session(now_ms);
-                Op::Close(Close {
-                    session,
-                    died: false,
-                })
+                Op::Close(Close::done(session))
             }
             // If an operator ends the session, the member may not notice it. It may serve until the
             // session would have expired.

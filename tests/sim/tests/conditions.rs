@@ -41,8 +41,10 @@ fn term(world: &World) -> u64 {
 
 fn send(world: &mut World, at: usize) -> usize {
     let id = RequestId::from_bits(world.history.len() as u128 + 1);
-    let (session, died) = (SessionId::from_bits(1), false);
-    world.request(at, Request::Command(id, Op::Close(Close { session, died })))
+    world.request(
+        at,
+        Request::Command(id, Op::Close(Close::done(SessionId::from_bits(1)))),
+    )
 }
 
 /// Sends commands to a node until one is committed, and returns how long that took.

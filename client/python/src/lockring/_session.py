@@ -35,9 +35,7 @@ class Session:
     threads than that of `_background` only read how long it exists.
     """
 
-    def __init__(
-        self, sessions: "Sessions", opened: "Answer", ttl: float, has_delay: bool, returns: bool
-    ) -> None:
+    def __init__(self, sessions: "Sessions", opened: "Answer", ttl: float, returns: bool) -> None:
         self.id = str(opened.body["session"])
         self.ttl = ttl
         #: Set when the session has ended without `close`, or can no longer be renewed in time.
@@ -51,7 +49,6 @@ class Session:
         #: renewed together with another session.
         self.renewed = self.due = self.joins = -math.inf
         self._sessions = sessions
-        self._has_delay = has_delay
         # Whether it can be renewed after `remaining` was 0, as long as the cluster still has it.
         self._returns = returns
         self._has_lapsed = False
@@ -119,17 +116,15 @@ class Session:
         task. Its result is `False` if the lease had ended before.
         """
         if self._closing is None:
-            # Closing would count as a release, and skip the lock delay.
-            expires = self._has_delay and self.leases > 0 and not self.check()
-            self._closing = keep(self._delete(expires))
+            # Without this, a loss would count as a release, and skip the lock delay.
+            query = "?expired=true" if self.leases > 0 and not self.check() else ""
+            self._closing = keep(self._delete(query))
             self._sessions.renewals.remove(self)
         return self._closing
 
-    async def _delete(self, expires: bool) -> bool:
+    async def _delete(self, query: str) -> bool:
         try:
-            if expires:
-                return False
-            path, call = f"/v1/sessions/{self.id}", self._sessions.cluster.call
+            path, call = f"/v1/sessions/{self.id}{query}", self._sessions.cluster.call
             body = (await call("DELETE", path, once=True, timeout=_CLOSE_WITHIN)).body
             return bool(len(body["released"]) >= min(self.leases, _LISTED_MAX) or body["replayed"])
         except Refused as refused:

@@ -59,7 +59,7 @@ class Sessions:
                 # The response to an earlier attempt was lost, and its session has already expired.
                 if refused.code != "session_gone":
                     raise
-        session = Session(self, opened, ttl, lock_delay > 0.0, returns)
+        session = Session(self, opened, ttl, returns)
         self._open.add(session)
         self.renewals.add(session)
         self._life.add(self.cluster.settings.cluster, session.id)

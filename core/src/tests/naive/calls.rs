@@ -238,11 +238,12 @@ impl Naive {
                 let rows = sessions.iter().map(|id| (*id, self.renew(*id)));
                 Outcome::Renewed(rows.collect())
             }
-            Op::Close(Close { session, died }) => {
+            Op::Close(Close { session, cause }) => {
                 let released = self.held_by(*session);
-                let cause = match died {
-                    true => SessionEndCause::Died,
-                    false => SessionEndCause::Closed,
+                let cause = match cause {
+                    crate::CloseCause::Done => SessionEndCause::Closed,
+                    crate::CloseCause::Died => SessionEndCause::Died,
+                    crate::CloseCause::Expired => SessionEndCause::Expired,
                 };
                 self.end(*session, cause, None);
                 Outcome::Closed { released }

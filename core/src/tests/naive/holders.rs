@@ -102,10 +102,11 @@ impl Naive {
 
     /// Replaces a lease with a changed one, which gets a new fence. If the old one was revoked, the
     /// holder of the new one is asked to release it.
-    pub(super) fn replace(&mut self, fence: u64, new: Lease, cause: LeaseEnd) -> Outcome {
+    pub(super) fn replace(&mut self, fence: u64, new: Lease, owner: &crate::Owner) -> Outcome {
         let at = self.leases.iter().position(|l| l.fence == fence).unwrap();
         let old = self.leases.remove(at);
-        self.emit_end(&old, cause);
+        self.emit_end(&old, LeaseEnd::Replaced);
+        self.row_mut(old.session).unwrap().owner = owner.clone();
         self.fence += 1;
         self.freed.push(old.lock.clone());
         let outcome = self.begin_lease(
@@ -219,6 +220,7 @@ impl Naive {
             self.emit(What::RevokeRequested {
                 lock: lease.lock.clone(),
                 session: lease.session,
+                owner: self.row(lease.session).unwrap().owner.clone(),
                 fence: Fence::claimed(fence),
                 reason,
                 deadline: lease.hold_until.unwrap(),

@@ -144,7 +144,7 @@ impl Naive {
                     value: shown(value),
                     ..held.clone()
                 };
-                self.replace(held.fence, new, LeaseEnd::Replaced);
+                self.replace(held.fence, new, &keys.owner);
             }
             return;
         }

@@ -176,7 +176,11 @@ impl Log {
             }
             17..20 => Op::Close(Close {
                 session: self.session(),
-                died: self.rng.random_bool(0.3),
+                cause: match self.rng.random::<u64>() % 5 {
+                    0 => CloseCause::Died,
+                    1 => CloseCause::Expired,
+                    _ => CloseCause::Done,
+                },
             }),
             20..46 => {
                 let by = Acquirer::Session(self.session());
@@ -228,7 +232,7 @@ impl Log {
         let steps = KeySteps::parse(steps.collect::<Vec<_>>());
         Op::Keys(Keys {
             session: session(self.drawn),
-            owner: Owner::parse("k").unwrap(),
+            owner: Owner::parse(["k", "other"][first % 2]).unwrap(),
             token_id: TokenId::default(),
             steps: steps.unwrap(),
             is_upkeep: self.drawn.is_multiple_of(16),

@@ -17,9 +17,13 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
                 .map(|name| session_of(name))
                 .collect(),
         }),
-        "close" | "died" => Op::Close(Close {
+        "close" | "died" | "expire" => Op::Close(Close {
             session: words.session(1),
-            died: words.plain[0] == "died",
+            cause: match words.plain[0] {
+                "died" => CloseCause::Died,
+                "expire" => CloseCause::Expired,
+                _ => CloseCause::Done,
+            },
         }),
         "acquire" => acquire(words, Acquirer::Session(words.session(1))),
         "alone" => acquire(words, Acquirer::OneLease(words.new_session())),

@@ -267,6 +267,7 @@ fn held_lease_text(what: &What) -> String {
             fence,
             reason,
             deadline,
+            ..
         } => format!(
             "asked {} {lock} fence={fence} until={} ({reason})",
             name_of(*session),
