@@ -104,7 +104,7 @@ def lose_volumes(*nodes):
     pods = " ".join(f"lockring-{id}" for id in nodes)
     uids = f"kubectl get pods {pods} --ignore-not-found --output jsonpath={{..metadata.uid}}"
     old = set(run(uids).split())
-    # kubectl can wait for ever for a pod that is replaced at once.
+    # If the pod is replaced at once, kubectl can wait forever.
     run(f"kubectl delete pod --now --wait=false {pods}")
     until("new pods", lambda: old.isdisjoint(run(uids).split()))
 
