@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use lockring_client::Mode;
 use serde_json::from_value;
 
+use super::lifetimes::{expired, lifetimes};
 use super::{Findings, Rule};
 use crate::history::{Call, History, Log, Row};
 
@@ -34,6 +35,7 @@ fn check(history: &History, findings: &mut Findings) {
     }
     check_fences(&log, findings);
     check_sessions(&log, findings);
+    check_expiries(history, &log, findings);
 }
 
 /// Whether these leases can be held at the same time.
@@ -146,7 +148,6 @@ impl<'a> Lock<'a> {
                 grant.number("hold_until_ms")
             }
             Some("revoked") => deadline,
-            _ if row.kind == "expired" && !row.is_forced_end() => Some(grant.at_ms() + 1),
             _ => return,
         };
         if due.is_none_or(|due| row.at_ms() < due) {
@@ -196,6 +197,20 @@ fn check_sessions(log: &Log<'_>, findings: &mut Findings) {
                 let what = format!("{lock}: fence {fence} was granted to an expired session");
                 findings.report_rows(what, [row]);
             }
+        }
+    }
+}
+
+/// Checks that no lease went to a session whose time was over. Sessions of the client crate are
+/// left out: it ends one as `expired` when it gives up, at any time, and the history has no call
+/// for that.
+fn check_expiries(history: &History, log: &Log<'_>, findings: &mut Findings) {
+    let lifetimes = lifetimes(history);
+    for end in expired(log).filter(|end| end.is_end() && lifetimes.contains_key(end.session)) {
+        let (lock, fence) = (end.lock, end.fence);
+        if let Some(grant) = log.granted(fence).filter(|it| end.at_ms() <= it.at_ms()) {
+            let what = format!("{lock}: fence {fence} expired as soon as it was granted");
+            findings.report_rows(what, [grant, end]);
         }
     }
 }
@@ -258,6 +273,11 @@ mod tests {
     }
 
     #[test]
+    fn client_crate_may_give_up_a_lease_as_soon_as_it_is_granted() {
+        log(&[event("granted", 3, 2), event("expired", 3, 2)]).satisfies(&RULE);
+    }
+
+    #[test]
     fn impossible_events_are_found() {
         let granted = event("granted", 3, 1);
         let two = json!({"permits": 1, "of": 2});
@@ -268,7 +288,7 @@ mod tests {
         for (rows, wrong) in [
             (
                 vec![granted.clone(), event("expired", 3, 1)],
-                "fence 1 was expired too early",
+                "fence 1 expired as soon as it was granted",
             ),
             (
                 vec![granted.clone(), event("granted", 4, 2)],

@@ -79,15 +79,6 @@ impl<'a> Row<'a> {
         let ends = ["released", "expired", "broken", "revoked", "changed"];
         ends.contains(&self.kind)
     }
-
-    /// Whether the event ends a lease that was not released, and whose session was neither closed
-    /// nor expired. For example, an operator broke it, or its maximum hold time was over.
-    #[must_use]
-    pub fn is_forced_end(&self) -> bool {
-        let usual = ["released", "closed", "expired"];
-        let cause = self.value["cause"].as_str().unwrap_or("expired");
-        self.is_end() && !usual.contains(&cause)
-    }
 }
 
 impl<'a> Log<'a> {
