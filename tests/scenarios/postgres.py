@@ -11,11 +11,16 @@ from pathlib import Path
 from program import until
 
 BIN = max(Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
+_HOLDERS = []
 
 
 def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+    """A port that the system gives to no other program, but that a server can ask for."""
+    holder = socket.socket()
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    _HOLDERS.append(holder)
+    return holder.getsockname()[1]
 
 
 def url_of(address):
