@@ -224,6 +224,10 @@ async fn kill_leader<C: Cluster>(
         tasks.spawn_local(keep_acquiring(client, nth, Rc::clone(&tally)));
     }
     sleep(SETTLE).await;
+    // Slow servers can need longer for the first operation.
+    while tally.operations() == 0 {
+        sleep(RETRY_PAUSE).await;
+    }
     let leader = cluster.leader().await?;
     let before = tally.figures(&servers.pids)?;
     tally.restart(&servers.pids)?;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 pub use direct::{Direct, connect};
 pub use process::{cpu_seconds, memory_mib};
@@ -49,7 +49,8 @@ pub enum Work {
 }
 
 /// Lets the clients work for a time, and measures that. `prefix` begins the names of their locks,
-/// and `pids` are the processes of the servers, if they run on this machine.
+/// and `pids` are the processes of the servers, if they run on this machine. The time is extended
+/// until an operation has succeeded.
 ///
 /// # Errors
 /// The first error of a client.
@@ -72,6 +73,12 @@ pub async fn measure(
     sleep(WARM_UP.min(time)).await;
     tally.restart(pids)?;
     sleep(time).await;
+    // Slow servers can need longer for the first operation.
+    while tally.operations() == 0 && !tasks.is_empty() {
+        if let Ok(Some(failed)) = timeout(time, tasks.join_next()).await {
+            failed??;
+        }
+    }
     let figures = tally.figures(pids);
     tally.finish();
     // If a client has failed, its error is returned instead of the figures.
@@ -99,4 +106,47 @@ async fn repeat(mut client: impl Client, work: Work, lock: String, tally: Rc<Tal
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A client whose operations end long after the measured time.
+    struct Slow {
+        fails: bool,
+    }
+
+    impl Client for Slow {
+        async fn acquire(&mut self, _: &str) -> Result<()> {
+            sleep(Duration::from_millis(100)).await;
+            anyhow::ensure!(!self.fails, "refused");
+            Ok(())
+        }
+
+        async fn wait(&mut self, lock: &str) -> Result<()> {
+            self.acquire(lock).await
+        }
+
+        async fn release(&mut self) -> Result<()> {
+            Ok(())
+        }
+
+        async fn read(&mut self, _: &str) -> Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn measurement_lasts_until_an_operation_has_ended() {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().build().unwrap();
+        let run = |fails| {
+            let time = Duration::from_millis(1);
+            let measured = measure(vec![Slow { fails }], Work::OwnLocks, "", &[], time);
+            tokio::task::LocalSet::new().block_on(&runtime, measured)
+        };
+        assert!(run(false).unwrap().ops_per_s > 0.0);
+        assert_eq!(run(true).unwrap_err().to_string(), "refused");
+    }
 }
