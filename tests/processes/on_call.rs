@@ -90,13 +90,14 @@ async fn answers_name_the_right_redis_client() {
         node.read_to_end(&mut Vec::new()).await.unwrap();
     };
     send("alice", "SET job a PX 600000").await;
-    send("bob", "SET job b PX 600000").await;
+    send("bob", "SET job b PX 1200000").await;
     assert_eq!(run(&cluster, "revoke job --reason deploy").await.1, 0);
     let (why, _) = run(&cluster, "why job").await;
     assert!(
         why.contains(", alice (") && why.contains("Next, bob ("),
         "{why}"
     );
+    assert!(why.contains("Its TTL was 10m00s, and no renewal"), "{why}");
     let (history, _) = run(&cluster, "history --owner bob").await;
     assert!(history.contains("deploy"), "{history}");
     send("bob", "DEL job").await;

@@ -148,7 +148,7 @@ impl Machine {
         })
     }
 
-    fn extend_key(&mut self, session: SessionId, ttl: Ttl) {
+    pub(crate) fn extend_key(&mut self, session: SessionId, ttl: Ttl) {
         self.sessions.row_mut(session).expect("it has a lease").ttl = ttl;
         self.set_expiry(session, self.clock.plus_ms(ttl.ms()));
     }
@@ -190,13 +190,15 @@ impl Operation for Keys {
                 ) => {
                     let (id, fence, value) = (lease.session, lease.fence, value_of(value));
                     let is_same = lease.value() == value.as_ref();
+                    if !is_same && *changes_holder {
+                        machine.replace(lock, fence, &self.owner, value, *ttl);
+                        continue;
+                    }
                     if let Some(ttl) = *ttl {
                         machine.extend_key(id, ttl);
                     }
-                    match (is_same, changes_holder) {
-                        (true, _) => {}
-                        (false, true) => machine.replace(lock, fence, &self.owner, value),
-                        (false, false) => machine.set_value(lock, fence, value),
+                    if !is_same {
+                        machine.set_value(lock, fence, value);
                     }
                 }
                 (Some(KeyChange::Set { ttl, value, .. }), None) => {

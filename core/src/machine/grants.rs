@@ -70,17 +70,22 @@ impl Machine {
     }
 
     /// Replaces a lease with one that has another value, another owner and a new fence. If the
-    /// old one was revoked, so is the new one, and its holder is asked to release it.
+    /// old one was revoked, so is the new one, and its holder is asked to release it. The `ttl`
+    /// belongs to the new one, so it is no renewal of the old one.
     pub(crate) fn replace(
         &mut self,
         lock: &LockName,
         fence: Fence,
         owner: &Owner,
         value: Option<Arc<str>>,
+        ttl: Option<Ttl>,
     ) {
         let row = self.locks.get(lock).expect("the lock is held");
         let mut lease = row.lease(fence).expect("the lease exists").clone();
         self.finish_lease(lock, &lease, LeaseEnd::Replaced);
+        if let Some(ttl) = ttl {
+            self.extend_key(lease.session, ttl);
+        }
         let (token_id, old, new) = self.sessions.set_owner(lease.session, owner);
         self.usage.replace(token_id, old, new);
         lease.fence = self.next_fence();

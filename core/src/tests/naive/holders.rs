@@ -100,26 +100,21 @@ impl Naive {
         )
     }
 
-    /// Replaces a lease with a changed one, which gets a new fence. If the old one was revoked, the
-    /// holder of the new one is asked to release it.
-    pub(super) fn replace(&mut self, fence: u64, new: Lease, owner: &crate::Owner) -> Outcome {
-        let at = self.leases.iter().position(|l| l.fence == fence).unwrap();
-        let old = self.leases.remove(at);
-        self.emit_end(&old, LeaseEnd::Replaced);
+    /// Begins the successor of a lease that has just ended. It has a new fence, value and owner. If
+    /// the old one was revoked, the holder of the new one is asked to release it.
+    pub(super) fn succeed(&mut self, old: Lease, value: &str, owner: &crate::Owner) {
         self.row_mut(old.session).unwrap().owner = owner.clone();
         self.fence += 1;
         self.freed.push(old.lock.clone());
-        let outcome = self.begin_lease(
-            0,
-            Lease {
-                fence: self.fence,
-                since: self.clock,
-                revoked: old.revoked,
-                ..new
-            },
-        );
+        let new = Lease {
+            fence: self.fence,
+            since: self.clock,
+            attachment: 0,
+            value: shown(value),
+            ..old
+        };
+        self.begin_lease(0, new);
         self.request_release(self.fence);
-        outcome
     }
 
     /// The lease of a session with this fence, or the refusal.

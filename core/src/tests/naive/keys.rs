@@ -131,20 +131,20 @@ impl Naive {
         let (ttl, value, changes_holder) = set;
         let lock = &keys.steps[nth].lock;
         if let Some(held) = self.leases_on(lock).first().map(|lease| (*lease).clone()) {
+            let is_replaced = held.value != shown(value) && changes_holder;
+            if is_replaced {
+                self.leases.retain(|lease| lease.fence != held.fence);
+                self.emit_end(&held, LeaseEnd::Replaced);
+            }
             if let Some(ttl) = ttl {
                 let until = self.clock.plus_ms(ttl.ms());
                 let session = self.row_mut(held.session).unwrap();
                 (session.ttl, session.expires_at) = (ttl, until);
             }
-            if held.value != shown(value) && !changes_holder {
-                self.change_value(held.session, lock, held.fence, value);
+            if is_replaced {
+                self.succeed(held, value, &keys.owner);
             } else if held.value != shown(value) {
-                let new = Lease {
-                    attachment: 0,
-                    value: shown(value),
-                    ..held.clone()
-                };
-                self.replace(held.fence, new, &keys.owner);
+                self.change_value(held.session, lock, held.fence, value);
             }
             return;
         }
