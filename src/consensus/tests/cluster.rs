@@ -275,18 +275,23 @@ pub(super) async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T
     seen.unwrap_or_else(|_| panic!("timed out after {TIMEOUT:?}: {what}"))
 }
 
-/// Sends an operation, and repeats it with the same request id until there is a reply.
-pub(super) async fn send(replica: &Replica, op: Op) -> Reply {
+/// An operation with a new request id.
+pub(super) fn request(replica: &Replica, op: Op) -> Command {
     let request = Some(Request {
         id: RequestId::from_bits(rand::random()),
         seen: replica.view(Machine::revision),
         call: rand::random(),
     });
-    let command = Command {
+    Command {
         request,
         quotas: None,
         op,
-    };
+    }
+}
+
+/// Sends an operation, and repeats it with the same request id until there is a reply.
+pub(super) async fn send(replica: &Replica, op: Op) -> Reply {
+    let command = request(replica, op);
     let started = clock::instant();
     loop {
         match replica

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::join_all;
 use lockring_core::{
-    Break, Close, Command, Op, Outcome, Reason, Refusal, Renew, Request, RequestId, TokenId, What,
+    AcquireAll, Close, Command, Mode, Op, Outcome, Refusal, Renew, TokenId, Want, Wants, What,
 };
 
-use super::cluster::{Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session, send};
+use super::cluster::{
+    Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session, request, send,
+};
 use crate::consensus::RaftSettings;
-use crate::random;
 
 #[tokio::test]
 async fn every_node_accepts_commands_and_all_agree() {
@@ -36,7 +39,7 @@ async fn only_one_of_many_clients_gets_the_lock() {
             acquire(replica, session, "one").await
         })
     });
-    let outcomes = futures_util::future::join_all(attempts).await;
+    let outcomes = join_all(attempts).await;
     let won = |outcome: &&Outcome| matches!(outcome, Outcome::Granted(_));
     let lost = |outcome: &&Outcome| matches!(outcome, Outcome::Refused(Refusal::Held { .. }));
     assert_eq!(outcomes.iter().filter(won).count(), 1);
@@ -48,30 +51,36 @@ async fn only_one_of_many_clients_gets_the_lock() {
 #[tokio::test]
 async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_tokens() {
     let mut cluster = Cluster::three().await;
-    let replica = &cluster.nodes[&cluster.follower().await];
-    let (lock, reason) = (lock("free"), Reason::parse("test").unwrap());
-    let op = Op::Break(Break { lock, reason });
-    let backlog = std::iter::repeat_n(("a", op.clone()), 6_000);
-    let sessions = Vec::new();
-    let later = [("a", Op::Renew(Renew { sessions })), ("b", op)];
-    let calls = backlog.chain(later).map(async |(token, op)| {
-        let command = Command {
-            request: Some(Request {
-                id: RequestId::from_bits(random::draw()),
-                seen: u64::MAX,
-                call: 0,
-            }),
-            ..op.into()
-        };
-        let reply = replica.propose(TokenId::named(token), command, 10 * TIMEOUT);
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let propose = async |node, token, op: Op| {
+        let replica = &cluster.nodes[&node];
+        let reply = replica.propose(TokenId::named(token), request(replica, op), 10 * TIMEOUT);
         reply.await.unwrap().revision
+    };
+    let want = |nth| Want {
+        lock: lock(&format!("lock-{nth}")),
+        mode: Mode::Exclusive,
+    };
+    let session = open_session(&cluster.nodes[&follower], 600_000).await;
+    // The window has room for 8 of these.
+    let large = Op::AcquireAll(AcquireAll {
+        session,
+        wants: Wants::parse((0..120).map(want).collect()).unwrap(),
+        max_hold_ms: None,
     });
-    let revisions = futures_util::future::join_all(calls).await;
-    let (backlog, later) = revisions.split_at(6_000);
-    for later in later {
-        let overtaken = backlog.iter().filter(|revision| *revision > later).count();
-        assert!(overtaken > 3_000, "{overtaken}");
+    let mut backlog = [(); 20].map(|()| Box::pin(propose(follower, "a", large.clone())));
+    // These calls begin, and then rest. So the backlog stays, however fast the cluster is.
+    for call in &mut backlog {
+        assert_eq!(call.now_or_never(), None);
     }
+    let sessions = vec![session];
+    propose(follower, "a", Op::Renew(Renew { sessions })).await;
+    propose(follower, "b", large.clone()).await;
+    // This one is queued behind all commands of its token that have reached the leader.
+    let last = propose(leader, "a", large).await;
+    let revisions = join_all(backlog).await;
+    let held_back = revisions.iter().filter(|revision| **revision > last);
+    assert!(held_back.count() >= 12, "{revisions:?}, {last}");
     cluster.stop_all().await;
 }
 
