@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lockring::http::Timeouts;
 use lockring::network::Memory;
+use serde_json::json;
 
 use super::node::{Node, Options, POLL_WINDOW};
 use super::raw::{raw, request};
@@ -11,6 +12,18 @@ use super::stream::{Event, Stream};
 
 async fn watch(node: &Node, path: &str) -> Stream {
     Stream::open(node.at, path, "").await
+}
+
+/// Acquires locks with few requests, in a session that outlives the test. Returns its id.
+async fn hold_all(node: &Node, names: &[String]) -> String {
+    let opened = node.post("/v1/sessions", r#"{"ttl_ms":600000}"#).await;
+    let session = opened.success(201)["session"].take();
+    for names in names.chunks(128) {
+        let locks: Vec<_> = names.iter().map(|name| json!({ "lock": name })).collect();
+        let body = json!({ "session": session, "locks": locks }).to_string();
+        node.post("/v1/acquire", &body).await.success(200);
+    }
+    session.as_str().unwrap().to_owned()
 }
 
 /// Acquires and releases a lock several times.
@@ -101,6 +114,29 @@ async fn stream_resumes_after_any_event() {
 }
 
 #[tokio::test]
+async fn revision_with_more_events_than_a_page_is_read_from_the_history() {
+    let node = Node::alone().await;
+    let mut live = watch(&node, "/v1/events").await;
+    let names: Vec<_> = (0..1_024).map(|nth| nth.to_string()).collect();
+    let session = hold_all(&node, &names).await;
+    let path = format!("/v1/sessions/{session}");
+    let mut own = watch(&node, &format!("{path}/events?after=0")).await;
+    node.call("DELETE", &path, "").await.success(200);
+    // The beginning and the end of the session, and of each lease.
+    let all = read_events(&mut live, 2_050).await;
+    let mut late = watch(&node, "/v1/events?after=0").await;
+    assert_eq!(read_events(&mut late, 2_050).await, all);
+
+    let ids = async |stream: &mut Stream| {
+        let events = stream.until(|event| event.event == "ended").await;
+        events.into_iter().map(|it| it.id).collect::<Vec<_>>()
+    };
+    let mut late = watch(&node, &format!("{path}/events?after=0")).await;
+    assert_eq!(ids(&mut late).await, ids(&mut own).await);
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn stream_that_starts_under_load_has_every_event_once() {
     const USES: usize = 120;
     let node = Node::alone().await;
@@ -142,25 +178,18 @@ async fn stream_that_starts_under_load_has_every_event_once() {
 
 #[tokio::test]
 async fn slow_reader_gets_all_events() {
-    const LOCKS: usize = 3000;
     let node = Node::alone().await;
     let mut slow = watch(&node, "/v1/events?prefix=s").await;
-    // The session must outlive the acquires on a slow machine.
-    let opened = node.post("/v1/sessions", r#"{"ttl_ms":60000}"#).await;
-    let session = opened.success(201)["session"].clone();
-    // Batches, because a reader that pauses for too long is disconnected.
-    for first in (0..LOCKS).step_by(250) {
-        let acquire = |nth| {
-            let path = format!("/v1/locks/s{nth}/acquire");
-            serde_json::json!({ "path": path, "body": { "session": session } })
-        };
-        let requests: Vec<_> = (first..first + 250).map(acquire).collect();
-        let batch = serde_json::json!({ "requests": requests }).to_string();
-        node.post("/v1/batch", &batch).await.success(200);
+    // Few requests, because a reader that pauses for 30 s is disconnected.
+    let names: Vec<_> = (0..1_024).map(|nth| format!("s{nth:0511}")).collect();
+    hold_all(&node, &names).await;
+    let seen = read_events(&mut slow, names.len()).await;
+    for (sent, name) in seen.iter().zip(&names) {
+        assert_eq!(
+            (&*sent.event, &sent.data["lock"]),
+            ("granted", &json!(name))
+        );
     }
-    let seen = read_events(&mut slow, LOCKS).await;
-    assert!(seen.is_sorted_by(|a, b| revision(a) < revision(b)));
-    assert!(seen.iter().all(|sent| sent.event == "granted"));
     node.stop().await;
 }
 

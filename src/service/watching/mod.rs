@@ -26,7 +26,8 @@ pub use session::{SessionNotice, SessionWatch};
 use readers::Reader;
 pub(super) use readers::{Readers, run};
 
-/// Events that are read from the history at a time.
+/// Events that are read from the history at a time, and rendered in one step. A revision can have
+/// thousands, so it can take several pages.
 const PAGE: usize = 512;
 
 /// One event stream.
@@ -141,8 +142,8 @@ impl Watch {
     /// Reads the next page of the history. After the last one, the watch is live.
     async fn read_history(&mut self) -> Vec<Notice> {
         let (page, live_after) = self.history_page().await;
-        let notices = self.select(&page);
-        if !page.more {
+        let (notices, is_last) = self.select(&page);
+        if is_last {
             self.is_live = true;
             self.position = self.position.max(EventId::last_of(live_after));
         }
@@ -168,8 +169,9 @@ impl Watch {
         (page, live_after)
     }
 
-    /// Moves to the end of a page. Returns its events that belong to the subject, and its gaps.
-    fn select(&mut self, page: &HistoryPage) -> Vec<Notice> {
+    /// Moves through a page. Returns its events that belong to the subject, its gaps, and whether
+    /// that is the end of the history.
+    fn select(&mut self, page: &HistoryPage) -> (Vec<Notice>, bool) {
         let mut notices = Vec::new();
         let mut gaps = page.missing.iter().peekable();
         for events in page
@@ -184,13 +186,21 @@ impl Watch {
             let events = events.filter(|(_, event)| self.subject.includes(event));
             let events = events.map(|(place, event)| (place, Arc::new(event.clone())));
             let events = self.subject.assign_ids(revision, events.collect());
-            notices.extend(events.filter(|notice| notice.id() > Some(self.position)));
+            for notice in events {
+                if let Some(id) = notice.id().filter(|id| *id > self.position) {
+                    if notices.len() >= PAGE {
+                        return (notices, false);
+                    }
+                    notices.push(notice);
+                    self.position = id;
+                }
+            }
             self.position = self.position.max(EventId::last_of(revision));
         }
         if !page.more {
             notices.extend(gaps.filter_map(|gap| self.report_gap(gap.after, gap.up_to)));
         }
-        notices
+        (notices, !page.more)
     }
 
     /// Returns the part of a gap that has not been reported yet, and marks it as reported.
