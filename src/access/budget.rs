@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use futures_util::{pending, poll};
 use parking_lot::Mutex;
@@ -241,6 +242,24 @@ impl Drop for Budget {
 }
 
 impl Charge {
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Keeps the charge as long as this data exists, which for a response is until it is sent.
+    pub(crate) fn until_dropped(self, data: Bytes) -> Bytes {
+        struct Charged(
+            Bytes,
+            #[expect(dead_code, reason = "it is only dropped")] Charge,
+        );
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        Bytes::from_owner(Charged(data, self))
+    }
+
     /// Changes the amount.
     pub(crate) fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);

@@ -38,6 +38,10 @@ const LARGE_BYTES: u64 = 64 * 1024;
 /// Maximum size of all large responses of a batch together.
 const LARGE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
+/// About what a request of a batch takes before it runs, and its response afterwards, apart from
+/// their paths and bodies.
+const PART_BYTES: usize = 2048;
+
 /// Responses with more bytes together take more than a step to copy into that of the batch.
 const RENDERED_BYTES_MAX: usize = 512 * 1024;
 
@@ -77,12 +81,12 @@ pub(super) async fn batch(
     let mut requests = Vec::with_capacity(count);
     for (at, request) in body.requests.into_iter().enumerate() {
         let length = request.body.as_ref().map_or(0, |body| body.get().len());
-        let charge = budget.charge(request.path.len() + length);
+        let charge = budget.charge(PART_BYTES + request.path.len() + length);
         let (request, mut router) = (sender.request(at, request)?, router.clone());
         requests.push(async move {
             let (Ok(response), mut charge) = (router.call(request).await, charge);
             let response = fit(response, large_bytes);
-            charge.set(response.body().size_hint().lower() as usize);
+            charge.set(PART_BYTES + response.body().size_hint().lower() as usize);
             let (parts, body) = response.into_parts();
             let body = body.collect().await.unwrap_or_default().to_bytes();
             ((parts, body), charge)

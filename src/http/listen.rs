@@ -42,7 +42,7 @@ use super::api::Api;
 use super::error::refusal_of_connection;
 use super::peer::Peer;
 use super::timeouts::Timeouts;
-use crate::access::{Admitted, Budget, Charge, Phase};
+use crate::access::{Admitted, Budget, Phase};
 use crate::clients;
 use crate::network::{Certificate, TlsSettings};
 
@@ -174,17 +174,6 @@ struct Counted {
     budget: Arc<Budget>,
 }
 
-struct Unsent(
-    Bytes,
-    #[expect(dead_code, reason = "it is only dropped")] Charge,
-);
-
-impl AsRef<[u8]> for Unsent {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
 impl Body for Counted {
     type Data = Bytes;
     type Error = axum::Error;
@@ -200,7 +189,7 @@ impl Body for Counted {
         let count = |budget: &Arc<Budget>, data: Bytes| match data.len() {
             // hyper takes only a few pieces before it has sent them.
             ..=PIECE_BYTES => data,
-            length => Bytes::from_owner(Unsent(data, budget.charge(length))),
+            length => budget.charge(length).until_dropped(data),
         };
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         frame.map_ok(|frame| frame.map_data(|data| count(&self.budget, data)))

@@ -18,6 +18,9 @@ use crate::access::{AccessScope, Budget, Caller, Lane};
 use crate::config::Permission;
 use crate::service::{Key, Service, outcome};
 
+/// The memory for the table of a [`RingView`]. Its members take about as much as their text.
+const VIEW_BYTES: usize = 12 * SLOTS;
+
 /// List rings
 ///
 /// Returns the name and the epoch of every ring that has members.
@@ -126,7 +129,10 @@ pub(super) async fn watch_ring(
             write_event(&mut text, Some(epoch), kind, &body);
             text
         });
-        Some((text.await.into(), (watch, budget, Some(epoch), kept)))
+        let text = text.await.into();
+        // A client that does not read keeps its view, also when no other one needs it any more.
+        let text = budget.charge(VIEW_BYTES).until_dropped(text);
+        Some((text, (watch, budget, Some(epoch), kept)))
     });
     Ok(event_stream(&api, caller.tenant, answer.revision, events))
 }

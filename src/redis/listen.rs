@@ -123,7 +123,7 @@ async fn serve_connection(
         },
         repeats_requests: false,
         multi: Multi::default(),
-        waiting: Waiting::default(),
+        waiting: Waiting::new(&admitted.budget),
         pop: None,
         server,
         admitted,
@@ -178,7 +178,7 @@ impl Connection {
                 Some(Progress::Done) => {}
             }
             let kept = KEPT_BYTES.max(4 * buffers.input.len());
-            buffers.input.shrink_to(kept);
+            shrink(&mut buffers.input, kept);
             buffers.input.reserve(READ_BYTES);
             buffers.charge.set(self.size(&buffers));
             *budget.phase.lock() = Phase::Receiving;
@@ -234,11 +234,12 @@ impl Connection {
         };
         timeout(WRITE_WITHIN, sent).await??;
         buffers.out.clear();
-        buffers.out.shrink_to(KEPT_BYTES);
+        shrink(&mut buffers.out, KEPT_BYTES);
         Ok(())
     }
 
-    /// The memory that the connection takes beyond that of an idle one.
+    /// The memory that the connection takes beyond that of an idle one. Its subscriptions have a
+    /// charge of their own.
     fn size(
         &self,
         Buffers {
@@ -247,7 +248,7 @@ impl Connection {
     ) -> usize {
         let buffers = [input, out].map(|it| it.capacity().saturating_sub(KEPT_BYTES));
         let words = parser.args(input).len() * WORD_BYTES;
-        buffers[0] + buffers[1] + words + self.multi.size() + self.waiting.bytes
+        buffers[0] + buffers[1] + words + self.multi.size()
     }
 
     /// Looks up the access token again, because it may have changed. Returns `false` if the client
@@ -381,6 +382,16 @@ impl Connection {
             .iter()
             .for_each(|_| self.server.latency.observe(seconds));
         stays_open
+    }
+}
+
+/// Moves the bytes to a smaller buffer. `Vec::shrink_to` would leave them at the start of the large
+/// block, whose rest is then too small for the next large request.
+fn shrink(buffer: &mut Vec<u8>, capacity: usize) {
+    if buffer.capacity() > capacity {
+        let mut smaller = Vec::with_capacity(capacity);
+        smaller.extend_from_slice(buffer);
+        *buffer = smaller;
     }
 }
 

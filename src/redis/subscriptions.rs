@@ -8,7 +8,7 @@
 //! skipped operations with a snapshot, the connection is closed. Libraries then connect again.
 //! Those that do not look at their locks then get the last message again, see [`WakeUps`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::data::bytes_of;
 use super::libraries::WakeUps;
-use crate::access::{Budget, Tenant};
+use crate::access::{Budget, Charge, Tenant};
 use crate::service::AppliedEvents;
 use crate::step::{Steps, measured};
 
@@ -106,8 +106,8 @@ struct Topics {
 
 #[derive(Debug, Default)]
 struct Tables {
-    /// For each [`Kind`], who has subscribed to a name.
-    by_name: [HashMap<String, Inboxes>; 3],
+    /// For each [`Kind`], who has subscribed to a name. A hash table would grow in long steps.
+    by_name: [BTreeMap<String, Inboxes>; 3],
     /// The names of [`Kind::Prefix`].
     prefixes: PatriciaMap<()>,
 }
@@ -116,14 +116,14 @@ struct Tables {
 type Inboxes = BTreeMap<usize, Arc<Inbox>>;
 
 /// What one connection waits for.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) inbox: Arc<Inbox>,
     group: Option<Arc<Group>>,
     /// For each [`Kind`], the names, and how the client has written them.
     names: [BTreeMap<String, Vec<u8>>; 3],
     /// The memory for its subscriptions.
-    pub(super) bytes: usize,
+    memory: Charge,
 }
 
 /// A request that waits for an item in one of its lists.
@@ -170,12 +170,21 @@ impl Inbox {
 }
 
 impl Waiting {
+    pub(super) fn new(budget: &Arc<Budget>) -> Self {
+        Self {
+            inbox: Arc::default(),
+            group: None,
+            names: Default::default(),
+            memory: budget.charge(0),
+        }
+    }
+
     pub(super) fn names(&self, kind: Kind) -> &BTreeMap<String, Vec<u8>> {
         &self.names[kind as usize]
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.bytes == 0
+        self.memory.bytes() == 0
     }
 
     /// Prepares the connection to wait with this access token.
@@ -198,7 +207,8 @@ impl Waiting {
             && !self.names(kind).contains_key(name)
         {
             self.names[kind as usize].insert(name.to_owned(), written.to_vec());
-            self.bytes += TOPIC_BYTES + 2 * name.len() + written.len();
+            self.memory
+                .set(self.memory.bytes() + bytes_of_topic(name, written));
             let Tables { by_name, prefixes } = &mut *group.topics.tables.lock();
             let inboxes = by_name[kind as usize].entry(name.to_owned()).or_default();
             if kind == Kind::Prefix && inboxes.is_empty() {
@@ -223,7 +233,8 @@ impl Waiting {
         let Tables { by_name, prefixes } = &mut *group.topics.tables.lock();
         let table = &mut by_name[kind as usize];
         for (name, written) in names {
-            self.bytes -= TOPIC_BYTES + 2 * name.len() + written.len();
+            self.memory
+                .set(self.memory.bytes() - bytes_of_topic(&name, &written));
             let inboxes = table.get_mut(&name).expect("it was added");
             inboxes.remove(&Arc::as_ptr(&self.inbox).addr());
             if inboxes.is_empty() {
@@ -234,6 +245,10 @@ impl Waiting {
             }
         }
     }
+}
+
+const fn bytes_of_topic(name: &str, written: &[u8]) -> usize {
+    TOPIC_BYTES + 2 * name.len() + written.len()
 }
 
 impl Drop for Waiting {
@@ -403,10 +418,22 @@ mod tests {
     use super::*;
 
     fn subscriber(all: &Subscriptions, tenant: &Tenant, kind: Kind, name: &str) -> Waiting {
-        let mut waiting = Waiting::default();
-        waiting.join(all, tenant, &Budget::new(&Arc::default()));
+        let budget = Budget::new(&Arc::default());
+        let mut waiting = Waiting::new(&budget);
+        waiting.join(all, tenant, &budget);
         waiting.add(kind, name, name.as_bytes());
         waiting
+    }
+
+    /// Regression test: they were counted only after the request, which can take long.
+    #[tokio::test]
+    async fn subscriptions_count_as_soon_as_they_exist() {
+        let budget = Budget::new(&Arc::default());
+        let mut waiting = Waiting::new(&budget);
+        waiting.join(&Subscriptions::default(), &Tenant::default(), &budget);
+        let add = |nth| waiting.add(Kind::Key, &format!("{nth:512}"), &[]);
+        budget.run(pin!(async { (0..22_000).for_each(add) })).await;
+        assert!(budget.closing.is_cancelled());
     }
 
     #[tokio::test]

@@ -132,6 +132,8 @@ impl RingWatch {
                 self.known = state.epoch();
                 return Some(self.service.inner.rings.view(&state));
             }
+            // The state of a ring without members is not shared, and takes about 200 KB.
+            drop(state);
             tokio::select! {
                 biased;
                 changed = self.changes.changed() => changed.ok()?,

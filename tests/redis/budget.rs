@@ -5,7 +5,7 @@ use jepsen_lite::{Api, wait_for};
 use redis::{Script, Value};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::process::Command;
 
 use crate::commands::{connect_with, send, token};
@@ -171,4 +171,35 @@ async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() 
         let renewed = renewed.await.unwrap().expect(200).unwrap();
         assert!(renewed["sessions"][8_191]["expires_in_ms"].is_u64());
     }
+}
+
+/// Regression test: such a watcher kept an old table of the ring, which was not counted.
+#[tokio::test]
+async fn table_counts_for_a_watcher_of_a_ring_that_does_not_read() {
+    let (_nodes, api) = with_quotas("").await;
+    let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
+    let session = opened.unwrap().body["session"].take();
+    // With 20 members, the text of an event has about 80 KB.
+    let change = async |nth: usize| {
+        let address = |at| (format!("a{at}"), json!(format!("{nth:\">256}")));
+        let addresses: serde_json::Map<_, _> = (0..8).map(address).collect();
+        let member = json!({"session": session, "addresses": addresses});
+        let path = format!("/v1/rings/r/members/{}", nth % 20);
+        api.put(&path, member).await.unwrap().expect(200).unwrap();
+    };
+    join_all((0..20).map(&change)).await;
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(1024).unwrap();
+    let watcher = socket.connect(api.address().parse().unwrap()).await;
+    let mut watcher = watcher.unwrap();
+    let request = b"GET /v1/rings/r/watch HTTP/1.1\r\nhost: x\r\nauthorization: Bearer a\r\n\r\n";
+    watcher.write_all(request).await.unwrap();
+    // First, the buffers of the operating system must fill up.
+    for nth in 20..200 {
+        change(nth).await;
+        if metric(&api, "in_flight_bytes").await > 200_000 {
+            return;
+        }
+    }
+    panic!("the table does not count");
 }

@@ -126,8 +126,10 @@ impl RingTable {
             epoch: parts.epoch,
             members: members.into_iter().map(|(name, _)| name.clone()).collect(),
             owner_of,
+            // Not `into_iter`, which would keep the allocation of twice the size.
             epoch_of: epochs
-                .into_iter()
+                .iter()
+                .copied()
                 .collect::<Option<_>>()
                 .ok_or_else(complete)?,
             moving: parts.moving.clone(),
