@@ -7,7 +7,7 @@ use lockring_resp::integer;
 
 use super::data::Data;
 use super::libraries::is_fence_counter;
-use super::names::{database_of, prefix_of};
+use super::names::{KEY_BYTES_MAX, database_of, prefix_of};
 use super::transaction::{Entry, Expiry, REVOKED, Transaction, error_text, too_many_keys};
 use super::turns::Queue;
 use super::value::{Error, over_limit};
@@ -15,9 +15,6 @@ use crate::access::{AccessScope, Lane};
 use crate::config::Permission;
 use crate::service::{DELETED_BY, new_session_id};
 
-/// The longest key that an acquire can create. A release can create longer ones, because libraries
-/// put further text around the name of the lock.
-pub(super) const KEY_BYTES_MAX: usize = 1024;
 /// The longest value of a key that a release or a renewal can add, see [`Keys::is_upkeep`].
 const MARK_BYTES_MAX: usize = 128;
 /// Comparing so many bytes of a value costs the state machine as much as a further key.

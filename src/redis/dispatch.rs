@@ -56,7 +56,7 @@ impl Connection {
             b"auth" => self.auth(words.last().copied().unwrap_or_default()),
             _ if self.tenant.is_none() => Err(NO_AUTH.into()),
             b"subscribe" | b"psubscribe" | b"unsubscribe" | b"punsubscribe" => {
-                match self.subscribe(words, out) {
+                match self.subscribe(words, out).await {
                     Ok(()) => return true,
                     Err(error) => Err(error),
                 }
@@ -151,7 +151,7 @@ impl Connection {
         let mut locks = words
             .skip(2)
             .take(SEARCHED_MAX)
-            .map(|key| self.client.lock_name(key));
+            .filter_map(|key| self.client.lock_name(key).ok());
         let service = &self.server.service;
         let Some(lock) = locks.find(|lock| service.view(|it| it.key(lock).is_some())) else {
             return;
@@ -206,7 +206,7 @@ impl Connection {
                 let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
                     keys.is_upkeep_only = is_repeated;
                     if reads_watched {
-                        keys.watch(&keys.client.lock_name(words[1]))?;
+                        keys.watch(&keys.client.lock_name(words[1])?)?;
                     }
                     commands::run(keys, words)
                 };

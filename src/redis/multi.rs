@@ -48,8 +48,8 @@ impl Multi {
     }
 
     pub(super) fn watches(&self, client: &Client, key: &[u8]) -> bool {
-        let lock = (!self.watched.is_empty()).then(|| client.lock_name(key));
-        lock.is_some_and(|lock| self.watched.iter().any(|(name, _)| *name == lock))
+        let is_watched = |lock| self.watched.iter().any(|(name, _)| *name == lock);
+        !self.watched.is_empty() && client.lock_name(key).is_ok_and(is_watched)
     }
 
     /// Returns how many requests, from the first one on, can run at the same time.
@@ -98,7 +98,7 @@ impl Multi {
         let look = |keys: &mut Transaction<'_>, names: &[&[u8]]| -> Result<Vec<_>, Error> {
             let mut watched = Vec::with_capacity(names.len());
             for name in names {
-                let lock = keys.client.lock_name(name);
+                let lock = keys.client.lock_name(name)?;
                 watched.push((lock.clone(), keys.watch(&lock)?));
             }
             Ok(watched)

@@ -1,4 +1,4 @@
-//! The names of the locks for keys and channels, which can be any bytes of any length.
+//! The names of the locks for keys and channels, which can have any bytes.
 //!
 //! A key that is a valid name is that name, so that Redis clients and HTTP clients exclude each
 //! other. Other keys keep their beginning, for the rules of access tokens. A name that was made
@@ -10,14 +10,46 @@ use lockring_core::{LockName, limits};
 use sha2::{Digest, Sha256};
 
 use super::data::hex;
+use super::value::{Error, over_limit};
 
 /// The number of databases, which is the default of Redis.
 pub(super) const DATABASES: u8 = 16;
 /// Comes before the digest of a key that is too long for a name, or empty.
 const DIGEST: &str = "#sha256:";
+/// The bytes that a name with a digest keeps of its beginning.
+pub(super) const KEPT_BYTES: usize = limits::LOCK_NAME_BYTES_MAX - DIGEST.len() - 64;
+
+/// The longest key that an acquire can create.
+pub(super) const KEY_BYTES_MAX: usize = 1024;
+/// The longest key or channel that a request can use. Libraries put further text around the name of
+/// a lock. The digest of a whole request would keep a thread for too long.
+const USED_BYTES_MAX: usize = 2 * KEY_BYTES_MAX;
+
+pub(super) fn check_length(key: &[u8]) -> Result<(), Error> {
+    match key.len() <= USED_BYTES_MAX {
+        true => Ok(()),
+        false => Err(over_limit(format!(
+            "a key or a channel has at most {USED_BYTES_MAX} bytes"
+        ))),
+    }
+}
+
+/// The name for a key in a database.
+pub(super) fn name_in(database: u8, key: &[u8]) -> Result<LockName, Error> {
+    check_length(key)?;
+    Ok(match database {
+        0 => name_of(key),
+        _ => name_of(&[prefix_of(database).as_bytes(), key].concat()),
+    })
+}
+
+/// The name for a channel. All databases have the same channels.
+pub(super) fn channel_name(channel: &[u8]) -> Result<LockName, Error> {
+    name_in(0, channel)
+}
 
 /// Writes control characters and bytes that are not UTF-8 as `\x00`.
-pub(super) fn name_of(key: &[u8]) -> LockName {
+fn name_of(key: &[u8]) -> LockName {
     let parse = |text: &str| LockName::parse(text).ok();
     if let Some(name) = std::str::from_utf8(key).ok().and_then(parse) {
         return name;
@@ -39,7 +71,7 @@ pub(super) fn name_of(key: &[u8]) -> LockName {
     }
     parse(&name).unwrap_or_else(|| {
         let end = format!("{DIGEST}{}", hex(&Sha256::digest(key)));
-        name.truncate(name.floor_char_boundary(limits::LOCK_NAME_BYTES_MAX - end.len()));
+        name.truncate(name.floor_char_boundary(KEPT_BYTES));
         parse(&(name + &end)).expect("it is short, and has no control characters")
     })
 }

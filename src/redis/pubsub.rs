@@ -1,14 +1,15 @@
 //! Requests of clients that wait: for messages, or for an item in a list.
 
+use std::borrow::Cow;
+
 use lockring_core::LockName;
 use lockring_resp::{Proto, Replies, integer};
 use tokio::time::{Duration, Instant};
 
-use super::changes::KEY_BYTES_MAX;
 use super::connection::Connection;
 use super::keys::{shown, wrong_words};
 use super::libraries::permits_of;
-use super::names::{key_of, name_of};
+use super::names::{KEPT_BYTES, channel_name, check_length, key_of};
 use super::subscriptions::{Kind, Notice, Pop, UNREAD_BYTES_MAX};
 use super::transaction::{Transaction, check_read, error_text};
 use super::value::{Error, Value};
@@ -17,8 +18,6 @@ use super::{commands, commit};
 /// The most channels that a connection can subscribe to, and the most patterns.
 const CHANNELS_MAX: usize = 1024;
 const PATTERNS_MAX: usize = 32;
-/// Libraries put further text around the name of the lock.
-const CHANNEL_BYTES_MAX: usize = 2 * KEY_BYTES_MAX;
 /// The most lists that a request can wait for.
 const LISTS_MAX: usize = 128;
 
@@ -37,8 +36,12 @@ impl Connection {
     }
 
     /// Answers `SUBSCRIBE`, `UNSUBSCRIBE`, `PSUBSCRIBE` and `PUNSUBSCRIBE`. Each channel has a
-    /// reply of its own.
-    pub(super) fn subscribe(&mut self, words: &[&[u8]], out: &mut Vec<u8>) -> Result<(), Error> {
+    /// reply of its own. Other tasks can run between them, because there can be many long ones.
+    pub(super) async fn subscribe(
+        &mut self,
+        words: &[&[u8]],
+        out: &mut Vec<u8>,
+    ) -> Result<(), Error> {
         let verb = words[0].to_ascii_lowercase();
         let kind = match verb.starts_with(b"p") {
             true => Kind::Prefix,
@@ -46,36 +49,36 @@ impl Connection {
         };
         let verb = shown(&verb);
         let begins = !verb.contains("unsub");
-        let mut names: Vec<_> = words[1..].iter().map(|word| word.to_vec()).collect();
+        let subscribed: Vec<_>;
+        let mut names = Cow::from(&words[1..]);
         if begins {
             if names.is_empty() {
                 return Err(wrong_words(&verb));
             }
-            let most = match kind {
-                Kind::Prefix => PATTERNS_MAX,
-                Kind::Channel | Kind::Key => CHANNELS_MAX,
-            };
-            if self.waiting.names(kind).len() + names.len() > most {
-                return Err(format!("ERR a connection can have at most {most} of these"));
-            }
-            names.iter().try_for_each(|name| self.check(kind, name))?;
+            self.check_all(kind, &names).await?;
             self.join()?;
         } else if names.is_empty() {
-            names = self.waiting.names(kind).values().cloned().collect();
+            subscribed = self.waiting.names(kind).values().cloned().collect();
+            names = subscribed.iter().map(Vec::as_slice).collect();
             if names.is_empty() {
                 self.confirm(&verb, None, out);
             }
         }
-        for name in &names {
-            let topic = topic_of(kind, name);
-            match begins {
-                true => self.waiting.add(kind, &topic, name),
-                false => self.waiting.remove(kind, &topic),
+        for name in &*names {
+            self.admitted.budget.step().await;
+            match topic_of(kind, name) {
+                Ok(topic) if begins => self.waiting.add(kind, &topic, name),
+                Ok(topic) => self.waiting.remove(kind, &topic),
+                // Nobody can have subscribed to it.
+                Err(_) => {}
             }
             self.confirm(&verb, Some(name), out);
         }
         if begins && kind == Kind::Channel {
-            names.iter().for_each(|name| self.wake_up(name, out));
+            for name in &*names {
+                self.admitted.budget.step().await;
+                self.wake_up(name, out);
+            }
         }
         Ok(())
     }
@@ -83,17 +86,13 @@ impl Connection {
     /// Sends a new subscriber the message that it may have missed. A message on the channel of a
     /// semaphore wakes only one waiter, so it is repeated for each free permit.
     fn wake_up(&self, channel: &[u8], out: &mut Vec<u8>) {
-        let last = self
-            .server
-            .subscriptions
-            .wake_ups
-            .lock()
-            .last(name_of(channel).as_str());
+        let (name, wake_ups) = (channel_name(channel), &self.server.subscriptions.wake_ups);
+        let last = name.ok().and_then(|it| wake_ups.lock().last(it.as_str()));
         let Some(text) = last.map(|number| number.to_string()) else {
             return;
         };
         let free = permits_of(channel).and_then(|key| {
-            let lock = self.client.lock_name(key);
+            let lock = self.client.lock_name(key).ok()?;
             let value = self
                 .server
                 .service
@@ -109,13 +108,27 @@ impl Connection {
         }
     }
 
+    /// Checks all names of a request, and that the connection has room for the new ones.
+    async fn check_all(&self, kind: Kind, names: &[&[u8]]) -> Result<(), Error> {
+        let most = match kind {
+            Kind::Prefix => PATTERNS_MAX,
+            Kind::Channel | Kind::Key => CHANNELS_MAX,
+        };
+        let subscribed = self.waiting.names(kind);
+        let mut count = subscribed.len();
+        for name in names {
+            self.admitted.budget.step().await;
+            count += usize::from(!subscribed.contains_key(&topic_of(kind, name)?));
+            self.check(kind, name)?;
+            if count > most {
+                return Err(format!("ERR a connection can have at most {most} of these"));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that the client may read a channel, or all channels with a prefix.
     fn check(&self, kind: Kind, name: &[u8]) -> Result<(), Error> {
-        if name.len() > CHANNEL_BYTES_MAX {
-            return Err(format!(
-                "ERR a channel has at most {CHANNEL_BYTES_MAX} bytes"
-            ));
-        }
         let (tenant, text) = (
             self.tenant.as_ref().ok_or("NOAUTH")?,
             String::from_utf8_lossy(name),
@@ -124,12 +137,18 @@ impl Connection {
             return Ok(());
         }
         if kind != Kind::Prefix {
-            return check_read(tenant, &name_of(name));
+            return check_read(tenant, &channel_name(name)?);
         }
         LockName::parse(&text).map_err(|bound| format!("ERR a pattern {bound}"))?;
         let prefix = text.strip_suffix('*');
         let prefix = prefix.filter(|prefix| !prefix.contains(['*', '?', '[', '\\']));
         let prefix = prefix.ok_or("ERR a pattern is a prefix and `*`, such as `locks:*`")?;
+        // The names of matching channels would not always begin with any other prefix.
+        if prefix.len() > KEPT_BYTES || std::str::from_utf8(name).is_err() {
+            return Err(format!(
+                "ERR the prefix of a pattern is UTF-8, and has at most {KEPT_BYTES} bytes"
+            ));
+        }
         tenant.check_prefix(prefix).map_err(error_text)
     }
 
@@ -210,7 +229,8 @@ impl Connection {
             // Before the lists are read, so that no change is missed.
             self.join()?;
             for list in lists {
-                let name = self.client.lock_name(list);
+                self.admitted.budget.step().await;
+                let name = self.client.lock_name(list)?;
                 self.waiting.add(Kind::Key, name.as_str(), &[]);
             }
         }
@@ -252,10 +272,11 @@ fn is_sentinel_event(name: &str) -> bool {
 
 /// The topic of a channel or a pattern. The patterns for Sentinel's events get names that no
 /// channel can have, because these never occur here.
-fn topic_of(kind: Kind, name: &[u8]) -> String {
-    match (kind, name.strip_suffix(b"*")) {
+fn topic_of(kind: Kind, name: &[u8]) -> Result<String, Error> {
+    check_length(name)?;
+    Ok(match (kind, name.strip_suffix(b"*")) {
         (Kind::Prefix, Some(prefix)) => String::from_utf8_lossy(prefix).into_owned(),
-        (Kind::Prefix, None) => format!("{}\n", name_of(name)),
-        (Kind::Channel | Kind::Key, _) => name_of(name).to_string(),
-    }
+        (Kind::Prefix, None) => format!("{}\n", channel_name(name)?),
+        (Kind::Channel | Kind::Key, _) => channel_name(name)?.to_string(),
+    })
 }

@@ -14,7 +14,7 @@ use lockring_core::{
 
 use super::data::{Data, text_of};
 use super::libraries::{COUNTER_KEPT_MS, fence_counter_of};
-use super::names::{name_of, prefix_of};
+use super::names::{channel_name, name_in};
 use super::turns::Turns;
 use super::value::{Error, VALUE_BYTES, over_limit};
 use super::work::{COMMAND_STEPS, Work};
@@ -45,11 +45,8 @@ pub(super) struct Client {
 
 impl Client {
     /// The name of the lock for a key.
-    pub(super) fn lock_name(&self, key: &[u8]) -> LockName {
-        match self.database {
-            0 => name_of(key),
-            database => name_of(&[prefix_of(database).as_bytes(), key].concat()),
-        }
+    pub(super) fn lock_name(&self, key: &[u8]) -> Result<LockName, Error> {
+        name_in(self.database, key)
     }
 }
 
@@ -265,7 +262,7 @@ impl Transaction<'_> {
     /// If a lock has a counter for its fences, that expires a little later than the lock.
     fn keep_counter(&mut self, lock: &[u8], in_ms: Option<u64>) -> Result<(), Error> {
         let key = fence_counter_of(lock);
-        let name = self.client.lock_name(&key);
+        let name = self.client.lock_name(&key)?;
         let on = AccessScope::Lock(name.as_str());
         let is_stored = || self.caller.service.view(|it| it.key(&name).is_some());
         if !(self.keys.contains_key(&name) || is_stored())
@@ -292,7 +289,7 @@ impl Transaction<'_> {
                 "a request can publish {MESSAGES_MAX} messages of {most} bytes"
             )));
         }
-        let channel = name_of(channel);
+        let channel = channel_name(channel)?;
         if channel.as_str() == SWITCH {
             return Err(format!("NOPERM only nodes publish on `{SWITCH}`"));
         }
@@ -324,7 +321,7 @@ impl Transaction<'_> {
     }
 
     pub(super) fn entry(&mut self, key: &[u8]) -> Result<&mut Entry, Error> {
-        let entry = self.look_up(&self.client.lock_name(key))?;
+        let entry = self.look_up(&self.client.lock_name(key)?)?;
         entry.key_bytes = key.len();
         Ok(entry)
     }

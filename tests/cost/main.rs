@@ -7,7 +7,7 @@
 //! | variable | default | |
 //! |---|---|---|
 //! | `COST_BINARY` | the debug build | an optimized build, whose steps may take 10 ms, not 1 s |
-//! | `COST_SEEDS` | `0..60` | the cases to run, or `7..8` for one |
+//! | `COST_SEEDS` | `0..60` | the cases to run, or `7..8` for only one |
 
 #![expect(clippy::print_stdout, reason = "it reports its progress")]
 
@@ -26,6 +26,21 @@ const CASES_PER_NODE: u64 = 60;
 /// The connections that send a request together, and those that wait for its effect.
 const CROWD: usize = 400;
 const LISTENERS: usize = 1_000;
+/// Cases that have found a defect. Each run of several cases begins with them.
+const REGRESSIONS: [u64; 6] = [
+    // Watchers of rings without members.
+    1_798_429_135,
+    // A crowd sends a large request to the Redis port.
+    1_798_429_295,
+    // `SUBSCRIBE` with many channels whose names have control characters.
+    1_798_429_496,
+    // Streams begin in the history, which has a revision with thousands of events.
+    1_798_444_919,
+    // A crowd sends batches of small requests.
+    1_798_445_784,
+    // A key of a megabyte.
+    1_798_449_301,
+];
 
 /// A request, and who else is connected.
 struct Case {
@@ -96,10 +111,12 @@ impl Case {
     }
 }
 
-fn seeds() -> Range<u64> {
+fn seeds() -> impl Iterator<Item = u64> {
     let seeds = std::env::var("COST_SEEDS").unwrap_or("0..60".into());
     let (first, end) = seeds.split_once("..").expect("COST_SEEDS is FIRST..END");
-    first.parse().unwrap()..end.parse().unwrap()
+    let seeds: Range<u64> = first.parse().unwrap()..end.parse().unwrap();
+    let regressions = (seeds.end - seeds.start > 1).then_some(REGRESSIONS);
+    regressions.into_iter().flatten().chain(seeds)
 }
 
 #[tokio::test(flavor = "multi_thread")]

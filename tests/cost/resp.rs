@@ -85,7 +85,7 @@ pub(crate) fn fan_out(sizes: &mut Sizes, clients: usize) -> (Vec<Request>, Reque
         sizes.pick(&["nested", "similar", "many", "list"]),
     );
     let client = |nth: usize| {
-        let prefix = |at: usize| &channel[..(32 * nth + at) % 510];
+        let prefix = |at: usize| &channel[..(32 * nth + at) % 440];
         let (name, count, topic): (_, _, &dyn Fn(usize) -> String) = match kind {
             "nested" => ("PSUBSCRIBE", 32, &|at| format!("{}*", prefix(at))),
             "similar" => ("PSUBSCRIBE", 32, &|at| format!("{}a*", prefix(at))),

@@ -106,6 +106,29 @@ async fn requests_for_the_same_key_need_one_proposal_each() {
     assert!(proposals < 40.0, "{proposals}");
 }
 
+/// Regression test: the digest of a key of a megabyte kept a thread that serves clients.
+#[tokio::test]
+async fn all_commands_have_the_same_limit_for_keys_and_channels() {
+    let nodes = one_node("").await;
+    for line in [
+        "GET #",
+        "MGET a #",
+        "DEL #",
+        "WATCH #",
+        "PUBLISH # text",
+        "BLPOP a # 0.01",
+        "EVAL return(redis.call('get',ARGV[1])) 0 #",
+    ] {
+        let mut client = nodes.connect(1).await;
+        // The prefix of the database does not count.
+        send(&mut client, "SELECT 15").await.unwrap();
+        let with = |bytes| line.replace('#', &"n".repeat(bytes));
+        send(&mut client, &with(2048)).await.expect(line);
+        let error = send(&mut client, &with(2049)).await.expect_err(line);
+        assert!(error.to_string().contains("at most 2048 bytes"), "{error}");
+    }
+}
+
 #[tokio::test]
 async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
     const REFUSED: &str = "lockring_redis_refused_scripts_total";

@@ -51,6 +51,37 @@ async fn message_reaches_subscribers_on_every_node() {
     }
 }
 
+/// Regression test: these patterns were accepted, and then missed messages.
+#[tokio::test]
+async fn pattern_gets_all_its_messages_or_is_refused() {
+    let nodes = Nodes::start().await;
+    let mut subscriber = subscriber(&nodes, 1).await;
+    let longest = "a".repeat(440);
+    for refused in [b"\xc3*".to_vec(), format!("{longest}a*").into()] {
+        let request = [b"PSUBSCRIBE ", &*refused, b"\r\nQUIT\r\n"].concat();
+        let reply = raw(nodes.port(1), &request).await;
+        assert!(
+            reply.contains("UTF-8, and has at most 440 bytes"),
+            "{reply}"
+        );
+    }
+    subscriber.psubscribe(format!("{longest}*")).await.unwrap();
+    let publish = format!("PUBLISH {longest}{longest} free");
+    send(&mut nodes.connect(1).await, &publish).await.unwrap();
+    assert_eq!(next(&mut subscriber).await.1, "free");
+}
+
+#[tokio::test]
+async fn only_new_channels_count_for_the_limit() {
+    let nodes = Nodes::start().await;
+    let channels: Vec<_> = (0..1024).map(|nth| nth.to_string()).collect();
+    let all = format!("SUBSCRIBE {}\r\n", channels.join(" "));
+    let requests = format!("{all}{all}SUBSCRIBE 0 new\r\nQUIT\r\n");
+    let replies = raw(nodes.port(1), requests.as_bytes()).await;
+    assert_eq!(replies.matches("subscribe").count(), 2048);
+    assert!(replies.ends_with("at most 1024 of these\r\n+OK\r\n"));
+}
+
 #[tokio::test]
 async fn client_waits_for_an_item_of_a_list() {
     let nodes = Nodes::start().await;
