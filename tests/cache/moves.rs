@@ -237,12 +237,23 @@ async fn dead_node_costs_only_its_own_values() {
     assert!(left > VALUES / 2, "{left}");
 }
 
-/// The cache nodes lose their sessions, or cannot renew them in time.
+/// No other node can get the slots, so it does not matter how late this one is back.
 #[tokio::test(flavor = "multi_thread")]
 async fn values_stay_while_the_lock_cluster_is_silent() {
+    outlast_a_silent_cluster(&["a"]).await;
+}
+
+/// A node that is slower than its TTL, or than the others by 10 s, rightly loses its values.
+#[tokio::test(flavor = "multi_thread")]
+async fn latency_of_the_return_lets_all_nodes_keep_their_values() {
+    outlast_a_silent_cluster(&["a", "b", "c"]).await;
+}
+
+/// The cache nodes lose their sessions, or cannot renew them in time.
+async fn outlast_a_silent_cluster(members: &[&str]) {
     let mut setup = Setup::new().await;
-    let nodes = setup.start(&["a", "b", "c"], &["--ttl", "5s"]).await;
-    let mut connection = connect(&nodes[1].address).await.unwrap();
+    let nodes = setup.start(members, &["--ttl", "5s"]).await;
+    let mut connection = connect(&nodes[0].address).await.unwrap();
     write_all(&mut connection).await;
     for id in setup.cluster.ids() {
         setup.cluster.pause(id).unwrap();
@@ -261,15 +272,13 @@ async fn values_stay_while_the_lock_cluster_is_silent() {
     let begun = Instant::now();
     loop {
         let left = read_all(&mut connection).await;
-        if left >= VALUES * STAY / 100 {
-            println!(
-                "{left} of {VALUES} values were there after {:?}",
-                begun.elapsed()
-            );
+        if left == VALUES {
+            println!("the values were there after {:?}", begun.elapsed());
             break;
         }
         assert!(begun.elapsed() < TIMEOUT, "only {left} values are left");
-        sleep(Duration::from_millis(50)).await;
+        // Reading all values is much work for a build that is not optimized.
+        sleep(Duration::from_secs(1)).await;
     }
 }
 
