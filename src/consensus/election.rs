@@ -60,6 +60,7 @@ impl Parts {
                 _ = ticks.changed() => {}
                 () = leader_ends => {}
             }
+            self.close_elections();
             if self.is_due() && self.majority_agrees().await {
                 let (slack_ms, term) = (self.links.health.slack().as_millis(), self.stored_term());
                 tracing::info!(slack_ms, "there is no leader, starting an election");
@@ -81,7 +82,18 @@ impl Parts {
             candidate,
             term,
             tick,
+            is_over: false,
         });
+    }
+
+    /// Notes which elections are over. Otherwise they would count again if the slack grows, if the
+    /// candidate restarts, or if this node has won and is deposed later.
+    fn close_elections(&self) {
+        let led_term = self.led_term();
+        let ballot = &mut *self.ballot.lock();
+        for election in ballot.election.iter_mut().chain(&mut ballot.yielded) {
+            election.is_over = led_term >= Some(election.term) || !self.is_running(*election, 0);
+        }
     }
 
     /// Whether this node should ask for a pre-vote.
@@ -114,7 +126,8 @@ impl Parts {
     fn is_running(&self, election: Candidacy, earlier: u64) -> bool {
         let health = &self.links.health;
         let slack = health.slack().div_duration_f64(self.settings.tick()) as u64;
-        health.tick() + earlier < election.tick + SILENT_TICKS + slack
+        !election.is_over
+            && health.tick() + earlier < election.tick + SILENT_TICKS + slack
             && health.leader().is_none_or(|it| it.term < election.term)
             && !self.links.has_ended(election.candidate)
     }
@@ -170,6 +183,7 @@ impl Parts {
                     candidate,
                     term: asked.term,
                     tick: self.links.health.tick(),
+                    is_over: false,
                 });
             }
         }

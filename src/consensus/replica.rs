@@ -94,6 +94,8 @@ pub(super) struct Candidacy {
     pub(super) term: u64,
     /// When it began.
     pub(super) tick: u64,
+    /// Whether this node has seen that it has been won, or can no longer succeed.
+    pub(super) is_over: bool,
 }
 
 impl std::fmt::Debug for Replica {

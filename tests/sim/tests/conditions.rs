@@ -231,3 +231,23 @@ fn leader_with_a_hung_disk_and_a_cut_link_is_replaced() {
     commit_ms(&mut world, 2);
     assert_ne!(world.leader(), Some(0));
 }
+
+/// Regression test: when the slack grew, a former leader waited for the election that it had won.
+#[test]
+fn slow_sync_does_not_revive_an_earlier_election() {
+    let mut world = cluster(1, 3, Conditions::default());
+    world.run_for(1_000);
+    (world.net).cut_only(links_where(&[1, 2, 3], |one, other| one.min(other) == 1));
+    world.nodes[0].sync_ms.store(2_500, Ordering::Relaxed);
+    send(&mut world, 0);
+    world.run_for(2_000);
+    world.nodes[0].sync_ms.store(1, Ordering::Relaxed);
+    world.run_for(1_000);
+    // The first leader never hears from its successor.
+    let successor = world.leader().unwrap();
+    assert_ne!(successor, 0);
+    world.kill(successor, 1_000_000);
+    world.net.cut_only([]);
+    let took_ms = commit_ms(&mut world, 3 - successor);
+    assert!(took_ms <= 2_000, "{took_ms} ms");
+}
