@@ -271,13 +271,13 @@ class Received:
         self.connection = connection
         self.closed = closed
 
-    def begin(self, status, *headers):
+    def begin(self, status, *headers, body=b""):
         lines = [f"HTTP/1.1 {status} Status", *headers, "", ""]
-        self.connection.sendall("\r\n".join(lines).encode())
+        self.connection.sendall("\r\n".join(lines).encode() + body)
 
     def answer(self, status=200, *headers, body=b"peer"):
-        self.begin(status, f"Content-Length: {len(body)}", *headers)
-        self.connection.sendall(body)
+        # In one write, because a member may close the connection once it has read a refusal.
+        self.begin(status, f"Content-Length: {len(body)}", *headers, body=body)
 
     def send_chunk(self, data):
         self.connection.sendall(b"%x\r\n%s\r\n" % (len(data), data))
