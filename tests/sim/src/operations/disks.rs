@@ -19,8 +19,10 @@ impl Operator {
     /// change is in progress.
     fn healthy_followers(&self, leader: usize) -> Option<Vec<usize>> {
         let replica = self.replica(leader)?;
-        let mut members = replica.status().members;
-        members.retain(|member| member.role != MemberRole::Leader);
+        let status = replica.status();
+        // A leader that is out of touch knows no leader, and shows itself as a voter.
+        let (leader_id, mut members) = (status.leader?, status.members);
+        members.retain(|member| member.id != leader_id);
         let is_healthy = members.iter().all(|member| {
             let is_voter = member.role == MemberRole::Voter;
             is_voter && replica.is_alive(member.id) && member.lag.is_some_and(|lag| lag < 10)
