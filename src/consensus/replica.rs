@@ -94,7 +94,7 @@ pub(super) struct Candidacy {
     pub(super) term: u64,
     /// When it began.
     pub(super) tick: u64,
-    /// Whether this node has seen that it has been won, or can no longer succeed.
+    /// Whether this node knows that the election has a winner, or can no longer succeed.
     pub(super) is_over: bool,
 }
 

@@ -69,7 +69,7 @@ impl Connection {
             match topic_of(kind, name) {
                 Ok(topic) if begins => self.waiting.add(kind, &topic, name),
                 Ok(topic) => self.waiting.remove(kind, &topic),
-                // Nobody can have subscribed to it.
+                // The name is too long, so there is no subscription to remove.
                 Err(_) => {}
             }
             self.confirm(&verb, Some(name), out);
