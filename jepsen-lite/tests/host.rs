@@ -84,14 +84,15 @@ async fn check_of_fences_stops_late_holders_or_lets_later_ones_wait() {
     assert!(enter(&paused, 33).await.is_err());
 }
 
+/// The time ends before the first fault. The program is the adapter of a client.
 #[tokio::test]
-async fn adapter_of_a_client_can_be_the_program() {
+async fn run_goes_on_until_a_holder_is_late() {
     let database = Database::start().await;
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let url = database.url();
     let mut tool = database.tool();
     tool.args(["--nemesis", "holder", "--ttl", "2s"])
-        .args(["--time", "25s", "--"])
+        .args(["--time", "1s", "--"])
         .args([&format!("{root}/tests/scenarios/counter.py"), &url])
         .args([
             "python3",
@@ -99,10 +100,7 @@ async fn adapter_of_a_client_can_be_the_program() {
             &format!("{root}/client/python/tests/adapter.py"),
         ])
         .env("PYTHONPATH", format!("{root}/client/python/src"));
-    // A run is inconclusive if no copy was paused while it had the lock.
-    let mut runs = (0..4).map(|_| tool.output().unwrap());
-    let ran = runs.find(|ran| ran.status.code() != Some(2)).unwrap();
-    exits_with(&ran, 1, "VIOLATED");
+    exits_with(&tool.output().unwrap(), 1, "VIOLATED");
 }
 
 #[tokio::test]

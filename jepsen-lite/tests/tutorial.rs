@@ -21,13 +21,6 @@ fn blocks() -> impl Iterator<Item = (&'static str, &'static str)> {
     blocks.map(|block| block.split_once('\n').unwrap())
 }
 
-/// Repeats a step up to three times if its result is inconclusive (exit code 2). This happens if
-/// the service was always paused at a moment when it did not hold the lock.
-const RUN_STEP: &str = r#"
-for _ in 1 2 3 4; do step; code=$?; [ $code = 2 ] || break; done
-echo "exit code $code"
-"#;
-
 /// A shell script with all commands of the tutorial. It also saves the Java program, under the name
 /// in its first line.
 fn script(database_port: u16) -> String {
@@ -50,7 +43,7 @@ fn script(database_port: u16) -> String {
                 "jepsen-lite host --base-port 0 --time 30s",
             );
         script += &match language {
-            "sh" => format!("step() {{\n{code}}}{RUN_STEP}"),
+            "sh" => format!("{code}echo \"exit code $?\"\n"),
             "java" => {
                 let name = code.lines().next().unwrap().trim_start_matches("// ");
                 format!("cat > {name} <<'END'\n{code}END\n")

@@ -18,15 +18,16 @@ use std::time::Duration;
 use anyhow::Context;
 use lockring_client::Endpoint;
 use tokio::process::{Child, Command};
+use tokio::time::sleep;
 
 use super::{choices, default_binary, duration, interrupted, print_error, say, selection};
 use crate::api::Api;
 use crate::checker::Verdict;
-use crate::clock;
 use crate::cluster::Cluster;
-use crate::nemesis::{Fault, Nemesis, Target, inject, sections};
+use crate::nemesis::{Fault, Faults, Nemesis, Target, inject, sections};
 use crate::options::{Options, Public, TOKEN, Wiring};
 use crate::wait::wait_for;
+use crate::{clock, random};
 use programs::Programs;
 use recorder::Recorder;
 
@@ -58,6 +59,8 @@ const UP_WITHIN: Duration = Duration::from_secs(120);
 /// About the pause between two faults, in milliseconds. Redis clients need seconds to recover, and
 /// there must be time for work.
 const PAUSE_MS: u64 = 5_000;
+/// How often the copies are paused after the end of `--time`, at most.
+const EXTRA_PAUSES_MAX: u32 = 10;
 /// Until Ctrl-C.
 const ENDLESS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -93,7 +96,8 @@ pub(super) struct Args {
     /// Shell command that sends requests to the program; it is repeated until the end
     #[arg(long, value_name = "COMMAND")]
     load: Option<String>,
-    /// Duration of the faults [default: 60s, or until Ctrl-C without a program]
+    /// Duration of the faults; up to 10 more pauses follow until the database has seen a late write
+    /// [default: 60s, or until Ctrl-C without a program]
     #[arg(long, value_parser = duration)]
     time: Option<Duration>,
     /// TTL of the program's locks
@@ -205,14 +209,44 @@ async fn host(
         }
     };
     let injected = inject(&target, &nemeses, args.seed, PAUSE_MS, time);
-    let injected = programs.supervise(&target, injected);
     let Some(recorder) = recorder else {
-        return injected.await;
+        return programs.supervise(&target, injected).await;
+    };
+    let extended = async {
+        injected.await?;
+        if nemeses.contains(&Nemesis::Holder) && args.copies > 1 {
+            pause_until_late_write(&target, recorder, args.seed).await?;
+        }
+        Ok(())
     };
     tokio::select! {
-        ended = injected => ended,
+        ended = programs.supervise(&target, extended) => ended,
         failed = recorder.keep_checking() => failed,
     }
+}
+
+/// Goes on pausing the copies until the database has accepted or stopped a late write. A pause only
+/// causes one if it begins between the grant and the write, which is a matter of chance.
+async fn pause_until_late_write(
+    target: &Target,
+    recorder: &Recorder<'_>,
+    seed: u64,
+) -> anyhow::Result<()> {
+    let rng = random::numbers(seed, "extra pauses");
+    let mut faults = Faults { target, rng };
+    for nth in 1.. {
+        // The copies that were paused last must finish their work.
+        sleep(Duration::from_millis(PAUSE_MS)).await;
+        if nth > EXTRA_PAUSES_MAX || !recorder.findings().await?.needs_more_pauses() {
+            break;
+        }
+        say(&format!(
+            "No write was late so far. Pausing the copies again ({nth} of at most \
+             {EXTRA_PAUSES_MAX}). Press Ctrl-C to get the verdict now."
+        ));
+        faults.inject_one(Nemesis::Holder).await;
+    }
+    Ok(())
 }
 
 async fn start_cluster(args: &Args, nemeses: &[Nemesis]) -> anyhow::Result<Cluster> {

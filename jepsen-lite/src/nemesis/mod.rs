@@ -149,9 +149,24 @@ pub(crate) fn sections(kinds: &[Nemesis]) -> &'static str {
 }
 
 /// The faults of one kind, with their own random numbers.
-struct Faults<'a> {
-    target: &'a Target,
-    rng: rand::rngs::StdRng,
+pub(crate) struct Faults<'a> {
+    pub(crate) target: &'a Target,
+    pub(crate) rng: rand::rngs::StdRng,
+}
+
+impl Faults<'_> {
+    /// Injects one fault, and adds it to those that have ended.
+    pub(crate) async fn inject_one(&mut self, kind: Nemesis) {
+        let from = self.target.now();
+        let hold = random::ms(&mut self.rng, 1_500..=4_500);
+        let injected = kind.inject(self, hold).await;
+        self.target.faults.lock().push(Fault {
+            kind: kind.to_string(),
+            what: injected.map_err(|error| format!("{error:#}")),
+            from,
+            until: self.target.now(),
+        });
+    }
 }
 
 /// Injects faults for the given time. The more kinds there are, the rarer is each of them:
@@ -192,15 +207,7 @@ async fn repeat(
         if Instant::now() >= until {
             return Ok(());
         }
-        let from = target.now();
-        let hold = random::ms(&mut faults.rng, 1_500..=4_500);
-        let injected = kind.inject(&mut faults, hold).await;
-        target.faults.lock().push(Fault {
-            kind: kind.to_string(),
-            what: injected.map_err(|error| format!("{error:#}")),
-            from,
-            until: target.now(),
-        });
+        faults.inject_one(kind).await;
         if kind.runs_alone() {
             target.recover().await?;
         }

@@ -1,8 +1,10 @@
--- Searches the records of `recorder.sql` for violations. The view `findings` has the result, in the
--- form of `Findings` in `verdict.rs`.
+-- Searches the records of `recorder.sql` for violations. Returns one row, in the form of `Findings`
+-- in `verdict.rs`. It reads one snapshot and leaves nothing behind, so it can be repeated while the
+-- program runs.
+BEGIN ISOLATION LEVEL REPEATABLE READ;
 SET LOCAL search_path = jepsen_lite;
 -- Compiling these queries would take longer than running them.
-SET jit = off;
+SET LOCAL jit = off;
 
 -- A time as nanoseconds since the beginning of the run, and in words.
 CREATE FUNCTION nanoseconds(at timestamptz) RETURNS bigint LANGUAGE sql STABLE
@@ -162,7 +164,6 @@ SELECT * FROM leases
 WHERE is_lost AND (lock, fence) IN (SELECT lock, fence FROM entries)
     AND later(lock, fence) IS NOT NULL;
 
-CREATE VIEW findings AS
 SELECT jsonb_build_object(
     'entered', (SELECT is_called FROM entered),
     'granted', EXISTS (SELECT FROM entries JOIN leases USING (lock, fence)),
@@ -185,4 +186,6 @@ SELECT jsonb_build_object(
         'steps', steps((rule, at, what, ticks)::violations))), '{}')
         FROM (SELECT DISTINCT ON (rule) *, count(*) OVER (PARTITION BY rule) AS total
             FROM violations ORDER BY rule, at) AS first)
-)::text AS json;
+);
+
+ROLLBACK;

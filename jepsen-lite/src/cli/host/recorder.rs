@@ -16,7 +16,7 @@ use anyhow::{Context, ensure};
 use lockring_client::{Client as Cluster, Notice};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 use super::verdict::{CALL_ENTER, Findings};
 use super::{Args, UP_WITHIN};
@@ -191,13 +191,17 @@ impl<'a> Recorder<'a> {
         }
     }
 
+    /// Searches what has been recorded so far.
     pub(super) async fn findings(&self) -> anyhow::Result<Findings> {
         self.check().await?;
-        let searched = self.database.batch_execute(SEARCH).await;
-        searched.context("cannot read the records. Has another run used this database?")?;
-        let read = "SELECT json FROM jepsen_lite.findings";
-        let row = self.database.query_one(read, &[]).await?;
-        Ok(serde_json::from_str(row.get(0))?)
+        let searched = self.database.simple_query(SEARCH).await;
+        let messages =
+            searched.context("cannot read the records. Has another run used this database?")?;
+        let json = messages.iter().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0),
+            _ => None,
+        });
+        Ok(serde_json::from_str(json.context("no findings")?)?)
     }
 
     /// Removes everything from the database.

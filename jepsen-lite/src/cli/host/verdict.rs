@@ -115,6 +115,12 @@ impl Findings {
         Ok(verdict)
     }
 
+    /// Whether the program uses the locks of the cluster, but has shown neither a violation nor that
+    /// fences stop it. A lost lock is not enough, because its holder may have written before.
+    pub(super) fn needs_more_pauses(&self) -> bool {
+        self.granted && self.violations.is_empty() && self.stopped == 0
+    }
+
     fn property(&self, [name, promise, omitted]: [&'static str; 3]) -> Property {
         let checked = self.checked[name];
         let left = self.writes.saturating_sub(checked);
