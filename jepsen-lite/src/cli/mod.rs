@@ -6,6 +6,7 @@ mod plant;
 mod run;
 mod surroundings;
 
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -151,14 +152,13 @@ async fn interrupted() -> std::io::Result<&'static str> {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the results of a command line tool")]
+/// Unlike `println!`, this does not panic if the reader has ended. A run must still clean up.
 fn say(text: &str) {
-    println!("{text}");
+    let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-#[expect(clippy::print_stderr, reason = "the errors of a command line tool")]
 fn print_error(text: &str) {
-    eprintln!("{text}");
+    let _ = writeln!(std::io::stderr(), "{text}");
 }
 
 fn say_faults(faults: &[Fault]) {
