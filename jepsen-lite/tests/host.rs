@@ -4,9 +4,13 @@
 mod database;
 mod program;
 
-use database::{Database, enter, run};
+use database::{Database, TIMEOUT, enter, run};
 use program::{exits_with, lockring, tool};
 use serde_json::json;
+use tokio::time::timeout;
+
+const LOCK: &str = "invoices/7";
+const WRITE: &str = "UPDATE invoices SET total = total + 1 WHERE id = 7; COMMIT";
 
 #[tokio::test]
 async fn write_after_that_of_a_later_holder_is_found() {
@@ -127,14 +131,15 @@ async fn runs_that_prove_nothing_are_inconclusive() {
     assert_eq!(database.additions().await, 0);
 
     let host = database.host(&[]).await;
-    let lease = host.acquire("invoices/7", json!({})).await;
+    let lease = host.acquire(LOCK, json!({})).await;
     run(&database.holder(lease.fence).await, write).await;
-    let advice = "no holder has lost its lock during its work. Set --ttl";
+    let advice = "no holder has lost its lock before its write. Set --ttl";
     exits_with(&host.interrupt().await, 2, advice);
 
     let host = database.host(&[]).await;
-    run(&database.holder(34).await, write).await;
-    let stopped = "UPDATE invoices SET total = 3 WHERE false; COMMIT";
+    let claim = "UPDATE invoices SET fence = 34; COMMIT";
+    run(&database.holder(34).await, claim).await;
+    let stopped = "UPDATE invoices SET total = 3 WHERE fence <= 33; COMMIT";
     run(&database.holder(33).await, stopped).await;
     run(&database.connect().await, "UPDATE invoices SET total = 2").await;
     exits_with(
@@ -142,6 +147,73 @@ async fn runs_that_prove_nothing_are_inconclusive() {
         2,
         "some transactions wrote without a lock",
     );
+}
+
+#[tokio::test]
+async fn holder_that_loses_its_lock_after_its_write_proves_nothing() {
+    let database = Database::start().await;
+    let host = database.host(&[]).await;
+    let lost = host.acquire(LOCK, json!({})).await;
+    run(&database.holder(lost.fence).await, WRITE).await;
+    host.expire(&lost).await;
+    let next = host.acquire(LOCK, json!({})).await;
+    run(&database.holder(next.fence).await, WRITE).await;
+    // This changes nothing, but not because of a fence.
+    let clean_up = "DELETE FROM invoices WHERE id < 0; COMMIT";
+    run(&database.holder(lost.fence).await, clean_up).await;
+    let counts = "Holders that lost their lock: 0. Stopped by fences: 0.";
+    exits_with(&host.interrupt().await, 2, counts);
+}
+
+#[tokio::test]
+async fn holder_whose_late_write_fails_to_serialize_is_counted() {
+    let database = Database::start().await;
+    let host = database.host(&[]).await;
+    let lost = host.acquire(LOCK, json!({})).await;
+    let paused = database.connect().await;
+    run(&paused, "SET default_transaction_isolation = serializable").await;
+    enter(&paused, lost.fence).await.unwrap();
+    let sampled = format!(
+        "SELECT FROM jepsen_lite.samples WHERE fence = {}",
+        lost.fence
+    );
+    database.wait_for(&sampled).await;
+    host.expire(&lost).await;
+    let next = host.acquire(LOCK, json!({})).await;
+    run(&database.holder(next.fence).await, WRITE).await;
+    assert!(paused.batch_execute(WRITE).await.is_err());
+    exits_with(&host.interrupt().await, 0, "lost their lock: 1.");
+}
+
+#[tokio::test]
+async fn lost_connection_fails_the_run_but_hides_no_violation() {
+    let database = Database::start().await;
+    for (query, fences, code) in [
+        ("INSERT INTO jepsen_lite.events%", [33, 34], 3),
+        ("%", [34, 33], 1),
+    ] {
+        let mut host = database.host(&[]).await;
+        for fence in fences {
+            run(&database.holder(fence).await, WRITE).await;
+        }
+        let end = format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE '{query}'
+                AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
+        );
+        run(&database.connect().await, &end).await;
+        let ended = timeout(TIMEOUT, host.process.wait()).await.unwrap();
+        assert_eq!(ended.unwrap().code(), Some(code));
+        assert_eq!(database.additions().await, 0);
+    }
+}
+
+#[tokio::test]
+async fn run_ends_as_usual_if_nobody_reads_its_output() {
+    let database = Database::start().await;
+    let mut host = database.host(&[]).await;
+    drop(host.process.stdout.take());
+    assert_eq!(host.interrupt().await.status.code(), Some(2));
+    assert!(database.report().exists());
 }
 
 #[tokio::test]

@@ -140,6 +140,17 @@ async fn table_that_is_filled_again_is_never_seen_empty() {
 }
 
 #[tokio::test]
+async fn last_check_of_the_invariant_waits_for_a_locked_table() {
+    let database = Database::start().await;
+    let host = database.host(&["--invariant", INVARIANT]).await;
+    let holder = database.holder(33).await;
+    run(&holder, "LOCK invoices; UPDATE invoices SET writes = 1").await;
+    let commit = run(&holder, "SELECT pg_sleep(3); COMMIT");
+    let (output, ()) = tokio::join!(host.interrupt(), commit);
+    exits_with(&output, 1, "the invariant returned");
+}
+
+#[tokio::test]
 async fn fences_of_the_test_do_not_lock_out_an_older_cluster() {
     let database = Database::start().await;
     database.protect().await;

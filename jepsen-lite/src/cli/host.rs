@@ -15,7 +15,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use lockring_client::Endpoint;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
@@ -24,12 +24,13 @@ use super::{choices, default_binary, duration, interrupted, print_error, say, se
 use crate::api::Api;
 use crate::checker::Verdict;
 use crate::cluster::Cluster;
-use crate::nemesis::{Fault, Faults, Nemesis, Target, inject, sections};
+use crate::nemesis::{Faults, Nemesis, Target, inject, sections};
 use crate::options::{Options, Public, TOKEN, Wiring};
 use crate::wait::wait_for;
 use crate::{clock, random};
 use programs::Programs;
 use recorder::Recorder;
+use verdict::Findings;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,6 +60,8 @@ const UP_WITHIN: Duration = Duration::from_secs(120);
 /// About the pause between two faults, in milliseconds. Redis clients need seconds to recover, and
 /// there must be time for work.
 const PAUSE_MS: u64 = 5_000;
+/// The time that a copy gets after a pause to finish its work, in addition to the longest hold.
+const FINISH_WITHIN: Duration = Duration::from_secs(5);
 /// How often the copies are paused after the end of `--time`, at most.
 const EXTRA_PAUSES_MAX: u32 = 10;
 /// Until Ctrl-C.
@@ -96,7 +99,7 @@ pub(super) struct Args {
     /// Shell command that sends requests to the program; it is repeated until the end
     #[arg(long, value_name = "COMMAND")]
     load: Option<String>,
-    /// Duration of the faults; up to 10 more pauses follow until the database has seen a late write
+    /// Duration of the faults; up to 10 more pauses follow if none has hit a holder
     /// [default: 60s, or until Ctrl-C without a program]
     #[arg(long, value_parser = duration)]
     time: Option<Duration>,
@@ -134,22 +137,41 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         }
         None => None,
     };
-    let (began, mut faults) = (clock::now(), Vec::new());
-    // This also ends all processes.
+    let (began, mut programs) = (clock::now(), Programs::default());
+    // This also ends the cluster.
     let ran = tokio::select! {
         biased;
-        ended = interrupted() => Ok(ended.map(drop)?),
-        ran = host(&args, recorder.as_ref(), began, &mut faults) => ran,
+        ended = interrupted() => match &recorder {
+            Some(recorder) if programs.are_up && !args.command.is_empty() => {
+                programs.resume();
+                say("Waiting for the last writes of the copies. Press Ctrl-C again to abort.");
+                tokio::select! {
+                    finished = let_copies_finish(recorder) => finished,
+                    _ = interrupted() => Err(anyhow!("aborted before the copies had finished")),
+                }
+            }
+            _ => Ok(ended.map(drop)?),
+        },
+        ran = host(&args, recorder.as_ref(), began, &mut programs) => ran,
     };
+    let faults = programs.end();
     let Some(recorder) = recorder else {
         return ran.map(|()| Verdict::Valid);
     };
-    let findings = match ran {
-        Ok(()) => recorder.findings().await,
-        Err(error) => Err(error),
+    let ran = match ran {
+        Ok(()) => recorder.check_at_end().await,
+        failed => failed,
     };
+    let findings = recorder.findings().await;
     // Even if the run has failed, the triggers must be removed. The verdict does not depend on it.
     if let Err(error) = recorder.remove().await {
+        print_error(&format!("warning: {error:#}"));
+    }
+    if let Err(error) = ran {
+        // A violation is certain, whatever has happened afterwards.
+        if !findings.as_ref().is_ok_and(Findings::has_violation) {
+            return Err(error);
+        }
         print_error(&format!("warning: {error:#}"));
     }
     findings?.judge(&args.out, &faults, clock::now() - began)
@@ -159,7 +181,7 @@ async fn host(
     args: &Args,
     recorder: Option<&Recorder<'_>>,
     began: u64,
-    faults: &mut Vec<Fault>,
+    programs: &mut Programs,
 ) -> anyhow::Result<()> {
     let mut nemeses: Vec<Nemesis> = selection("nemesis", &args.nemesis)?;
     nemeses.retain(|nemesis| !nemesis.is_of_cache());
@@ -176,7 +198,7 @@ async fn host(
         // The program may still create or fill its tables. If not, a later check fails, too.
         let _ = recorder.check().await;
     }
-    let mut programs = Programs::new(&cluster, faults);
+    programs.set_cluster(&cluster);
     if !args.command.is_empty() {
         for nth in 1..=args.copies {
             programs.start(nth, &args.command)?;
@@ -215,7 +237,7 @@ async fn host(
     let extended = async {
         injected.await?;
         if nemeses.contains(&Nemesis::Holder) && args.copies > 1 {
-            pause_until_late_write(&target, recorder, args.seed).await?;
+            pause_until_conclusive(&target, recorder, args.seed).await?;
         }
         Ok(())
     };
@@ -225,9 +247,9 @@ async fn host(
     }
 }
 
-/// Goes on pausing the copies until the database has accepted or stopped a late write. A pause only
-/// causes one if it begins between the grant and the write, which is a matter of chance.
-async fn pause_until_late_write(
+/// Goes on pausing the copies until a holder has lost its lock before its write. Whether a pause
+/// begins between the grant and the write is a matter of chance.
+async fn pause_until_conclusive(
     target: &Target,
     recorder: &Recorder<'_>,
     seed: u64,
@@ -235,17 +257,23 @@ async fn pause_until_late_write(
     let rng = random::numbers(seed, "extra pauses");
     let mut faults = Faults { target, rng };
     for nth in 1.. {
-        // The copies that were paused last must finish their work.
-        sleep(Duration::from_millis(PAUSE_MS)).await;
+        let_copies_finish(recorder).await?;
         if nth > EXTRA_PAUSES_MAX || !recorder.findings().await?.needs_more_pauses() {
             break;
         }
         say(&format!(
-            "No write was late so far. Pausing the copies again ({nth} of at most \
-             {EXTRA_PAUSES_MAX}). Press Ctrl-C to get the verdict now."
+            "No pause has hit a holder before its write. Pausing the copies again ({nth} of at \
+             most {EXTRA_PAUSES_MAX})."
         ));
         faults.inject_one(Nemesis::Holder).await;
     }
+    Ok(())
+}
+
+/// Gives the copies that were paused last the time for their late writes.
+async fn let_copies_finish(recorder: &Recorder<'_>) -> anyhow::Result<()> {
+    let hold = Duration::from_millis(recorder.findings().await?.hold_ms_max);
+    sleep(hold + FINISH_WITHIN).await;
     Ok(())
 }
 

@@ -65,11 +65,13 @@ impl Faults<'_> {
         ensure!(clients.len() > 1, "there is only one client process");
         let first = self.rng.random_range(0..2);
         let mut names = Vec::new();
-        self.next_use(LATER).await;
+        self.choose_moment().await;
         for half in [first, 1 - first] {
             let half: Vec<_> = clients.iter().skip(half).step_by(2).collect();
             half.iter().for_each(|client| client.signal(Signal::STOP));
             self.outlast_ttl().await;
+            // Only clients of the other half can have a lock now, so their pause hits a holder.
+            self.choose_moment().await;
             half.iter().for_each(|client| client.signal(Signal::CONT));
             names.push(
                 half.iter()
@@ -102,8 +104,15 @@ impl Faults<'_> {
         }
         self.next_use(LATER_WITHIN).await;
         sleep(self.target.ttl.min(LATER)).await;
-        // Only clients of the other half can use a lock now, so their pause hits one at its work.
+    }
+
+    /// Waits for a moment to pause clients. Right after a client has entered its lock, it is at
+    /// work. But some have already written by then, so half of the pauses begin at a random time.
+    async fn choose_moment(&mut self) {
         self.next_use(LATER).await;
+        if self.target.entered.is_some() && self.rng.random() {
+            sleep(LATER.mul_f64(self.rng.random())).await;
+        }
     }
 
     /// Waits until a client uses a lock, if that is known.

@@ -173,6 +173,12 @@ impl Host<'_> {
         self.recorded(lease, "released").await;
     }
 
+    pub(crate) async fn expire(&self, lease: &Lease) {
+        let path = route::expire_session(&lease.session);
+        self.api.delete(&path).await.unwrap();
+        self.recorded(lease, "expired").await;
+    }
+
     pub(crate) async fn recorded(&self, lease: &Lease, kind: &str) {
         let event = json!({"fence": lease.fence, "event": kind});
         let query = format!("SELECT FROM jepsen_lite.events WHERE event @> '{event}'");

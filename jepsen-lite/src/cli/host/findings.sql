@@ -14,13 +14,14 @@ RETURN round(nanoseconds(at) / 1e9, 3) || ' s';
 
 CREATE TABLE leases AS
 WITH timed AS (
-    SELECT event ->> 'lock' AS lock, (event -> 'fence')::bigint AS fence, event, tick,
+    SELECT event ->> 'lock' AS lock, (event -> 'fence')::bigint AS fence, event, tick, recorded,
         began + ((event -> 'wall_ms')::bigint - wall_ms) * interval '1 ms' AS at
     FROM events, run
 )
 SELECT lock, fence, granted.event ->> 'owner' AS owner,
     granted.event ->> 'mode' = 'exclusive' AS is_exclusive,
     granted.at AS granted_at, ended.at AS ended_at, ended.tick AS ended,
+    ended.recorded - granted.recorded AS held,
     ended.event ->> 'cause' AS cause, ended.event ->> 'event' = 'expired' AS is_lost
 FROM (SELECT * FROM timed WHERE event ->> 'event' = 'granted') AS granted
 LEFT JOIN (SELECT * FROM timed WHERE event ? 'cause') AS ended USING (lock, fence);
@@ -158,10 +159,14 @@ JOIN (SELECT row_name, count(DISTINCT tick) AS total FROM locked GROUP BY row_na
     USING (row_name)
 GROUP BY row_name, total HAVING max(count) < total;
 
--- The leases that have expired after their holders had begun to work, before others wrote.
+-- The leases that have expired after their holders had begun to work, before others wrote. A holder
+-- that was killed, or had finished its writes by then, proves nothing.
 CREATE VIEW lost AS
 SELECT * FROM leases
-WHERE is_lost AND (lock, fence) IN (SELECT lock, fence FROM entries)
+WHERE is_lost AND cause <> 'died'
+    AND ((lock, fence) IN (SELECT lock, fence FROM entries) OR fence IN (TABLE samples))
+    AND (SELECT max(tick) < ended FROM writes WHERE lock = leases.lock AND fence = leases.fence)
+        IS NOT true
     AND later(lock, fence) IS NOT NULL;
 
 SELECT jsonb_build_object(
@@ -172,6 +177,8 @@ SELECT jsonb_build_object(
     'stopped', (SELECT CASE WHEN is_called THEN last_value ELSE 0 END FROM stopped),
     'lost', (SELECT coalesce(jsonb_agg(step('lost locks', 'lost', granted_at, ended_at,
         format('%s with fence %s', lock, fence))), '[]') FROM lost),
+    'hold_ms_max', (SELECT greatest(extract(epoch FROM max(held)) * 1000, 0)::bigint
+        FROM leases JOIN entries USING (lock, fence) WHERE NOT is_lost),
     'mixed', (SELECT format('%s was written under different locks: %s (rows like this: %s)',
         row_name, locks, count(*) OVER ()) FROM mixed ORDER BY row_name LIMIT 1),
     'checked', jsonb_build_object(

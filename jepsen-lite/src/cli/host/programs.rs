@@ -16,12 +16,13 @@ use crate::options::TOKEN;
 /// The pause between two searches for programs that have ended.
 const RESTARTED_EVERY: Duration = Duration::from_millis(500);
 
-pub(super) struct Programs<'a> {
+#[derive(Default)]
+pub(super) struct Programs {
     /// The variables with the addresses of the cluster.
-    variables: [(&'static str, String); 2],
+    variables: Vec<(&'static str, String)>,
     programs: Vec<Program>,
     /// The faults that were printed.
-    faults: &'a mut Vec<Fault>,
+    faults: Vec<Fault>,
     /// Whether copies may fail, and are then started again. Before, the program must be wrong.
     pub(super) are_up: bool,
 }
@@ -35,22 +36,17 @@ struct Program {
     process: Child,
 }
 
-impl<'a> Programs<'a> {
-    pub(super) fn new(cluster: &Cluster, faults: &'a mut Vec<Fault>) -> Self {
+impl Programs {
+    pub(super) fn set_cluster(&mut self, cluster: &Cluster) {
         let api: Vec<String> = cluster.ids().map(|id| cluster.url_for(0, id)).collect();
         let redis: Vec<String> = cluster
             .ids()
             .filter_map(|id| cluster.redis_url(id))
             .collect();
-        Self {
-            variables: [
-                ("LOCKRING_ENDPOINTS", api.join(",")),
-                ("LOCKRING_REDIS", redis.join(",")),
-            ],
-            programs: Vec::new(),
-            faults,
-            are_up: false,
-        }
+        self.variables = vec![
+            ("LOCKRING_ENDPOINTS", api.join(",")),
+            ("LOCKRING_REDIS", redis.join(",")),
+        ];
     }
 
     pub(super) fn start(&mut self, nth: u64, command: &[String]) -> anyhow::Result<()> {
@@ -81,6 +77,18 @@ impl<'a> Programs<'a> {
     pub(super) fn copies(&self) -> anyhow::Result<Vec<ClientProcess>> {
         let holders = self.programs.iter().map(Program::holder);
         holders.collect()
+    }
+
+    /// Lets paused copies continue.
+    pub(super) fn resume(&self) {
+        for group in self.programs.iter().filter_map(Program::group) {
+            let _ = kill_process_group(group, Signal::CONT);
+        }
+    }
+
+    /// Kills all programs, and returns the faults of the run.
+    pub(super) fn end(self) -> Vec<Fault> {
+        self.faults
     }
 
     /// Waits for `work`. Meanwhile, prints the faults, and restarts programs that have ended.

@@ -10,6 +10,7 @@
 //!   number before it begins. If that is higher, the release came first. Delays only hide this.
 //! - The invariant runs in a connection of its own, so it only sees what was committed.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
@@ -37,8 +38,8 @@ const REMOVE: &str = "
     EXCEPTION WHEN undefined_table OR invalid_schema_name OR undefined_object THEN
         -- The check of fences was removed meanwhile.
     END $$;
-    -- Before the others, or this can deadlock with the insertion of an event.
-    DROP TABLE IF EXISTS jepsen_lite.events CASCADE;
+    -- Before the others, or this can deadlock with the insertion of an event or a sample.
+    DROP TABLE IF EXISTS jepsen_lite.events, jepsen_lite.samples CASCADE;
     DROP SCHEMA IF EXISTS jepsen_lite CASCADE;
     DO $$ BEGIN
         IF obj_description(to_regnamespace('lockring'), 'pg_namespace') = 'by jepsen-lite' THEN
@@ -47,20 +48,27 @@ const REMOVE: &str = "
     END $$";
 const ENTERED: &str = "SELECT CASE WHEN is_called THEN last_value ELSE 0 END
     FROM jepsen_lite.entered";
+const SAMPLE: &str = "INSERT INTO jepsen_lite.samples
+    SELECT last_value FROM jepsen_lite.last_fence ON CONFLICT DO NOTHING";
 /// The pause between two looks at the number of transactions that have entered a lock. It is short,
 /// so that a holder can be paused before it has finished its work.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+/// How long the tables may stay locked after the end of the program.
+const UNLOCKED_WITHIN: Duration = Duration::from_secs(60);
+const DISCONNECTED: &str = "a connection to the database has ended, so the records are incomplete";
 /// Records need not survive a crash of the database.
 const SETTINGS: &str = "SET synchronous_commit = off; SET statement_timeout = '5min';
-    SET default_transaction_isolation = 'read committed'";
+    SET idle_session_timeout = 0; SET default_transaction_isolation = 'read committed'";
 
 /// The recorder in a database.
 pub(super) struct Recorder<'a> {
     url: &'a str,
     args: &'a Args,
     database: Client,
+    /// The connection that records events.
+    following: Arc<Client>,
     /// How often transactions have entered a lock.
     pub(super) entered: watch::Receiver<i64>,
 }
@@ -81,6 +89,7 @@ impl<'a> Recorder<'a> {
     /// The times in the findings count from the end of this call.
     pub(super) async fn install(url: &'a str, args: &'a Args) -> anyhow::Result<Self> {
         let (database, counting) = (connect(url).await?, connect(url).await?);
+        let following = Arc::new(connect(url).await?);
         database.batch_execute(REMOVE).await?;
         let installed = database.batch_execute(INSTALL).await;
         installed.context("cannot record writes in the database")?;
@@ -94,7 +103,9 @@ impl<'a> Recorder<'a> {
         tokio::spawn(async move {
             while let Ok(row) = counting.query_one(&count, &[]).await {
                 let count: i64 = row.get(0);
-                sender.send_if_modified(|before| std::mem::replace(before, count) != count);
+                if sender.send_if_modified(|before| std::mem::replace(before, count) != count) {
+                    let _ = counting.batch_execute(SAMPLE).await;
+                }
                 sleep(LOOK_EVERY).await;
             }
         });
@@ -102,6 +113,7 @@ impl<'a> Recorder<'a> {
             url,
             args,
             database,
+            following,
             entered,
         })
     }
@@ -112,7 +124,7 @@ impl<'a> Recorder<'a> {
         let cluster = endpoints.iter().fold(cluster, |it, url| it.endpoint(url));
         let mut events = cluster.build()?.events().subscribe();
         events.connect().await.context("cannot read events")?;
-        let database = connect(self.url).await?;
+        let database = Arc::clone(&self.following);
         let insert = "INSERT INTO jepsen_lite.events VALUES ($1::text::jsonb)";
         let insert = database.prepare(insert).await?;
         tokio::spawn(async move {
@@ -137,7 +149,7 @@ impl<'a> Recorder<'a> {
         let entered = entered.with_context(|| {
             format!("no transaction has entered a lock within {UP_WITHIN:?}. {CALL_ENTER}")
         })?;
-        entered.context("the connection to the database has ended")?;
+        entered.context(DISCONNECTED)?;
         Ok(())
     }
 
@@ -157,11 +169,16 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    /// Runs the invariant, if there is one. Fails if it has never held: the program may then have
-    /// done nothing wrong.
-    pub(super) async fn check(&self) -> anyhow::Result<()> {
+    /// Runs the invariant, if there is one. Returns `false` if one of its tables is locked. Fails
+    /// if it has never held: the program may then have done nothing wrong.
+    pub(super) async fn check(&self) -> anyhow::Result<bool> {
+        let is_closed = self.database.is_closed() || self.following.is_closed();
+        ensure!(
+            !is_closed && self.entered.has_changed().is_ok(),
+            DISCONNECTED
+        );
         let Some(query) = &self.args.invariant else {
-            return Ok(());
+            return Ok(true);
         };
         let check = "SELECT offending::text,
             EXISTS (SELECT FROM jepsen_lite.checks WHERE offending IS NULL)
@@ -170,7 +187,7 @@ impl<'a> Recorder<'a> {
             "cannot run --invariant, a query such as SELECT * FROM accounts WHERE total < 0",
         )?;
         let Some(checked) = checked else {
-            return Ok(());
+            return Ok(false);
         };
         let (rows, has_held): (Option<&str>, bool) = (checked.get(0), checked.get(1));
         ensure!(
@@ -179,6 +196,18 @@ impl<'a> Recorder<'a> {
              the query: it must return the rows that are wrong",
             rows.unwrap_or_default()
         );
+        Ok(true)
+    }
+
+    /// Runs the invariant for the last time. Statements of killed copies can still lock its tables.
+    pub(super) async fn check_at_end(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + UNLOCKED_WITHIN;
+        while !self.check().await? {
+            ensure!(
+                Instant::now() < deadline,
+                "cannot run --invariant at the end: a table was locked for {UNLOCKED_WITHIN:?}"
+            );
+        }
         Ok(())
     }
 
@@ -193,8 +222,7 @@ impl<'a> Recorder<'a> {
 
     /// Searches what has been recorded so far.
     pub(super) async fn findings(&self) -> anyhow::Result<Findings> {
-        self.check().await?;
-        let searched = self.database.simple_query(SEARCH).await;
+        let searched = connect(self.url).await?.simple_query(SEARCH).await;
         let messages =
             searched.context("cannot read the records. Has another run used this database?")?;
         let json = messages.iter().find_map(|message| match message {

@@ -17,8 +17,18 @@ CREATE SEQUENCE jepsen_lite.ticks;
 CREATE SEQUENCE jepsen_lite.entered;
 CREATE SEQUENCE jepsen_lite.stopped;
 
+-- The fence that was entered last, and the samples that the recorder takes of it. They show that a
+-- paused holder was at work, even if its transaction fails afterwards.
+CREATE SEQUENCE jepsen_lite.last_fence;
+CREATE TABLE jepsen_lite.samples (fence bigint PRIMARY KEY);
+
 -- The events of leases. Each has happened before its tick.
-CREATE TABLE jepsen_lite.events (event jsonb, tick bigint DEFAULT nextval('jepsen_lite.ticks'));
+CREATE TABLE jepsen_lite.events (
+    event jsonb,
+    tick bigint DEFAULT nextval('jepsen_lite.ticks'),
+    -- Unlike the time in the event, this does not jump with the fault `clock`.
+    recorded timestamptz DEFAULT clock_timestamp()
+);
 
 CREATE TABLE jepsen_lite.entries (
     lock text,
@@ -39,6 +49,8 @@ CREATE TABLE jepsen_lite.writes (
     key jsonb,
     operation text,
     change text,
+    -- Whether the row contains the fence afterwards.
+    stores_fence boolean,
     xid xid8 DEFAULT pg_current_xact_id(),
     at timestamptz DEFAULT clock_timestamp()
 );
@@ -103,6 +115,7 @@ CREATE FUNCTION jepsen_lite.enter(lock text, fence bigint) RETURNS void LANGUAGE
 DECLARE
     locks jsonb := jepsen_lite.locks() || jsonb_build_object(lock, fence);
 BEGIN
+    PERFORM setval('jepsen_lite.last_fence', greatest(fence, 1));
     PERFORM nextval('jepsen_lite.entered');
     INSERT INTO jepsen_lite.entries VALUES (lock, fence);
     -- The settings end with the transaction.
@@ -148,18 +161,20 @@ BEGIN
         INSERT INTO jepsen_lite.writes
         SELECT now, key, value::bigint, jepsen_lite.later(key, value::bigint),
             nullif(current_setting('jepsen_lite.needed', true), '')::bigint,
-            label, primary_key, TG_OP, left(changes, 200)
+            label, primary_key, TG_OP, left(changes, 200), strpos(after::text, value) > 0
         FROM (SELECT) AS once LEFT JOIN jsonb_each_text(jepsen_lite.locks()) ON true;
     END IF;
     RETURN NULL;
 END $$;
 
--- Notes if a condition such as `WHERE fence <= 33` has prevented a late write.
+-- Notes if a condition such as `WHERE fence <= 33` has prevented a late write. If no later holder
+-- has stored its fence, the statement has changed nothing for another reason.
 CREATE FUNCTION jepsen_lite.after_statement() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    PERFORM nextval('jepsen_lite.stopped') FROM jsonb_each_text(jepsen_lite.locks())
-    WHERE NOT EXISTS (SELECT FROM changed) AND jepsen_lite.later(key, value::bigint) IS NOT NULL;
+    PERFORM nextval('jepsen_lite.stopped') FROM jsonb_each_text(jepsen_lite.locks()) AS own
+    WHERE NOT EXISTS (SELECT FROM changed) AND EXISTS (SELECT FROM jepsen_lite.writes
+        WHERE lock = own.key AND fence > own.value::bigint AND stores_fence);
     RETURN NULL;
 END $$;
 

@@ -60,6 +60,8 @@ pub(super) struct Findings {
     stopped: u64,
     /// The leases that have expired while their holders were at work.
     lost: Vec<Bar>,
+    /// The longest time from a grant to its release.
+    pub(super) hold_ms_max: u64,
     /// A row that was written under different locks.
     mixed: Option<String>,
     /// The number of cases that each rule has checked, and its first violation.
@@ -88,7 +90,7 @@ impl Findings {
         if !is_data_checked {
             notes.push(format!("Not checked: {DATA}"));
         }
-        if stopped == 0 && self.violations.is_empty() {
+        if stopped == 0 && !self.has_violation() {
             notes.push(format!("Not checked: {REFUSAL}"));
         }
         let doubt = self.weakness();
@@ -99,7 +101,7 @@ impl Findings {
             unsure: doubt.clone(),
         };
         let promise = "holders have lost their locks while others were writing";
-        if self.violations.is_empty() {
+        if !self.has_violation() {
             properties.push(Property::of("strong-enough", promise, findings));
         }
         say_properties(&properties);
@@ -115,10 +117,14 @@ impl Findings {
         Ok(verdict)
     }
 
-    /// Whether the program uses the locks of the cluster, but has shown neither a violation nor that
-    /// fences stop it. A lost lock is not enough, because its holder may have written before.
+    pub(super) fn has_violation(&self) -> bool {
+        !self.violations.is_empty()
+    }
+
+    /// Whether the run is too weak so far. Pauses cannot help if the locks are not the cluster's.
     pub(super) fn needs_more_pauses(&self) -> bool {
-        self.granted && self.violations.is_empty() && self.stopped == 0
+        let has_other_locks = self.writes > 0 && !self.granted;
+        !has_other_locks && !self.has_violation() && self.weakness().is_some()
     }
 
     fn property(&self, [name, promise, omitted]: [&'static str; 3]) -> Property {
@@ -158,7 +164,7 @@ impl Findings {
             "the cluster has granted none of the locks that were entered. Take them from \
              LOCKRING_ENDPOINTS or LOCKRING_REDIS, and enter them with their name and fence."
         } else {
-            "no holder has lost its lock during its work. Set --ttl to the TTL of your program, \
+            "no holder has lost its lock before its write. Set --ttl to the TTL of your program, \
              let its copies compete for a few locks, and run it longer with --time."
         };
         Some(why.to_owned())
