@@ -4,13 +4,12 @@
 //! `docs/redis/libraries.md` is made from the results. `UPDATE=1` writes it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use jepsen_lite::{Cluster, Options, Progress, wait_with_progress};
+use jepsen_lite::{Progress, wait_with_progress};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -339,7 +338,7 @@ async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
 async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
     let libraries: Vec<_> = LIBRARIES.iter().filter(is_tested).collect();
-    let mut nodes = Nodes::start().await;
+    let mut nodes = Nodes::optimized().await;
     let mut contest = Contest::start(&nodes, &libraries, 16, true);
     contest.next_holds(|_| true, 0).await;
     for _ in 0..2 {
@@ -410,13 +409,7 @@ fn redisson(nodes: &Nodes, scenario: &str) -> tokio::process::Child {
 
 #[tokio::test]
 async fn latency_of_redisson_lets_a_thousand_readers_keep_their_locks() {
-    // A test build is too slow for Redisson's timeouts. `tests/run --all` builds this one.
-    let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
-    let options = Options::new(debug.with_file_name("../release/lockring"));
-    let cluster = Cluster::start(options)
-        .await
-        .expect("run `cargo build --release`");
-    let nodes = Nodes { cluster };
+    let nodes = Nodes::optimized().await;
     assert!(redisson(&nodes, "loads").wait().await.unwrap().success());
 }
 

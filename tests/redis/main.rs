@@ -17,6 +17,7 @@ mod page;
 mod scripts;
 mod waiting;
 
+use std::path::Path;
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, Options};
@@ -41,6 +42,16 @@ impl Nodes {
         let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
         options.sections = sections.to_owned();
         let cluster = Cluster::start(options).await.unwrap();
+        Self { cluster }
+    }
+
+    /// Starts three nodes of the optimized build, which `tests/run --all` makes. With a test build,
+    /// the processors would limit the latency.
+    pub(crate) async fn optimized() -> Self {
+        let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
+        let options = Options::new(debug.with_file_name("../release/lockring"));
+        let started = Cluster::start(options).await;
+        let cluster = started.expect("run `cargo build --release`");
         Self { cluster }
     }
 
