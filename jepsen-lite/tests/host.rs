@@ -104,7 +104,11 @@ async fn run_goes_on_until_a_holder_is_late() {
             &format!("{root}/client/python/tests/adapter.py"),
         ])
         .env("PYTHONPATH", format!("{root}/client/python/src"));
-    exits_with(&tool.output().unwrap(), 1, "VIOLATED");
+    // If the machine stalls, a holder can lose its lock and still write before the next one. That
+    // run passes, and is repeated. An inconclusive run is not.
+    let mut runs = (0..4).map(|_| tool.output().unwrap());
+    let ran = runs.find(|ran| !ran.status.success());
+    exits_with(&ran.expect("a run finds the late write"), 1, "VIOLATED");
 }
 
 #[tokio::test]

@@ -168,14 +168,12 @@ impl Host<'_> {
     }
 
     pub(crate) async fn close(&self, lease: &Lease) {
-        let path = route::session(&lease.session);
-        self.api.delete(&path).await.unwrap();
+        self.delete(&route::session(&lease.session)).await;
         self.recorded(lease, "released").await;
     }
 
     pub(crate) async fn expire(&self, lease: &Lease) {
-        let path = route::expire_session(&lease.session);
-        self.api.delete(&path).await.unwrap();
+        self.delete(&route::expire_session(&lease.session)).await;
         self.recorded(lease, "expired").await;
     }
 
@@ -193,6 +191,18 @@ impl Host<'_> {
             (answer.status < 300).then_some(answer.body)
         });
         answer.await.unwrap()
+    }
+
+    /// Also repeats the request. An earlier attempt may have ended the session already.
+    async fn delete(&self, path: &str) {
+        let answered = async || {
+            self.api
+                .delete(path)
+                .await
+                .ok()
+                .filter(|it| it.status < 500)
+        };
+        wait_for(path, TIMEOUT, answered).await.unwrap();
     }
 }
 
