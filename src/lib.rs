@@ -1,21 +1,30 @@
 //! The lockring server. `src/README.md` explains its modules and their layers.
 
+// Decisions use cluster time. Only the modules that expect this lint may read a clock.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+#[expect(clippy::disallowed_methods, reason = "quotas per second")]
 pub mod access;
 mod clients;
+#[expect(clippy::disallowed_methods, reason = "timeouts and progress")]
 pub mod cli;
 pub mod planted;
 pub mod random;
 pub mod trace;
 mod duration;
 mod program;
+#[expect(clippy::disallowed_methods, reason = "measures long steps")]
 mod step;
+#[expect(clippy::disallowed_methods, reason = "measures cluster time")]
 pub mod clock;
 mod timestamp;
 pub mod latency;
 pub mod config;
 pub mod consensus;
+#[expect(clippy::disallowed_methods, reason = "measures latency")]
 pub mod http;
 pub mod network;
+#[expect(clippy::disallowed_methods, reason = "timeouts, and dates in commands")]
 pub mod redis;
 pub mod server;
 pub mod service;

@@ -120,7 +120,7 @@ pub fn choose_from_environment() -> Result<Option<String>, PlantError> {
     }
 }
 
-/// Enables a bug in this process.
+/// Enables a bug in this process. A test must not do that: it shares the process with others.
 ///
 /// # Errors
 /// The bug is unknown, or this build contains no planted bugs.
@@ -144,11 +144,18 @@ pub fn choose(name: &str) -> Result<(), PlantError> {
 #[cfg(feature = "planted")]
 static CHOSEN: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);
 
+#[cfg(feature = "planted")]
+thread_local! {
+    /// A bug that is enabled only on this thread, for a test with a simulated cluster.
+    pub static ON_THREAD: std::cell::Cell<Option<Plant>> = const { std::cell::Cell::new(None) };
+}
+
 /// Whether this bug is enabled.
 #[cfg(feature = "planted")]
 #[must_use]
 pub fn is(plant: Plant) -> bool {
     CHOSEN.load(std::sync::atomic::Ordering::Relaxed) == plant as u8
+        || ON_THREAD.get() == Some(plant)
 }
 
 /// Whether this bug is enabled: never in a build without the feature.
@@ -204,13 +211,9 @@ mod tests {
     }
 
     #[test]
+    #[cfg(not(feature = "planted"))]
     fn build_without_bugs_refuses_to_enable_one() {
-        let result = choose("kept-anchor");
-        if COMPILED_IN {
-            assert_eq!(result, Ok(()));
-        } else {
-            let refused = PlantError::NotCompiledIn("kept-anchor".into());
-            assert_eq!(result, Err(refused));
-        }
+        let refused = PlantError::NotCompiledIn("kept-anchor".into());
+        assert_eq!(choose("kept-anchor"), Err(refused));
     }
 }

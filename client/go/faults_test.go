@@ -37,13 +37,14 @@ func warnings(t *testing.T, text string) (count int) {
 
 func TestLapsedWaitingSessionIsReplaced(t *testing.T) {
 	t.Parallel()
-	var opened atomic.Int32
+	var isReplaced atomic.Bool
 	endpoint := intercept(t, shared.nodes[0].API,
 		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
-			if r.URL.Path == "/v1/sessions" {
-				opened.Add(1)
+			// On a busy machine, the client can also repeat the request for its first session.
+			if r.URL.Path == "/v1/sessions" && warnings(t, "cannot renew") > 0 {
+				isReplaced.Store(true)
 			}
-			if isRenewal(r) && opened.Load() == 1 {
+			if isRenewal(r) && !isReplaced.Load() {
 				// The session lives on, but the client cannot know that.
 				forward.ServeHTTP(httptest.NewRecorder(), r)
 				panic(http.ErrAbortHandler)
@@ -52,7 +53,7 @@ func TestLapsedWaitingSessionIsReplaced(t *testing.T) {
 		})
 	lock := take(t, newClient(t, shared.endpoints, never), "lapsed")
 	next := takeLater(t, shared, newClient(t, endpoint, short), "lapsed")
-	until(t, "the session is replaced", func() bool { return opened.Load() > 1 })
+	until(t, "the session is replaced", isReplaced.Load)
 	if count := warnings(t, "cannot renew"); count != 1 {
 		t.Errorf("%d warnings for one streak of failures", count)
 	}

@@ -380,8 +380,7 @@ mod tests {
         let [copy, link, fifo] = ["copy", "link", "fifo"].map(|name| directory.path().join(name));
         fs::copy(&life.file.path, &copy).unwrap();
         std::os::unix::fs::symlink(&life.file.path, &link).unwrap();
-        let made = std::process::Command::new("mkfifo").arg(&fifo).status();
-        assert!(made.unwrap().success());
+        rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
         drop(life);
         for path in [copy, link, fifo] {
             assert!(dead(&path).is_none(), "{path:?}");

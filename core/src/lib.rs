@@ -104,6 +104,7 @@
 //!    checking it.
 
 #![cfg_attr(not(feature = "openapi"), no_std)]
+#![cfg_attr(not(test), warn(clippy::disallowed_types))]
 #![deny(missing_docs)]
 
 extern crate alloc;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::link::Mesh;
 use crate::node::Node;
 use crate::options::{Options, Surroundings, TOKEN, Wiring};
-use crate::ports;
+use crate::ports::ReservedPort;
 use crate::wait::wait_for;
 
 /// A running cluster. Dropping it ends its processes and deletes its files. If a test panics, the
@@ -28,13 +28,13 @@ pub struct Cluster {
     mesh: Mesh,
     /// Ports for nodes that may be added later: API, peer and Redis.
     spares: Vec<[u16; 3]>,
+    /// The ports of all nodes and spares.
+    reserved: Vec<ReservedPort>,
     dir: TempDir,
 }
 
 /// Time limit until a node is ready. Generous, because tests run in parallel and on busy machines.
 const READY_WITHIN: Duration = Duration::from_secs(90);
-/// Maximum number of starts, if other processes take the ports.
-const STARTS_MAX: u32 = 5;
 
 impl Cluster {
     /// Starts the nodes and waits until all are ready.
@@ -42,17 +42,12 @@ impl Cluster {
     /// # Errors
     /// If they do not become ready. The error contains their last log lines.
     pub async fn start(options: Options) -> anyhow::Result<Self> {
-        for _ in 0..STARTS_MAX {
-            let mut cluster = Self::spawn(options.clone())?;
-            let first = cluster.nodes.first().map(|node| node.api.clone());
-            let Some(api) = first else { return Ok(cluster) };
-            match tokio::try_join!(api.init(), cluster.wait_all_ready()) {
-                Ok(_) => return Ok(cluster),
-                Err(_) if cluster.lost_a_port() => {}
-                Err(error) => return Err(error.context(cluster.log_tails())),
-            }
-        }
-        bail!("other processes took the ports {STARTS_MAX} times in a row");
+        let mut cluster = Self::spawn(options)?;
+        let first = cluster.nodes.first().map(|node| node.api.clone());
+        let Some(api) = first else { return Ok(cluster) };
+        let started = tokio::try_join!(api.init(), cluster.wait_all_ready());
+        started.with_context(|| cluster.log_tails())?;
+        Ok(cluster)
     }
 
     fn spawn(options: Options) -> anyhow::Result<Self> {
@@ -61,31 +56,38 @@ impl Cluster {
             Wiring::Direct => 0,
             Wiring::Proxied { spares, .. } => spares,
         };
-        let initial_count = usize::try_from(options.nodes)?;
-        let node_port_count = 3 * (initial_count + usize::try_from(spares)?);
-        let port_count = node_port_count + options.links();
-        let mut listeners = ports::free(port_count)?;
-        // The proxies keep their listeners, so no other process can take their ports.
-        let for_links = listeners.split_off(node_port_count);
-        let ports = ports::release(listeners)?;
-        let (ports, _) = ports.as_chunks::<3>();
-        let (initial_ports, spares) = ports.split_at(initial_count);
         let mut cluster = Self {
             nodes: Vec::new(),
             mesh: Mesh::default(),
-            spares: spares.to_vec(),
+            spares: Vec::new(),
+            reserved: Vec::new(),
             options,
             dir,
         };
+        let ports = (0..cluster.options.nodes + spares).map(|_| cluster.reserve());
+        let ports = ports.collect::<Result<Vec<_>, _>>()?;
+        let (initial_ports, spares) = ports.split_at(usize::try_from(cluster.options.nodes)?);
+        cluster.spares = spares.to_vec();
         for ports in initial_ports {
             cluster.add(*ports)?;
         }
-        cluster.wire(ports, for_links)?;
+        cluster.wire(&ports)?;
         for at in 0..cluster.nodes.len() {
             cluster.write_config(at)?;
             cluster.nodes[at].start()?;
         }
         Ok(cluster)
+    }
+
+    /// Reserves the ports of one node: API, peer and Redis.
+    fn reserve(&mut self) -> anyhow::Result<[u16; 3]> {
+        let mut ports = [0; 3];
+        for port in &mut ports {
+            let reserved = ReservedPort::open().context("cannot reserve a port")?;
+            *port = reserved.address.port();
+            self.reserved.push(reserved);
+        }
+        Ok(ports)
     }
 
     /// Adds a node without starting it.
@@ -124,21 +126,13 @@ impl Cluster {
         self.dir.path()
     }
 
-    fn lost_a_port(&self) -> bool {
-        let lost = |node: &Node| node.log_tail().contains("in use");
-        self.nodes.iter().any(lost)
-    }
-
     /// Starts an additional node. It is not a member of the cluster until it is added with the API.
     ///
     /// # Errors
     /// If it cannot be started.
     pub fn start_another(&mut self) -> anyhow::Result<u64> {
         let ports = match self.spares.is_empty() {
-            true => {
-                let ports = ports::release(ports::free(3)?)?;
-                [ports[0], ports[1], ports[2]]
-            }
+            true => self.reserve()?,
             false => self.spares.remove(0),
         };
         let id = self.add(ports)?;

@@ -34,5 +34,5 @@ mod workload;
 pub use api::{Api, ApiResponse};
 pub use cluster::Cluster;
 pub use options::{Options, Public, Surroundings, TOKEN, Wiring};
-pub use ports::own_ports;
+pub use ports::ReservedPort;
 pub use wait::{Progress, wait_for, wait_with_progress};

@@ -125,19 +125,6 @@ impl Options {
         }
     }
 
-    /// The number of links, each of which needs a port. Each node has one from each other node, one
-    /// from each worker, and one from worker 0, which stands for all other clients.
-    pub(crate) fn links(&self) -> usize {
-        let links = match self.wiring {
-            Wiring::Direct => 0,
-            Wiring::Proxied { workers, spares } => {
-                let nodes = self.nodes + spares;
-                nodes * (workers + 1 + nodes - 1)
-            }
-        };
-        usize::try_from(links).unwrap_or(usize::MAX)
-    }
-
     /// The additional sections for every node.
     pub(crate) fn sections(&self) -> String {
         let sections = &self.sections;

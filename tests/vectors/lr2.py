@@ -2,7 +2,7 @@
 """A second implementation of the specification `lr2`, which places keys on a ring.
 
 Prints twenty rings as JSON, with the owners of the keys `key-0` to `key-999` as positions in the
-list of members. `tests/vectors.rs` compares them with those of lockring.
+list of members. `tests/level2/vectors.rs` compares them with those of lockring.
 
 The specification is at the top of core/src/ring/point.rs. This program shares no code with that
 file, and is as simple as possible: it searches through all points.

@@ -1,4 +1,4 @@
-"""A test that kills the leader. It runs last, because the tests run in the order of their names."""
+"""A test that kills the leader. It has its own file, because each file gets a new cluster."""
 
 import os
 import signal

@@ -20,7 +20,8 @@ use rand::{Rng, SeedableRng};
 use super::{bytes, entry, open, session};
 use crate::*;
 
-/// Random logs in one run, unless the environment variable `SEEDS` sets their number.
+/// Random logs in one run, unless the environment variable `SEEDS` sets their number. `SEED`
+/// sets the first seed.
 const SEEDS: u64 = 4;
 /// Entries in each log.
 const ENTRIES: usize = 120;
@@ -219,8 +220,9 @@ impl Simulation {
 #[test]
 #[expect(clippy::print_stderr, reason = "a failure must name its seed")]
 fn at_most_one_member_serves_a_slot_and_its_epoch_rises() {
-    let seeds = std::env::var("SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
+    let first = number("SEED").unwrap_or(0);
+    for seed in first..first + number("SEEDS").unwrap_or(SEEDS) {
         std::eprintln!("seed {seed}");
         let mut simulation = Simulation::new(seed);
         for step in 0..ENTRIES {

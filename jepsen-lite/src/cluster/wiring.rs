@@ -5,8 +5,6 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
-use anyhow::Context;
-
 use super::Cluster;
 use crate::link::{End, Proxy};
 use crate::node::Node;
@@ -15,11 +13,7 @@ use crate::options::Wiring;
 impl Cluster {
     /// Creates a proxy for each link, also for nodes that may be added later. `ports` are those of
     /// all these nodes. Worker 0 stands for all clients that have no links of their own.
-    pub(super) fn wire(
-        &mut self,
-        ports: &[[u16; 3]],
-        listeners: Vec<TcpListener>,
-    ) -> anyhow::Result<()> {
+    pub(super) fn wire(&mut self, ports: &[[u16; 3]]) -> anyhow::Result<()> {
         let Wiring::Proxied { workers, .. } = self.options.wiring else {
             return Ok(());
         };
@@ -33,12 +27,11 @@ impl Cluster {
             let others = ids.clone().filter(|from| *from != to);
             links.extend(others.map(|from| (End::Node(from), to, *peer)));
         }
-        let mut listeners = listeners.into_iter();
         for (from, to, port) in links {
             let listener = match (&self.options.public, from) {
                 (Some(public), End::Worker(0)) => public.listen(to, 0)?,
                 (Some(public), End::Redis) => public.listen(to, 2)?,
-                _ => listeners.next().context("too few ports")?,
+                _ => TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?,
             };
             let target = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             let delay = match from {

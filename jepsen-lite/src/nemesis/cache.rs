@@ -1,6 +1,7 @@
 //! The cache nodes of a run, and faults among them.
 
 use std::fs::{self, File};
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
@@ -20,8 +21,9 @@ use crate::client::{Reply, Resp};
 use crate::history::Event;
 use crate::link::{Flow, Proxy};
 use crate::options::TOKEN;
+use crate::ports::ReservedPort;
+use crate::random;
 use crate::wait::wait_for;
-use crate::{ports, random};
 
 /// Time limit for a node to join the ring or to leave it, and for the ring to settle.
 const MOVED_WITHIN: Duration = Duration::from_secs(180);
@@ -36,6 +38,7 @@ const EXCUSES: [&str; 2] = ["session lost", "could not send"];
 pub(crate) struct CacheNode {
     pub(crate) name: String,
     pub(crate) address: String,
+    _port: ReservedPort,
     command: Mutex<Command>,
     log: PathBuf,
     link: Proxy,
@@ -50,10 +53,9 @@ impl CacheNode {
         mut command: Command,
         log: PathBuf,
     ) -> anyhow::Result<Self> {
-        let mut listeners = ports::free(2)?;
-        let proxy = listeners.remove(0);
-        let address = format!("127.0.0.1:{}", ports::release(listeners)?[0]);
-        let link = Proxy::open(proxy, address.parse()?, Duration::ZERO)?;
+        let (port, proxy) = (ReservedPort::open()?, TcpListener::bind("127.0.0.1:0")?);
+        let address = port.address.to_string();
+        let link = Proxy::open(proxy, port.address, Duration::ZERO)?;
         command
             .args(["--json", "--exit-with-parent", "--workers", "1"])
             .args(["--member", &name, "--listen", &address])
@@ -69,6 +71,7 @@ impl CacheNode {
         let node = Self {
             name,
             address,
+            _port: port,
             command,
             log,
             link,

@@ -215,6 +215,9 @@ impl Dev {
         if self.json {
             return print::json(&ready);
         }
+        if cfg!(debug_assertions) {
+            print::line("This is a debug build. For measurements, build with --release.\n")?;
+        }
         print::line("The cluster is ready:\n")?;
         for ReadyNode {
             id,

@@ -1,0 +1,14 @@
+//! Tests of the client against a fake server.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod batches;
+mod calls;
+mod events;
+mod fake;
+mod leases;
+mod revocations;
+mod rings;
+mod runtimes;
+mod sessions;
+mod waits;

@@ -1,0 +1,70 @@
+//! Commands and transactions of an unmodified Redis client.
+
+use lockring_client::Client;
+use redis::AsyncTypedCommands;
+
+use crate::support::cache::connect;
+use crate::support::cache::dev::Dev;
+
+#[tokio::test]
+async fn redis_rs_works() {
+    let dev = Dev::settled().await;
+    let nodes = dev.addresses();
+    let mut one = connect(&nodes[0]).await.unwrap();
+    let mut other = connect(&nodes[1]).await.unwrap();
+    let keys: Vec<_> = (0..200).map(|n| format!("rs:{n}")).collect();
+    for (n, key) in keys.iter().enumerate() {
+        one.set_ex(key, n, 3_600).await.unwrap();
+    }
+    let values = other.mget(&keys).await.unwrap();
+    assert!(values.into_iter().eq((0..200).map(|n| Some(n.to_string()))));
+    let mut transaction = redis::pipe();
+    transaction.atomic().incr("n", 5).get("n");
+    let replies: (usize, String) = transaction.query_async(&mut other).await.unwrap();
+    assert_eq!(replies, (5, "5".to_owned()));
+    assert_eq!(one.del(&keys).await.unwrap(), 200);
+}
+
+/// Writes the same value to many keys in transactions, in the middle of a long pipeline, while
+/// another client reads two keys of the same node.
+#[tokio::test]
+async fn transaction_is_atomic_at_each_node() {
+    let dev = Dev::settled().await;
+    let nodes = dev.addresses();
+    let api = dev.ready["nodes"][0]["api"].as_str().unwrap();
+    let client = Client::new([api]).unwrap();
+    let ring = client.follow_ring("cache").await.unwrap().now();
+    let keys: Vec<_> = (0..3000).map(|n| format!("all:{n}")).collect();
+    let at = |member: &str| {
+        let is_there = |key: &&String| ring.locate(key.as_bytes()).unwrap().as_str() == member;
+        let mut there = keys.iter().filter(is_there);
+        [there.next().unwrap(), there.next_back().unwrap()]
+    };
+    let mut writer = connect(&nodes[0]).await.unwrap();
+    let write = async {
+        for value in 0..10 {
+            let mut pipeline = redis::pipe();
+            for n in 0..700 {
+                pipeline.get(format!("other:{n}")).ignore();
+            }
+            pipeline.cmd("MULTI").ignore();
+            for key in &keys {
+                pipeline.set(key, value).ignore();
+            }
+            pipeline.cmd("EXEC").ignore();
+            pipeline.exec_async(&mut writer).await.unwrap();
+        }
+    };
+    let mut reader = connect(&nodes[2]).await.unwrap();
+    let read = async {
+        for nth in 0.. {
+            let member = format!("cache-{}", nth % 3 + 1);
+            let values = reader.mget(&at(&member)).await.unwrap();
+            assert_eq!(values[0], values[1], "{member}, read {nth}");
+        }
+    };
+    tokio::select! {
+        () = write => {}
+        () = read => {}
+    }
+}

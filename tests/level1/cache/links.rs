@@ -1,0 +1,144 @@
+//! Faults on the link between two cache nodes.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use jepsen_lite::link::{Connections, Flow, Proxy};
+use jepsen_lite::{ReservedPort, wait_for};
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncCommands, RedisResult};
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use crate::support::cache::{CacheNode, Setup, TIMEOUT, connect, ring, settled};
+use crate::support::metrics;
+
+/// After a sixteenth of this time without a byte, a node counts as dead.
+const TTL: &str = "32s";
+
+/// The node `near` reaches the node `far` through a proxy.
+struct Pair {
+    setup: Setup,
+    near: CacheNode,
+    far: CacheNode,
+    link: Proxy,
+    /// A client of `near`, and a key of `far`.
+    client: MultiplexedConnection,
+    key: String,
+}
+
+impl Pair {
+    async fn start(ttl: &str) -> Self {
+        let setup = Setup::new().await;
+        let port = ReservedPort::open().unwrap();
+        let (proxy, address) = (TcpListener::bind("127.0.0.1:0").unwrap(), port.address);
+        let link = Proxy::open(proxy, address, Duration::ZERO).unwrap();
+        // With this weight, few slots have to move.
+        let near = setup.start_one("near", &["--ttl", ttl, "--weight", "16"]);
+        let (listen, announce) = (address.to_string(), link.address().to_string());
+        let far = setup.start_one("far", &["--listen", &listen, "--announce", &announce]);
+        let api = setup.cluster.api(1);
+        settled(&api, &["far", "near"]).await;
+        let mut key = String::new();
+        for nth in 0.. {
+            key = format!("k{nth}");
+            let found = api.get(&format!("/v1/rings/cache/lookup?key={key}")).await;
+            if found.unwrap().body["member"] == "far" {
+                break;
+            }
+        }
+        let client = connect(&near.address).await.unwrap();
+        Self {
+            setup,
+            near,
+            far,
+            link,
+            client,
+            key,
+        }
+    }
+
+    /// Writes the key. The first attempts can fail on a busy machine.
+    async fn set(&mut self, value: &[u8]) {
+        let set = async || self.client.set::<_, _, ()>(&self.key, value).await.ok();
+        wait_for("a write", TIMEOUT, set).await.unwrap();
+    }
+}
+
+/// Regression test: the write that had failed was delivered later, and its value returned.
+#[tokio::test(flavor = "multi_thread")]
+async fn write_that_has_failed_does_not_replace_a_later_one() {
+    let mut pair = Pair::start(TTL).await;
+    let mut direct = connect(&pair.far.address).await.unwrap();
+    for (later, expected) in [("SET", Some("new")), ("DEL", None)] {
+        pair.set(b"first").await;
+        pair.link.change(|link| link.there = Flow::Stalled);
+        let failed: RedisResult<()> = pair.client.set(&pair.key, "old").await;
+        assert!(failed.unwrap_err().to_string().contains("no response"));
+        let mut request = redis::cmd(later);
+        let request = request.arg(&pair.key).arg(expected);
+        request.exec_async(&mut direct).await.unwrap();
+        pair.link.change(|link| link.there = Flow::Clear);
+        // Nothing shows that the write has arrived.
+        sleep(Duration::from_secs(1)).await;
+        let value: Option<String> = direct.get(&pair.key).await.unwrap();
+        assert_eq!(value.as_deref(), expected);
+    }
+}
+
+/// Regression test: a node counted as dead while a long request or response was on its way.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_value_passes_a_slow_link() {
+    let mut pair = Pair::start(TTL).await;
+    // The proxy forwards 256 pieces in each direction.
+    let (value, slow) = (vec![7; 4 << 20], Flow::Late(Duration::from_millis(18)));
+    pair.link
+        .change(|link| (link.there, link.back) = (slow, slow));
+    pair.set(&value).await;
+    let is_read = async || {
+        let read: Option<Vec<u8>> = pair.client.get(&pair.key).await.unwrap();
+        read.map(|read| assert!(read == value))
+    };
+    wait_for("the value", TIMEOUT, is_read).await.unwrap();
+}
+
+/// Regression test: it got all slots, each batch after a timeout, and none of their values.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_becomes_unreachable_is_stalled_and_leaves() {
+    let mut pair = Pair::start("1h").await;
+    pair.link
+        .change(|link| link.connections = Connections::Reset);
+    let api = pair.setup.cluster.api(1);
+    let before = ring(&api).await.unwrap()["members"][0]["slots"].as_u64();
+    let drain = api.post("/v1/rings/cache/members/near/drain", serde_json::json!({}));
+    drain.await.unwrap().expect(200).unwrap();
+    let is_loading = async || (ring(&api).await?["members"][0]["loading"] == true).then_some(());
+    wait_for("a batch", TIMEOUT, is_loading).await.unwrap();
+    // Otherwise it would finish its drain, and a node that is alone need not be reached.
+    pair.near.signal(Signal::STOP);
+    let stalled = async || {
+        let row = ring(&api).await?["members"][0].take();
+        (row["stalled"] == true).then(|| row["slots"].as_u64())
+    };
+    let slots = wait_for("the stall", TIMEOUT, stalled).await.unwrap();
+    assert_eq!(slots, before.map(|before| before + 128));
+    let metrics = metrics(api.url()).await;
+    assert!(metrics.contains("lockring_stalled_members 1"), "{metrics}");
+    assert!(!pair.far.ended(&pair.setup.cluster).await.success());
+    pair.near.signal(Signal::CONT);
+    pair.near.drained(&pair.setup.cluster).await;
+}
+
+/// Regression test: this took a minute.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_stops_although_the_lock_cluster_is_silent() {
+    let mut setup = Setup::new().await;
+    let mut node = setup.start_one("a", &["--ttl", "3s"]);
+    settled(&setup.cluster.api(1), &["a"]).await;
+    for id in setup.cluster.ids() {
+        setup.cluster.pause(id).unwrap();
+    }
+    node.signal(Signal::TERM);
+    let ended = wait_for("the end", TIMEOUT * 3 / 4, async || node.status()).await;
+    assert!(ended.unwrap().success());
+}

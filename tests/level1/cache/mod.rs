@@ -1,0 +1,8 @@
+//! Tests the cache tier with real processes and faults.
+
+mod clients;
+mod dev;
+mod links;
+mod load;
+mod moves;
+mod origin;

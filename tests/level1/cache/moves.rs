@@ -1,0 +1,207 @@
+//! Values while nodes join, leave, pause and die, and while the lock cluster is silent.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use jepsen_lite::ReservedPort;
+use redis::{AsyncCommands, RedisError, RedisResult};
+use rustix::process::Signal;
+use tokio::process::Command;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::load::Load;
+use crate::support::cache::values::{VALUES, outlast_a_silent_cluster, read_all, write_all};
+use crate::support::cache::{Setup, TIMEOUT, command, command_at, connect, settled};
+
+/// The share of the values that must stay, in percent.
+const STAY: usize = 99;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_stay_during_a_rolling_restart_and_a_growth() {
+    let setup = Setup::new().await;
+    let mut nodes = setup.start(&["a", "b", "c"], &[]).await;
+    write_all(&mut connect(&nodes[0].address).await.unwrap()).await;
+    let load = Load::start(&nodes).await;
+
+    for (nth, member) in ["a", "b", "c"].into_iter().enumerate() {
+        // On SIGTERM, a cache node drains and then exits.
+        let mut old = nodes.remove(nth);
+        load.use_nodes(&nodes);
+        old.signal(Signal::TERM);
+        old.drained(&setup.cluster).await;
+        nodes.insert(nth, setup.start_one(member, &[]));
+        settled(&setup.cluster.api(1), &["a", "b", "c"]).await;
+        load.use_nodes(&nodes);
+    }
+    load.next_round().await;
+    let seen = load.report("rolling restart");
+    assert_eq!(seen.lost, 0, "{seen:?}");
+
+    nodes.push(setup.start_one("d", &[]));
+    nodes.push(setup.start_one("e", &[]));
+    settled(&setup.cluster.api(1), &["a", "b", "c", "d", "e"]).await;
+    load.next_round().await;
+    let seen = load.report("growth");
+    assert_eq!(seen.lost, 0, "{seen:?}");
+    // On a busy machine, a node can take too long.
+    assert!(seen.failed <= seen.counted / 50, "{seen:?}");
+
+    let mut connection = connect(&nodes[4].address).await.unwrap();
+    let left = read_all(&mut connection).await;
+    println!("{left} of {VALUES} values are left");
+    assert_eq!(left, VALUES);
+    // Every key that can be read can be found.
+    let scanned: Vec<String> = connection.keys("value:*").await.unwrap();
+    assert_eq!(scanned.len(), left);
+
+    // Regression test: values were lost if their destination began to drain, too.
+    let mut leaving = nodes.split_off(3);
+    load.use_nodes(&nodes);
+    for node in &leaving {
+        node.signal(Signal::TERM);
+        sleep(Duration::from_millis(300)).await;
+    }
+    for node in &mut leaving {
+        node.drained(&setup.cluster).await;
+    }
+    let mut connection = connect(&nodes[0].address).await.unwrap();
+    assert_eq!(read_all(&mut connection).await, VALUES);
+}
+
+/// Regression test: values that arrived at a full node were the first to be evicted.
+#[tokio::test(flavor = "multi_thread")]
+async fn values_in_use_stay_if_they_move_to_a_full_node() {
+    let setup = Setup::new().await;
+    let a = setup.start_one("a", &["--memory", "16MiB", "--weight", "8"]);
+    let mut b = setup.start_one("b", &["--memory", "16MiB"]);
+    settled(&setup.cluster.api(1), &["a", "b"]).await;
+    let (mut connection, filler) = (connect(&a.address).await.unwrap(), vec![0_u8; 32 << 10]);
+    write_all(&mut connection).await;
+    for nth in 0..2_000 {
+        if nth % 250 == 0 {
+            read_all(&mut connection).await;
+        }
+        let _: () = connection
+            .set(format!("filler:{nth}"), &filler)
+            .await
+            .unwrap();
+    }
+    let before = read_all(&mut connection).await;
+    b.signal(Signal::TERM);
+    b.drained(&setup.cluster).await;
+    let left = read_all(&mut connection).await;
+    assert!(left >= before * STAY / 100, "{left} of {before}");
+}
+
+/// A load balancer uses a node as soon as it listens.
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_serve_clients_while_they_join() {
+    let setup = Setup::new().await;
+    let _a = setup.start(&["a"], &[]).await;
+    let mut joining = Vec::new();
+    let mut clients = JoinSet::new();
+    for member in ["b", "c", "d"] {
+        let port = ReservedPort::open().unwrap();
+        let address = port.address.to_string();
+        let mut command = Command::from(command_at(&setup.cluster, member, &address));
+        // On a busy machine, no node counts as dead.
+        command.args(["--ttl", "1h"]).kill_on_drop(true);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        joining.push((command.spawn().unwrap(), port));
+        clients.spawn(write_from_the_start(address));
+    }
+    tokio::select! {
+        failed = clients.join_next() => panic!("{failed:?}"),
+        () = async {
+            setup.has_members(4).await;
+            // The first slots move.
+            sleep(Duration::from_millis(500)).await;
+        } => {}
+    }
+}
+
+/// Writes to a node as soon as it listens. Returns the first error.
+async fn write_from_the_start(address: String) -> RedisError {
+    let mut connection = loop {
+        match connect(&address).await {
+            Ok(connection) => break connection,
+            Err(_) => sleep(Duration::from_millis(1)).await,
+        }
+    };
+    loop {
+        let mut pipeline = redis::pipe();
+        (0..100).for_each(|nth| _ = pipeline.set(format!("early:{nth}"), nth).ignore());
+        if let Err(error) = pipeline.exec_async(&mut connection).await {
+            return error;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_node_costs_only_its_own_values() {
+    let setup = Setup::new().await;
+    let mut nodes = setup.start(&["a", "b"], &[]).await;
+    nodes.push(setup.start_one("c", &["--ttl", "3s"]));
+    settled(&setup.cluster.api(1), &["a", "b", "c"]).await;
+    let mut connection = connect(&nodes[0].address).await.unwrap();
+    write_all(&mut connection).await;
+
+    nodes[2].signal(Signal::KILL);
+    let begun = Instant::now();
+    let (mut slowest, mut is_served) = (Duration::ZERO, 0);
+    while is_served < 500 {
+        let (asked, key) = (Instant::now(), format!("probe:{is_served}"));
+        let written: RedisResult<()> = connection.set(&key, 1).await;
+        slowest = slowest.max(asked.elapsed());
+        // Begins again with the first key until all of them were written in one go.
+        is_served = if written.is_ok() { is_served + 1 } else { 0 };
+        assert!(
+            begun.elapsed() < TIMEOUT,
+            "some keys cannot be written: {written:?}"
+        );
+    }
+    println!(
+        "served again after {:?}, the slowest write took {slowest:?}",
+        begun.elapsed()
+    );
+    let left = read_all(&mut connection).await;
+    println!("{left} of {VALUES} values are left");
+    assert!(left > VALUES / 2, "{left}");
+}
+
+/// No other node can get the slots, so it does not matter how late this one is back.
+#[tokio::test(flavor = "multi_thread")]
+async fn values_stay_while_the_lock_cluster_is_silent() {
+    outlast_a_silent_cluster(&["a"]).await;
+}
+
+#[tokio::test]
+async fn node_that_others_cannot_reach_gets_no_keys() {
+    let setup = Setup::new().await;
+    let _a = setup.start(&["a"], &[]).await;
+    let mut command = command(&setup.cluster, "b");
+    let output = command
+        .args(["--announce", "127.0.0.1:1"])
+        .output()
+        .unwrap();
+    assert!(!output.status.success());
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("a cannot connect to 127.0.0.1:1"), "{error}");
+    settled(&setup.cluster.api(1), &["a"]).await;
+}
+
+/// Regression test: the second node waited without a message.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_reports_that_another_one_has_its_name() {
+    let setup = Setup::new().await;
+    let _first = setup.start(&["a"], &[]).await;
+    let mut second = command(&setup.cluster, "a");
+    let mut second = second.stderr(Stdio::piped()).spawn().unwrap();
+    let log = BufReader::new(second.stderr.take().unwrap()).lines();
+    let mut lines = log.map_while(Result::ok);
+    assert!(lines.any(|line| line.contains("member name in use")));
+    second.kill().unwrap();
+    second.wait().unwrap();
+}

@@ -1,0 +1,146 @@
+//! A fuzzer for the cost of requests.
+//!
+//! It sends random requests of both protocols to a node with four workers. They follow the grammar,
+//! and aim at its limits. It fails if a request keeps a serving thread busy for too long in one
+//! step, or if the node takes memory that its metrics do not count.
+//!
+//! | variable | default | |
+//! |---|---|---|
+//! | `COST_BINARY` | the debug build | an optimized build, whose steps may take 10 ms, not 1 s |
+//! | `COST_SEEDS` | `0..60` | the cases to run, or `7..8` for only one |
+
+mod http;
+mod node;
+mod resp;
+mod sizes;
+
+use std::ops::Range;
+
+use node::{Node, Request};
+use sizes::Sizes;
+
+/// A new node begins after so many cases, because they destroy what it was prepared with.
+const CASES_PER_NODE: u64 = 60;
+/// The connections that send a request together, and those that wait for its effect.
+const CROWD: usize = 400;
+const LISTENERS: usize = 1_000;
+/// Cases that have found a defect. Each run of several cases begins with them.
+const REGRESSIONS: [u64; 6] = [
+    // Watchers of rings without members.
+    1_798_429_135,
+    // A crowd sends a large request to the Redis port.
+    1_798_429_295,
+    // `SUBSCRIBE` with many channels whose names have control characters.
+    1_798_429_496,
+    // Streams begin in the history, which has a revision with thousands of events.
+    1_798_444_919,
+    // A crowd sends batches of small requests.
+    1_798_445_784,
+    // A key of a megabyte.
+    1_798_449_301,
+];
+
+/// A request, and who else is connected.
+struct Case {
+    request: Request,
+    /// Requests that wait for messages, events or changes.
+    listeners: Vec<Request>,
+    /// If a crowd sends the request: how many of its bytes. It reads no replies.
+    crowd_sends: Option<usize>,
+}
+
+impl Case {
+    fn new(seed: u64, node: &Node) -> Self {
+        let sizes = &mut Sizes::new(seed);
+        let (is_http, has_listeners) = (sizes.one_in(2), sizes.one_in(12));
+        let (listeners, request) = match (is_http, has_listeners) {
+            (true, true) => http::fan_out(sizes, node, LISTENERS),
+            (false, true) => resp::fan_out(sizes, LISTENERS),
+            (true, false) => (Vec::new(), http::request(sizes, node)),
+            (false, false) => (Vec::new(), resp::request(sizes, node)),
+        };
+        let cut_off = sizes.pick(&[0, 9]);
+        let sent = request.bytes.len().saturating_sub(cut_off);
+        Self {
+            request,
+            listeners,
+            crowd_sends: sizes.one_in(12).then_some(sent),
+        }
+    }
+
+    /// Returns what was wrong, if anything.
+    async fn run(&self, node: &Node, step_seconds_max: &str) -> Option<String> {
+        let before = node.metrics().await;
+        let mut open = Vec::new();
+        for listener in &self.listeners {
+            open.push(node.send(listener, listener.bytes.len()).await);
+        }
+        if let Some(length) = self.crowd_sends {
+            let crowd = (0..CROWD).map(|_| node.send(&self.request, length));
+            open.extend(futures_util::future::join_all(crowd).await);
+        }
+        if !open.is_empty() {
+            node.settle().await;
+        }
+        node.call(&self.request).await;
+        let during = match open.is_empty() {
+            true => node.metrics().await,
+            false => node.settle().await,
+        };
+        let connections = open.len();
+        drop(open);
+        let after = node.metrics().await;
+
+        let growth = |name| during.get(name) - before.get(name);
+        let taken = growth("resident_memory_bytes");
+        let counted = growth("stored_bytes").max(0.0) + during.get("token_in_flight_bytes");
+        // The allocator keeps freed memory. The rest is for small connections, and for the log and
+        // the history, which have limits of their own.
+        let allowed = 2.0 * counted + (connections as f64 * 100.0 + 100_000.0) * 1024.0;
+        let longer = |metrics: &node::Metrics| {
+            let bucket = format!("long_step_seconds_bucket{{le=\"{step_seconds_max}\"}}");
+            metrics.get("long_step_seconds_count") - metrics.get(&bucket)
+        };
+        if taken > allowed {
+            return Some(format!("took {taken} bytes, but {counted} are counted"));
+        }
+        let is_long = longer(&after) > longer(&before);
+        is_long.then(|| format!("kept a thread busy for more than {step_seconds_max} s"))
+    }
+}
+
+fn seeds() -> impl Iterator<Item = u64> {
+    let seeds = std::env::var("COST_SEEDS").unwrap_or("0..60".into());
+    let (first, end) = seeds.split_once("..").expect("COST_SEEDS is FIRST..END");
+    let seeds: Range<u64> = first.parse().unwrap()..end.parse().unwrap();
+    let regressions = (seeds.end - seeds.start > 1).then_some(REGRESSIONS);
+    regressions.into_iter().flatten().chain(seeds)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_request_keeps_a_thread_or_takes_uncounted_memory() {
+    let (binary, step_seconds_max) = match std::env::var("COST_BINARY") {
+        Ok(binary) => (binary, "0.01"),
+        Err(_) => (env!("CARGO_BIN_EXE_lockring").to_owned(), "1.0"),
+    };
+    lockring::server::raise_open_file_limit();
+    let (mut node, mut findings) = (Node::start(&binary).await, Vec::new());
+    for (nth, seed) in (0..).zip(seeds()) {
+        if nth > 0 && nth % CASES_PER_NODE == 0 {
+            node = Node::start(&binary).await;
+        }
+        // A finding counts if it happens three times, on new nodes. CPU time is not exact, because
+        // it includes page faults, and the time that a virtual machine loses.
+        for attempt in 1..=3 {
+            let case = Case::new(seed, &node);
+            println!("seed {seed}: {}", case.request);
+            let Some(finding) = case.run(&node, step_seconds_max).await else {
+                break;
+            };
+            println!("seed {seed} {finding}");
+            findings.extend((attempt == 3).then(|| format!("{seed} {finding}: {}", case.request)));
+            node = Node::start(&binary).await;
+        }
+    }
+    assert!(findings.is_empty(), "\n{}", findings.join("\n"));
+}

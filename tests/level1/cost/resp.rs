@@ -1,0 +1,187 @@
+//! Requests in the Redis protocol.
+
+use super::node::{Node, Port, Request};
+use super::sizes::{REQUEST_BYTES, Sizes};
+
+/// The keys that [`preparation`] creates.
+const KEYS: [&str; 6] = ["hash", "list", "set", "sorted", "text", "wide"];
+const SCRIPT_BYTES: usize = 16_000;
+/// The commands that `COMMAND LIST` leaves out, with the words that come first.
+const OTHERS: &str = "SCAN 0, SUBSCRIBE, PSUBSCRIBE, UNSUBSCRIBE, BLPOP, \
+    WATCH, SCRIPT EXISTS, SCRIPT LOAD, EVALSHA, HELLO 3, AUTH, ECHO, PING, CLIENT SETNAME, \
+    SENTINEL, SELECT";
+
+pub(crate) fn command(words: impl IntoIterator<Item: AsRef<str>>) -> String {
+    let bulk = |word: &str| format!("${}\r\n{word}\r\n", word.len());
+    let words: Vec<_> = words.into_iter().map(|it| bulk(it.as_ref())).collect();
+    format!("*{}\r\n{}", words.len(), words.concat())
+}
+
+/// The commands on one connection.
+pub(crate) fn pipeline(commands: impl IntoIterator<Item = String>) -> Request {
+    let commands = commands.into_iter().chain([command(["QUIT"])]);
+    Request {
+        port: Port::Redis,
+        bytes: commands.collect::<String>().into(),
+    }
+}
+
+/// Creates the largest [`KEYS`], and many with long names.
+pub(crate) fn preparation() -> Request {
+    let fill = "local function long(i) return string.format('%099d', i) end \
+        for i = 1, 1024 do redis.call(ARGV[1], KEYS[1], unpack({long(i), i}, 1, ARGV[2])) end";
+    let scores = "for i = 1, 1024 do redis.call('zadd', KEYS[1], i, string.format('%099d', i)) end";
+    let many = "for i = 1, 1024 do redis.call('set', ARGV[1] .. i, 't') end";
+    pipeline([
+        command(["EVAL", fill, "1", "hash", "hset", "2"]),
+        command(["EVAL", fill, "1", "list", "rpush", "1"]),
+        command(["EVAL", fill, "1", "set", "sadd", "1"]),
+        command(["EVAL", scores, "1", "sorted"]),
+        command(["EVAL", many, "0", &"a".repeat(500)]),
+        command(["SET", "text", &"0".repeat(8 * 1024)]),
+        command(["HSET", "wide", "1", &"x".repeat(127 * 1024)]),
+    ])
+}
+
+/// A random command or script: alone, many times in a pipeline, or in a transaction.
+pub(crate) fn request(sizes: &mut Sizes, node: &Node) -> Request {
+    let count = sizes.pick(&[1, 1, 1, 32, 1_000]);
+    let is_transaction = count > 1 && sizes.one_in(2);
+    let room = if is_transaction {
+        30_000
+    } else {
+        REQUEST_BYTES
+    } / count;
+    let one = match sizes.pick(&[
+        "script", "script", "command", "command", "other", "other", "scan",
+    ]) {
+        "script" if count < 1_000 => {
+            let argument = sizes.text(room / 3);
+            command(["EVAL", &script(sizes, node), "0", &argument])
+        }
+        "scan" => {
+            let bytes = sizes.pick(&[1_024, room]).min(room);
+            command(["SCAN", "0", "COUNT", "100", "MATCH", &sizes.text(bytes)])
+        }
+        "other" => {
+            let first = sizes.pick(&OTHERS.split(", ").collect::<Vec<_>>());
+            command(words(sizes, first, room))
+        }
+        _ => {
+            let name = sizes.pick(&node.commands);
+            command(words(sizes, &name, room))
+        }
+    };
+    match is_transaction {
+        true => pipeline([command(["MULTI"]), one.repeat(count), command(["EXEC"])]),
+        false => pipeline([one.repeat(count)]),
+    }
+}
+
+/// Clients that wait, and a request that wakes them all.
+pub(crate) fn fan_out(sizes: &mut Sizes, clients: usize) -> (Vec<Request>, Request) {
+    let (channel, kind) = (
+        "x".repeat(512),
+        sizes.pick(&["nested", "similar", "many", "list"]),
+    );
+    let client = |nth: usize| {
+        let prefix = |at: usize| &channel[..(32 * nth + at) % 440];
+        let (name, count, topic): (_, _, &dyn Fn(usize) -> String) = match kind {
+            "nested" => ("PSUBSCRIBE", 32, &|at| format!("{}*", prefix(at))),
+            "similar" => ("PSUBSCRIBE", 32, &|at| format!("{}a*", prefix(at))),
+            "many" => ("SUBSCRIBE", 256, &|at| prefix(at).to_owned() + "x"),
+            _ => ("BLPOP", 128, &|at| {
+                if at == 0 { channel.clone() } else { "9".into() }
+            }),
+        };
+        Request {
+            port: Port::Redis,
+            bytes: command([name.into()].into_iter().chain((0..count).map(topic))).into(),
+        }
+    };
+    let wake = "for _ = 1, 16 do redis.call('publish', KEYS[1], ARGV[1]) end \
+        redis.call('rpush', KEYS[1], 1)";
+    let wake = command([
+        "EVAL",
+        wake,
+        "1",
+        &channel,
+        &"m".repeat(sizes.pick(&[1, 1024])),
+    ]);
+    ((0..clients).map(client).collect(), pipeline([wake]))
+}
+
+/// The words of a command that begins with `first`.
+fn words(sizes: &mut Sizes, first: &str, room: usize) -> Vec<String> {
+    let mut words: Vec<_> = first.split(' ').map(str::to_owned).collect();
+    let key = match first.as_bytes()[0] {
+        _ if sizes.one_in(4) => sizes.pick(&KEYS),
+        b'h' => sizes.pick(&["hash", "wide"]),
+        b'l' | b'r' => "list",
+        b's' => "set",
+        b'z' => "sorted",
+        _ => "text",
+    };
+    // The commands on keys have lower-case names.
+    words.extend(first.starts_with(char::is_lowercase).then(|| key.into()));
+    let count = sizes.pick(&[
+        0, 1, 1, 1, 2, 2, 3, 32, 128, 254, 1_024, 2_047, 4_095, 8_190, 100_000,
+    ]);
+    let count = count.min(room / 10);
+    let limit = sizes.pick(&[1, 99, 512, 1_024, 8 * 1024, REQUEST_BYTES]);
+    let bytes = sizes.around(limit, (room / count.max(1)).saturating_sub(10));
+    let (text, kind) = (sizes.text(bytes), sizes.pick(&[0, 0, 1, 1, 2, 3, 4]));
+    words.extend((0..count).map(|nth| match kind {
+        0 => text.clone(),
+        1 => format!("{nth:0bytes$}", bytes = bytes.min(512)),
+        2 => ["0", "-1", "WITHSCORES"][nth % 3].into(),
+        3 => key.into(),
+        _ => "1".into(),
+    }));
+    words
+}
+
+/// A script that is slow to compile or to run. `s` is a long text, and `t` a long list.
+fn script(sizes: &mut Sizes, node: &Node) -> String {
+    let name = sizes.pick(&node.commands);
+    let call = words(sizes, &name, 2_000);
+    let call = format!(
+        "redis.pcall('{}')",
+        call.join("','").replace(['\u{1}', '"'], "x")
+    );
+    let statements = "x=s+s; x=s<u; x=s..u; x=t[s]; x=g; x={t,t}; x=#t; x=next(t); x=tonumber(s); \
+        x=s:upper(); x=s:reverse(); x=s:byte(1,7000); x=unpack(t); x=table.concat(t); \
+        x=table.maxn(t); table.insert(t,1,s); x=redis.sha1hex(s); x=('%q'):format(s:sub(-60000)); \
+        x=cjson.encode(t); x=cjson.encode({s,s}); x=cmsgpack.unpack(s); x=cjson.decode(s); \
+        x=struct.pack(s); x=struct.unpack('c0c0',s); x=bit.bor(s,s); x=cmsgpack.pack({t,t,t}); \
+        x=math.max(unpack(t)); error(s); do return {t,t,t,t} end; \
+        do return {err=s} end; x=function() end; \
+        redis.call('set',#t..x,s:sub(-8000)) x=x+1; redis.pcall('mget',unpack(t))";
+    let statement = match sizes.one_in(3) {
+        true => &call,
+        false => sizes.pick(&statements.split("; ").collect::<Vec<_>>()),
+    };
+    let items = sizes.pick(&[1, 100, 7_000]);
+    let start = format!("local s,u,x,t=ARGV[1],ARGV[1]..1,1,{{}} for i=1,{items} do t[i]=i end");
+    let many = format!("{statement} ").repeat(SCRIPT_BYTES / (statement.len() + 1));
+    match sizes.pick(&[0, 0, 1, 1, 2, 3, 4]) {
+        0 => format!("{start} {many}"),
+        1 => format!("{start} while true do {statement} end"),
+        2 => format!("{start} local function f() {statement} return 1+f() end f()"),
+        // These are slow to compile: deeply nested, or with calls that can be inlined.
+        3 => (0..9).fold("return x".into(), |x, _| format!("{x}{}", "+x".repeat(880))),
+        _ => {
+            let calls = |nth: usize| {
+                format!(
+                    "local function f{nth}() {} end\n",
+                    format!("f{}()", nth - 1).repeat(8)
+                )
+            };
+            let functions: String = (1..=5).map(calls).collect();
+            format!(
+                "--!optimize 2\nlocal function f0() end\n{functions}{}",
+                "f5()".repeat(300)
+            )
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! Subcommands that send requests, as operators and scripts use them.
+//!
+//! Exit codes: 2 means invalid arguments, 3 that the lock was held, and 4 that the request was
+//! rejected or the leadership lost. `exec` returns 123 if the lock was revoked.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+
+use jepsen_lite::{Cluster, wait_for};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use crate::support::calls::Caller;
+use crate::support::three_nodes;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Creates a `lockring` command for a cluster, with arguments separated by spaces.
+fn lockring(cluster: &Cluster, arguments: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    command
+        .args(arguments.split(' '))
+        .env("LOCKRING_ENDPOINTS", cluster.endpoints().join(","))
+        .stdin(Stdio::null());
+    command
+}
+
+/// Runs a command, and returns its output and its exit code.
+pub(crate) async fn run(cluster: &Cluster, arguments: &str) -> (String, i32) {
+    let mut command = lockring(cluster, arguments);
+    let ran = tokio::task::spawn_blocking(move || command.output().unwrap());
+    let ran = ran.await.unwrap();
+    let output = String::from_utf8(ran.stdout).unwrap();
+    (output, ran.status.code().unwrap())
+}
+
+/// Runs a command that must succeed, and returns its JSON output.
+async fn json_of(cluster: &Cluster, arguments: &str) -> Value {
+    let (output, code) = run(cluster, &format!("{arguments} --json")).await;
+    assert_eq!(code, 0, "{arguments}");
+    serde_json::from_str(&output).unwrap()
+}
+
+async fn session(cluster: &Cluster) -> String {
+    let opened = json_of(cluster, "session open --ttl 5m --owner someone").await;
+    opened["session"].as_str().unwrap().to_owned()
+}
+
+/// A command that runs until it is stopped, with its output.
+struct Running {
+    process: Child,
+    lines: BufReader<ChildStdout>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+impl Running {
+    fn start(cluster: &Cluster, arguments: &str) -> Self {
+        Self::of(lockring(cluster, arguments))
+    }
+
+    fn of(mut command: Command) -> Self {
+        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(process.stdout.take().unwrap());
+        Self { process, lines }
+    }
+
+    /// Waits for the next line. This has no timeout: if no line arrives, the test runner ends the
+    /// test at its time limit.
+    fn line(&mut self) -> Value {
+        let mut line = String::new();
+        self.lines.read_line(&mut line).unwrap();
+        serde_json::from_str(&line).unwrap()
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
+    }
+
+    async fn code(&mut self) -> Option<i32> {
+        let ended = wait_for("the end of the command", TIMEOUT, async || {
+            self.process.try_wait().transpose()
+        });
+        ended.await.unwrap().unwrap().code()
+    }
+}
+
+#[test]
+fn closed_output_is_not_a_failure() {
+    // As in `lockring completions bash | head -1`.
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let ran = command.args(["completions", "bash"]).stdout(writer);
+    let ran = ran.output().unwrap();
+    assert!(ran.status.success() && ran.stderr.is_empty(), "{ran:?}");
+}
+
+#[tokio::test]
+async fn acquire_supports_all_modes_and_several_locks() {
+    let cluster = three_nodes().await;
+    let (one, two) = (session(&cluster).await, session(&cluster).await);
+    for session in [&one, &two] {
+        let granted = json_of(
+            &cluster,
+            &format!("acquire cat --session {session} --shared"),
+        )
+        .await;
+        assert_eq!(granted["mode"], "shared");
+    }
+    let (_, code) = run(&cluster, "acquire cat").await;
+    assert_eq!(code, 3, "it is held shared");
+
+    // The value starts with a control sequence, which clears a terminal.
+    let value = "\u{1b}[2J{x}";
+    let permits = format!("acquire seats --session {one} --permits 2/3 --value {value}");
+    let granted = json_of(&cluster, &permits).await;
+    assert_eq!(granted["mode"], json!({"permits": 2, "of": 3}));
+    let (_, code) = run(&cluster, "acquire seats --permits 2/3").await;
+    assert_eq!(code, 3, "only one permit is left");
+    let (_, code) = run(&cluster, "acquire seats --permits 1/4").await;
+    assert_eq!(code, 4, "the lock has three permits");
+
+    let granted = json_of(&cluster, &format!("acquire a b c --session {two}")).await;
+    assert_eq!(granted["leases"].as_array().unwrap().len(), 3);
+    let (_, code) = run(&cluster, &format!("acquire x b --session {one}")).await;
+    assert_eq!(code, 3, "all or none");
+    let (_, code) = run(&cluster, "acquire x y").await;
+    assert_eq!(code, 2, "several locks need a session");
+    let (_, code) = run(&cluster, &format!("acquire x y --session {one} --wait 1s")).await;
+    assert_eq!(code, 2, "only one lock can be waited for");
+
+    let (table, _) = run(&cluster, "locks").await;
+    for expected in ["shared +1", "2/3", "exclusive"] {
+        assert!(table.contains(expected), "no {expected} in\n{table}");
+    }
+    assert!(!table.contains("\nx "), "x was acquired:\n{table}");
+    let (shown, _) = run(&cluster, "locks show seats").await;
+    assert!(shown.contains("{x}"), "{shown:?}");
+    assert!(!shown.contains('\u{1b}'), "{shown:?}");
+}
+
+#[tokio::test]
+async fn history_and_watch_show_a_broken_lease() {
+    let cluster = three_nodes().await;
+    // Start with the first event, because the process may connect late.
+    let mut watch = Running::start(&cluster, "watch db/ --json --after 0");
+    let session = session(&cluster).await;
+    for _ in 0..2 {
+        let granted = json_of(&cluster, &format!("acquire db/beacon --session {session}")).await;
+        let fence = granted["fence"].as_u64().unwrap();
+        let arguments = format!("release db/beacon --session {session} --fence {fence}");
+        assert_eq!(run(&cluster, &arguments).await.1, 0);
+        assert_eq!(watch.line()["event"], "granted");
+        assert_eq!(watch.line()["event"], "released");
+    }
+
+    let granted = json_of(&cluster, &format!("acquire db/primary --session {session}")).await;
+    let broken = json_of(&cluster, "break db/primary --reason node-7-hangs").await;
+    assert_eq!(broken["leases"], 1);
+    let (output, code) = run(&cluster, "break db/primary --reason again").await;
+    assert_eq!((output.trim(), code), ("db/primary was not held", 0));
+    let (output, code) = run(&cluster, "revoke db/primary --reason again").await;
+    assert_eq!((output.trim(), code), ("db/primary was not held", 0));
+    let (_, code) = run(&cluster, "break db/primary").await;
+    assert_eq!(code, 2, "without a reason");
+
+    let next = watch.line();
+    assert_eq!(
+        (&next["event"], &next["lock"]),
+        (&json!("granted"), &json!("db/primary"))
+    );
+    let next = watch.line();
+    assert_eq!(
+        (&next["event"], &next["reason"]),
+        (&json!("broken"), &json!("node-7-hangs"))
+    );
+    assert_eq!(next["fence"], granted["fence"]);
+    let before = next["revision"].as_u64().unwrap() - 1;
+    let mut resumed = Running::start(&cluster, &format!("watch db/ --json --after {before}"));
+    assert_eq!(resumed.line(), next);
+
+    let history = json_of(&cluster, "history db/primary").await;
+    let kinds: Vec<_> = history["events"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|event| &event["event"])
+        .collect();
+    assert_eq!(kinds, ["granted", "broken"]);
+    let (table, _) = run(&cluster, "history db/primary").await;
+    assert!(
+        table.contains("broken by an operator, \"node-7-hangs\""),
+        "{table}"
+    );
+    let limited = json_of(&cluster, "history db/beacon --limit 2").await;
+    assert_eq!(limited["events"].as_array().unwrap().len(), 2);
+    assert!(limited["next"].is_u64());
+    let none = json_of(&cluster, "history db/beacon --after 1 --limit 0").await;
+    assert_eq!(none, json!({"events": [], "gaps": []}));
+}
+
+#[tokio::test]
+async fn command_is_stopped_when_its_lock_is_revoked() {
+    let cluster = three_nodes().await;
+    let files = tempfile::tempdir().unwrap();
+    let exec = |file: &str, script: &str| {
+        // In the script, `$0` is the path of the file.
+        let mut command = lockring(&cluster, "exec job --ttl 10s -- sh -c");
+        command.arg(script).arg(files.path().join(file));
+        Running::of(command)
+    };
+    // Waits until the script has written its process id.
+    let pid = async |file: &str| {
+        let file = files.path().join(file);
+        let read =
+            async || Pid::from_raw(std::fs::read_to_string(&file).ok()?.trim().parse().ok()?);
+        wait_for("the command", TIMEOUT, read).await.unwrap()
+    };
+    let caller = Caller::of(&cluster);
+    let next = caller.open("next").await;
+
+    let polite = "trap 'exit 0' TERM; echo $$ > \"$0\"; while :; do sleep 0.05; done";
+    let mut process = exec("polite", polite);
+    pid("polite").await;
+    json_of(&cluster, "revoke job --reason drain --within 60s").await;
+    let granted = caller.acquire(&next, "job", 50_000).await;
+    assert_eq!(process.code().await, Some(123));
+    caller.release(&granted).await;
+
+    let stubborn = "trap '' TERM; echo $$ > \"$0\"; while :; do sleep 0.05; done";
+    let mut process = exec("stubborn", stubborn);
+    let command = pid("stubborn").await;
+    json_of(&cluster, "revoke job --reason drain --within 60s").await;
+    // The operator does not wait that long. This makes the deadline earlier.
+    json_of(&cluster, "revoke job --reason now --within 8s").await;
+    caller.acquire(&next, "job", 50_000).await;
+    let is_dead = !std::path::Path::new(&format!("/proc/{command}")).exists();
+    assert!(
+        is_dead,
+        "the command was still running after the next grant"
+    );
+    assert_eq!(process.code().await, Some(123));
+}
+
+#[tokio::test]
+async fn election_leader_resigns_on_request() {
+    let cluster = three_nodes().await;
+    assert_eq!(
+        json_of(&cluster, "election show scheduler").await,
+        Value::Null
+    );
+    let mut observer = Running::start(&cluster, "election observe scheduler --json");
+    assert_eq!(observer.line(), Value::Null);
+
+    let mut first = Running::start(&cluster, "election campaign scheduler --json --value one");
+    assert_eq!(first.line()["state"], "leads");
+    assert_eq!(observer.line()["value"], "one");
+    let (_, code) = run(&cluster, "election campaign scheduler --wait 100ms").await;
+    assert_eq!(code, 3);
+    let mut second = Running::start(&cluster, "election campaign scheduler --json --value two");
+    Caller::of(&cluster).wait_queued("scheduler", 1).await;
+
+    json_of(
+        &cluster,
+        "election resign scheduler --reason drain --within 60s",
+    )
+    .await;
+    assert_eq!(first.line()["state"], "resigns");
+    assert_eq!(first.code().await, Some(0));
+    assert_eq!(second.line()["state"], "leads");
+    let shown = json_of(&cluster, "election show scheduler").await;
+    assert_eq!(shown["value"], "two");
+
+    second.signal(Signal::TERM);
+    assert_eq!(second.line()["state"], "resigns");
+    assert_eq!(second.code().await, Some(0));
+    let mut last = observer.line();
+    while !last.is_null() {
+        last = observer.line();
+    }
+
+    let mut third = Running::start(&cluster, "election campaign scheduler --json");
+    assert_eq!(third.line()["state"], "leads");
+    json_of(&cluster, "break scheduler --reason now").await;
+    assert_eq!(third.code().await, Some(4));
+}
+
+#[tokio::test]
+async fn operator_ends_a_session() {
+    let cluster = three_nodes().await;
+    let session = session(&cluster).await;
+    json_of(&cluster, &format!("acquire job --session {session}")).await;
+    let arguments = format!("session close {} --reason stolen", &session[..8]);
+    let closed = json_of(&cluster, &arguments).await;
+    assert_eq!(closed["released"][0]["lock"], "job");
+    let (_, code) = run(&cluster, &format!("session renew {session}")).await;
+    assert_eq!(code, 4);
+}

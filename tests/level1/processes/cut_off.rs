@@ -1,0 +1,240 @@
+//! A node is cut off from the other nodes, or paused, while clients wait there: they learn soon
+//! what the cluster decides, and not only when the fault is over.
+
+use std::fmt::Debug;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use jepsen_lite::link::{End, Flow};
+use jepsen_lite::{Cluster, Options, Wiring};
+use lockring_client::wire::{Addresses, JoinRing, OpenSession, Reason, Revoke};
+use lockring_client::{Client, LockGuard, Notice, Session};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::support::calls::{Caller, LONG};
+use crate::support::three_nodes;
+
+/// A client that does not notice the fault waits for at least the 25 s after which a node answers a
+/// waiting request. The simulation checks that clients learn of a change in 5 s.
+const TOLD_WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(30);
+const LOCKS: [&str; 4] = ["acquired", "executed", "elected", "called"];
+
+/// Nodes whose connections go through proxies.
+async fn proxied_nodes() -> Cluster {
+    let options = Options {
+        wiring: Wiring::Proxied {
+            workers: 0,
+            spares: 0,
+        },
+        ..Options::new(env!("CARGO_BIN_EXE_lockring"))
+    };
+    Cluster::start(options).await.unwrap()
+}
+
+fn urls(cluster: &Cluster, ids: &[u64]) -> Vec<String> {
+    ids.iter().map(|id| cluster.url_for(0, *id)).collect()
+}
+
+async fn open(client: &Client) -> Session {
+    client.session().ttl(LONG).open().await.unwrap()
+}
+
+/// Starts a subcommand that writes to `file` when it has the lock.
+fn start(arguments: &[&str], urls: &[String], file: &Path) -> Child {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    command.args(arguments).stdin(Stdio::null());
+    command.env("LOCKRING_ENDPOINTS", urls.join(","));
+    command.stdout(std::fs::File::create(file).unwrap());
+    command.spawn().unwrap()
+}
+
+/// Waits until a subcommand has written to its file.
+async fn written(file: PathBuf) {
+    let read = async {
+        while std::fs::read(&file).unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TIMEOUT, read).await.unwrap();
+}
+
+/// Waits for locks in several ways, at the first of these nodes.
+struct Waiters {
+    waiting: JoinSet<&'static str>,
+    processes: Vec<Child>,
+    _files: tempfile::TempDir,
+}
+
+impl Waiters {
+    /// Starts to wait for locks that other clients hold.
+    async fn start(urls: &[String], holders: &Caller) -> Self {
+        let files = tempfile::tempdir().unwrap();
+        let client = Client::new(urls).unwrap();
+        let mut waiting = JoinSet::new();
+        let session = open(&client).await;
+        waiting.spawn(async move {
+            session
+                .acquire(LOCKS[0])
+                .await
+                .unwrap()
+                .release()
+                .await
+                .unwrap();
+            LOCKS[0]
+        });
+        let wait = ["--wait", "10m"];
+        let exec = [["exec", LOCKS[1]], wait, ["--", "echo"], ["run", "now"]].concat();
+        let campaign = [["election", "campaign"], [LOCKS[2], "--json"]].concat();
+        let acquire = [["acquire", LOCKS[3]], wait].concat();
+        let mut processes = Vec::new();
+        for (lock, arguments) in LOCKS.into_iter().skip(1).zip([exec, campaign, acquire]) {
+            let file = files.path().join(lock);
+            processes.push(start(&arguments, urls, &file));
+            waiting.spawn(async move {
+                written(file).await;
+                lock
+            });
+        }
+        for lock in LOCKS {
+            holders.wait_queued(lock, 1).await;
+        }
+        Self {
+            waiting,
+            processes,
+            _files: files,
+        }
+    }
+
+    /// Releases the locks, and checks that all waiters learn of their grants.
+    async fn get_the_locks(mut self, held: Vec<LockGuard>) {
+        let released = Instant::now();
+        for guard in held {
+            guard.release().await.unwrap();
+        }
+        while let Some(lock) = self.waiting.join_next().await {
+            let (lock, after) = (lock.unwrap(), released.elapsed());
+            println!("{lock} after {after:?}");
+            assert!(after < TOLD_WITHIN, "{lock}: {after:?}");
+        }
+    }
+}
+
+impl Drop for Waiters {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+}
+
+async fn hold_all(client: &Client) -> Vec<LockGuard> {
+    let session = open(client).await;
+    let mut held = Vec::new();
+    for lock in LOCKS {
+        held.push(session.acquire(lock).await.unwrap());
+    }
+    held
+}
+
+async fn told<T: Debug>(what: &str, learns: impl Future<Output = T>) -> T {
+    let started = Instant::now();
+    let told = timeout(TOLD_WITHIN, learns).await;
+    println!("{what} after {:?}", started.elapsed());
+    told.unwrap_or_else(|_| panic!("{what}: not within {TOLD_WITHIN:?}"))
+}
+
+#[tokio::test]
+async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
+    let cluster = proxied_nodes().await;
+    let leader = cluster.leader().await.unwrap();
+    let others = cluster.others(leader);
+    let there = Client::new(urls(&cluster, &others)).unwrap();
+    let held = hold_all(&there).await;
+    let all = [vec![leader], others.clone()].concat();
+    let here = urls(&cluster, &all);
+    let waiters = Waiters::start(&here, &Caller::of_nodes(&cluster, others.clone())).await;
+
+    // A holder, and followers of a ring and of all events.
+    let client = Client::new(&here).unwrap();
+    let revoked = open(&client).await.acquire("revoked").await.unwrap();
+    let ring = client.follow_ring("r").await.unwrap();
+    let mut events = client.events().prefix("revoked").subscribe();
+    events.connect().await.unwrap();
+
+    for other in &others {
+        let (leader, other) = (End::Node(leader), End::Node(*other));
+        cluster.mesh().set_flow(leader, other, Flow::Lost);
+        cluster.mesh().set_flow(other, leader, Flow::Lost);
+    }
+    cluster.leader_among(&others).await.unwrap();
+    waiters.get_the_locks(held).await;
+
+    let reason = Reason::parse("maintenance").unwrap();
+    let revoke = Revoke {
+        reason,
+        deadline_ms: 60_000,
+    };
+    there.revoke_lock("revoked", &revoke).await.unwrap();
+    told("revocation", revoked.revoke_requested()).await;
+    let event = told("event", events.next()).await.unwrap();
+    assert!(matches!(event, Notice::Event(_)), "{event:?}");
+    let member = there.open_session(&OpenSession::default()).await.unwrap();
+    let join = JoinRing {
+        session: member.session,
+        weight: None,
+        addresses: Addresses::default(),
+    };
+    let joined = there.join_ring("r", "m", &join).await.unwrap();
+    told("ring", ring.newer_than(joined.epoch - 1)).await;
+
+    let status = cluster.api(leader).get("/v1/cluster").await.unwrap();
+    assert!(status.body["leader"].is_null(), "{}", status.body);
+    cluster.mesh().heal();
+}
+
+#[tokio::test]
+async fn clients_of_a_paused_node_continue_elsewhere() {
+    let mut cluster = three_nodes().await;
+    let leader = cluster.leader().await.unwrap();
+    let others = cluster.others(leader);
+    let there = others.iter().map(|id| cluster.api(*id).url().to_owned());
+    let there: Vec<String> = there.collect();
+    let here = [vec![cluster.api(leader).url().to_owned()], there.clone()].concat();
+    let there = Client::new(there).unwrap();
+    let held = hold_all(&there).await;
+    let waiters = Waiters::start(&here, &Caller::of_nodes(&cluster, others.clone())).await;
+    cluster.pause(leader).unwrap();
+    cluster.leader_among(&others).await.unwrap();
+    waiters.get_the_locks(held).await;
+    cluster.resume(leader).unwrap();
+}
+
+/// Regression test: after an outage that was longer than the TTL, every `exec --wait` had given up.
+#[tokio::test]
+async fn exec_still_waits_after_a_long_outage() {
+    let mut cluster = three_nodes().await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "job", 0).await;
+    let files = tempfile::tempdir().unwrap();
+    let file = files.path().join("job");
+    let arguments = "exec job --ttl 1s --wait 10m -- echo run";
+    let arguments: Vec<&str> = arguments.split(' ').collect();
+    let mut exec = start(&arguments, &cluster.endpoints(), &file);
+    caller.wait_queued("job", 1).await;
+    for id in cluster.ids() {
+        cluster.kill(id).unwrap();
+    }
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    for id in cluster.ids() {
+        cluster.restart(id).unwrap();
+    }
+    caller.wait_queued("job", 1).await;
+    caller.release(&held).await;
+    written(file).await;
+    assert!(exec.wait().unwrap().success());
+}

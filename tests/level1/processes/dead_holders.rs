@@ -1,0 +1,89 @@
+//! The locks of a dead process are free at once, and not only when their TTL has passed.
+
+use std::process::{Child, Command};
+
+use jepsen_lite::Cluster;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::guardian::{Exec, acquire_after_end, pid_in};
+use crate::support::calls::Caller;
+use crate::support::three_nodes;
+
+/// Longer than [`acquire_after_end`] waits for the lock.
+const TTL: &str = "10m";
+
+/// A command that ends with its guardian, and writes its id to a file.
+pub(crate) const COMMAND: &str =
+    "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 600";
+/// The same, with a child that does not end with it.
+const WITH_CHILD: &str = "cd \"$0\"; setsid sh -c 'echo $$ > far.new; mv far.new far; \
+    exec sleep 600' & echo $$ > itself.new; mv itself.new itself; wait";
+
+/// `lockring witness`. It is killed on drop.
+pub(crate) struct Witness(Child);
+
+impl Witness {
+    pub(crate) fn start(cluster: &Cluster) -> Self {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+        command.args(["witness", "--endpoints", &cluster.endpoints().join(",")]);
+        Self(command.spawn().unwrap())
+    }
+}
+
+impl Drop for Witness {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Kills `exec` and its guardian, as the end of a container does. Returns the command's process.
+pub(crate) async fn kill_both(exec: &mut Exec) -> Pid {
+    let command = pid_in(&exec.file("itself")).await;
+    let guardian = exec.guardian().await;
+    // Otherwise, `exec` would notice the death of its guardian.
+    kill_process(exec.pid(), Signal::STOP).unwrap();
+    kill_process(guardian, Signal::KILL).unwrap();
+    exec.process.kill().unwrap();
+    command
+}
+
+#[tokio::test]
+async fn guardian_frees_the_lock_of_a_killed_exec() {
+    let cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, TTL, COMMAND);
+    let command = pid_in(&exec.file("itself")).await;
+    exec.process.kill().unwrap();
+    acquire_after_end(&Caller::of(&cluster), &[command]).await;
+}
+
+#[tokio::test]
+async fn witness_frees_the_lock_when_all_processes_are_dead() {
+    let cluster = three_nodes().await;
+    let caller = Caller::of(&cluster);
+    let _witness = Witness::start(&cluster);
+    let mut exec = Exec::start(&cluster, TTL, COMMAND);
+    let command = kill_both(&mut exec).await;
+    let next = acquire_after_end(&caller, &[command]).await;
+    caller.release(&next).await;
+
+    let mut exec = Exec::start(&cluster, TTL, WITH_CHILD);
+    let child = pid_in(&exec.file("far")).await;
+    let command = kill_both(&mut exec).await;
+    let waiter = async { acquire_after_end(&caller, &[command, child]).await };
+    let kill_child = async {
+        // The child still works, so the lock must stay held.
+        tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+        kill_process(child, Signal::KILL).unwrap();
+    };
+    tokio::join!(waiter, kill_child);
+}
+
+#[tokio::test]
+async fn program_gets_its_own_lock_after_a_crash() {
+    let cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, TTL, COMMAND);
+    kill_both(&mut exec).await;
+    let mut again = Exec::start(&cluster, TTL, "exit 7");
+    assert_eq!(again.ended().await.code(), Some(7));
+}

@@ -1,0 +1,222 @@
+//! Tests of `lockring dev`.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use jepsen_lite::{Api, wait_for};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use serde_json::Value;
+
+use crate::support::base_port;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A running `lockring dev`, and its first line of output.
+struct Dev {
+    process: Child,
+    ready: Value,
+}
+
+fn command(base_port: u16, arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    command
+        .args(["dev", "--json", "--base-port"])
+        .arg(base_port.to_string())
+        .args(arguments)
+        // The container image sets these variables for a single node.
+        .env("LOCKRING_DATA_DIR", "/var/lib/lockring")
+        .env("LOCKRING_API_LISTEN", "0.0.0.0:7420")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped());
+    command
+}
+
+impl Dev {
+    fn start(base_port: u16, arguments: &[&str]) -> Self {
+        Self::when_ready(command(base_port, arguments).spawn().unwrap())
+    }
+
+    fn when_ready(mut process: Child) -> Self {
+        let mut line = String::new();
+        let out = process.stdout.take().unwrap();
+        BufReader::new(out).read_line(&mut line).unwrap();
+        let ready = serde_json::from_str(&line).unwrap_or_else(|_| panic!("no ready line: {line}"));
+        Self { process, ready }
+    }
+
+    fn pids(&self) -> Vec<Pid> {
+        let nodes = self.ready["nodes"].as_array().unwrap();
+        let pid = |node: &Value| i32::try_from(node["pid"].as_i64().unwrap()).unwrap();
+        nodes
+            .iter()
+            .map(|node| Pid::from_raw(pid(node)).unwrap())
+            .collect()
+    }
+
+    fn api(&self, nth: usize) -> Api {
+        Api::new(self.ready["nodes"][nth]["api"].as_str().unwrap())
+    }
+
+    async fn end(mut self, signal: Signal) -> Option<i32> {
+        let pids = self.pids();
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
+        let ended = async || self.process.try_wait().transpose();
+        let ended = wait_for("the end of dev", TIMEOUT, ended)
+            .await
+            .unwrap()
+            .unwrap();
+        let gone = async || {
+            pids.iter()
+                .all(|pid| test_kill_process(*pid).is_err())
+                .then_some(())
+        };
+        wait_for("the end of all nodes", TIMEOUT, gone)
+            .await
+            .unwrap();
+        ended.code()
+    }
+}
+
+async fn holder_fence(api: &Api) -> Option<u64> {
+    let lock = api.get("/v1/locks/demo").await.ok()?;
+    lock.body["holders"][0]["fence"].as_u64()
+}
+
+#[tokio::test]
+async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
+    let base = base_port();
+    let dev = Dev::start(base, &["--ephemeral"]);
+    let fields: Vec<_> = dev.ready.as_object().unwrap().keys().cloned().collect();
+    assert_eq!(fields, ["nodes", "ready"]);
+    assert_eq!(dev.ready["ready"], true);
+    let nodes = dev.ready["nodes"].as_array().unwrap();
+    assert_eq!(nodes.len(), 3);
+    for (node, nth) in nodes.iter().zip(0..) {
+        let mut fields: Vec<_> = node.as_object().unwrap().keys().cloned().collect();
+        fields.sort();
+        assert_eq!(fields, ["api", "id", "pid", "redis"]);
+        assert_eq!(node["id"], nth + 1);
+        let port = base + 10 * u16::try_from(nth).unwrap();
+        assert_eq!(node["api"], format!("http://127.0.0.1:{port}"));
+        let redis = format!("redis://127.0.0.1:{}", port + 2);
+        assert_eq!(node["redis"], redis);
+        let name = std::fs::read_to_string(format!("/proc/{}/comm", node["pid"])).unwrap();
+        assert_eq!(name, "lockring\n");
+    }
+    // The nodes must serve requests as soon as the line is printed.
+    let body = serde_json::json!({"ttl_ms": 60_000});
+    let granted = dev
+        .api(2)
+        .post("/v1/locks/demo/acquire", body)
+        .await
+        .unwrap();
+    let granted = granted.expect(200).unwrap();
+    assert_eq!(holder_fence(&dev.api(1)).await, granted["fence"].as_u64());
+    assert_eq!(dev.end(Signal::INT).await, Some(0));
+}
+
+#[tokio::test]
+async fn nodes_stop_without_a_leadership_transfer_and_keep_their_locks() {
+    let directory = tempfile::tempdir().unwrap();
+    let arguments = ["--data-dir", directory.path().to_str().unwrap()];
+    let base = base_port();
+    let dev = Dev::start(base, &arguments);
+    let body = serde_json::json!({"ttl_ms": 600_000});
+    let granted = dev.api(0).post("/v1/locks/demo/acquire", body).await;
+    let granted = granted.unwrap().expect(200).unwrap();
+    assert_eq!(dev.end(Signal::INT).await, Some(0));
+    for id in 1..=3 {
+        let log = directory.path().join(format!("node-{id}.log"));
+        let log = std::fs::read_to_string(log).unwrap();
+        assert!(log.contains("lockring::server: stopped"), "{log}");
+        // The other nodes stop, too. So a transfer would only delay the end.
+        assert!(!log.contains("leadership"), "{log}");
+    }
+    let dev = Dev::start(base, &arguments);
+    assert_eq!(holder_fence(&dev.api(0)).await, granted["fence"].as_u64());
+    assert_eq!(dev.end(Signal::TERM).await, Some(0));
+}
+
+#[tokio::test]
+async fn nodes_stop_when_dev_is_killed() {
+    let dev = Dev::start(base_port(), &["--ephemeral"]);
+    assert_eq!(dev.end(Signal::KILL).await, None);
+}
+
+#[tokio::test]
+async fn killed_node_is_restarted_only_with_the_restart_option() {
+    let dev = Dev::start(base_port(), &["--ephemeral", "--restart"]);
+    let (first, api) = (dev.pids()[0], dev.api(0));
+    kill_process(first, Signal::KILL).unwrap();
+    let back = async || {
+        let ready = api.get("/readyz").await.ok()?;
+        (ready.status == 200 && test_kill_process(first).is_err()).then_some(())
+    };
+    wait_for("the node to be back", TIMEOUT, back)
+        .await
+        .unwrap();
+    dev.end(Signal::TERM).await;
+
+    let dev = Dev::start(base_port(), &["--ephemeral"]);
+    kill_process(dev.pids()[0], Signal::KILL).unwrap();
+    let others = dev.api(1);
+    let new_leader = async || {
+        let cluster = others.get("/v1/cluster").await.ok()?;
+        cluster.body["leader"]
+            .as_u64()
+            .filter(|leader| *leader != 1)
+    };
+    wait_for("a leader among the others", TIMEOUT, new_leader)
+        .await
+        .unwrap();
+    assert!(dev.api(0).get("/healthz").await.is_err());
+    dev.end(Signal::INT).await;
+}
+
+/// Regression test: `dev` failed if a port was taken after it had found it free.
+#[tokio::test]
+async fn other_ports_are_chosen_if_one_is_taken_during_the_start() {
+    // If the node gets its port before this test, the test begins again.
+    loop {
+        let temporary = tempfile::tempdir().unwrap();
+        let mut dev = command(0, &["--ephemeral"]);
+        let mut process = dev.env("TMPDIR", temporary.path()).spawn().unwrap();
+        let port_of_a_node = || {
+            let directory = fs::read_dir(temporary.path()).ok()?.next()?.ok()?.path();
+            let config = fs::read_to_string(directory.join("node-3.toml")).ok()?;
+            let (_, rest) = config.split_once("127.0.0.1:")?;
+            rest.split_once('"')?.0.parse::<u16>().ok()
+        };
+        let taken = loop {
+            assert_eq!(process.try_wait().unwrap(), None);
+            if let Some(port) = port_of_a_node() {
+                break TcpListener::bind(("127.0.0.1", port));
+            }
+        };
+        assert_eq!(Dev::when_ready(process).end(Signal::INT).await, Some(0));
+        if taken.is_ok() {
+            return;
+        }
+    }
+}
+
+#[tokio::test]
+async fn port_in_use_is_reported() {
+    let base = base_port();
+    let port_of_node_2 = base + 11;
+    let _taken = TcpListener::bind(("127.0.0.1", port_of_node_2)).unwrap();
+    let output = command(base, &["--ephemeral"])
+        .stderr(Stdio::piped())
+        .output()
+        .unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    let error = String::from_utf8(output.stderr).unwrap();
+    let expected = format!("cannot listen on 127.0.0.1:{port_of_node_2}");
+    assert!(
+        error.contains(&expected) && error.contains("--base-port"),
+        "{error}"
+    );
+}

@@ -1,0 +1,20 @@
+//! A thousand open event streams get their events, while other clients take locks.
+
+use crate::support::calls::Caller;
+use crate::support::event_streams::{STREAMS, Streams};
+use crate::support::three_nodes;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn thousand_streams_deliver_while_locks_are_granted() {
+    let cluster = three_nodes().await;
+    let leader = cluster.leader().await.unwrap();
+    let mut streams = Streams::open(&cluster, leader, "").await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("holder").await;
+    for _ in 0..20 {
+        caller
+            .release(&caller.acquire(&session, "a", 0).await)
+            .await;
+    }
+    streams.deliver(STREAMS).await;
+}

@@ -1,0 +1,195 @@
+//! Runs the examples of the client crate with a real cluster.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use lockring_client::MultiGuard;
+use lockring_client::testing::TestCluster;
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::support::three_nodes;
+
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "only the example itself calls its main function"
+)]
+#[path = "../../../client/examples/batch_job.rs"]
+mod batch_job;
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "only the example itself calls its main function"
+)]
+#[path = "../../../client/examples/cron_once.rs"]
+mod cron_once;
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "only the example itself calls its main function"
+)]
+#[path = "../../../client/examples/leader_election.rs"]
+mod leader_election;
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "only the example itself calls its main function"
+)]
+#[path = "../../../client/examples/own_tests.rs"]
+mod own_tests;
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "only the example itself calls its main function"
+)]
+#[path = "../../../client/examples/worker_pool.rs"]
+mod worker_pool;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[tokio::test]
+async fn cron_job_runs_once_per_period() {
+    let cluster = three_nodes().await;
+    let directory = tempfile::tempdir().unwrap();
+    let ran = AtomicU32::new(0);
+    let start = async |period: &str| {
+        let work = async {
+            ran.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        };
+        let run = cron_once::run(cluster.endpoints(), directory.path(), period, work);
+        timeout(TIMEOUT, run).await.unwrap().unwrap()
+    };
+    let (one, two, three) = tokio::join!(start("monday"), start("monday"), start("monday"));
+    let done = [one, two, three].map(|run| run == cron_once::Run::Done);
+    assert_eq!(
+        done.iter().filter(|done| **done).count(),
+        1,
+        "{one:?} {two:?} {three:?}"
+    );
+    assert_eq!(start("monday").await, cron_once::Run::AlreadyDone);
+    assert_eq!(ran.load(Ordering::Relaxed), 1);
+    assert_eq!(start("tuesday").await, cron_once::Run::Done);
+    assert_eq!(ran.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn only_one_candidate_leads_at_a_time() {
+    let cluster = three_nodes().await;
+    let leading = Arc::new(Mutex::new(()));
+    let lead = |address: &'static str| {
+        let (endpoints, leading) = (cluster.endpoints(), leading.clone());
+        leader_election::run(endpoints, address, move |_| {
+            let leading = leading.clone();
+            async move {
+                let _alone = leading.try_lock().expect("there are two leaders");
+                tokio::time::sleep(Duration::from_millis(700)).await;
+            }
+        })
+    };
+    // `follow` returns the first 3 changes. `None` means that there is no leader, which is possible
+    // before, between and after the two leaders.
+    let followed = leader_election::follow(cluster.endpoints(), 3);
+    let (followed, one, two) = timeout(TIMEOUT, async {
+        tokio::join!(followed, lead("a"), lead("b"))
+    })
+    .await
+    .unwrap();
+    one.unwrap();
+    two.unwrap();
+    let seen: Vec<String> = followed.unwrap().into_iter().flatten().collect();
+    assert!(
+        !seen.is_empty() && seen.iter().all(|who| ["a", "b"].contains(&&**who)),
+        "{seen:?}"
+    );
+}
+
+#[tokio::test]
+async fn permits_limit_concurrent_workers() {
+    let cluster = three_nodes().await;
+    let (working, most) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+    let task = {
+        let most = most.clone();
+        move |_| {
+            let (working, most) = (working.clone(), most.clone());
+            async move {
+                most.fetch_max(
+                    working.fetch_add(1, Ordering::Relaxed) + 1,
+                    Ordering::Relaxed,
+                );
+                // The first task waits for a second one, however long the grant takes.
+                while most.load(Ordering::Relaxed) < 2 {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                working.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+    };
+    let run = worker_pool::run(cluster.endpoints(), 8, task);
+    assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap(), 8);
+    let most = most.load(Ordering::Relaxed);
+    assert!(
+        (2..=worker_pool::PERMITS).contains(&most),
+        "{most} at a time"
+    );
+}
+
+#[tokio::test]
+async fn batch_jobs_in_opposite_orders_lose_no_updates() {
+    let cluster = three_nodes().await;
+    let accounts: Arc<[AtomicU64]> = [1_000, 1_000, 1_000].map(AtomicU64::new).into();
+    let job = |owner: &'static str, steps: Vec<batch_job::Step>| {
+        let accounts = accounts.clone();
+        let apply = async move |guards: &MultiGuard, (from, to, amount): batch_job::Step| {
+            // The locks of both accounts, and the shared lock of the books.
+            assert_eq!(guards.iter().len(), 3);
+            // Read, wait and write without synchronization: only the locks prevent lost updates.
+            let (from, to) = (&accounts[from], &accounts[to]);
+            let from_before = from.load(Ordering::Relaxed);
+            let to_before = to.load(Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            from.store(from_before - amount, Ordering::Relaxed);
+            to.store(to_before + amount, Ordering::Relaxed);
+        };
+        batch_job::run(cluster.endpoints(), owner, steps, apply)
+    };
+    let there = (0..12).map(|n| (n % 3, (n + 1) % 3, 10)).collect();
+    let back = (0..12).map(|n| ((n + 1) % 3, n % 3, 10)).collect();
+    let both = async { tokio::join!(job("there", there), job("back", back)) };
+    let (there, back) = timeout(TIMEOUT, both).await.unwrap();
+    assert_eq!((there.unwrap(), back.unwrap()), (12, 12));
+    let left = accounts
+        .iter()
+        .map(|account| account.load(Ordering::Relaxed));
+    assert_eq!(left.collect::<Vec<_>>(), [1_000; 3]);
+}
+
+#[tokio::test]
+async fn batch_job_counts_the_steps_that_were_finished_before_its_session_ended() {
+    let cluster = TestCluster::start_program(env!("CARGO_BIN_EXE_lockring")).unwrap();
+    let client = cluster.client();
+    let apply = async |guards: &MultiGuard, (.., amount): batch_job::Step| {
+        // Only the second step has the amount 0. The session ends during this step.
+        if amount == 0 {
+            let session = guards.iter().next().unwrap().session();
+            client.end_session(&session.short(), "test").await.unwrap();
+            std::future::pending::<()>().await;
+        }
+    };
+    let steps = vec![(0, 1, 10), (1, 2, 0), (2, 0, 10)];
+    let run = batch_job::run(vec![cluster.endpoint().to_owned()], "job", steps, apply);
+    assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap(), 1);
+}
+
+#[tokio::test]
+async fn throw_away_cluster_serves_and_ends() {
+    let cluster = TestCluster::start_program(env!("CARGO_BIN_EXE_lockring")).unwrap();
+    own_tests::test(&cluster).await.unwrap();
+    let address = cluster.endpoint().trim_start_matches("http://").to_owned();
+    drop(cluster);
+    assert!(TcpStream::connect(address).await.is_err());
+}

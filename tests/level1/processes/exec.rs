@@ -1,0 +1,217 @@
+//! `lockring exec` stops its command before the lease expires.
+
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use jepsen_lite::{Cluster, wait_for};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+
+use crate::support::calls::{Caller, nth_grant};
+use crate::support::three_nodes;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// `lockring exec job ARGUMENTS -- sh -c SCRIPT FILE`
+///
+/// Without `--ttl` in the arguments, the lease does not expire during the test.
+/// In the script, `$0` is the file. The exit codes from 120 to 127 are listed in
+/// `lockring exec --help`.
+fn exec(cluster: &Cluster, arguments: &[&str], script: &str, file: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    command.args(["exec", "job"]);
+    if !arguments.contains(&"--ttl") {
+        command.args(["--ttl", "10m"]);
+    }
+    command
+        .arg("--endpoints")
+        .arg(cluster.endpoints().join(","))
+        .args(arguments)
+        .args(["--", "sh", "-c", script])
+        .arg(file)
+        .stdin(Stdio::null());
+    command
+}
+
+async fn run(mut command: Command) -> ExitStatus {
+    ended(command.spawn().unwrap()).await
+}
+
+async fn ended(mut process: Child) -> ExitStatus {
+    let ended = wait_for("the end of exec", TIMEOUT, async || {
+        process.try_wait().transpose()
+    });
+    ended.await.unwrap().unwrap()
+}
+
+/// Waits until the command has written a line to the file, and returns it.
+async fn written(file: &Path) -> String {
+    let read = async || {
+        std::fs::read_to_string(file)
+            .ok()
+            .filter(|text| text.ends_with('\n'))
+    };
+    wait_for("output of the command", TIMEOUT, read)
+        .await
+        .unwrap()
+}
+
+fn pid(text: &str) -> Pid {
+    Pid::from_raw(text.trim().parse().unwrap()).unwrap()
+}
+
+async fn wait_ended(process: Pid) {
+    let dead = async || test_kill_process(process).is_err().then_some(());
+    wait_for("the end of the command", TIMEOUT, dead)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn command_gets_its_lease_and_exec_returns_its_exit_code() {
+    let cluster = three_nodes().await;
+    let caller = Caller::of(&cluster);
+    let files = tempfile::tempdir().unwrap();
+    let file = files.path().join("output");
+    let script = "echo \"$LOCKRING_LOCK $LOCKRING_FENCE $LOCKRING_SESSION\" > \"$0\"; exit 7";
+    assert_eq!(
+        run(exec(&cluster, &[], script, &file)).await.code(),
+        Some(7)
+    );
+    let output = written(&file).await;
+    let words: Vec<_> = output.split_whitespace().collect();
+    assert_eq!(words[0], "job");
+    assert!(words[1].parse::<u64>().is_ok_and(|fence| fence > 0));
+    assert_eq!(words[2].len(), 32);
+    assert_eq!(caller.lock("job").await["state"], "free");
+
+    let by_signal = run(exec(&cluster, &[], "kill -9 $$", &file)).await;
+    assert_eq!(by_signal.code(), Some(128 + 9));
+    // With this `PATH`, `sh` is not found.
+    let mut missing = exec(&cluster, &[], "", &file);
+    missing.env("PATH", "/nowhere");
+    assert_eq!(run(missing).await.code(), Some(127));
+}
+
+#[tokio::test]
+async fn errors_of_exec_have_their_own_exit_codes() {
+    let cluster = three_nodes().await;
+    let caller = Caller::of(&cluster);
+    let files = tempfile::tempdir().unwrap();
+    let file = files.path().join("output");
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "job", 0).await;
+    let script = "echo ran > \"$0\"";
+    assert_eq!(
+        run(exec(&cluster, &[], script, &file)).await.code(),
+        Some(121)
+    );
+    let waited = exec(&cluster, &["--wait", "300ms"], script, &file);
+    assert_eq!(run(waited).await.code(), Some(121));
+    let invalid = exec(&cluster, &["--unknown", "1s"], script, &file);
+    assert_eq!(run(invalid).await.code(), Some(120));
+    assert!(!file.exists(), "the command has run without the lock");
+    caller.release(&held).await;
+    let waited = exec(&cluster, &["--wait", "10s"], script, &file);
+    assert_eq!(run(waited).await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn signals_are_forwarded_to_the_command() {
+    let cluster = three_nodes().await;
+    let files = tempfile::tempdir().unwrap();
+    let file = files.path().join("output");
+    let script = "trap 'exit 33' TERM; echo ready > \"$0\"; while :; do sleep 0.05; done";
+    let process = exec(&cluster, &[], script, &file).spawn().unwrap();
+    written(&file).await;
+    kill_process(Pid::from_child(&process), Signal::TERM).unwrap();
+    assert_eq!(ended(process).await.code(), Some(33));
+}
+
+#[tokio::test]
+async fn command_ignores_the_signals_that_exec_ignores() {
+    let cluster = three_nodes().await;
+    let files = tempfile::tempdir().unwrap();
+    let exec = exec(&cluster, &[], "kill -HUP $$; exit 7", files.path());
+    // `nohup` ignores SIGHUP, and some daemons ignore SIGCHLD.
+    let mut ignoring = Command::new("env");
+    ignoring
+        .arg("--ignore-signal=HUP,CHLD")
+        .arg(exec.get_program());
+    ignoring.args(exec.get_args()).stdin(Stdio::null());
+    assert_eq!(run(ignoring).await.code(), Some(7));
+}
+
+#[tokio::test]
+async fn exec_ends_with_its_command_if_sigchld_is_blocked() {
+    let cluster = three_nodes().await;
+    let files = tempfile::tempdir().unwrap();
+    let exec = exec(&cluster, &[], "exit 7", files.path());
+    // Processes inherit the blocked signals of their parents.
+    let mut blocking = Command::new("env");
+    blocking.arg("--block-signal=CHLD").arg(exec.get_program());
+    blocking.args(exec.get_args()).stdin(Stdio::null());
+    assert_eq!(run(blocking).await.code(), Some(7));
+}
+
+#[tokio::test]
+async fn command_runs_after_the_program_file_was_deleted() {
+    let cluster = three_nodes().await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "job", 0).await;
+    let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let program = files.path().join("lockring");
+    std::fs::hard_link(env!("CARGO_BIN_EXE_lockring"), &program).unwrap();
+    let exec = exec(&cluster, &["--wait", "30s"], "exit 7", files.path());
+    let mut waiting = Command::new(&program);
+    let waiting = waiting.args(exec.get_args()).stdin(Stdio::null());
+    let process = waiting.spawn().unwrap();
+    // An upgrade also deletes the old file.
+    std::fs::remove_file(&program).unwrap();
+    caller.release(&held).await;
+    assert_eq!(ended(process).await.code(), Some(7));
+}
+
+#[tokio::test]
+async fn command_is_killed_when_exec_is_killed() {
+    let cluster = three_nodes().await;
+    let files = tempfile::tempdir().unwrap();
+    let file = files.path().join("output");
+    let script = "echo $$ > \"$0\"; exec sleep 600";
+    let mut process = exec(&cluster, &[], script, &file).spawn().unwrap();
+    let command = pid(&written(&file).await);
+    process.kill().unwrap();
+    process.wait().unwrap();
+    wait_ended(command).await;
+    let caller = Caller::of(&cluster);
+    let next = caller.open("next").await;
+    caller.acquire(&next, "job", 30_000).await;
+}
+
+#[tokio::test]
+async fn command_is_killed_before_its_lease_expires_if_all_nodes_are_killed() {
+    let mut cluster = three_nodes().await;
+    let files = tempfile::tempdir().unwrap();
+    let file = files.path().join("output");
+    // The command ignores SIGTERM.
+    let script = "trap '' TERM; echo $$ > \"$0\"; while :; do sleep 0.05; done";
+    let mut exec = exec(&cluster, &["--ttl", "5s"], script, &file);
+    let process = exec.spawn().unwrap();
+    let command = pid(&written(&file).await);
+    for id in cluster.ids() {
+        cluster.kill(id).unwrap();
+    }
+    assert_eq!(ended(process).await.code(), Some(123));
+    wait_ended(command).await;
+    // Cluster time has stopped meanwhile, so the lease is still valid, and no other session had the
+    // lock.
+    for id in cluster.ids() {
+        cluster.restart(id).unwrap();
+    }
+    cluster.wait_all_ready().await.unwrap();
+    let caller = Caller::of(&cluster);
+    let session = caller.open("next").await;
+    let next = caller.acquire(&session, "job", 30_000).await;
+    assert_eq!(nth_grant(next.fence), 2);
+}

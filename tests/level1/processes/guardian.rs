@@ -1,0 +1,315 @@
+//! `lockring exec` kills its command before another client gets the lock, even if `exec` or a node
+//! is paused or killed.
+//!
+//! `exec` starts a second process, the *guardian*, which runs the command and kills it in time. See
+//! `src/cli/exec/mod.rs`.
+
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use jepsen_lite::{Cluster, wait_for};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::support::calls::{Caller, Granted, nth_grant};
+use crate::support::three_nodes;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Exit code of `exec` if the lock was lost.
+const LOST: i32 = 123;
+/// Exit code of `exec` if its guardian was killed.
+const GUARDIAN_KILLED: i32 = 124;
+
+/// A command that ignores SIGTERM, with one child in its process group and one outside of it. Each
+/// of the three processes writes its id to a file.
+const STUBBORN: &str = "trap '' TERM; cd \"$0\"; \
+    sh -c 'echo $$ > near.new; mv near.new near; exec sleep 600' & \
+    setsid sh -c 'echo $$ > far.new; mv far.new far; exec sleep 600' & \
+    echo $$ > itself.new; mv itself.new itself; while :; do sleep 0.05; done";
+
+/// A running `lockring exec`, and the directory to which its command writes.
+pub(crate) struct Exec {
+    pub(crate) process: Child,
+    dir: TempDir,
+}
+
+impl Drop for Exec {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+impl Exec {
+    pub(crate) fn start(cluster: &Cluster, ttl: &str, script: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        // `exec` does not forward signals that it ignores. The tests may run under `nohup`, which
+        // ignores SIGHUP, so `env` makes `exec` start without ignored signals.
+        let process = Command::new("env")
+            .args(["--default-signal", env!("CARGO_BIN_EXE_lockring")])
+            .args(["exec", "job", "--ttl", ttl, "--endpoints"])
+            .arg(cluster.endpoints().join(","))
+            .args(["--", "sh", "-c", script])
+            .arg(dir.path())
+            .stdin(Stdio::null())
+            .spawn()
+            .unwrap();
+        Self { process, dir }
+    }
+
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub(crate) fn pid(&self) -> Pid {
+        Pid::from_child(&self.process)
+    }
+
+    pub(crate) async fn guardian(&self) -> Pid {
+        let pid = self.pid();
+        let children = format!("/proc/{pid}/task/{pid}/children");
+        pid_in(Path::new(&children)).await
+    }
+
+    /// Waits for the three processes of [`STUBBORN`], and returns their ids.
+    pub(crate) async fn all(&self) -> [Pid; 3] {
+        let [itself, near, far] = ["itself", "near", "far"].map(|name| self.file(name));
+        [
+            pid_in(&itself).await,
+            pid_in(&near).await,
+            pid_in(&far).await,
+        ]
+    }
+
+    pub(crate) async fn ended(&mut self) -> ExitStatus {
+        let ended = wait_for("the end of exec", TIMEOUT, async || {
+            self.process.try_wait().transpose()
+        });
+        ended.await.unwrap().unwrap()
+    }
+}
+
+pub(crate) async fn pid_in(file: &Path) -> Pid {
+    let read = async || Pid::from_raw(std::fs::read_to_string(file).ok()?.trim().parse().ok()?);
+    wait_for("a process", TIMEOUT, read).await.unwrap()
+}
+
+/// The state of a process, or `None` if it does not exist.
+fn state(pid: Pid) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The state follows the name in parentheses, which may contain any character.
+    stat.rsplit_once(") ")?.1.chars().next()
+}
+
+/// The CPU time of a process in hundredths of a second, from its `stat` file.
+fn cpu_ticks(stat: &str) -> u64 {
+    let (_, after_name) = stat.rsplit_once(") ").unwrap();
+    let times = after_name.split(' ').skip(11).take(2);
+    times.map(|ticks| ticks.parse::<u64>().unwrap()).sum()
+}
+
+fn is_running(pid: Pid) -> bool {
+    state(pid).is_some_and(|state| !['Z', 'X'].contains(&state))
+}
+
+async fn wait_state(pid: Pid, wanted: fn(Option<char>) -> bool) {
+    let reached = async || wanted(state(pid)).then_some(());
+    wait_for("a state of a process", TIMEOUT, reached)
+        .await
+        .unwrap();
+}
+
+/// Acquires the lock with another session, and checks at once that none of the processes is
+/// running.
+pub(crate) async fn acquire_after_end(caller: &Caller, pids: &[Pid]) -> Granted {
+    let session = caller.open("next").await;
+    let next = caller.acquire(&session, "job", 30_000).await;
+    let alive: Vec<_> = pids.iter().map(|pid| is_running(*pid)).collect();
+    assert!(
+        !alive.contains(&true),
+        "running at the next grant: {alive:?}"
+    );
+    next
+}
+
+#[tokio::test]
+async fn command_of_a_paused_exec_is_killed() {
+    let cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, "5s", STUBBORN);
+    let all = exec.all().await;
+    kill_process(exec.pid(), Signal::STOP).unwrap();
+    let next = acquire_after_end(&Caller::of(&cluster), &all).await;
+    assert_eq!(nth_grant(next.fence), 2);
+    kill_process(exec.pid(), Signal::CONT).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(LOST));
+}
+
+#[tokio::test]
+async fn command_of_a_killed_exec_may_clean_up_and_is_killed() {
+    let cluster = three_nodes().await;
+    let script = "cd \"$0\"; trap 'sleep 1; cat /proc/$PPID/stat > cleaned; exit' TERM; \
+                  echo $$ > itself.new; mv itself.new itself; while :; do sleep 0.05; done";
+    let mut cleaning = Exec::start(&cluster, "10m", script);
+    let itself = pid_in(&cleaning.file("itself")).await;
+    cleaning.process.kill().unwrap();
+    acquire_after_end(&Caller::of(&cluster), &[itself]).await;
+    // The guardian, which is the parent of the command, does not use CPU time while it waits.
+    let stat = std::fs::read_to_string(cleaning.file("cleaned")).unwrap();
+    assert!(cpu_ticks(&stat) < 30, "{stat}");
+
+    let cluster = three_nodes().await;
+    let mut stubborn = Exec::start(&cluster, "5s", STUBBORN);
+    let all = stubborn.all().await;
+    stubborn.process.kill().unwrap();
+    acquire_after_end(&Caller::of(&cluster), &all).await;
+}
+
+#[tokio::test]
+async fn command_is_killed_before_the_next_grant_if_all_nodes_are_paused() {
+    let mut cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, "5s", STUBBORN);
+    let all = exec.all().await;
+    for id in cluster.ids() {
+        cluster.pause(id).unwrap();
+    }
+    assert_eq!(exec.ended().await.code(), Some(LOST));
+    assert!(!all.map(is_running).contains(&true));
+    for id in cluster.ids() {
+        cluster.resume(id).unwrap();
+    }
+    acquire_after_end(&Caller::of(&cluster), &all).await;
+}
+
+#[tokio::test]
+async fn command_continues_after_a_leader_failure() {
+    let mut cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, "10s", "echo > \"$0/begun\"; sleep 12; exit 7");
+    let begun = exec.file("begun");
+    let begun = async || begun.exists().then_some(());
+    wait_for("the command", TIMEOUT, begun).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    cluster.pause(leader).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(7));
+}
+
+/// Regression test: the event stream of a session was the only way to learn of a revocation. If its
+/// node hung, `exec` renewed the session at the other nodes, and its command ran beside the next
+/// holder.
+#[tokio::test]
+async fn revoked_command_is_killed_before_the_next_grant_if_a_node_is_paused() {
+    let mut cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, "10s", STUBBORN);
+    let all = exec.all().await;
+    // The client prefers the leader, so that node has the event stream.
+    let leader = cluster.leader().await.unwrap();
+    cluster.pause(leader).unwrap();
+    let others = Caller::of_nodes(&cluster, cluster.others(leader));
+    let revoke = json!({"reason": "maintenance", "deadline_ms": 500});
+    let revoked = others.post("/v1/locks/job/revoke", "revoke", revoke).await;
+    assert_eq!(revoked.expect(200).unwrap()["leases"], 1);
+    acquire_after_end(&others, &all).await;
+    assert_eq!(exec.ended().await.code(), Some(LOST));
+}
+
+#[tokio::test]
+async fn command_is_killed_when_the_guardian_is_killed() {
+    let cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, "10m", STUBBORN);
+    let all = exec.all().await;
+    kill_process(exec.guardian().await, Signal::KILL).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(GUARDIAN_KILLED));
+    assert!(!all.map(is_running).contains(&true));
+    let caller = Caller::of(&cluster);
+    assert_eq!(caller.lock("job").await["state"], "free");
+}
+
+#[tokio::test]
+async fn command_of_a_paused_guardian_is_killed_in_time() {
+    let mut cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, "5s", STUBBORN);
+    let all = exec.all().await;
+    kill_process(exec.guardian().await, Signal::STOP).unwrap();
+    // Without the nodes, `exec` cannot renew the lease.
+    for id in cluster.ids() {
+        cluster.pause(id).unwrap();
+    }
+    assert_eq!(exec.ended().await.code(), Some(LOST));
+    assert!(!all.map(is_running).contains(&true));
+    for id in cluster.ids() {
+        cluster.resume(id).unwrap();
+    }
+    acquire_after_end(&Caller::of(&cluster), &all).await;
+}
+
+#[tokio::test]
+async fn background_processes_are_killed_before_the_release() {
+    let cluster = three_nodes().await;
+    let script = "cd \"$0\"; \
+        sh -c 'echo $$ > near.new; mv near.new near; exec sleep 600' & \
+        setsid sh -c 'echo $$ > far.new; mv far.new far; exec sleep 600' & \
+        while ! [ -e near ] || ! [ -e far ]; do sleep 0.05; done; exit 7";
+    let mut exec = Exec::start(&cluster, "10m", script);
+    let left = [
+        pid_in(&exec.file("near")).await,
+        pid_in(&exec.file("far")).await,
+    ];
+    acquire_after_end(&Caller::of(&cluster), &left).await;
+    assert_eq!(exec.ended().await.code(), Some(7));
+}
+
+#[tokio::test]
+async fn terminal_stop_and_continue_apply_to_exec_and_its_command() {
+    let cluster = three_nodes().await;
+    // The shell replaces itself with `sleep`. If it started a child instead, it could be stopped
+    // while it forks, and would show another state than `T`.
+    let script = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 5";
+    let mut exec = Exec::start(&cluster, "10m", script);
+    let itself = pid_in(&exec.file("itself")).await;
+    kill_process(exec.pid(), Signal::TSTP).unwrap();
+    wait_state(exec.pid(), |state| state == Some('T')).await;
+    wait_state(itself, |state| state == Some('T')).await;
+    kill_process(exec.pid(), Signal::CONT).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn paused_command_can_be_terminated() {
+    let cluster = three_nodes().await;
+    let script = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; kill -STOP $$";
+    let mut exec = Exec::start(&cluster, "10m", script);
+    let itself = pid_in(&exec.file("itself")).await;
+    wait_state(itself, |state| state == Some('T')).await;
+    kill_process(exec.pid(), Signal::TERM).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(128 + 15));
+}
+
+#[tokio::test]
+async fn all_signals_that_can_be_caught_are_forwarded() {
+    let cluster = three_nodes().await;
+    let script = "cd \"$0\"; \
+        for s in HUP INT QUIT USR1 USR2; do trap \"echo $s >> received\" $s; done; \
+        trap 'exit 33' TERM; echo $$ > itself.new; mv itself.new itself; \
+        while :; do sleep 0.05; done";
+    let mut exec = Exec::start(&cluster, "10m", script);
+    pid_in(&exec.file("itself")).await;
+    for (signal, name) in [
+        (Signal::HUP, "HUP"),
+        (Signal::INT, "INT"),
+        (Signal::QUIT, "QUIT"),
+        (Signal::USR1, "USR1"),
+        (Signal::USR2, "USR2"),
+    ] {
+        kill_process(exec.pid(), signal).unwrap();
+        let file = exec.file("received");
+        let received = async || {
+            let received = std::fs::read_to_string(&file).unwrap_or_default();
+            received.lines().any(|line| line == name).then_some(())
+        };
+        wait_for(name, TIMEOUT, received).await.unwrap();
+    }
+    kill_process(exec.pid(), Signal::TERM).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(33));
+}

@@ -1,0 +1,36 @@
+//! Tests with real lockring processes.
+
+mod audit;
+mod client;
+mod commands;
+mod connections;
+mod cut_off;
+mod dead_holders;
+mod dev;
+mod disaster;
+mod disk_full;
+mod event_streams;
+mod examples;
+mod exec;
+mod failover;
+mod guardian;
+mod interrupted;
+mod lease_loss;
+mod links;
+mod lost_data;
+mod on_call;
+mod once_per;
+mod outage;
+#[cfg(feature = "planted")]
+mod panic;
+mod paused_holder;
+mod paused_leader;
+mod replace;
+mod restart;
+mod snapshot;
+mod storm;
+mod stored_data;
+mod tls;
+mod traces;
+#[cfg(feature = "planted")]
+mod upgrade;

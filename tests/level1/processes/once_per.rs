@@ -1,0 +1,119 @@
+//! `lockring exec --once-per`: a job that runs once per period, on whichever machine is first.
+
+use std::fs;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use jepsen_lite::Cluster;
+
+use super::commands::run;
+use crate::support::calls::Caller;
+use crate::support::three_nodes;
+
+fn exec(cluster: &Cluster, arguments: &[&str], script: &str) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_lockring"))
+        .args(["exec", "job", "--endpoints", &cluster.endpoints().join(",")])
+        .args(arguments)
+        .args(["--", "sh", "-c", script])
+        .output()
+        .unwrap()
+}
+
+#[tokio::test]
+async fn job_runs_once_per_period_and_is_repeated_after_a_failure() {
+    let mut cluster = three_nodes().await;
+    let runs = cluster.dir().join("runs");
+    let script = |code: u8| format!("echo run >> {}; exit {code}", runs.display());
+    let count = || fs::read_to_string(&runs).unwrap().lines().count();
+    let period = ["--once-per", "2h"];
+
+    assert_eq!(exec(&cluster, &period, &script(7)).status.code(), Some(7));
+    assert_eq!(exec(&cluster, &period, &script(0)).status.code(), Some(0));
+    assert_eq!(count(), 2);
+    // Another machine starts the job later, under a new leader.
+    cluster.kill(cluster.leader().await.unwrap()).unwrap();
+    let late = exec(&cluster, &period, &script(0));
+    assert_eq!(late.status.code(), Some(0));
+    let message = String::from_utf8(late.stderr).unwrap();
+    assert!(message.contains("too early to run job again"), "{message}");
+    assert_eq!(count(), 2);
+
+    let lock = Caller::of(&cluster).lock("job").await;
+    let closed_ms = lock["delayed_for_ms"].as_u64().unwrap();
+    assert!((3_600_000..=7_200_000).contains(&closed_ms), "{lock}");
+}
+
+/// The part of a period of an hour that has passed, in milliseconds.
+async fn passed_ms(cluster: &Cluster) -> u64 {
+    let lock = Caller::of(cluster).lock("job").await;
+    3_600_000 - lock["delayed_for_ms"].as_u64().unwrap()
+}
+
+#[tokio::test]
+async fn next_period_begins_with_the_start_of_the_last_run() {
+    let cluster = three_nodes().await;
+    let slow = exec(&cluster, &["--once-per", "1h"], "sleep 5");
+    assert!(slow.status.success());
+    let passed_ms = passed_ms(&cluster).await;
+    assert!(passed_ms >= 4_000, "{passed_ms}");
+}
+
+#[tokio::test]
+async fn exec_can_wait_for_the_next_period() {
+    let cluster = three_nodes().await;
+    let period = ["--once-per", "3s", "--wait", "1m"];
+    assert!(exec(&cluster, &period, "true").status.success());
+    assert_eq!(exec(&cluster, &period, "exit 7").status.code(), Some(7));
+}
+
+/// Before a fix, the time since the last entry did not count after a change of the leader. So a job
+/// that had to run every minute was skipped after a rolling restart.
+#[tokio::test]
+async fn job_runs_on_time_if_the_leader_changes_after_a_quiet_time() {
+    let cluster = three_nodes().await;
+    let first = exec(&cluster, &["--once-per", "1h"], "true");
+    assert!(first.status.success());
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let (moved, _) = run(&cluster, "cluster transfer").await;
+    let passed_ms = passed_ms(&cluster).await;
+    assert!(passed_ms >= 4_000, "{passed_ms} after {moved}");
+}
+
+#[tokio::test]
+async fn exec_does_not_wait_for_the_next_period_without_the_wait_option() {
+    let cluster = three_nodes().await;
+    let period = ["--once-per", "1h"];
+    assert!(exec(&cluster, &period, "true").status.success());
+    // The job has run in this period, so `exec` succeeds and does not run the command.
+    assert_eq!(exec(&cluster, &period, "exit 7").status.code(), Some(0));
+    // Without `--once-per`, it is an error that the lock is still closed.
+    assert_eq!(exec(&cluster, &[], "exit 7").status.code(), Some(121));
+}
+
+#[tokio::test]
+async fn commands_say_how_long_the_lock_stays_closed() {
+    let cluster = three_nodes().await;
+    let first = exec(&cluster, &["--once-per", "20h"], "true");
+    assert!(first.status.success());
+    let refused = exec(&cluster, &[], "true");
+    let message = String::from_utf8(refused.stderr).unwrap();
+    assert!(message.contains("`job` is closed for 19h5"), "{message}");
+    let (shown, _) = run(&cluster, "locks show job").await;
+    assert!(shown.starts_with("job is closed for 19h5"), "{shown}");
+}
+
+#[tokio::test]
+async fn lock_of_a_periodic_job_opens_within_a_minute_after_a_break() {
+    let cluster = three_nodes().await;
+    let first = exec(&cluster, &["--once-per", "20h"], "true");
+    assert!(first.status.success());
+    let (output, code) = run(&cluster, "break job --reason again").await;
+    assert!(
+        output.starts_with("job was not held; it stays closed for"),
+        "{output}"
+    );
+    assert_eq!(code, 0);
+    let lock = Caller::of(&cluster).lock("job").await;
+    let closed_ms = lock["delayed_for_ms"].as_u64().unwrap();
+    assert!(closed_ms <= 60_000, "{lock}");
+}

@@ -1,0 +1,78 @@
+//! A holder is paused until its lease has expired, and then continues.
+
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use jepsen_lite::wait_for;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use crate::support::calls::{Caller, Granted};
+use crate::support::three_nodes;
+
+#[tokio::test]
+async fn paused_holder_is_rejected_after_its_lease_has_expired() {
+    let cluster = three_nodes().await;
+    let caller = Caller::of(&cluster);
+    let files = tempfile::tempdir().unwrap();
+    let file = files.path().join("output");
+    // `exec` renews the lease in a process of its own, which can be paused.
+    let script = "echo \"$LOCKRING_SESSION $LOCKRING_FENCE\" > \"$0.new\" && mv \"$0.new\" \"$0\"; \
+                  exec sleep 600";
+    let mut holder = Command::new(env!("CARGO_BIN_EXE_lockring"))
+        .args(["exec", "job", "--ttl", "5s", "--endpoints"])
+        .arg(cluster.endpoints().join(","))
+        .args(["--", "sh", "-c", script])
+        .arg(&file)
+        .stdin(Stdio::null())
+        .spawn()
+        .unwrap();
+    let within = Duration::from_secs(30);
+    let text = wait_for("output of the holder", within, async || {
+        std::fs::read_to_string(&file).ok()
+    });
+    let text = text.await.unwrap();
+    let (session, fence) = text.trim().split_once(' ').unwrap();
+    let lost = Granted {
+        lock: "job".to_owned(),
+        session: session.to_owned(),
+        fence: fence.parse().unwrap(),
+    };
+    assert_eq!(caller.held_fence("job").await, Some(lost.fence));
+
+    let pid = Pid::from_raw(holder.id().cast_signed()).unwrap();
+    kill_process(pid, Signal::STOP).unwrap();
+    let paused_at = Instant::now();
+    let other = caller.open("next").await;
+    let next = caller.acquire(&other, "job", 30_000).await;
+    println!(
+        "the next grant was {:?} after the holder was paused",
+        paused_at.elapsed()
+    );
+    assert!(next.fence > lost.fence);
+
+    let released = caller.try_release(&lost).await;
+    let refused = (released.status, released.body["code"].as_str());
+    assert!(
+        matches!(
+            refused,
+            (412, Some("fence_stale")) | (410, Some("session_gone"))
+        ),
+        "{}",
+        released.body
+    );
+    let renew = format!("/v1/sessions/{session}/renew");
+    let renewed = caller.post(&renew, "late", json!({})).await;
+    assert_eq!(renewed.status, 410, "{}", renewed.body);
+    assert_eq!(renewed.body["cause"], "expired");
+    assert_eq!(caller.held_fence("job").await, Some(next.fence));
+
+    // After it continues, `exec` detects the loss and ends its command.
+    kill_process(pid, Signal::CONT).unwrap();
+    let ended = wait_for("the end of the holder", within, async || {
+        holder.try_wait().transpose()
+    });
+    let ended = ended.await.unwrap().unwrap();
+    let lock_lost = 123;
+    assert_eq!(ended.code(), Some(lock_lost), "{ended}");
+}

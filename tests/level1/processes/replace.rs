@@ -1,0 +1,232 @@
+//! A node loses its data directory, and nodes join and leave.
+//!
+//! With its old identity, a node without its data would be a voter that has lost its vote and its
+//! log, and two leaders could be elected. So it is rejected, and must join again as a new node.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use jepsen_lite::{Api, ApiResponse, Cluster, Options, wait_for};
+use serde_json::{Value, json};
+
+use crate::support::calls::Caller;
+use crate::support::three_nodes;
+
+#[tokio::test]
+async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
+    let mut cluster = three_nodes().await;
+    let leader = cluster.leader().await.unwrap();
+    let lost = cluster.others(leader)[0];
+    let caller = Caller::of_nodes(&cluster, cluster.others(lost));
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "held", 0).await;
+
+    cluster.kill(lost).unwrap();
+    cluster.wipe(lost).unwrap();
+    cluster.restart(lost).unwrap();
+    let api = cluster.api(lost);
+    let refusal = first_response(&api).await;
+    assert_eq!(refusal.status, 503, "{}", refusal.body);
+    wait_detail(&api, &format!("lockring cluster replace {lost}")).await;
+    // It must not answer requests about locks either.
+    let response = api.get("/v1/locks/held").await.unwrap();
+    assert_eq!(response.status, 503, "{}", response.body);
+
+    // An operator may use the endpoint of this node, too.
+    let endpoints = [api.url(), cluster.api(leader).url()].join(",");
+    let replace = Command::new(env!("CARGO_BIN_EXE_lockring"))
+        .args(["cluster", "replace", &lost.to_string(), "--endpoints"])
+        .arg(endpoints)
+        .output()
+        .unwrap();
+    assert!(replace.status.success(), "{replace:?}");
+    cluster.wait_ready(lost).await.unwrap();
+    let seen = api
+        .get("/v1/locks/held")
+        .await
+        .unwrap()
+        .expect(200)
+        .unwrap();
+    assert_eq!(seen["holders"][0]["fence"].as_u64(), Some(held.fence));
+
+    // The node is a voter again: the cluster continues with it and without the leader.
+    cluster.kill(leader).unwrap();
+    let survivors = Caller::of_nodes(&cluster, cluster.others(leader));
+    survivors.release(&held).await;
+}
+
+#[tokio::test]
+async fn cluster_that_began_with_one_node_is_not_created_again() {
+    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    options.nodes = 1;
+    let mut cluster = Cluster::start(options).await.unwrap();
+    for _ in 0..2 {
+        let id = cluster.start_another().unwrap();
+        let api = cluster.api(id);
+        first_response(&api).await;
+        let node = json!({"id": id, "api": api.url(), "peer": cluster.peer(id)});
+        join(&cluster.api(1), node).await;
+        cluster.wait_ready(id).await.unwrap();
+    }
+    let others = Caller::of_nodes(&cluster, [2, 3]);
+    let session = others.open("holder").await;
+    let held = others.acquire(&session, "held", 0).await;
+
+    // `members` in the configuration of node 1 has only node 1. So nothing there shows that the
+    // cluster has others.
+    cluster.kill(1).unwrap();
+    cluster.wipe(1).unwrap();
+    cluster.restart(1).unwrap();
+    let api = cluster.api(1);
+    first_response(&api).await;
+    for single in [true, false] {
+        let mut init = Command::new(env!("CARGO_BIN_EXE_lockring"));
+        init.args(["cluster", "init", "--endpoints", api.url()]);
+        let init = init.args(single.then_some("--single")).output().unwrap();
+        let error = String::from_utf8(init.stderr).unwrap();
+        assert!(!init.status.success(), "{error}");
+        assert!(error.contains("lockring cluster replace"), "{error}");
+    }
+    let lock = api.post("/v1/locks/held/acquire", json!({})).await.unwrap();
+    assert_eq!(lock.status, 503, "{}", lock.body);
+    wait_detail(&api, "lockring cluster replace 1").await;
+    assert_eq!(others.held_fence("held").await, Some(held.fence));
+}
+
+#[tokio::test]
+async fn fourth_node_joins_and_another_leaves() {
+    let mut cluster = three_nodes().await;
+    let fourth = cluster.start_another().unwrap();
+    let leader = cluster.leader_among(&[1, 2, 3]).await.unwrap();
+    let (api, caller) = (cluster.api(fourth), Caller::of_nodes(&cluster, [1, 2, 3]));
+    // The node is running, and waits until it is added.
+    let waiting = first_response(&api).await;
+    assert_eq!(waiting.status, 503, "{}", waiting.body);
+    let node = json!({"id": fourth, "api": api.url(), "peer": cluster.peer(fourth)});
+    join(&cluster.api(leader), node).await;
+    cluster.wait_ready(fourth).await.unwrap();
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "held", 0).await;
+    let seen = api
+        .get("/v1/locks/held")
+        .await
+        .unwrap()
+        .expect(200)
+        .unwrap();
+    assert_eq!(seen["holders"][0]["fence"].as_u64(), Some(held.fence));
+
+    let leaving = cluster.others(leader)[0];
+    let path = format!("/v1/cluster/nodes/{leaving}");
+    let removed = cluster.api(leader).delete(&path).await.unwrap();
+    let removed = removed.expect(200).unwrap();
+    let nodes = removed["nodes"].as_array().unwrap();
+    assert!(nodes.iter().all(|node| node["id"] != leaving), "{removed}");
+    caller.release(&held).await;
+}
+
+/// Adds a node. Repeats the request if it was interrupted, because a leader on a busy machine may
+/// lose its quorum for a moment.
+async fn join(at: &Api, node: Value) {
+    let answered = wait_for(
+        "the node to be joined",
+        Duration::from_secs(30),
+        async || {
+            let answer = at.post("/v1/cluster/nodes", node.clone()).await.unwrap();
+            (!matches!(answer.status, 503 | 504)).then_some(answer)
+        },
+    );
+    answered.await.unwrap().expect(200).unwrap();
+}
+
+/// Waits until the response of `/readyz` contains a text. That can take a moment, because the node
+/// first has to ask the others.
+async fn wait_detail(api: &Api, words: &str) {
+    let contains = async || {
+        let answer = api.get("/readyz").await.ok()?;
+        let detail = answer.body["detail"].as_str()?;
+        detail.contains(words).then_some(())
+    };
+    wait_for(words, Duration::from_secs(30), contains)
+        .await
+        .unwrap();
+}
+
+/// The first response of a node to the readiness check.
+async fn first_response(api: &Api) -> ApiResponse {
+    let response = async || api.get("/readyz").await.ok();
+    let within = Duration::from_secs(30);
+    wait_for("a response of the node", within, response)
+        .await
+        .unwrap()
+}
+
+/// Restarts the nodes with a secret, and with more settings in `[cluster]`.
+async fn with_secret(settings: &str) -> Cluster {
+    let mut cluster = three_nodes().await;
+    for id in 1..=3 {
+        cluster.kill(id).unwrap();
+        let config = fs::read_to_string(cluster.config_path(id)).unwrap();
+        let section = format!("[cluster]\nsecret = 'sixteen letters!'\n{settings}\n");
+        let config = config.replace("[cluster]\n", &section);
+        fs::write(cluster.config_path(id), config).unwrap();
+    }
+    (1..=3).for_each(|id| cluster.restart(id).unwrap());
+    for id in 1..=3 {
+        cluster.wait_ready(id).await.unwrap();
+    }
+    cluster
+}
+
+fn lose_disk(cluster: &mut Cluster, id: u64) {
+    cluster.kill(id).unwrap();
+    cluster.wipe(id).unwrap();
+    cluster.restart(id).unwrap();
+}
+
+#[tokio::test]
+async fn cluster_with_a_secret_takes_back_empty_members() {
+    let mut cluster = with_secret("").await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "held", 0).await;
+    for id in 1..=3 {
+        lose_disk(&mut cluster, id);
+        cluster.wait_ready(id).await.unwrap();
+    }
+    assert_eq!(caller.held_fence("held").await, Some(held.fence));
+    let is_audited = |id| cluster.log_tail(id).contains("auto_replace\"");
+    assert!((1..=3).any(is_audited), "{}", cluster.log_tail(1));
+}
+
+#[tokio::test]
+async fn empty_member_stays_out_if_auto_replace_is_off_or_the_secret_is_optional() {
+    for settings in ["auto_replace = false", "previous_secret = ''"] {
+        let mut cluster = with_secret(settings).await;
+        lose_disk(&mut cluster, 3);
+        wait_detail(&cluster.api(3), "lockring cluster replace 3").await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let answer = first_response(&cluster.api(3)).await;
+        assert_eq!(answer.status, 503, "{settings}");
+    }
+}
+
+#[tokio::test]
+async fn add_waits_for_a_member_instead_of_believing_an_empty_node() {
+    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    options.nodes = 1;
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let id = cluster.start_another().unwrap();
+    let (member, new) = (cluster.api(1), cluster.api(id));
+    first_response(&new).await;
+    cluster.kill(1).unwrap();
+    let mut add = Command::new(env!("CARGO_BIN_EXE_lockring"))
+        .args(["cluster", "add", "2", new.url(), cluster.peer(id)])
+        .env("LOCKRING_ENDPOINTS", [new.url(), member.url()].join(","))
+        .spawn()
+        .unwrap();
+    // Longer than the timeout of a call.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    cluster.restart(1).unwrap();
+    assert!(add.wait().unwrap().success());
+}

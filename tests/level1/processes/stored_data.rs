@@ -1,0 +1,113 @@
+//! Every version opens the data and the backups of earlier versions.
+//!
+//! The folder of each version in `tests/formats/` has a data directory and a backup. `UPDATE=1`
+//! writes those of this version.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use jepsen_lite::{Cluster, Options, wait_for};
+use serde_json::json;
+
+use crate::support::calls::{Caller, nth_grant};
+use crate::support::snippets;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+async fn one_node() -> Cluster {
+    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    options.nodes = 1;
+    options.sections = "[snapshots]\nevery_entries = 10\n".to_owned();
+    Cluster::start(options).await.unwrap()
+}
+
+/// Runs a command in the folder of a version. `$data` is the data directory of the node.
+fn run(cluster: &Cluster, folder: &Path, command: &str) {
+    let ran = snippets::command(&cluster.endpoints())
+        .args(["-euc", command])
+        .env("data", cluster.data_dir(1))
+        .env("config", cluster.config_path(1))
+        .current_dir(folder)
+        .output()
+        .unwrap();
+    assert!(ran.status.success(), "{command}: {ran:?}");
+}
+
+/// Writes the data and a backup of a node that has a held lock, a ring and some history.
+async fn write(folder: &Path) {
+    let mut cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("holder").await;
+    let first = caller.acquire(&session, "held", 0).await;
+    caller.release(&first).await;
+    caller.acquire(&session, "held", 0).await;
+    // The lock gets into a snapshot, and the ring into the log after it.
+    let snapshots = cluster.data_dir(1).join("snapshots");
+    let snapshot = async || {
+        let lease = caller.acquire(&session, "busy", 0).await;
+        caller.release(&lease).await;
+        let mut files = fs::read_dir(&snapshots).unwrap();
+        let is_complete = |file: &Path| file.extension().is_some_and(|it| it == "snapshot");
+        let found = files.any(|file| is_complete(&file.unwrap().path()));
+        found.then_some(())
+    };
+    wait_for("a snapshot", TIMEOUT, snapshot).await.unwrap();
+    let member = json!({"session": session, "addresses": {"http": "10.0.0.1:7000"}});
+    let api = cluster.api(1);
+    let joined = api.put("/v1/rings/cache/members/one", member).await;
+    joined.unwrap().expect(200).unwrap();
+    let backup = "rm -f backup; lockring backup --output backup";
+    run(&cluster, folder, backup);
+    cluster.terminate(1).await.unwrap();
+    // `reserve` only occupies disk space. The node creates it again.
+    let archive = "tar --exclude=./reserve -cJf data.tar.xz -C $data .";
+    run(&cluster, folder, archive);
+}
+
+/// Checks that a node has the lock and the ring of [`write`].
+async fn check(cluster: &Cluster) {
+    let caller = Caller::of(cluster);
+    let held = async || caller.held_fence("held").await;
+    // `write` acquired the lock, released it and acquired it again.
+    let fence = wait_for("the held lock", TIMEOUT, held).await;
+    assert_eq!(nth_grant(fence.unwrap()), 2);
+    let ring = caller.get("/v1/rings/cache").await.to_string();
+    assert!(ring.contains("10.0.0.1:7000"), "{ring}");
+}
+
+#[tokio::test]
+async fn data_in_earlier_formats_can_be_opened() {
+    let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats");
+    if std::env::var_os("UPDATE").is_some() {
+        let folder = formats.join(env!("CARGO_PKG_VERSION"));
+        fs::create_dir_all(&folder).unwrap();
+        write(&folder).await;
+    }
+    for version in fs::read_dir(formats).unwrap() {
+        let folder = version.unwrap().path();
+        let mut cluster = one_node().await;
+        cluster.kill(1).unwrap();
+        cluster.wipe(1).unwrap();
+        let unpack = "mkdir $data; tar -xJf data.tar.xz -C $data";
+        run(&cluster, &folder, unpack);
+        // The directory is a copy, which a node only accepts with `--adopt-data`.
+        let mut node = Command::new(env!("CARGO_BIN_EXE_lockring"))
+            .args(["serve", "--adopt-data", "--config"])
+            .arg(cluster.config_path(1))
+            .spawn()
+            .unwrap();
+        check(&cluster).await;
+        let history = Caller::of(&cluster).get("/v1/locks/held/history").await;
+        assert_eq!(history["events"].as_array().unwrap().len(), 3, "{history}");
+        node.kill().unwrap();
+        node.wait().unwrap();
+
+        cluster.wipe(1).unwrap();
+        let restore = "lockring restore backup --config $config --keep-sessions";
+        run(&cluster, &folder, restore);
+        cluster.restart(1).unwrap();
+        check(&cluster).await;
+    }
+}

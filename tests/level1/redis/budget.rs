@@ -1,0 +1,202 @@
+//! The limits of an access token apply to both ports, and never take a lock from its holder.
+
+use futures_util::future::join_all;
+use jepsen_lite::{Api, wait_for};
+use redis::{Script, Value};
+use serde_json::json;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpSocket, TcpStream};
+
+use super::commands::{connect_with, token};
+use crate::support::metrics;
+use crate::support::redis::{Nodes, TIMEOUT, send};
+
+/// As Redisson does, this marks the release, so that a repeated request is recognized.
+const RELEASE: &str = r"
+    if redis.call('hincrby', KEYS[1], ARGV[1], -1) > 0 then
+        redis.call('pexpire', KEYS[1], 600000)
+    else
+        redis.call('del', KEYS[1])
+        redis.call('publish', 'free', KEYS[1])
+    end
+    return redis.call('set', KEYS[2], 1, 'px', 600000)";
+
+/// Nodes with the token `a`, which has these quotas, and the token `b`.
+async fn with_quotas(quotas: &str) -> (Nodes, Api) {
+    let rights = r#"permissions = ["read", "lock"]"#;
+    let sections = token("a", &format!("{rights}\n{quotas}")) + &token("b", rights);
+    let nodes = Nodes::with_sections(&sections).await;
+    let api = nodes.cluster.api(1).with_token("a");
+    (nodes, api)
+}
+
+/// A metric of the token `a`.
+async fn metric(api: &Api, name: &str) -> u64 {
+    let text = metrics(api.url()).await;
+    let name = format!("lockring_token_{name}{{token=\"a\"}} ");
+    let value = text.lines().find_map(|line| line.strip_prefix(&name));
+    value.expect(&text).parse().unwrap()
+}
+
+/// Regression test: the state had no limit in bytes.
+#[tokio::test]
+async fn token_that_stores_too_much_can_only_extend_and_release() {
+    let (nodes, api) = with_quotas("stored_mib_max = 1").await;
+    let mut client = connect_with("a", nodes.port(1)).await;
+    send(&mut client, "HSET lock holder 2").await.unwrap();
+    let mut nth = 0;
+    for value in ["x".repeat(8 * 1024), "x".into()] {
+        let error = loop {
+            nth += 1;
+            if let Err(error) = send(&mut client, &format!("SET {nth} {value}")).await {
+                break error.to_string();
+            }
+        };
+        assert!(error.contains("quota of 1 `stored_mib`"), "{error}");
+    }
+    assert!((1_040_000..=1 << 20).contains(&metric(&api, "stored_bytes").await));
+    let refused = api.post("/v1/locks/over-http/acquire", json!({})).await;
+    assert_eq!(refused.unwrap().body["limit"], "stored_mib");
+    // An acquire that also extends a key does not get the reserve.
+    let join = "redis.call('hset', 'lock', 'other', 1) redis.call('set', 'mark', 1, 'px', 9000)";
+    let joined: Result<Value, _> = Script::new(join).invoke_async(&mut client).await;
+    assert_eq!(joined.unwrap_err().code(), Some("OOM"));
+
+    let mut other = connect_with("b", nodes.port(1)).await;
+    assert_eq!(send(&mut other, "SET b t").await, Ok(Value::Okay));
+    for mark in ["first", "second"] {
+        let (release, mark) = (Script::new(RELEASE), mark.repeat(50));
+        let mut release = release.key(&["lock", &mark]);
+        let released = release.arg("holder").invoke_async(&mut client).await;
+        assert_eq!(released, Ok(Value::Okay));
+    }
+    assert_eq!(send(&mut other, "EXISTS lock").await, Ok(Value::Int(0)));
+}
+
+/// Regression test: the reserve ran out, because each mark is larger than its lock.
+#[tokio::test]
+async fn full_token_can_release_all_its_reentrant_locks_at_once() {
+    let (nodes, _) = with_quotas("stored_mib_max = 1").await;
+    let client = connect_with("a", nodes.port(1)).await;
+    let acquires = (0..1_500).map(async |nth| {
+        let acquired = send(&mut client.clone(), &format!("HSET {nth} holder 2")).await;
+        acquired.ok().map(|_| nth.to_string())
+    });
+    let locks: Vec<_> = join_all(acquires).await.into_iter().flatten().collect();
+    assert!((1_000..1_500).contains(&locks.len()), "{}", locks.len());
+    let release = Script::new(RELEASE);
+    release.load_async(&mut client.clone()).await.unwrap();
+    for round in [1, 2] {
+        let releases = locks.iter().map(async |lock| {
+            let mark = format!("redisson_unlock_latch:{{{lock}}}:{round:032}");
+            let mut release = release.key(&[lock, &mark]);
+            let released = release
+                .arg("holder")
+                .invoke_async(&mut client.clone())
+                .await;
+            assert_eq!(released, Ok(Value::Okay));
+        });
+        join_all(releases).await;
+    }
+}
+
+#[tokio::test]
+async fn quota_of_requests_refuses_no_renewal_or_release() {
+    let (nodes, api) = with_quotas("requests_per_second_max = 3").await;
+    let mut client = connect_with("a", nodes.port(1)).await;
+    let lease = api.post("/v1/locks/l/acquire", json!({"ttl_ms": 600_000}));
+    let lease = lease.await.unwrap().expect(200).unwrap();
+    for line in ["HSET lock holder 1", "SET watched t"] {
+        send(&mut client, line).await.unwrap();
+    }
+    let mut use_up = async || {
+        while send(&mut client, "GET free").await.is_ok() {}
+        client.clone()
+    };
+    let renew = format!("/v1/sessions/{}/renew", lease["session"].as_str().unwrap());
+    let release = json!({"session": lease["session"], "fence": lease["fence"]});
+    let release = json!({"requests": [{"path": "/v1/locks/l/release", "body": release}]});
+    use_up().await;
+    let renewed = api.post(&renew, json!({})).await.unwrap();
+    let released = api.post("/v1/batch", release).await.unwrap();
+    assert_eq!(renewed.status, 200);
+    assert_eq!(released.body["responses"][0]["status"], 200);
+    let lines = "PEXPIRE lock 600000, WATCH watched, GET watched, MULTI, DEL watched, EXEC";
+    let mut client = use_up().await;
+    for line in lines.split(", ") {
+        send(&mut client, line).await.expect(line);
+    }
+    let release = Script::new(RELEASE);
+    let mut release = release.key(&["lock", "mark"]);
+    let released = release.arg("holder").invoke_async(&mut client).await;
+    assert_eq!(released, Ok(Value::Okay));
+}
+
+/// Regression test: the Redis port had no limit for these bytes, and over HTTP they made large
+/// renewals wait.
+#[tokio::test]
+async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() {
+    let (nodes, api) = with_quotas("").await;
+    let mut client = connect_with("a", nodes.port(1)).await;
+    let wide = format!("HSET h f {}", "x".repeat(100_000));
+    send(&mut client, &wide).await.unwrap();
+    let (redis, spaces) = (nodes.cluster.redis(1), " ".repeat(1_000_000));
+    let head = "POST /v1/sessions HTTP/1.1\r\nhost: x\r\nauthorization: Bearer a\r\n\
+                content-length: 1000001\r\n\r\n";
+    let reads = format!("HMGET h{}\r\n", " f".repeat(15)).repeat(20);
+    for (address, request) in [
+        (api.address(), format!("{head}{spaces}")),
+        (redis, format!("AUTH a\r\n*1\r\n$1000001\r\n{spaces}")),
+        (redis, format!("AUTH a\r\n{reads}")),
+    ] {
+        let (before, mut open) = (metric(&api, "closed_connections_total").await, Vec::new());
+        for _ in 0..100 {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            // The node may have closed it already.
+            let _ = stream.write_all(request.as_bytes()).await;
+            open.push(stream);
+        }
+        // A third of them have room. Until the others are closed, the node is still reading.
+        let closed = async || metric(&api, "closed_connections_total").await - before;
+        let are_idle = async || (closed().await >= 67).then_some(());
+        let are_idle = wait_for("closed connections", TIMEOUT, are_idle);
+        are_idle.await.unwrap();
+        assert!(metric(&api, "in_flight_bytes").await <= 128 << 20);
+        let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
+        let sessions = vec![opened.unwrap().body["session"].take(); 8_192];
+        let renewed = api.post("/v1/sessions/renew", json!({"sessions": sessions}));
+        let renewed = renewed.await.unwrap().expect(200).unwrap();
+        assert!(renewed["sessions"][8_191]["expires_in_ms"].is_u64());
+    }
+}
+
+/// Regression test: such a watcher kept an old table of the ring, which was not counted.
+#[tokio::test]
+async fn table_counts_for_a_watcher_of_a_ring_that_does_not_read() {
+    let (_nodes, api) = with_quotas("").await;
+    let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
+    let session = opened.unwrap().body["session"].take();
+    // With 20 members, the text of an event has about 80 KB.
+    let change = async |nth: usize| {
+        let address = |at| (format!("a{at}"), json!(format!("{nth:\">256}")));
+        let addresses: serde_json::Map<_, _> = (0..8).map(address).collect();
+        let member = json!({"session": session, "addresses": addresses});
+        let path = format!("/v1/rings/r/members/{}", nth % 20);
+        api.put(&path, member).await.unwrap().expect(200).unwrap();
+    };
+    join_all((0..20).map(&change)).await;
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(1024).unwrap();
+    let watcher = socket.connect(api.address().parse().unwrap()).await;
+    let mut watcher = watcher.unwrap();
+    let request = b"GET /v1/rings/r/watch HTTP/1.1\r\nhost: x\r\nauthorization: Bearer a\r\n\r\n";
+    watcher.write_all(request).await.unwrap();
+    // First, the buffers of the operating system must fill up.
+    for nth in 20..200 {
+        change(nth).await;
+        if metric(&api, "in_flight_bytes").await > 200_000 {
+            return;
+        }
+    }
+    panic!("the table does not count");
+}

@@ -1,0 +1,224 @@
+//! Limits refuse an acquire, but not the renewal or the release of what was granted.
+//!
+//! The scripts here have the shape of Redisson's. `libraries.rs` has the real one.
+
+use futures_util::future::join_all;
+use jepsen_lite::{Cluster, Options, wait_for};
+use redis::aio::MultiplexedConnection;
+use redis::{Value, cmd};
+use serde_json::json;
+
+use super::commands::{connect_with, raw, token};
+use crate::support::redis::{Nodes, TIMEOUT, send};
+
+/// Adds `ARGV[1]` readers to a lock.
+const READ: &str = r"
+    redis.call('hset', KEYS[1], 'mode', 'read')
+    for i = 1, ARGV[1] do
+        local reader = '01234567-89ab-cdef-0123-456789abcdef:' .. i
+        local count = redis.call('hincrby', KEYS[1], reader, 1)
+        redis.call('set', KEYS[1] .. reader .. count, 1, 'px', 600000)
+    end
+    redis.call('pexpire', KEYS[1], 600000)";
+
+/// Extends the first `ARGV[1]` readers of each lock.
+const RENEW: &str = r"
+    local extended = 0
+    for _, lock in ipairs(KEYS) do
+        for i = 1, ARGV[1] do
+            local reader = '01234567-89ab-cdef-0123-456789abcdef:' .. i
+            for count = redis.call('hget', lock, reader), 1, -1 do
+                extended = extended + redis.call('pexpire', lock .. reader .. count, 9000000)
+            end
+        end
+        redis.call('pexpire', lock, 9000000)
+    end
+    return extended";
+
+async fn one_node(sections: &str) -> Nodes {
+    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    (options.nodes, options.sections) = (1, sections.to_owned());
+    let cluster = Cluster::start(options).await.unwrap();
+    Nodes { cluster }
+}
+
+async fn run(
+    client: &MultiplexedConnection,
+    text: &str,
+    keys: &[&str],
+    count: usize,
+) -> Result<Value, String> {
+    let mut eval = cmd("EVAL");
+    eval.arg(text).arg(keys.len()).arg(keys).arg(count);
+    let reply = eval.query_async(&mut client.clone()).await;
+    reply.map_err(|error| error.to_string())
+}
+
+async fn ms_left(client: &MultiplexedConnection, key: &str) -> i64 {
+    cmd("PTTL")
+        .arg(key)
+        .query_async(&mut client.clone())
+        .await
+        .unwrap()
+}
+
+async fn metric(nodes: &Nodes, name: &str) -> f64 {
+    let api = nodes.cluster.api(1);
+    let (_, port) = api.address().rsplit_once(':').unwrap();
+    let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    let metrics = raw(port.parse().unwrap(), request).await;
+    let mut lines = metrics.lines();
+    let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap().parse().unwrap()
+}
+
+/// Regression test: these renewals were refused, and the locks expired while they were held.
+#[tokio::test]
+async fn renewal_can_exceed_the_limits_of_other_requests() {
+    let nodes = one_node("").await;
+    let client = nodes.connect(1).await;
+    for (locks, readers, own, name_bytes) in
+        [(100, 40, 40, 0), (25, 1_000, 1, 0), (50, 45, 45, 440)]
+    {
+        let name = |nth| format!("{readers}/{nth:0name_bytes$}/");
+        let names: Vec<_> = (0..locks).map(name).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
+        for name in &names {
+            run(&client, READ, &[name], readers).await.unwrap();
+        }
+        let extended = run(&client, RENEW, &names, own).await;
+        assert_eq!(extended, Ok(Value::Int((locks * own).try_into().unwrap())));
+        for name in names {
+            assert!(ms_left(&client, name).await > 600_000, "{name}");
+        }
+    }
+}
+
+/// Regression test: each request ran again until it won, so a long one might never commit.
+#[tokio::test]
+async fn requests_for_the_same_key_need_one_proposal_each() {
+    let nodes = one_node("").await;
+    let clients = join_all((0..32).map(|_| nodes.connect(1))).await;
+    let before = metric(&nodes, "lockring_proposals_total").await;
+    let count = async |mut client| send(&mut client, "HINCRBY h n 1").await.unwrap();
+    join_all(clients.into_iter().map(count)).await;
+    let proposals = metric(&nodes, "lockring_proposals_total").await - before;
+    assert!(proposals < 40.0, "{proposals}");
+}
+
+/// Regression test: the digest of a key of a megabyte kept a thread that serves clients.
+#[tokio::test]
+async fn all_commands_have_the_same_limit_for_keys_and_channels() {
+    let nodes = one_node("").await;
+    for line in [
+        "GET #",
+        "MGET a #",
+        "DEL #",
+        "WATCH #",
+        "PUBLISH # text",
+        "BLPOP a # 0.01",
+        "EVAL return(redis.call('get',ARGV[1])) 0 #",
+    ] {
+        let mut client = nodes.connect(1).await;
+        // The prefix of the database does not count.
+        send(&mut client, "SELECT 15").await.unwrap();
+        let with = |bytes| line.replace('#', &"n".repeat(bytes));
+        send(&mut client, &with(2048)).await.expect(line);
+        let error = send(&mut client, &with(2049)).await.expect_err(line);
+        assert!(error.to_string().contains("at most 2048 bytes"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
+    const REFUSED: &str = "lockring_redis_refused_scripts_total";
+    let nodes = one_node("").await;
+    let client = nodes.connect(1).await;
+    let (longest, too_long) = ("n".repeat(1024), "n".repeat(1025));
+    let acquire = "redis.call('hset', KEYS[1], 'me', 1)";
+    let release = "redis.call('del', KEYS[1]) redis.call('publish', 'free:' .. KEYS[1], 0) \
+        redis.call('set', 'released:' .. KEYS[1], 1, 'px', 20000)";
+    let error = run(&client, acquire, &[&too_long], 0).await.unwrap_err();
+    assert!(error.contains("at most 1024 bytes"), "{error}");
+    for script in [acquire, release] {
+        assert_eq!(run(&client, script, &[&longest], 0).await, Ok(Value::Nil));
+    }
+    assert!(metric(&nodes, REFUSED).await < 1.0);
+
+    // Each time that a reader enters again counts as a reader.
+    for _ in 0..2 {
+        run(&client, READ, &["document"], 512).await.unwrap();
+    }
+    let error = run(&client, READ, &["document"], 1).await.unwrap_err();
+    assert!(error.contains("at most 1024 items"), "{error}");
+    assert_eq!(
+        run(&client, RENEW, &["document"], 512).await,
+        Ok(Value::Int(1024))
+    );
+    assert!(metric(&nodes, REFUSED).await >= 1.0);
+    let has_warned = async || {
+        let log = nodes.cluster.log_tail(1);
+        (log.contains("refused a script") && log.contains("document")).then_some(())
+    };
+    wait_for("the warning", TIMEOUT, has_warned).await.unwrap();
+}
+
+/// Regression test: each lock left a counter behind, until the cluster had no more sessions.
+#[tokio::test]
+async fn counter_of_a_fenced_lock_lives_a_minute_longer_than_its_lock() {
+    let rights = r#"permissions = ["read", "lock"]"#;
+    let nodes = one_node(&(token("one", rights) + &token("two", rights))).await;
+    let acquire = "local token = redis.call('incr', KEYS[2]) redis.call('hset', KEYS[1], 'me', 1) \
+        redis.call('pexpire', KEYS[1], ARGV[1]) return token";
+    let keys @ [_, counter] = ["order/7", "redisson_lock_token:{order/7}"];
+    for name in ["one", "two"] {
+        let mut client = connect_with(name, nodes.port(1)).await;
+        run(&client, acquire, &keys, 600_000).await.unwrap();
+        assert!((600_000..=660_000).contains(&ms_left(&client, counter).await));
+        send(&mut client, "PEXPIRE order/7 900000").await.unwrap();
+        assert!((900_000..=960_000).contains(&ms_left(&client, counter).await));
+        send(&mut client, "DEL order/7").await.unwrap();
+        assert!((0..=60_000).contains(&ms_left(&client, counter).await));
+    }
+}
+
+#[tokio::test]
+async fn flush_needs_a_setting_and_a_permission_and_spares_other_locks() {
+    let nodes = one_node("").await;
+    let error = send(&mut nodes.connect(1).await, "FLUSHDB")
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("redis_flush"), "{error}");
+
+    let worker = token("worker", r#"permissions = ["read", "lock"]"#);
+    let nodes = one_node(&worker).await;
+    let error = send(&mut connect_with("worker", nodes.port(1)).await, "FLUSHALL").await;
+    assert_eq!(error.unwrap_err().code(), Some("NOPERM"));
+
+    let nodes = one_node("redis_flush = true").await;
+    let (mut client, api) = (nodes.connect(1).await, nodes.cluster.api(1));
+    let held = api
+        .post("/v1/locks/http/acquire", json!({"ttl_ms": 3_600_000}))
+        .await;
+    held.unwrap().expect(200).unwrap();
+    let fill = "for i = 1, ARGV[1] do redis.call('set', i, 't') end";
+    run(&client, fill, &[], 250).await.unwrap();
+    assert_eq!(send(&mut client, "DBSIZE").await, Ok(Value::Int(251)));
+    assert_eq!(send(&mut client, "FLUSHDB").await, Ok(Value::Okay));
+    let left: Vec<String> = cmd("KEYS").arg("*").query_async(&mut client).await.unwrap();
+    assert_eq!(left, ["http"]);
+}
+
+/// Regression test: a script could choose the random numbers of other clients.
+#[tokio::test]
+async fn seed_of_a_script_ends_with_its_run() {
+    let nodes = one_node("").await;
+    let client = nodes.connect(1).await;
+    let script = "local next = math.random(2^30) math.randomseed(7) return next";
+    let mut numbers = Vec::new();
+    for _ in 0..20 {
+        let number = run(&client, script, &[], 0).await.unwrap();
+        assert!(!numbers.contains(&number));
+        numbers.push(number);
+    }
+}

@@ -1,0 +1,109 @@
+//! The pages of `docs/reference` match the code.
+//!
+//! The part of each page below the marker is generated, for example from the OpenAPI document, the
+//! help texts or documentation comments. To write the pages again:
+//! `UPDATE=1 cargo test --workspace reference::`.
+
+mod api;
+mod commands;
+mod metrics;
+mod source;
+
+use std::path::Path;
+
+use lockring_client::wire::{Certainty, ErrorCode, Retry};
+
+use crate::support::one_node;
+
+const MARKER: &str = "<!-- Generated. README.md says how. -->\n";
+/// Stands for the missing line if the page or the generated text is shorter than the other.
+const END: &str = "(end of the page)";
+
+/// Compares the generated part of a page, or writes it if `UPDATE` is set.
+fn compare(page: &str, generated: &str) {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference");
+    let path = folder.join(page);
+    let text = std::fs::read_to_string(&path).unwrap();
+    let (introduction, found) = text.split_once(MARKER).expect("the page has the marker");
+    let expected = format!("\n{}\n", generated.trim());
+    if found == expected {
+        return;
+    }
+    if std::env::var_os("UPDATE").is_some() {
+        let text = format!("{introduction}{MARKER}{expected}");
+        return std::fs::write(&path, text).unwrap();
+    }
+    let (found, expected) = (found.lines().chain([END]), expected.lines().chain([END]));
+    let different = found.zip(expected).find(|(one, other)| one != other);
+    panic!(
+        "docs/reference/{page} differs from the code; write it again with \
+         `UPDATE=1 cargo test --workspace reference::`. The first difference: {different:#?}"
+    );
+}
+
+#[tokio::test]
+async fn reference_of_the_http_api_is_current() {
+    let cluster = one_node().await;
+    let document = cluster.api(1).get("/openapi.json").await.unwrap();
+    compare("http.md", &api::page(&document.body));
+}
+
+#[test]
+fn reference_of_the_command_line_is_current() {
+    compare("command-line.md", &commands::page());
+}
+
+#[tokio::test]
+async fn reference_of_the_metrics_is_current() {
+    compare("metrics.md", &metrics::page().await);
+}
+
+#[test]
+fn reference_of_the_configuration_is_current() {
+    let file = include_str!("../../../cluster/node.toml");
+    compare("configuration.md", &format!("```toml\n{file}```"));
+}
+
+#[test]
+fn reference_of_the_limits_is_current() {
+    let limits = source::limits(include_str!("../../../core/src/limits.rs"));
+    assert!(limits.len() > 40, "{}", limits.len());
+    let rows = limits.into_iter().map(|limit| {
+        let (names, values) = (limit.names.join("<br>"), limit.values.join("<br>"));
+        format!("| {names} | {values} | {} |\n", limit.meaning)
+    });
+    let rows: String = rows.collect();
+    compare(
+        "limits.md",
+        &format!("| limit | value | meaning |\n|---|---|---|\n{rows}"),
+    );
+}
+
+#[test]
+fn reference_of_the_errors_is_current() {
+    let documented = source::documented(include_str!("../../../client/src/wire/code.rs"));
+    let row = |code: ErrorCode| {
+        // The line that defines the code starts like this: `Held: "held", 409`.
+        let start = format!(": \"{code}\", ");
+        let mut meanings = documented.iter().filter(|(_, line)| line.contains(&start));
+        let (meaning, _) = meanings.next().unwrap();
+        let effect = match code.certainty() {
+            Certainty::NoEffect => "no",
+            Certainty::Unknown => "unknown",
+        };
+        // A client does not retry the first three by itself, but its user can try again later.
+        let retry = match (code, code.retry()) {
+            (ErrorCode::Held | ErrorCode::Delayed | ErrorCode::WaitTimeout, _)
+            | (_, Retry::NewKey) => "later, with a new key",
+            (_, Retry::Never) => "no",
+            (_, Retry::SameKey) => "yes, with the same key",
+        };
+        format!(
+            "| `{code}` | {} | {meaning} | {effect} | {retry} |\n",
+            code.status()
+        )
+    };
+    let rows: String = ErrorCode::ALL.into_iter().map(row).collect();
+    let head = "| code | status | meaning | effect | repeat |\n|---|---|---|---|---|\n";
+    compare("errors.md", &format!("{head}{rows}"));
+}

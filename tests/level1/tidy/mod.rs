@@ -1,0 +1,148 @@
+//! Checks the structure and the style of the source code, as far as clippy cannot.
+//!
+//! These checks read the text of the source code, not its types, so they are simple and can be
+//! circumvented. If a rule is wrong, change it instead. Most rules have a test that shows that they
+//! can fail.
+
+mod tree;
+mod code;
+mod layers;
+mod restricted;
+mod style;
+mod pages;
+
+use tree::{File, rust_files, workspace};
+
+/// Reports all errors at once.
+fn assert_none(errors: impl IntoIterator<Item = String>) {
+    let errors: Vec<String> = errors.into_iter().collect();
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
+}
+
+#[test]
+fn modules_import_only_from_lower_layers() {
+    let exports = layers::exports(&workspace().read("src/lib.rs"));
+    let core_exports = layers::exports(&workspace().read("core/src/lib.rs"));
+    let files = rust_files();
+    assert_none(files.iter().flat_map(|file| layers::check(file, &exports)));
+    assert_none(
+        files
+            .iter()
+            .flat_map(|file| layers::check_core(file, &core_exports)),
+    );
+}
+
+#[test]
+fn files_import_only_from_those_before_them() {
+    let files = rust_files();
+    let roots = layers::ORDERED.iter().map(|it| format!("src/{it}/mod.rs"));
+    let roots = roots.chain(["cache/src/lib.rs".to_owned()]);
+    let roots = roots.map(|path| File::new(&path, &workspace().read(&path)));
+    assert_none(roots.flat_map(|root| {
+        let errors = files.iter().map(|file| layers::check_order(&root, file));
+        errors.flatten().collect::<Vec<_>>()
+    }));
+}
+
+#[test]
+fn every_module_of_the_server_belongs_to_a_layer() {
+    let known = |file: &&File| layers::of(&file.path).is_some();
+    let server = rust_files()
+        .into_iter()
+        .filter(|file| file.path.starts_with("src/"));
+    let unknown: Vec<File> = server.filter(|file| !known(&file)).collect();
+    assert_none(
+        unknown
+            .iter()
+            .map(|file| format!("{} belongs to no layer", file.path)),
+    );
+}
+
+#[test]
+fn external_crates_are_used_only_where_allowed() {
+    assert_none(rust_files().iter().flat_map(restricted::check_crates));
+}
+
+#[test]
+fn files_and_lines_are_short() {
+    assert_none(rust_files().iter().flat_map(style::check_lengths));
+}
+
+#[test]
+fn files_have_specific_names() {
+    assert_none(rust_files().iter().filter_map(style::check_name));
+}
+
+#[test]
+fn no_test_is_ignored_or_expects_a_panic() {
+    assert_none(rust_files().iter().flat_map(style::check_attributes));
+}
+
+#[test]
+fn links_and_commands_in_the_documentation_are_valid() {
+    let tree = workspace();
+    let pages = tree.pages();
+    assert_none(pages.iter().flat_map(|page| pages::check(page, &tree)));
+}
+
+/// A test that runs the code of a page contains the path of the page. These pages are exceptions:
+/// `tests/level2/docs/api_examples.rs` runs the examples of the HTTP API, and the other page has
+/// only the command that writes the reference.
+const RUN_OTHERWISE: &[&str] = &["docs/reference/http.md", "docs/reference/README.md"];
+
+#[test]
+fn code_in_the_documentation_is_run_by_a_test() {
+    let tree = workspace();
+    let is_test =
+        |file: &File| file.path.contains("tests/") && !file.path.starts_with("tests/level1/tidy");
+    let sources = tree.files(|path| path.ends_with(".rs") || path.ends_with(".py"));
+    let tests: Vec<_> = sources.into_iter().filter(is_test).collect();
+    let is_run = |page: &File| {
+        let is_named = tests.iter().any(|test| test.text.contains(&page.path));
+        is_named || RUN_OTHERWISE.contains(&&*page.path)
+    };
+    let pages = tree.pages().into_iter();
+    let pages = pages.filter(|page| page.path.starts_with("docs/") && pages::has_code(page));
+    assert_none(
+        pages
+            .filter(|page| !is_run(page))
+            .map(|page| format!("no test runs the code in {}", page.path)),
+    );
+}
+
+/// On that page, each link with code as its text leads to the file of a test with this name.
+#[test]
+fn guarantees_name_tests_of_level_1_or_2() {
+    let tree = workspace();
+    let page = tree.read("docs/internals/guarantees.md");
+    let links = page.split("[`").filter_map(|link| {
+        let (name, rest) = link.split_once("`](../../")?;
+        Some((name, rest.split_once(')')?.0))
+    });
+    let links: Vec<_> = links.collect();
+    assert!(links.len() > 30, "only {} tests were found", links.len());
+    assert_none(links.into_iter().filter_map(|(name, path)| {
+        let text = tree.read(path);
+        let is_test = text.match_indices(&format!("fn {name}(")).any(|(at, _)| {
+            let mut above = text[..at].lines().rev().take(2);
+            above.any(|line| line.contains("#[test]") || line.contains("#[tokio::test"))
+        });
+        let is_run = is_test && !path.contains("level3");
+        (!is_run).then(|| format!("{path} has no test {name} of level 1 or 2"))
+    }));
+}
+
+#[test]
+fn every_top_level_folder_has_a_readme() {
+    let tree = workspace();
+    let folders = tree
+        .top_folders()
+        .into_iter()
+        .map(|folder| format!("{folder}/README.md"));
+    let readmes = folders.chain(["README.md".to_owned()]);
+    assert_none(
+        readmes
+            .filter(|readme| !tree.exists(readme))
+            .map(|readme| format!("there is no {readme}")),
+    );
+}

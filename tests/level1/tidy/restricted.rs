@@ -1,0 +1,118 @@
+//! Crates that only some folders may use.
+
+use super::code::{code, paths};
+use super::tree::File;
+
+/// External crates that only these folders may use.
+const CRATES: &[(&str, &[&str])] = &[
+    ("anyhow", &["src/cli/", "jepsen-lite/", "load/", "bench/"]),
+    ("arc_swap", &["client/src/", "src/access/", "src/network/"]),
+    (
+        "axum",
+        &[
+            "client/examples/",
+            "src/http/",
+            "tests/level1/cache/",
+            "tests/level1/processes/",
+            "tests/level2/stores/",
+            "bench/",
+        ],
+    ),
+    (
+        "clap",
+        &[
+            "src/cli/",
+            "jepsen-lite/",
+            "tests/level1/reference/",
+            "tests/sim/",
+            "bench/",
+        ],
+    ),
+    ("clap_complete", &["src/cli/"]),
+    ("openraft", &["src/consensus/"]),
+    ("quick_cache", &["cache/src/store.rs"]),
+    ("redis", &["client/src/fence/", "tests/", "bench/"]),
+    (
+        "redis_protocol",
+        &["tests/level2/cache/", "resp/src/tests.rs"],
+    ),
+    ("openraft_rt", &["src/consensus/"]),
+    ("mlua", &["src/redis/"]),
+    ("sha1", &["core/src/", "src/redis/"]),
+    ("sled", &["src/storage/"]),
+    (
+        "tokio_postgres",
+        &[
+            "client/examples/",
+            "jepsen-lite/src/cli/host/",
+            "jepsen-lite/tests/",
+            "tests/level2/stores/",
+        ],
+    ),
+    (
+        "tokio_rustls",
+        &[
+            "src/network/",
+            "src/http/",
+            "src/redis/",
+            "src/server/",
+            "client/src/",
+            "cache/src/",
+        ],
+    ),
+    ("toml", &["src/config/"]),
+    ("tower", &["src/http/", "client/src/ring/sharded.rs"]),
+    (
+        "tracing_subscriber",
+        &[
+            "src/server/",
+            "client/examples/",
+            "client/tests/",
+            "tests/sim/",
+        ],
+    ),
+];
+
+pub(crate) fn check_crates(file: &File) -> Vec<String> {
+    let mut errors = Vec::new();
+    for path in paths(&code(&file.text)) {
+        let restricted = CRATES.iter().find(|(name, _)| *name == path[0]);
+        let Some((name, folders)) = restricted else {
+            continue;
+        };
+        let is_within = folders.iter().any(|folder| file.path.starts_with(folder));
+        let error = format!("{} uses {name}, which only {folders:?} may use", file.path);
+        if !is_within && !errors.contains(&error) {
+            errors.push(error);
+        }
+    }
+    errors
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_use_of_a_crate_is_found() {
+        let count = |path: &str, text: &str| check_crates(&File::new(path, text)).len();
+        for text in [
+            "use openraft::Raft;",
+            "use openraft as raft;",
+            "fn f() -> openraft::Config { ::openraft::f() }",
+            "#[derive(openraft::Name)] struct A;",
+            "use {openraft::Raft, std::fmt};",
+        ] {
+            assert_eq!(count("src/service/locks.rs", text), 1, "{text}");
+            assert_eq!(count("src/consensus/raft.rs", text), 0, "{text}");
+        }
+        assert_eq!(
+            count("src/service/locks.rs", "// openraft::Raft\nlet sled = 1;"),
+            0
+        );
+        assert_eq!(
+            count("src/service/locks.rs", "use crate::axum::sled::clap;"),
+            0
+        );
+    }
+}

@@ -1,0 +1,71 @@
+//! One unmodified lock library for each language: what works with it, and whether they exclude each
+//! other while leaders are killed.
+
+use futures_util::future::join_all;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::time::timeout;
+
+use crate::support::libraries::{Hold, LIBRARIES, PAGE, contend, overlap, redisson};
+use crate::support::redis::{Nodes, TIMEOUT, send};
+
+#[tokio::test]
+async fn one_library_for_each_language_works() {
+    let (page, nodes) = (std::fs::read_to_string(PAGE).unwrap(), Nodes::start().await);
+    let usual = LIBRARIES.iter().filter(|library| library.is_usual);
+    for row in join_all(usual.map(|library| library.row(&nodes))).await {
+        assert!(page.contains(&row), "{PAGE} does not contain {row}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn libraries_exclude_each_other_while_leaders_are_killed() {
+    let usual = LIBRARIES.iter().filter(|library| library.is_usual);
+    contend(&usual.collect::<Vec<_>>(), 20, 2).await;
+}
+
+#[test]
+fn overlapping_holds_are_found() {
+    let holds = |text: &str| text.lines().map(Hold::parse).collect::<Vec<_>>();
+    assert_eq!(overlap(&mut holds("a 1 5 x\na 5 9 y\nb 2 4 x")), None);
+    assert!(overlap(&mut holds("a 1 5 x\na 4 9 y")).is_some());
+}
+
+#[tokio::test]
+async fn waiters_of_redisson_learn_of_a_release_during_a_failover() {
+    let mut nodes = Nodes::start().await;
+    let mut program = redisson(&nodes, "waiters");
+    let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next_line().await.unwrap().as_deref(), Some("waiting"));
+    let leader = nodes.cluster.leader().await.unwrap();
+    nodes.cluster.kill(leader).unwrap();
+    let mut client = nodes.connect(nodes.cluster.others(leader)[0]).await;
+    let release = ["INCR permits", "PUBLISH redisson_sc:{permits} 1"];
+    let open = [
+        "DEL opens",
+        "PUBLISH redisson_countdownlatch__channel__{opens} 0",
+    ];
+    for request in [release, release, release, open].concat() {
+        send(&mut client, request).await.unwrap();
+    }
+    let ended = timeout(2 * TIMEOUT, program.wait()).await;
+    assert!(ended.expect("the waiters wake up").unwrap().success());
+}
+
+#[test]
+fn page_prints_the_settings_that_are_tested() {
+    let programs = [
+        include_str!("../../support/libraries/Clients.java"),
+        include_str!("../../support/libraries/python.py"),
+        include_str!("../../support/libraries/go/main.go"),
+        include_str!("../../support/libraries/node.cjs"),
+    ];
+    let bare = |text: &str| text.split_whitespace().collect::<String>();
+    let (programs, page) = (
+        bare(&programs.concat()),
+        std::fs::read_to_string(PAGE).unwrap(),
+    );
+    for block in page.split("```").skip(1).step_by(2) {
+        let (_, code) = block.split_once('\n').unwrap();
+        assert!(programs.contains(&bare(code)), "{code}");
+    }
+}

@@ -1,0 +1,40 @@
+//! Cache nodes that accept only TLS.
+
+use std::path::Path;
+
+use jepsen_lite::{Cluster, Options};
+
+use super::run;
+use crate::support::cache::{CacheNode, settled};
+
+const LOCKRING: &str = env!("CARGO_BIN_EXE_lockring");
+
+#[tokio::test]
+async fn redis_cli_connects_with_tls() {
+    let cluster = Cluster::start(Options::new(LOCKRING)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let cert = ["cert", "127.0.0.1", "--dir", &file("")];
+    run(Path::new(LOCKRING), &cert).await;
+    let ca = file("ca.pem");
+    let options = [
+        format!("--tls-certificate={}", file("127.0.0.1.pem")),
+        format!("--tls-key={}", file("127.0.0.1.key")),
+        format!("--tls-authority={ca}"),
+    ];
+    let options = options.each_ref().map(String::as_str);
+    let start = |member| CacheNode::start(&cluster, dir.path(), member, &options);
+    let (a, b) = (start("a"), start("b"));
+    settled(&cluster.api(1), &["a", "b"]).await;
+
+    let redis_cli = async |port: &str, words: &[&str]| {
+        let tls = ["--tls", "--cacert", &ca, "-p", port];
+        run(Path::new("redis-cli"), &[&tls, words].concat()).await
+    };
+    let [a, b] = [&a, &b].map(|node| node.address.rsplit_once(':').unwrap().1);
+    for n in 0..10 {
+        let key = format!("tls:{n}");
+        assert_eq!(redis_cli(a, &["set", &key, "v"]).await, "OK\n");
+        assert_eq!(redis_cli(b, &["get", &key]).await, "v\n");
+    }
+}

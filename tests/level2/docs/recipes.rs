@@ -1,0 +1,109 @@
+//! The commands and programs in `docs/recipes`, `docs/concepts` and `docs/rings`, run as they are
+//! printed.
+
+use std::iter;
+use std::process::Stdio;
+
+use serde_json::json;
+
+use crate::support::{snippets, three_nodes};
+
+const RECIPES: &str = include_str!("../../../docs/recipes/README.md");
+const CONCEPTS: &str = include_str!("../../../docs/concepts/README.md");
+const RINGS: &str = include_str!("../../../docs/rings/members.md");
+
+#[tokio::test]
+async fn recipes_work() {
+    let cluster = three_nodes().await;
+    let endpoints = cluster.endpoints();
+    let recipes = RECIPES.replace("http://127.0.0.1:7420", &endpoints.join(","));
+    let directory = tempfile::tempdir().unwrap();
+    let output = snippets::run(snippets::blocks(&recipes), directory.path(), &endpoints);
+    for expected in [
+        "creating the report",
+        "migrating with fence",
+        "rows written: 1",
+        "worker-1 serves customer-3",
+        "maintenance",
+    ] {
+        assert!(output.contains(expected), "no {expected:?} in {output}");
+    }
+    assert!(!output.contains("never printed"), "{output}");
+}
+
+/// Programs that print their names and arguments, in place of the tools.
+const STAND_INS: &str = r#"mkdir tools
+for tool in tofu liquibase celery; do
+    printf '#!/bin/sh\necho "%s $*"\n' $tool > tools/$tool
+done
+chmod +x tools/*
+export PATH="$PWD/tools:$PATH"
+"#;
+
+#[tokio::test]
+async fn recipes_for_tools_start_them() {
+    let cluster = three_nodes().await;
+    for (page, expected) in [
+        (
+            include_str!("../../../docs/recipes/terraform.md"),
+            "tofu apply -auto-approve -lock=false\n",
+        ),
+        (
+            include_str!("../../../docs/recipes/migrations.md"),
+            "liquibase release-locks\nliquibase update\n",
+        ),
+        (
+            include_str!("../../../docs/recipes/celery.md"),
+            "celery --app proj beat\n",
+        ),
+    ] {
+        let blocks = iter::once(("sh", STAND_INS)).chain(snippets::blocks(page));
+        let directory = tempfile::tempdir().unwrap();
+        let output = snippets::run(blocks, directory.path(), &cluster.endpoints());
+        assert!(output.ends_with(expected), "{output}");
+    }
+}
+
+#[tokio::test]
+async fn only_one_coding_agent_can_edit_a_file() {
+    let cluster = three_nodes().await;
+    let page = include_str!("../../../docs/recipes/agents.md");
+    let (_, script) = snippets::blocks(page).next().unwrap();
+    let script = script.replace("--wait 20s", "--wait 0s");
+    let directory = tempfile::tempdir().unwrap();
+    let edit = |agent: &str, file: &str| {
+        let call = json!({"session_id": agent, "tool_input": {"file_path": file}});
+        let mut command = snippets::command(&cluster.endpoints());
+        let mut hook = command
+            .args(["-c", &script])
+            .env("XDG_RUNTIME_DIR", directory.path())
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let input = hook.stdin.take().unwrap();
+        serde_json::to_writer(input, &call).unwrap();
+        hook.wait().unwrap().code()
+    };
+    assert_eq!(edit("a", "/src/x.rs"), Some(0));
+    assert_eq!(edit("b", "/src/x.rs"), Some(2));
+    assert_eq!(edit("b", "/src/y.rs"), Some(0));
+    assert_eq!(edit("a", "/src/x.rs"), Some(0));
+}
+
+#[tokio::test]
+async fn examples_of_the_concepts_work() {
+    let cluster = three_nodes().await;
+    let directory = tempfile::tempdir().unwrap();
+    // The first blocks are diagrams, not outputs.
+    let blocks = snippets::blocks(CONCEPTS).skip_while(|(language, _)| *language == "text");
+    snippets::run(blocks, directory.path(), &cluster.endpoints());
+}
+
+#[tokio::test]
+async fn ring_moves_to_a_second_member_as_documented() {
+    let cluster = three_nodes().await;
+    let page = RINGS.replace("http://127.0.0.1:7420", cluster.api(1).url());
+    let directory = tempfile::tempdir().unwrap();
+    let blocks = snippets::blocks(&page);
+    snippets::run(blocks, directory.path(), &cluster.endpoints());
+}

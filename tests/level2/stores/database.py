@@ -1,0 +1,128 @@
+"""The database of the tests in this folder, with the SQL file of `docs/fences`.
+
+Run a test as `python tests/level2/stores/FILE.py postgresql|mariadb PORT [TEST…]`. It deletes the data of
+that server.
+"""
+
+import re
+import subprocess
+import sys
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import psycopg
+import pymysql
+
+ROOT = Path(__file__).parents[3]
+KIND, PORT = sys.argv[1], int(sys.argv[2])
+IS_POSTGRESQL = KIND == "postgresql"
+USER, NAME = ("postgres", "postgres") if IS_POSTGRESQL else ("root", "shop")
+CALL = "SELECT" if IS_POSTGRESQL else "CALL"
+# Parts of error messages.
+LATER_HOLDER = "a later holder"
+NOT_ENTERED = r"with (SELECT|CALL) lockring.enter|has not entered"
+STALE_SNAPSHOT = "could not serialize|Record has changed"
+TIMEOUT_SECONDS = 60
+
+only_postgresql = unittest.skipUnless(IS_POSTGRESQL, "only for PostgreSQL")
+only_mariadb = unittest.skipIf(IS_POSTGRESQL, "only for MariaDB")
+
+
+class Connection:
+    """Commits each statement, except after `BEGIN`."""
+
+    def __init__(self):
+        options = {"host": "127.0.0.1", "port": PORT, "user": USER, "autocommit": True}
+        if IS_POSTGRESQL:
+            self.driver = psycopg.connect(**options)
+        else:
+            self.driver = pymysql.connect(database=NAME, ssl_disabled=True, **options)
+
+    def run(self, *statements):
+        """Returns the first value of the result of the last statement."""
+        for statement in statements:
+            with self.driver.cursor() as cursor:
+                cursor.execute(statement)
+                row = cursor.fetchone() if cursor.description else None
+        return row and row[0]
+
+
+def enter(name, fence):
+    return f"{CALL} lockring.enter('{name}', {fence})"
+
+
+def protect(table):
+    table = table if IS_POSTGRESQL else f"{NAME}.{table}"
+    return f"{CALL} lockring.protect('{table}', 'invoices/')"
+
+
+def lock(fence, *names):
+    """What the modules use of a lock."""
+    return SimpleNamespace(fences=dict.fromkeys(names or ["invoices/7"], fence))
+
+
+def example(module, **names):
+    """Runs the program of the page that imports this module."""
+    page = (ROOT / "docs/fences/README.md").read_text()
+    [program] = [p for p in re.findall(r"```python\n(.*?)```", page, re.S) if module in p]
+    client = SimpleNamespace(lock=lambda name: nullcontext(lock(34, name)))
+    exec(program, {"client": client, **names})
+
+
+class Case(unittest.TestCase):
+    """Begins with the protected invoices 0 to 9, whose totals are 0, and without fences."""
+
+    def setUp(self):
+        self.db = self.connect()
+        rows = ", ".join(f"({id}, 0)" for id in range(10))
+        self.db.run("BEGIN", enter("invoices/", 2**62), "DELETE FROM invoices")
+        self.db.run(f"INSERT INTO invoices VALUES {rows}", "DELETE FROM lockring.fences")
+        self.db.run("UPDATE lockring.pruned SET fence = 0", "COMMIT")
+
+    def connect(self):
+        connection = Connection()
+        self.addCleanup(connection.driver.close)
+        return connection
+
+    def total(self, id=7):
+        return self.db.run(f"SELECT total FROM invoices WHERE id = {id}")
+
+    def refused(self, message):
+        return self.assertRaisesRegex(Exception, message)
+
+    def start_blocked(self, work):
+        """Starts `work` in a thread, and returns its future when it waits in the database."""
+        waiting = (
+            "SELECT count(*) FROM pg_locks WHERE NOT granted"
+            if IS_POSTGRESQL
+            else "SELECT variable_value + 0 FROM information_schema.global_status"
+            " WHERE variable_name = 'innodb_row_lock_current_waits'"
+        )
+        future = ThreadPoolExecutor(1).submit(work)
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while not self.db.run(waiting):
+            self.assertFalse(future.done(), "it has not waited")
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.01)
+        return future
+
+
+def main():
+    sql = (ROOT / f"docs/fences/{KIND}.sql").read_text()
+    if IS_POSTGRESQL:
+        sql = f"DROP SCHEMA IF EXISTS lockring, public CASCADE; CREATE SCHEMA public; {sql}"
+    else:
+        drop = "SET foreign_key_checks = 0; DROP DATABASE IF EXISTS lockring"
+        sql = f"{drop}; CREATE OR REPLACE DATABASE {NAME};\n{sql}"
+        client = ["mariadb", "--no-defaults", "--host=127.0.0.1", f"--port={PORT}", "--user=root"]
+        subprocess.run(client, input=sql, text=True, check=True)
+    db = Connection()
+    if IS_POSTGRESQL:
+        db.run(sql)
+    db.run("CREATE TABLE invoices (id int PRIMARY KEY, total int NOT NULL)", protect("invoices"))
+    db.driver.close()
+    unittest.main(argv=[sys.argv[0], *sys.argv[3:]])

@@ -1,0 +1,109 @@
+//! How long clients wait after a fault, or beside much other work.
+
+use std::time::Duration;
+
+use jepsen_lite::Cluster;
+use lockring_client::Client;
+use serde_json::Value;
+use tokio::process::Command;
+
+use crate::support::cache::values::outlast_a_silent_cluster;
+use crate::support::event_streams::{STREAMS, Streams};
+use crate::support::failover::{kill_leader_under_load, pause_leader};
+use crate::support::storm::{TTL, hold_all};
+use crate::support::three_nodes;
+
+/// The longest allowed time without a grant after the leader was killed. Usually, it is less than a
+/// second. It must be less than the 5 s after which a node gives up a request.
+const SERVES_AGAIN_WITHIN: Duration = Duration::from_millis(4_500);
+/// Less than the 5 s after which a node gives up a request.
+const WRITES_AGAIN_WITHIN: Duration = Duration::from_secs(4);
+/// How many times slower the requests of other clients may become, in a debug build.
+const SLOWER: f64 = 20.0;
+/// The additional delay that scheduling alone can cause.
+const NOISE_MS: f64 = 1_000.0;
+
+#[tokio::test]
+async fn latency_is_short_after_a_killed_leader() {
+    let gap = kill_leader_under_load().await;
+    assert!(gap < SERVES_AGAIN_WITHIN, "no grant for {gap:?}");
+}
+
+#[tokio::test]
+async fn latency_is_short_after_the_leader_was_paused() {
+    let first = pause_leader().await;
+    assert!(first < WRITES_AGAIN_WITHIN, "{first:?}");
+}
+
+/// A stream costs CPU time for each second, not only for each event. So on a busy machine, its
+/// share of the time for an operation is higher.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latency_of_other_clients_hardly_depends_on_streams() {
+    let cluster = three_nodes().await;
+    let leader = cluster.leader().await.unwrap();
+    let without_streams = cost(&cluster, leader).await;
+    // With streams of all events, each operation may cost up to 4 times as much. Streams that do
+    // not deliver any event must cost much less.
+    for (query, factor, delivering) in [("", 4.0, STREAMS), ("?prefix=no-such-lock", 1.6, 0)] {
+        let mut streams = Streams::open(&cluster, leader, query).await;
+        let limit = without_streams * factor;
+        let mut with_streams = cost(&cluster, leader).await;
+        for _ in 0..10 {
+            // Other processes can slow down the processor, so a high value is measured again.
+            if with_streams >= limit {
+                with_streams = cost(&cluster, leader).await;
+            }
+        }
+        assert!(
+            with_streams < limit,
+            "{STREAMS} streams of /v1/events{query}: {with_streams}, without them \
+             {without_streams}"
+        );
+        streams.deliver(delivering).await;
+    }
+}
+
+/// The processor time of the leader for 1000 operations of `lockring bench`, in seconds.
+async fn cost(cluster: &Cluster, leader: u64) -> f64 {
+    let pid = cluster.pid(leader).unwrap();
+    let options = format!("--workload distinct --workers 16 --seconds 3 --pids {pid}");
+    let report = bench(cluster, &options).await;
+    report["server_cpu_s"].as_f64().unwrap()
+}
+
+#[tokio::test]
+async fn latency_stays_low_while_ten_thousand_leases_expire() {
+    let cluster = three_nodes().await;
+    let before = latency(&cluster, Duration::from_secs(2)).await;
+    hold_all(&Client::new(cluster.endpoints()).unwrap()).await;
+    let during = latency(&cluster, TTL + Duration::from_secs(2)).await;
+    assert!(
+        during <= before * SLOWER + NOISE_MS,
+        "p99 before: {before} ms, during: {during} ms"
+    );
+}
+
+/// The 99th percentile of the latency of other clients, in milliseconds. No request may fail.
+async fn latency(cluster: &Cluster, time: Duration) -> f64 {
+    let options = format!("--workers 8 --seconds {}", time.as_secs());
+    bench(cluster, &options).await["p99_ms"].as_f64().unwrap()
+}
+
+/// A node that is slower than its TTL, or than the others by 10 s, rightly loses its values.
+#[tokio::test(flavor = "multi_thread")]
+async fn latency_of_the_return_lets_all_nodes_keep_their_values() {
+    outlast_a_silent_cluster(&["a", "b", "c"]).await;
+}
+
+/// The report of `lockring bench` with these options.
+async fn bench(cluster: &Cluster, options: &str) -> Value {
+    let mut bench = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    bench.args(["bench", "--json"]).args(options.split(' '));
+    bench.args(["--endpoints", &cluster.endpoints().join(",")]);
+    let output = bench.output().await.unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+    let report = serde_json::from_slice(&output.stdout).unwrap();
+    println!("{report}");
+    report
+}

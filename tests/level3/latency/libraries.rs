@@ -1,0 +1,114 @@
+//! How long lock libraries for Redis are without a lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::support::libraries::{Contest, Hold, LIBRARIES, Library, contend, redisson};
+use crate::support::redis::Nodes;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
+    let all = LIBRARIES.iter();
+    let working: Vec<_> = all
+        .filter(|library| library.name != "portalocker")
+        .collect();
+    let holds = contend(&working, 33, 12).await;
+    let gaps = longest_gaps(&holds);
+    println!("longest times without a lock: {gaps:?}");
+    assert_eq!(gaps.len(), working.len(), "{gaps:?}");
+    let is_short = |(library, gap): (&&str, &Duration)| *gap < gap_max(library);
+    assert!(gaps.iter().all(is_short), "{gaps:?}");
+}
+
+/// A lock is stranded if its release or the reply to its acquire was lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
+    let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
+    let libraries: Vec<_> = LIBRARIES.iter().filter(is_tested).collect();
+    let mut nodes = Nodes::optimized().await;
+    let mut contest = Contest::start(&nodes, &libraries, 16, true);
+    contest.next_holds(|_| true, 0).await;
+    for _ in 0..2 {
+        for id in [1, 2, 3] {
+            nodes.cluster.terminate(id).await.unwrap();
+            nodes.cluster.restart(id).unwrap();
+            nodes.cluster.wait_ready(id).await.unwrap();
+            let after = contest.holds.lock().len();
+            contest.next_holds(|_| true, after).await;
+        }
+    }
+    let mut client = nodes.connect(1).await;
+    let mut held = async || -> BTreeSet<String> {
+        let mut keys = redis::cmd("KEYS");
+        let all: Vec<String> = keys.arg("*own*").query_async(&mut client).await.unwrap();
+        // These remind Redisson of its releases.
+        let locks = all.into_iter().filter(|key| !key.contains("unlock_latch"));
+        locks.collect()
+    };
+    let before = held().await;
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(&before & &held().await, BTreeSet::new());
+    let holds = contest.holds.lock().clone();
+    let gaps = longest_gaps(&holds);
+    println!("longest times without a lock: {gaps:?}");
+    for (library, gap) in gaps {
+        // One second, and the library's pause: Redisson can wait for its timeout of 3 s.
+        let ms_max = if library == "redisson" { 4_200 } else { 1_200 };
+        assert!(gap.as_millis() < ms_max, "{library}");
+    }
+}
+
+/// Regression test: redis-py tried only the dead node, which the other tests soon start again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latency_after_the_death_of_the_leader_is_short() {
+    let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
+    let libraries: Vec<_> = LIBRARIES.iter().filter(is_tested).collect();
+    let mut nodes = Nodes::start().await;
+    let mut contest = Contest::start(&nodes, &libraries, 16, true);
+    contest.next_holds(|_| true, 0).await;
+    let leader = nodes.cluster.leader().await.unwrap();
+    nodes.cluster.kill(leader).unwrap();
+    sleep(Duration::from_millis(500)).await;
+    let after = contest.holds.lock().len();
+    contest.next_holds(|_| true, after).await;
+    let holds = contest.holds.lock().clone();
+    let gaps = longest_gaps(&holds);
+    println!("longest times without a lock: {gaps:?}");
+    assert!(gaps.iter().all(|(library, gap)| *gap < gap_max(library)));
+}
+
+#[tokio::test]
+async fn latency_of_redisson_lets_a_thousand_readers_keep_their_locks() {
+    let nodes = Nodes::optimized().await;
+    assert!(redisson(&nodes, "loads").wait().await.unwrap().success());
+}
+
+/// The longest time without a lock for the clients that are alone with theirs, by library. Each
+/// lock has another name, so a lock whose release failed does not matter.
+fn longest_gaps(holds: &[Hold]) -> BTreeMap<&str, Duration> {
+    let mut alone: Vec<&Hold> = holds.iter().filter(|hold| hold.is_alone()).collect();
+    alone.sort_by_key(|hold| (&hold.library, hold.from));
+    let mut gaps = BTreeMap::new();
+    for pair in alone.windows(2) {
+        if pair[0].library == pair[1].library {
+            let gap = Duration::from_nanos(pair[1].from.saturating_sub(pair[0].to));
+            let longest = gaps.entry(pair[0].library.as_str()).or_default();
+            *longest = gap.max(*longest);
+        }
+    }
+    gaps
+}
+
+/// How long a client that is alone with its lock may be without one: until there is a new leader,
+/// and the library has found it.
+fn gap_max(library: &str) -> Duration {
+    Duration::from_secs(match library {
+        // It waits up to 3 s for an answer that is lost.
+        "redisson" => 6,
+        // It does not know the other nodes, and waits until its own is back.
+        "simple-redis-mutex" => 6,
+        _ => 3,
+    })
+}

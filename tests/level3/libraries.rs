@@ -1,0 +1,22 @@
+//! `docs/redis/libraries.md` says what works with each lock library. `UPDATE=1` writes it.
+
+use crate::support::libraries::{LIBRARIES, PAGE};
+use crate::support::redis::Nodes;
+
+#[tokio::test]
+async fn page_has_what_works_with_all_libraries() {
+    let page = std::fs::read_to_string(PAGE).unwrap();
+    let head = "| library | version | what works | client |\n|---|---|---|---|\n";
+    let (before, after) = page.split_once(head).expect("the page has the table");
+    let (_, after) = after.split_once("\n\n").expect("text follows the table");
+    let (mut rows, nodes) = (String::new(), Nodes::start().await);
+    for library in &LIBRARIES {
+        rows += &library.row(&nodes).await;
+    }
+    let expected = format!("{before}{head}{rows}\n{after}");
+    if std::env::var_os("UPDATE").is_some() {
+        std::fs::write(PAGE, expected).unwrap();
+    } else {
+        assert_eq!(page, expected);
+    }
+}

@@ -1,0 +1,9 @@
+//! Level 1: scripted runs, and a few fixed seeds.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod conditions;
+mod deposed_leader;
+mod half_change;
+mod out_of_touch;
+mod seeds;

@@ -1,0 +1,59 @@
+//! Runs a few fixed seeds, and checks that runs are deterministic. `tests/run --all` searches with
+//! new seeds.
+
+use lockring_sim::operations::operate;
+use lockring_sim::panics::on_simulation_thread;
+use lockring_sim::run::{Verdict, run};
+
+/// Seeds with which `run` has found a bug.
+const REGRESSIONS: [u64; 1] = [
+    // A pause during a sync made an election count again that was over.
+    1_798_502_768,
+];
+
+fn run_without_violations(seed: u64) -> Verdict {
+    let verdict = run(seed);
+    assert!(
+        verdict.is_valid(),
+        "seed {seed}, with these faults: {}: {:#?}\n{}",
+        verdict.faults(),
+        verdict.violations,
+        verdict.reproduce(None)
+    );
+    verdict
+}
+
+/// If this fails, failures cannot be reproduced: some part of the cluster uses its own random
+/// numbers, a real clock or another thread.
+#[test]
+fn runs_of_the_same_seed_are_identical() {
+    on_simulation_thread(|| {
+        let traces = [1, 5].map(|seed| {
+            let (one, other) = (run_without_violations(seed), run(seed));
+            assert_eq!(one.trace, other.trace, "two runs of seed {seed} differ");
+            assert_eq!(one.answered, other.answered);
+            assert!(one.answered > 100, "seed {seed} has too few answered calls");
+            one.trace
+        });
+        assert_ne!(traces[0], traces[1]);
+    });
+}
+
+#[test]
+fn fixed_seeds_have_no_violations() {
+    on_simulation_thread(|| {
+        for seed in [0, 2, 3, 4, 6].into_iter().chain(REGRESSIONS) {
+            run_without_violations(seed);
+        }
+    });
+}
+
+#[test]
+fn fences_rise_whatever_operators_do() {
+    on_simulation_thread(|| {
+        for seed in 0..4 {
+            let operated = operate(seed);
+            assert!(operated.violations.is_empty(), "seed {seed}: {operated:#?}");
+        }
+    });
+}

@@ -1,0 +1,184 @@
+//! Starts, signals and observes cache nodes.
+
+pub(crate) mod dev;
+pub(crate) mod values;
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use jepsen_lite::{Api, Cluster, Progress, wait_for, wait_with_progress};
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, RedisResult};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::three_nodes;
+
+/// Tests fail if nothing has progressed for this long.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A running cache node. It is killed on drop.
+pub(crate) struct CacheNode {
+    pub(crate) member: String,
+    process: Child,
+    /// `HOST:PORT` for clients.
+    pub(crate) address: String,
+}
+
+/// The command that starts a cache node at any free port.
+pub(crate) fn command(cluster: &Cluster, member: &str) -> Command {
+    command_at(cluster, member, "127.0.0.1:0")
+}
+
+/// The command that starts a cache node at this address.
+pub(crate) fn command_at(cluster: &Cluster, member: &str, address: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let endpoints = cluster.endpoints().join(",");
+    command.args(["cache", "--json", "--servers", &endpoints]);
+    command.args(["--member", member, "--listen", address]);
+    command
+}
+
+impl CacheNode {
+    /// Starts a cache node and waits for its ready line. Its session does not expire on a slow
+    /// machine, unless `more` has another `--ttl`.
+    pub(crate) fn start(cluster: &Cluster, dir: &Path, member: &str, more: &[&str]) -> Self {
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(dir.join(format!("{member}.log")));
+        let (mut command, more) = match more {
+            ["--listen", address, more @ ..] => (command_at(cluster, member, address), more),
+            _ => (command(cluster, member), more),
+        };
+        if !more.contains(&"--ttl") {
+            command.args(["--ttl", "1h"]);
+        }
+        let mut process = command
+            .args(more)
+            .stdout(Stdio::piped())
+            .stderr(log.unwrap())
+            .spawn()
+            .unwrap();
+        let mut line = String::new();
+        let stdout = process.stdout.take().unwrap();
+        BufReader::new(stdout).read_line(&mut line).unwrap();
+        let ready: Value = serde_json::from_str(&line)
+            .unwrap_or_else(|error| panic!("{member}: {line:?}: {error}"));
+        Self {
+            member: member.to_owned(),
+            process,
+            address: ready["address"].as_str().unwrap().to_owned(),
+        }
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
+    }
+
+    /// `None` while it runs.
+    pub(crate) fn status(&mut self) -> Option<ExitStatus> {
+        self.process.try_wait().unwrap()
+    }
+
+    /// Waits until the node has handed over its slots, and checks that it has exited with success.
+    pub(crate) async fn drained(&mut self, cluster: &Cluster) {
+        let status = self.ended(cluster).await;
+        assert!(status.success(), "{}: {status}", self.member);
+    }
+
+    pub(crate) async fn ended(&mut self, cluster: &Cluster) -> ExitStatus {
+        let what = format!("the end of {}", self.member);
+        let exited = async || match self.status() {
+            Some(status) => Some(Progress::Done(status)),
+            None => Some(Progress::At(
+                ring(&cluster.api(1)).await?["table"]["epoch"].as_u64(),
+            )),
+        };
+        wait_with_progress(&what, TIMEOUT, exited).await.unwrap()
+    }
+}
+
+impl Drop for CacheNode {
+    fn drop(&mut self) {
+        // The process may have ended already. SIGKILL also ends a paused process.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// The members and the table of the ring.
+pub(crate) async fn ring(api: &Api) -> Option<Value> {
+    let ring = api.get("/v1/rings/cache").await;
+    ring.ok()?.expect(200).ok()
+}
+
+/// Waits until exactly these members are on the ring, and no slots are moving.
+pub(crate) async fn settled(api: &Api, members: &[&str]) {
+    let look = async || {
+        let ring = ring(api).await?;
+        let list = ring["members"].as_array()?;
+        let active = list.iter().filter(|member| member["state"] == "active");
+        let names = active.filter_map(|member| member["member"].as_str());
+        let is_still = ring["table"]["moving"].as_array()?.is_empty();
+        Some(
+            match is_still && list.len() == members.len() && names.eq(members.iter().copied()) {
+                true => Progress::Done(()),
+                false => Progress::At(ring["table"]["epoch"].as_u64()),
+            },
+        )
+    };
+    let what = format!("{members:?} to share the ring");
+    wait_with_progress(&what, TIMEOUT, look).await.unwrap();
+}
+
+/// A lock cluster, and a directory for the logs of its cache nodes.
+pub(crate) struct Setup {
+    pub(crate) cluster: Cluster,
+    dir: TempDir,
+}
+
+impl Setup {
+    pub(crate) async fn new() -> Self {
+        Self {
+            cluster: three_nodes().await,
+            dir: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    /// Starts cache nodes, and waits until they share the ring.
+    pub(crate) async fn start(&self, members: &[&str], more: &[&str]) -> Vec<CacheNode> {
+        let start = |member: &&str| self.start_one(member, more);
+        let nodes = members.iter().map(start).collect();
+        settled(&self.cluster.api(1), members).await;
+        nodes
+    }
+
+    pub(crate) fn start_one(&self, member: &str, more: &[&str]) -> CacheNode {
+        CacheNode::start(&self.cluster, self.dir.path(), member, more)
+    }
+
+    pub(crate) async fn has_members(&self, count: usize) {
+        let look = async || {
+            let ring = ring(&self.cluster.api(1)).await?;
+            (ring["members"].as_array()?.len() == count).then_some(())
+        };
+        wait_for("the members of the ring", TIMEOUT, look)
+            .await
+            .unwrap();
+    }
+}
+
+/// Connects to a cache node.
+pub(crate) async fn connect(address: &str) -> RedisResult<MultiplexedConnection> {
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(TIMEOUT))
+        .set_response_timeout(Some(TIMEOUT));
+    let client = redis::Client::open(format!("redis://{address}"))?;
+    client
+        .get_multiplexed_async_connection_with_config(&config)
+        .await
+}

@@ -1,0 +1,268 @@
+//! Runs unmodified lock libraries for Redis, with the programs in this folder.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jepsen_lite::{Progress, wait_with_progress};
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::redis::{Nodes, TIMEOUT};
+
+pub(crate) const PAGE: &str = "docs/redis/libraries.md";
+
+/// A library, and how the tests use it.
+pub(crate) struct Library {
+    pub(crate) name: &'static str,
+    /// How the file that installs it calls it.
+    package: &'static str,
+    /// The client that connects to the nodes.
+    pub(crate) client: &'static str,
+    /// Whether each run of the tests uses it: one for each language.
+    pub(crate) is_usual: bool,
+}
+
+const fn library(
+    name: &'static str,
+    package: &'static str,
+    client: &'static str,
+    is_usual: bool,
+) -> Library {
+    Library {
+        name,
+        package,
+        client,
+        is_usual,
+    }
+}
+
+pub(crate) static LIBRARIES: [Library; 12] = [
+    library("redisson", "redisson<", "Redisson", true),
+    library(
+        "spring-integration-redis",
+        "spring-integration-redis<",
+        "Lettuce",
+        false,
+    ),
+    library("redsync", "redsync/v4", "go-redis", true),
+    library("redislock", "bsm/redislock", "go-redis", false),
+    library("redlock", "\"redlock\"", "ioredis", true),
+    library("redis-semaphore", "redis-semaphore", "ioredis", false),
+    library(
+        "simple-redis-mutex",
+        "simple-redis-mutex",
+        "node-redis, without Sentinel",
+        false,
+    ),
+    library("redis-py", "\nredis=", "redis-py", true),
+    library("python-redis-lock", "python-redis-lock", "redis-py", false),
+    library("walrus", "walrus", "redis-py", false),
+    library("portalocker", "portalocker", "redis-py", false),
+    library("symfony/lock", "symfony-lock", "phpredis", true),
+];
+
+/// The files that install the libraries, and Debian's version of the last one.
+const PACKAGES: [&str; 5] = [
+    include_str!("../../tools/pom.xml"),
+    include_str!("go/go.mod"),
+    include_str!("../../tools/package.json"),
+    include_str!("../../tools/requirements.txt"),
+    "symfony-lock 5.4",
+];
+
+impl Library {
+    fn version(&self) -> &'static str {
+        let after = |file: &'static str| Some(file.split_once(self.package)?.1);
+        let text = PACKAGES.iter().find_map(|file| after(file)).unwrap();
+        let text = text.trim_start_matches(|c: char| !c.is_ascii_digit());
+        let end = text.find(|c: char| c != '-' && c != '.' && !c.is_ascii_alphanumeric());
+        &text[..end.unwrap_or(text.len())]
+    }
+
+    /// The program for this library. With 0 contenders, it checks the features and prints those
+    /// that work. Otherwise, it prints the holds of its contenders until it is killed.
+    fn command(&self, nodes: &Nodes, contenders: usize) -> Command {
+        let program: &[&str] = match self.client {
+            "Redisson" | "Lettuce" => &[
+                "java",
+                "-cp",
+                "target/tools/java/*",
+                "tests/support/libraries/Clients.java",
+            ],
+            "go-redis" => &["target/tools/go-clients"],
+            "redis-py" => &[
+                "target/tools/python/bin/python",
+                "tests/support/libraries/python.py",
+            ],
+            "phpredis" => &["php", "tests/support/libraries/php.php"],
+            _ => &["node", "tests/support/libraries/node.cjs"],
+        };
+        let mut command = Command::new(program[0]);
+        command
+            .args(&program[1..])
+            .args([self.name, &contenders.to_string()])
+            .args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()))
+            .current_dir(env!("CARGO_MANIFEST_DIR"))
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        command
+    }
+
+    /// The row of the table, with all features that work.
+    pub(crate) async fn row(&self, nodes: &Nodes) -> String {
+        let output = self.command(nodes, 0).output().await;
+        let output =
+            output.unwrap_or_else(|error| panic!("{}: {error}: run tests/setup", self.name));
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{}: {errors}", self.name);
+        let features = String::from_utf8(output.stdout).unwrap();
+        let features: Vec<&str> = features.lines().collect();
+        let (name, version, client) = (self.name, self.version(), self.client);
+        format!(
+            "| {name} | {version} | {} | {client} |\n",
+            features.join(", ")
+        )
+    }
+}
+
+/// A period in which a client certainly held a lock. It begins with the response to the request for
+/// the lock. It ends before the release is sent, and before the lock can expire. The times are
+/// nanoseconds of the system's monotonic clock.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Hold {
+    lock: String,
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+    pub(crate) library: String,
+}
+
+impl Hold {
+    pub(crate) fn parse(line: &str) -> Self {
+        let words: Vec<&str> = line.split(' ').collect();
+        Self {
+            lock: words[0].to_owned(),
+            from: words[1].parse().unwrap(),
+            to: words[2].parse().unwrap(),
+            library: words[3].to_owned(),
+        }
+    }
+
+    /// Whether only this client wants the lock.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.lock.contains("own")
+    }
+}
+
+/// Finds two holds of one lock that overlap in time, if there are any. Sorts the holds.
+pub(crate) fn overlap(holds: &mut [Hold]) -> Option<[Hold; 2]> {
+    holds.sort();
+    // If any two holds overlap, two neighbours overlap.
+    let mut pairs = holds.windows(2);
+    let pair = pairs.find(|pair| pair[0].lock == pair[1].lock && pair[1].from < pair[0].to)?;
+    Some([pair[0].clone(), pair[1].clone()])
+}
+
+/// Libraries that compete for locks.
+pub(crate) struct Contest {
+    libraries: usize,
+    programs: JoinSet<()>,
+    pub(crate) holds: Arc<Mutex<Vec<Hold>>>,
+}
+
+impl Contest {
+    /// If the contenders `are_alone`, each has its own locks, which live for an hour.
+    pub(crate) fn start(
+        nodes: &Nodes,
+        libraries: &[&'static Library],
+        contenders: usize,
+        are_alone: bool,
+    ) -> Self {
+        let (mut programs, holds) = (JoinSet::new(), Arc::<Mutex<Vec<Hold>>>::default());
+        for &library in libraries {
+            let mut command = library.command(nodes, contenders / libraries.len());
+            command.envs(are_alone.then_some(("ALONE", "1")));
+            let mut program = command.stdout(Stdio::piped()).spawn().unwrap();
+            let holds = Arc::clone(&holds);
+            programs.spawn(async move {
+                let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
+                while let Some(line) = lines.next_line().await.unwrap() {
+                    holds.lock().push(Hold::parse(&line));
+                }
+                panic!("{} has ended: {:?}", library.name, program.wait().await);
+            });
+        }
+        Self {
+            libraries: libraries.len(),
+            programs,
+            holds,
+        }
+    }
+
+    /// Waits until each library has a hold of this kind, not counting the first `after` holds.
+    pub(crate) async fn next_holds(&mut self, is_wanted: impl Fn(&Hold) -> bool, after: usize) {
+        let look = async || {
+            assert!(self.programs.try_join_next().is_none());
+            let holds = self.holds.lock();
+            let wanted = holds[after..].iter().filter(|hold| is_wanted(hold));
+            let served: BTreeSet<_> = wanted.map(|hold| hold.library.clone()).collect();
+            Some(match served.len() == self.libraries {
+                true => Progress::Done(()),
+                false => Progress::At(served),
+            })
+        };
+        let waited = wait_with_progress("a lock for each library", 2 * TIMEOUT, look);
+        waited.await.unwrap();
+    }
+}
+
+/// Runs the libraries against each other while leaders are killed, and checks that they exclude
+/// each other. Returns their holds.
+pub(crate) async fn contend(
+    libraries: &[&'static Library],
+    contenders: usize,
+    kills: usize,
+) -> Vec<Hold> {
+    let mut nodes = Nodes::start().await;
+    let mut contest = Contest::start(&nodes, libraries, contenders, false);
+    contest.next_holds(|hold| !hold.is_alone(), 0).await;
+    for _ in 0..kills {
+        let leader = nodes.cluster.leader().await.unwrap();
+        nodes.cluster.kill(leader).unwrap();
+        sleep(Duration::from_millis(500)).await;
+        nodes.cluster.restart(leader).unwrap();
+        nodes.cluster.wait_ready(leader).await.unwrap();
+        let after = contest.holds.lock().len();
+        sleep(Duration::from_secs(3)).await;
+        contest.next_holds(|_| true, after).await;
+    }
+    let mut holds = contest.holds.lock().clone();
+    assert_eq!(overlap(&mut holds), None);
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for hold in holds.iter().filter(|hold| !hold.is_alone()) {
+        *counts.entry(&hold.library).or_default() += 1;
+    }
+    println!("certain holds: {counts:?}");
+    holds
+}
+
+/// Starts a scenario of `Redissons.java`.
+pub(crate) fn redisson(nodes: &Nodes, scenario: &str) -> tokio::process::Child {
+    let mut command = Command::new("java");
+    command.args([
+        "-cp",
+        "target/tools/java/*",
+        "tests/support/libraries/Redissons.java",
+    ]);
+    command.args([scenario, "64"]);
+    command.args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()));
+    command
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap()
+}

@@ -1,0 +1,68 @@
+//! Nodes that listen for Redis clients, and connections to them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use jepsen_lite::{Cluster, Options};
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, RedisResult, Value, cmd};
+
+/// Timeout for everything that a test waits for.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Three nodes that listen for Redis clients.
+pub(crate) struct Nodes {
+    pub(crate) cluster: Cluster,
+}
+
+impl Nodes {
+    pub(crate) async fn start() -> Self {
+        Self::with_sections("").await
+    }
+
+    /// Starts three nodes with additional sections in their configuration.
+    pub(crate) async fn with_sections(sections: &str) -> Self {
+        let cluster = super::with_sections(sections).await;
+        Self { cluster }
+    }
+
+    /// Starts three nodes of the optimized build, which `tests/run --all` makes. With a test build,
+    /// the processors would limit the latency.
+    pub(crate) async fn optimized() -> Self {
+        let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
+        let options = Options::new(debug.with_file_name("../release/lockring"));
+        let started = Cluster::start(options).await;
+        let cluster = started.expect("run `cargo build --release`");
+        Self { cluster }
+    }
+
+    /// The port of a node for Redis clients.
+    pub(crate) fn port(&self, id: u64) -> u16 {
+        let (_, port) = self.cluster.redis(id).rsplit_once(':').unwrap();
+        port.parse().unwrap()
+    }
+
+    pub(crate) async fn connect(&self, id: u64) -> MultiplexedConnection {
+        connect(&format!("redis://127.0.0.1:{}", self.port(id))).await
+    }
+}
+
+/// Connects with longer timeouts than the defaults of redis-rs, because the machine may be busy.
+pub(crate) async fn connect(url: &str) -> MultiplexedConnection {
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(TIMEOUT))
+        .set_response_timeout(Some(TIMEOUT));
+    let client = redis::Client::open(url).unwrap();
+    let connected = client.get_multiplexed_async_connection_with_config(&config);
+    connected.await.unwrap()
+}
+
+/// Sends a command written as one line.
+pub(crate) async fn send(connection: &mut MultiplexedConnection, line: &str) -> RedisResult<Value> {
+    let mut words = line.split(' ');
+    let mut command = cmd(words.next().unwrap());
+    words.for_each(|word| {
+        command.arg(word);
+    });
+    command.query_async(connection).await
+}

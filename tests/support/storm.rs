@@ -1,0 +1,34 @@
+//! Ten thousand leases that expire together.
+
+use std::time::Duration;
+
+use lockring_client::wire::{AcquireAll, OpenSession, Want, Wants};
+use lockring_client::{Client, LockName, Mode};
+
+const SESSIONS: usize = 100;
+const LOCKS_PER_SESSION: usize = 100;
+pub(crate) const TTL: Duration = Duration::from_secs(10);
+
+pub(crate) async fn hold_all(client: &Client) {
+    let holders = (0..SESSIONS).map(|nth| hold(client, nth));
+    futures_util::future::join_all(holders).await;
+}
+
+/// Opens a session, and acquires locks that it will lose.
+async fn hold(client: &Client, nth: usize) {
+    let open = OpenSession {
+        ttl_ms: Some(u64::try_from(TTL.as_millis()).unwrap()),
+        ..OpenSession::default()
+    };
+    let session = client.open_session(&open).await.unwrap().session;
+    let wants = (0..LOCKS_PER_SESSION).map(|lock| Want {
+        lock: LockName::parse(&format!("storm/{nth}/{lock}")).unwrap(),
+        mode: Mode::Exclusive,
+    });
+    let all = AcquireAll {
+        session,
+        locks: Wants::parse(wants.collect()).unwrap(),
+        max_hold_ms: None,
+    };
+    client.acquire_locks(&all).await.unwrap();
+}
