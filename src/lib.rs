@@ -11,6 +11,7 @@ pub mod cli;
 pub mod planted;
 pub mod random;
 pub mod trace;
+mod log_queue;
 mod duration;
 mod program;
 #[expect(clippy::disallowed_methods, reason = "measures long steps")]

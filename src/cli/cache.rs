@@ -130,7 +130,7 @@ impl Cache {
             filter: &self.log,
             ..Logging::default()
         };
-        server::start_logging(logging).map_err(Exit::usage)?;
+        let _telemetry = server::start_logging(logging).map_err(Exit::usage)?;
         super::serve::enable_planted_bug()?;
         server::raise_open_file_limit();
         let runtime = server::runtime(self.workers)?;

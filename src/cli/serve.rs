@@ -57,6 +57,9 @@ pub(super) struct Serve {
     /// Send traces of all requests to this OpenTelemetry collector, such as http://127.0.0.1:4318
     ///
     /// To send only some of them, set OTEL_TRACES_SAMPLER=traceidratio and OTEL_TRACES_SAMPLER_ARG.
+    /// Put headers for authentication in OTEL_EXPORTER_OTLP_HEADERS. With https, the node trusts
+    /// the CAs of the system, or those in SSL_CERT_FILE. If traces cannot be sent, it logs a
+    /// warning and goes on.
     #[arg(long, value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
     otlp: Option<String>,
     /// Shut down when standard input closes, which happens when the parent process exits
@@ -121,7 +124,7 @@ impl Serve {
             audit: self.audit_log.as_deref(),
             otlp: self.otlp.as_deref(),
         };
-        let _traces = server::start_logging(logging).map_err(Exit::usage)?;
+        let _telemetry = server::start_logging(logging).map_err(Exit::usage)?;
         enable_planted_bug()?;
         let config = self.settings.resolve().map_err(Exit::usage)?;
         // The data has session ids, which are as good as passwords.

@@ -36,7 +36,7 @@ impl Witness {
             filter: &self.log,
             ..Logging::default()
         };
-        let _traces = server::start_logging(logging).map_err(Exit::usage)?;
+        let _telemetry = server::start_logging(logging).map_err(Exit::usage)?;
         match self.endpoints.client()?.witness().await? {}
     }
 }

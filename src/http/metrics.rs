@@ -20,6 +20,7 @@ use prometheus_client::registry::Registry;
 
 use crate::access::{Access, Account, Tenant};
 use crate::latency::BUCKET_SECONDS;
+use crate::log_queue::DROPPED_LINES;
 use crate::service::{NodeMetrics, Service};
 use crate::step::LONG_STEPS;
 
@@ -80,6 +81,11 @@ impl Metrics {
             "lockring_long_step_seconds",
             "CPU time for which work for a client kept a thread busy, if that took over 1 ms",
             LONG_STEPS.clone(),
+        );
+        registry.register(
+            "lockring_log_dropped_lines",
+            "Lines of the log and the audit log that could not be written, or not fast enough",
+            DROPPED_LINES.clone(),
         );
         registry.register(
             "lockring_lock_wait_seconds",

@@ -21,7 +21,7 @@ use super::listeners::{BindError, Listeners};
 use super::shutdown::ShutdownReason;
 use crate::access::{Access, Tokens};
 use crate::clock::ClusterClock;
-use crate::config::{self, ClusterConfig, Config, ConfigError, NodeConfig, TlsFiles};
+use crate::config::{self, ClusterConfig, Config, NodeConfig, TlsFiles};
 use crate::consensus::{self, Founder, OpenError, RaftSettings, Replica};
 use crate::http::{Api, Timeouts};
 use crate::network::certificates;
@@ -173,27 +173,26 @@ impl Node {
 
     /// Applies the access tokens, the certificates and the list of members of a configuration. If
     /// something is wrong, the old ones stay.
-    pub(super) fn reload(&self, config: Result<Config, ConfigError>) {
-        let reload = || {
-            let Config { cluster, node } = config.map_err(|error| error.to_string())?;
-            match (&self.tls, &node.tls) {
-                (Some(tls), Some(files)) => {
-                    check_certificates(files, &cluster, &node)
-                        .and_then(|()| tls.reload(files, client_certificates(&node)))
-                        .map_err(|error| error.to_string())?;
-                }
-                (None, None) => {}
-                _ => return Err("adding or removing [tls] needs a restart".to_owned()),
-            }
-            self.service.set_founders(founders(&cluster));
-            self.access.set_tokens(Tokens::new(node.tokens.clone()));
-            let names = node.tokens.into_iter().map(|token| token.name);
-            Ok::<_, String>(names.collect::<Vec<_>>())
-        };
-        match reload() {
-            Ok(tokens) => info!(?tokens, "reloaded the access tokens and the certificates"),
-            Err(error) => error!(error, "cannot reload, nothing was changed"),
+    pub(super) fn reload(&self, Config { cluster, node }: &Config) -> Result<(), String> {
+        if node.tokens.is_empty() && !self.access.tokens().is_empty() {
+            return Err(
+                "there are no [[tokens]]; turning access control off needs a restart".into(),
+            );
         }
+        match (&self.tls, &node.tls) {
+            (Some(tls), Some(files)) => {
+                check_certificates(files, cluster, node)
+                    .and_then(|()| tls.reload(files, client_certificates(node)))
+                    .map_err(|error| error.to_string())?;
+            }
+            (None, None) => {}
+            _ => return Err("adding or removing [tls] needs a restart".to_owned()),
+        }
+        self.service.set_founders(founders(cluster));
+        self.access.set_tokens(Tokens::new(node.tokens.clone()));
+        let tokens: Vec<_> = node.tokens.iter().map(|token| &token.name).collect();
+        info!(?tokens, "reloaded the access tokens and the certificates");
+        Ok(())
     }
 
     /// Waits until the node cannot continue, and returns the reason. If its data is wrong, also

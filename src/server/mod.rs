@@ -32,6 +32,7 @@ use std::sync::Arc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use crate::config::{Config, Limits};
@@ -111,8 +112,10 @@ async fn run_node(
             Failed
         })?,
     };
+    // A configuration that the node has refused. Its certificate may not be valid yet.
+    let mut refused = None;
     let (reason, mut signals) = loop {
-        tokio::select! {
+        let config = tokio::select! {
             requested = &mut requested => break requested,
             error = node.failed() => {
                 error!(node = id, error, "stopped after a fatal error");
@@ -120,9 +123,19 @@ async fn run_node(
                 std::mem::forget(node);
                 return Err(Failed);
             }
-            _ = hangup.recv() => node.reload(reread()),
-            Some(config) = changes.recv() => node.reload(config),
+            _ = hangup.recv() => reread(),
+            Some(config) = changes.recv() => config,
+            () = sleep(reload::READ_EVERY), if refused.is_some() => {
+                refused.take_if(|config| node.reload(config).is_ok());
+                continue;
+            }
+        };
+        let read = config.as_ref().map_err(ToString::to_string);
+        let reloaded = read.and_then(|config| node.reload(config));
+        if let Err(error) = &reloaded {
+            error!(error, "cannot reload, nothing was changed");
         }
+        refused = config.ok().filter(|_| reloaded.is_err());
     };
     info!(?reason, "shutting down");
     tokio::select! {

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::config::{Config, ConfigError, Member, Token};
 
-const READ_EVERY: Duration = Duration::from_secs(1);
+pub(super) const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// Reads the configuration.
 pub type Reread = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;

@@ -1,17 +1,21 @@
 //! Logging: lines to standard error, the audit log to a file, and traces to a collector.
+//!
+//! None of them can stop a node: what they do not take in time is dropped.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::Arc;
 
-use super::traces::{self, Traces};
 use tracing::Metadata;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt, registry};
+
+use super::traces::{self, Traces};
+use crate::log_queue::{Flush, LogQueue};
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,18 +40,29 @@ pub struct Logging<'a> {
     pub otlp: Option<&'a str>,
 }
 
-/// Starts logging. Keep the result until the process ends: dropping it ends the export of traces.
+/// Dropping this writes the last lines and traces, and ends both.
+#[derive(Debug)]
+#[must_use]
+pub struct Telemetry {
+    _traces: Option<Traces>,
+    _logs: (Option<Flush>, Flush),
+}
+
+/// Starts logging. Keep the result until the process ends.
 ///
 /// # Errors
-/// When a setting is invalid, the file cannot be opened, or logging was started before.
-pub fn start_logging(logging: Logging<'_>) -> Result<Option<Traces>, String> {
+/// When the filter is invalid, the file cannot be opened, or logging was started before.
+pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, String> {
     let Logging {
         filter,
         format,
         audit,
         otlp,
     } = logging;
-    let trace_level = otlp.map_or("off", |_| "trace");
+    let traces = otlp.filter(|url| !url.is_empty()).map(traces::start);
+    let traces_error = traces.as_ref().and_then(|it| it.as_ref().err().cloned());
+    let (traces, tracer) = traces.and_then(Result::ok).unzip();
+    let trace_level = traces.as_ref().map_or("off", |_| "trace");
     // A separate audit log gets all its lines, whatever the level of the other lines is.
     let audit_level = audit.map_or("", |_| "audit=info,");
     // openraft and sled are off by default. openraft logs a page for each lost connection, and
@@ -56,7 +71,8 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Option<Traces>, String> {
     let directives = format!("openraft=off,sled=off,trace={trace_level},{audit_level}{filter}");
     let filter = EnvFilter::try_new(directives)
         .map_err(|error| format!("invalid log filter {filter:?}: {error}"))?;
-    let lines = fmt::layer().with_writer(io::stderr);
+    let (queue, flush) = LogQueue::start(io::stderr()).map_err(cannot_start)?;
+    let lines = fmt::layer().with_writer(Arc::new(queue));
     let lines = match format {
         LogFormat::Text => {
             let is_terminal = io::IsTerminal::is_terminal(&io::stderr());
@@ -67,25 +83,35 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Option<Traces>, String> {
     let is_audit = |metadata: &Metadata<'_>| metadata.target() == "audit";
     let is_separate = audit.is_some();
     let lines = lines.with_filter(filter_fn(move |line| !(is_separate && is_audit(line))));
-    let audit = audit.map(open).transpose()?.map(|file| {
+    let (audit, flush_audit) = audit.map(open).transpose()?.unzip();
+    let audit = audit.map(|queue| {
         let lines = fmt::layer().json().flatten_event(true);
-        let lines = lines.with_writer(Mutex::new(file));
+        let lines = lines.with_writer(Arc::new(queue));
         lines.with_filter(filter_fn(is_audit))
     });
-    let (traces, tracer) = otlp.map(traces::start).transpose()?.unzip();
     let spans = tracer.map(|tracer| {
         let layer = tracing_opentelemetry::layer().with_tracer(tracer);
         layer.with_filter(filter_fn(|span| span.target() == "trace"))
     });
     let logging = registry().with(filter).with(lines).with(audit).with(spans);
-    logging
-        .try_init()
-        .map_err(|error| format!("cannot start logging: {error}"))?;
-    Ok(traces)
+    logging.try_init().map_err(cannot_start)?;
+    // Platforms set the variables of OpenTelemetry for all programs, whatever these support.
+    if let Some(error) = traces_error {
+        tracing::warn!(error, "cannot send traces");
+    }
+    Ok(Telemetry {
+        _traces: traces,
+        _logs: (flush_audit, flush),
+    })
 }
 
-fn open(path: &Path) -> Result<File, String> {
+fn cannot_start(error: impl std::fmt::Display) -> String {
+    format!("cannot start logging: {error}")
+}
+
+fn open(path: &Path) -> Result<(LogQueue, Flush), String> {
     let mut file = File::options();
     let file = file.create(true).append(true).mode(0o600).open(path);
-    file.map_err(|error| format!("cannot open the audit log {}: {error}", path.display()))
+    let queue = file.and_then(LogQueue::start);
+    queue.map_err(|error| format!("cannot open the audit log {}: {error}", path.display()))
 }

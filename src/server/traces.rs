@@ -1,42 +1,52 @@
 //! Sends traces to a collector, with the HTTP protocol of OpenTelemetry.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
-use lockring_client::{Call, Connection, Endpoint};
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
+use ureq::Agent;
+use ureq::tls::{RootCerts, TlsConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the end of the process waits for the collector.
+const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 
 /// The export of traces to a collector. Dropping it sends the remaining spans.
 #[derive(Debug)]
-pub struct Traces(SdkTracerProvider);
+pub(super) struct Traces(SdkTracerProvider);
 
 impl Drop for Traces {
     fn drop(&mut self) {
         // An error makes no difference, because the process ends anyway.
-        let _ = self.0.shutdown_with_timeout(TIMEOUT);
+        let _ = self.0.shutdown_with_timeout(FLUSH_WITHIN);
     }
 }
 
 /// Starts to send traces to the collector at this URL.
 pub(super) fn start(url: &str) -> Result<(Traces, SdkTracer), String> {
-    let invalid = |error: &dyn std::fmt::Display| format!("--otlp {url}: {error}");
-    let endpoint = Endpoint::parse(url).map_err(|error| invalid(&error))?;
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .root_certs(RootCerts::PlatformVerifier);
+    let agent = Agent::config_builder().tls_config(tls.build());
+    let collector = Collector {
+        agent: agent.timeout_global(Some(TIMEOUT)).build().into(),
+        is_failing: AtomicBool::new(false),
+    };
     let exporter = SpanExporter::builder()
         .with_http()
-        .with_http_client(Collector(endpoint))
+        .with_http_client(collector)
         .with_protocol(Protocol::HttpJson)
-        // `Collector` appends the path to that of its endpoint.
-        .with_endpoint("http://collector/v1/traces")
+        .with_endpoint(format!("{}/v1/traces", url.trim_end_matches('/')))
         .build()
-        .map_err(|error| invalid(&error))?;
+        .map_err(|error| error.to_string())?;
     let provider = SdkTracerProvider::builder()
         .with_resource(Resource::builder().with_service_name("lockring").build())
         .with_batch_exporter(exporter)
@@ -47,7 +57,11 @@ pub(super) fn start(url: &str) -> Result<(Traces, SdkTracer), String> {
 
 /// The connection to the collector. The exporter calls it from its own thread, so it may block.
 #[derive(Debug)]
-struct Collector(Endpoint);
+struct Collector {
+    agent: Agent,
+    /// Only the first failure in a row is logged.
+    is_failing: AtomicBool,
+}
 
 impl HttpClient for Collector {
     fn send_bytes<'a, 'b>(
@@ -59,20 +73,13 @@ impl HttpClient for Collector {
         Self: 'b,
     {
         Box::pin(async move {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?;
-            let sent = async {
-                let mut connection = Connection::open(&self.0, None, TIMEOUT).await?;
-                let call = Call {
-                    key: None,
-                    ..Call::post(request.uri().path(), "", request.body())
-                };
-                let response = connection.call(call).await?;
-                let reply = Response::builder().status(response.status);
-                Ok(reply.body(Bytes::copy_from_slice(response.body))?)
-            };
-            runtime.block_on(async { tokio::time::timeout(TIMEOUT, sent).await })?
+            let response = self.agent.run(request.map(Vec::from));
+            let was_failing = self.is_failing.swap(response.is_err(), Ordering::Relaxed);
+            if let (Err(error), false) = (&response, was_failing) {
+                tracing::warn!(%error, "cannot send traces");
+            }
+            let (head, mut body) = response?.into_parts();
+            Ok(Response::from_parts(head, body.read_to_vec()?.into()))
         })
     }
 }

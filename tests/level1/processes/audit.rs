@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, Options, wait_for};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::snippets;
+use crate::support::{metrics, snippets};
 
 const SECURITY: &str = include_str!("../../../docs/security/README.md");
 
@@ -157,10 +157,72 @@ async fn redis_client_that_deletes_the_lock_of_another_is_in_the_audit_log() {
     let mut replies = String::new();
     redis.read_to_string(&mut replies).await.unwrap();
     assert_eq!(replies, "+OK\r\n:1\r\n:1\r\n+OK\r\n");
-    let lines = lines(&cluster);
+    let lines = wait_for("the audit log", TIMEOUT, async || {
+        Some(lines(&cluster)).filter(|lines| !lines.is_empty())
+    });
+    let lines = lines.await.unwrap();
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert_eq!(
         (&lines[0]["message"], &lines[0]["call"]),
         (&"operated".into(), &"DEL".into())
     );
+}
+
+#[tokio::test]
+async fn node_serves_and_stops_although_nobody_reads_its_log() {
+    let mut cluster = start("", "info").await;
+    cluster.kill(1).unwrap();
+    let mut node = tokio::process::Command::new(env!("CARGO_BIN_EXE_lockring"))
+        .args([
+            "serve",
+            "--exit-with-parent",
+            "--log=info,audit=debug,openraft=debug",
+            "--config",
+        ])
+        .arg(cluster.config_path(1))
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let api = cluster.api(1);
+    let is_ready = async || api.get("/readyz").await.ok()?.expect(200).ok();
+    wait_for("the node", TIMEOUT, is_ready).await.unwrap();
+    while metrics(api.url())
+        .await
+        .contains("lockring_log_dropped_lines_total 0")
+    {
+        let opened = api.post("/v1/sessions", json!({})).await;
+        opened.unwrap().expect(201).unwrap();
+    }
+    assert!(
+        metrics(api.url())
+            .await
+            .contains("lockring_log_dropped_lines_total")
+    );
+    // This closes its standard input.
+    let ended = tokio::time::timeout(TIMEOUT, node.wait()).await;
+    assert!(ended.unwrap().unwrap().success());
+}
+
+#[tokio::test]
+async fn reload_does_not_turn_access_control_off() {
+    let cluster = start(TOKENS, "info").await;
+    let config = fs::read_to_string(cluster.config_path(1)).unwrap();
+    let (without_tokens, _) = config.split_once("[[tokens]]").unwrap();
+    fs::write(cluster.config_path(1), without_tokens).unwrap();
+    let is_refused = async || {
+        cluster
+            .log_tail(1)
+            .contains("needs a restart")
+            .then_some(())
+    };
+    wait_for("the error", TIMEOUT, is_refused).await.unwrap();
+    cluster
+        .api(1)
+        .get("/v1/locks")
+        .await
+        .unwrap()
+        .expect(401)
+        .unwrap();
 }

@@ -4,9 +4,10 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use jepsen_lite::{Api, Cluster, Options};
+use rcgen::{CertificateParams, Issuer, KeyPair};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
@@ -307,4 +308,23 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
     });
     refused.await.unwrap();
     assert_eq!(acquire(&worker, "after").await.0, 403);
+}
+
+#[tokio::test]
+async fn certificate_is_loaded_when_it_becomes_valid() {
+    let ours = Authority::new();
+    let cluster = ours.three_nodes().await;
+    let path = |name| ours.files.path().join(name);
+    let key = |name| KeyPair::from_pem(&std::fs::read_to_string(path(name)).unwrap()).unwrap();
+    let issuer = Issuer::from_ca_cert_pem(&ours.pem, key("ca.key")).unwrap();
+    let mut renewed = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    // A node reads the file within two seconds.
+    renewed.not_before = (SystemTime::now() + Duration::from_secs(5)).into();
+    let renewed = renewed.signed_by(&key("127.0.0.1.key"), &issuer).unwrap();
+    std::fs::write(path("127.0.0.1.pem"), renewed.pem()).unwrap();
+    let is_loaded = async || cluster.log_tail(1).contains("reloaded the").then_some(());
+    jepsen_lite::wait_for("the reload", TIMEOUT, is_loaded)
+        .await
+        .unwrap();
+    assert!(cluster.log_tail(1).matches("cannot reload").count() <= 1);
 }

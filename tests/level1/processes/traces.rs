@@ -1,16 +1,20 @@
 //! Traces of a request across nodes, as a collector receives them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
 use axum::routing::post;
-use jepsen_lite::{Cluster, Options};
+use jepsen_lite::{Cluster, Options, wait_for};
+use rustls::ServerConfig;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tokio_rustls::TlsAcceptor;
 
+const TIMEOUT: Duration = Duration::from_secs(30);
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 
 /// The names of the spans that belong to the trace of this test.
@@ -63,7 +67,61 @@ async fn request_to_a_follower_is_one_trace() {
             names.extend(spans(&exports.recv().await.unwrap()));
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), both)
-        .await
-        .unwrap();
+    tokio::time::timeout(TIMEOUT, both).await.unwrap();
+}
+
+/// Starts one node with this collector and these further variables.
+async fn node_with(collector: &str, more: &[(&str, &str)]) -> Cluster {
+    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    options.nodes = 1;
+    let all = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", collector),
+        ("OTEL_BSP_SCHEDULE_DELAY", "100"),
+    ];
+    let all = all.iter().chain(more);
+    options
+        .environment
+        .extend(all.map(|&(name, value)| (name.into(), value.into())));
+    Cluster::start(options).await.unwrap()
+}
+
+#[tokio::test]
+async fn collector_with_https_gets_the_headers_for_authentication() {
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let trusted = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&trusted, issued.cert.pem()).unwrap();
+    let tls = ServerConfig::builder().with_no_client_auth();
+    let tls = tls.with_single_cert(vec![issued.cert.into()], issued.signing_key.into());
+    let tls = TlsAcceptor::from(Arc::new(tls.unwrap()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let collector = format!("https://{}/otlp/", listener.local_addr().unwrap());
+    let variables = [
+        ("SSL_CERT_FILE", trusted.path().to_str().unwrap()),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "api-key=secret"),
+    ];
+    let head = tokio::time::timeout(TIMEOUT, async {
+        let (stream, _) = listener.accept().await.unwrap();
+        let (mut stream, mut head) = (tls.accept(stream).await.unwrap(), String::new());
+        while !head.ends_with("\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap().into());
+        }
+        head
+    });
+    let (_node, head) = tokio::join!(node_with(&collector, &variables), head);
+    let head = head.unwrap();
+    assert!(head.starts_with("POST /otlp/v1/traces "), "{head}");
+    assert!(head.contains("api-key: secret\r\n"), "{head}");
+}
+
+#[tokio::test]
+async fn unusable_collector_causes_only_a_warning() {
+    for collector in ["not a URL", "grpc://127.0.0.1:4317", "https://127.0.0.1:1"] {
+        let node = node_with(collector, &[]).await;
+        let has_warned = async || {
+            node.log_tail(1)
+                .contains("cannot send traces")
+                .then_some(())
+        };
+        wait_for(collector, TIMEOUT, has_warned).await.unwrap();
+    }
 }

@@ -58,6 +58,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "src/server/",
             "client/src/",
             "cache/src/",
+            "tests/level1/processes/traces.rs",
         ],
     ),
     ("toml", &["src/config/"]),

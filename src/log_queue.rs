@@ -1,0 +1,70 @@
+//! Writes log lines on a thread of its own, so that a node goes on if nobody reads its log.
+//!
+//! Lines that cannot be queued or written are dropped and counted. `tracing-appender` has such a
+//! queue, too, but does not count failed writes, such as those to a full disk.
+
+use std::io::{self, Write};
+use std::sync::LazyLock;
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+
+const LINES_MAX: usize = 4_096;
+
+/// How long the end of the process waits for the last lines.
+const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+
+/// The number of lines that this process has dropped.
+pub(crate) static DROPPED_LINES: LazyLock<Counter> = LazyLock::new(Counter::default);
+
+/// The queue of one log. Each write is one line, and `None` ends the thread.
+#[derive(Debug)]
+pub(crate) struct LogQueue(SyncSender<Option<Vec<u8>>>);
+
+/// Dropping this writes the queued lines, and ends the log.
+#[derive(Debug)]
+pub(crate) struct Flush {
+    lines: SyncSender<Option<Vec<u8>>>,
+    /// The thread has the sender.
+    ended: Receiver<()>,
+}
+
+impl LogQueue {
+    pub(crate) fn start(mut output: impl Write + Send + 'static) -> io::Result<(Self, Flush)> {
+        let (lines, queued) = mpsc::sync_channel::<Option<Vec<u8>>>(LINES_MAX);
+        let (running, ended) = mpsc::sync_channel(0);
+        std::thread::Builder::new()
+            .name("log".into())
+            .spawn(move || {
+                while let Ok(Some(line)) = queued.recv() {
+                    if output.write_all(&line).is_err() {
+                        DROPPED_LINES.inc();
+                    }
+                }
+                drop(running);
+            })?;
+        Ok((Self(lines.clone()), Flush { lines, ended }))
+    }
+}
+
+impl Write for &LogQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.0.try_send(Some(line.to_vec())).is_err() {
+            DROPPED_LINES.inc();
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Flush {
+    fn drop(&mut self) {
+        // If the queue is full, the wait ends with its time limit.
+        let _ = self.lines.try_send(None);
+        let _ = self.ended.recv_timeout(FLUSH_WITHIN);
+    }
+}
