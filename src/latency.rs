@@ -55,6 +55,11 @@ impl Latencies {
         self.recent.push_back((ended, length));
     }
 
+    /// Whether the next sample would replace all others.
+    pub(crate) fn is_outdated(&self, now: Instant) -> bool {
+        (self.recent.back()).is_some_and(|(newest, _)| *newest + RECENT_FOR < now)
+    }
+
     /// `None` without samples.
     pub(crate) fn spread(&self) -> Option<Spread> {
         let mut sorted: Vec<_> = self.recent.iter().map(|(_, length)| *length).collect();

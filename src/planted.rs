@@ -40,11 +40,15 @@ pub enum Plant {
     ForgetsRejoining,
     /// The cluster takes back a node that an operator has removed.
     RemovedRejoins,
+    /// A leader keeps its support for as long as it answers pings.
+    TrustsPings,
+    /// A slow sync counts for as long as nothing else is written.
+    KeepsSlowSync,
 }
 
 impl Plant {
     /// All bugs of the server.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 14] = [
         Self::KeptAnchor,
         Self::StaleLeaderRead,
         Self::AckBeforeSync,
@@ -57,6 +61,8 @@ impl Plant {
         Self::TwinVotes,
         Self::ForgetsRejoining,
         Self::RemovedRejoins,
+        Self::TrustsPings,
+        Self::KeepsSlowSync,
     ];
 
     /// The name of the bug in [`VARIABLE`].
@@ -75,6 +81,8 @@ impl Plant {
             Self::TwinVotes => "twin-votes",
             Self::ForgetsRejoining => "forgets-rejoining",
             Self::RemovedRejoins => "removed-rejoins",
+            Self::TrustsPings => "trusts-pings",
+            Self::KeepsSlowSync => "keeps-slow-sync",
         }
     }
 }

@@ -271,6 +271,9 @@ fn print_cluster(cluster: &wire::Cluster, json: bool) -> anyhow::Result<()> {
             print::line(format_args!("node {}: {reason}", node.id))?;
         }
     }
+    for obstacle in &cluster.obstacles {
+        print::line(format_args!("{obstacle}"))?;
+    }
     Ok(())
 }
 

@@ -11,9 +11,6 @@
 //! that, because the next leader continues from the time of the last entry. So after a change of
 //! the leader, a deadline is late by a few seconds at most, however long nothing else happened.
 //! Without deadlines, an idle cluster writes nothing.
-//!
-//! The batcher gives up leadership if entries are stuck although heartbeats succeed. Otherwise a
-//! leader that cannot commit anything would remain the leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -49,9 +46,6 @@ const GAP_MIN: Duration = Duration::from_millis(4);
 
 /// How often the leader checks for due deadlines.
 const DUE_EVERY: Duration = Duration::from_millis(20);
-
-/// Entries count as stuck if none has been applied for this long.
-const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// Why an attempt to commit a command has returned no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,7 +202,7 @@ impl Writer {
         let mut timer = interval(DUE_EVERY);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut term = 0;
-        let (mut stuck_at, mut written_at) = (now(), now());
+        let mut written_at = now();
         loop {
             let role = self.role.borrow_and_update().clone();
             if role.term != term {
@@ -230,40 +224,26 @@ impl Writer {
                     break (None, true);
                 };
                 written_at = now();
-                if in_flight.is_empty() {
-                    stuck_at = self.stuck_at();
-                }
                 in_flight.push(written);
             };
             let needs_credit = can_write && !self.queue.commands.lock().is_empty();
             tokio::select! {
                 biased;
-                Some(applied) = in_flight.next() => {
-                    stuck_at = self.stuck_at();
-                    self.check_deadlines |= applied;
-                }
+                Some(applied) = in_flight.next() => self.check_deadlines |= applied,
                 () = self.queue.arrived.notified(), if can_write => {
                     // The replies of an entry wake many callers at once. Let them queue their next
                     // commands first, so that these share an entry.
                     yield_now().await;
                 }
                 () = sleep(CREDIT_EVERY), if needs_credit => {}
-                () = sleep_until(opens_at.unwrap_or(stuck_at)), if opens_at.is_some() => {}
+                () = sleep_until(opens_at.unwrap_or(written_at)), if opens_at.is_some() => {}
                 changed = self.role.changed() => if changed.is_err() { return },
                 _ = timer.tick(), if role.leads => {
                     // An entry in flight causes a check when it is applied.
                     self.check_deadlines = in_flight.is_empty();
                 }
-                () = sleep_until(stuck_at), if role.leads && !in_flight.is_empty() => {
-                    self.give_up_leadership(term).await;
-                    stuck_at = self.stuck_at();
-                }
             }
         }
-    }
-
-    fn stuck_at(&self) -> Instant {
-        now() + STUCK_AFTER + self.links.health.slack()
     }
 
     /// Writes an entry if there is anything to write. Returns a future that waits until the entry
@@ -313,19 +293,6 @@ impl Writer {
                 Ok(Err(_)) | Err(_) => false,
             }
         })
-    }
-
-    /// Transfers leadership. Another node may reach a majority with working disks, even if this one
-    /// does not.
-    async fn give_up_leadership(&self, term: u64) {
-        let health = &self.links.health;
-        let others = self.links.voters().into_iter();
-        let others = others.filter_map(|id| Some((health.of(id)?.sync.max, id)));
-        if let Some((_, next)) = others.min().filter(|_| self.links.has_majority()) {
-            tracing::error!(term, "entries cannot be committed, giving up leadership");
-            // If openraft has stopped, so does this task.
-            let _ = self.raft.trigger().transfer_leader(next).await;
-        }
     }
 
     /// Whether the state machine needs the current time, although there is no command.
@@ -414,7 +381,7 @@ mod tests {
         };
         // No writer takes the commands, as on a leader without a majority.
         assert_eq!(commit(now()).await, Err(Failure::NoEffect));
-        assert_eq!(commit(now() + STUCK_AFTER).now_or_never(), None);
+        assert_eq!(commit(now() + DUE_EVERY).now_or_never(), None);
         assert!(batcher.queue.commands.lock().is_empty());
     }
 }

@@ -62,7 +62,7 @@ impl Parts {
         let health = &self.links.health;
         let misses_this_node = |other: &NodeId| {
             let leads = role.leader == Some(*other);
-            match health.of(*other) {
+            match self.links.peer(*other).pong() {
                 Some(pong) => !pong.reaches_caller && (leads || pong.can_lead),
                 None => leads || health.tick() < SILENT_TICKS,
             }

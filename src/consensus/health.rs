@@ -1,5 +1,5 @@
-//! What this node knows about the members: who is alive, who leads, and how slow their links and
-//! disks are. `ping` collects it.
+//! What this node knows about the members: who is up, and how slow their links and disks are.
+//! `ping` collects it.
 //!
 //! **Time is counted in ticks**, at each of which this node pings the others. A process that was
 //! paused has missed no more than one tick, so it does not blame the others for its own pause.
@@ -17,10 +17,11 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::watch;
 
-use super::raft::{Membership, check_majority};
+use super::raft::Membership;
 use super::wire::Pong;
 use crate::clock;
 use crate::latency::{Latencies, Spread};
+use crate::network::CallError;
 
 /// A node that was silent for so many ticks counts as failed.
 pub(super) const SILENT_TICKS: u64 = 6;
@@ -33,12 +34,38 @@ const LINK_SLACK_TRIPS: u32 = 6;
 /// A disk that hangs must not make callers wait for ever.
 const SLACK_MAX: Duration = Duration::from_secs(16);
 
-/// A disk is fit if its syncs take at most twice as long as those of this node, plus this.
-const SYNC_MARGIN: Duration = Duration::from_millis(100);
+/// How another member is, from the view of this node. Its connection shows at once that its process
+/// has ended, and the pings show that it is paused or cut off.
+#[derive(Clone, Debug)]
+pub(super) enum PeerState {
+    /// It has given this answer within the last [`SILENT_TICKS`].
+    Up(Pong),
+    /// It has not, but its connection has not failed either.
+    Silent,
+    /// There is no connection to it.
+    Down { why: CallError, since: Instant },
+}
 
-#[derive(Debug)]
+impl PeerState {
+    pub(super) const fn pong(&self) -> Option<Pong> {
+        match self {
+            Self::Up(pong) => Some(*pong),
+            Self::Silent | Self::Down { .. } => None,
+        }
+    }
+
+    pub(super) const fn is_down(&self) -> bool {
+        matches!(self, Self::Down { .. })
+    }
+
+    /// Whether its machine replies, but has no process at its address.
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self, Self::Down { why, .. } if *why == CallError::NotListening)
+    }
+}
+
+#[derive(Debug, Default)]
 pub(super) struct Health {
-    id: NodeId,
     state: Mutex<State>,
     /// The number of ticks so far.
     ticks: watch::Sender<u64>,
@@ -47,7 +74,6 @@ pub(super) struct Health {
 #[derive(Debug, Default)]
 struct State {
     members: BTreeMap<NodeId, Answers>,
-    leader: Option<HeardLeader>,
     own_sync: Spread,
     slack: Duration,
     link_slack: Duration,
@@ -62,23 +88,7 @@ struct Answers {
     round_trips: Latencies,
 }
 
-/// The last sign of a leader that has a majority.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct HeardLeader {
-    pub(super) id: NodeId,
-    pub(super) term: u64,
-    pub(super) tick: u64,
-}
-
 impl Health {
-    pub(super) fn new(id: NodeId) -> Self {
-        Self {
-            id,
-            state: Mutex::default(),
-            ticks: watch::Sender::new(0),
-        }
-    }
-
     pub(super) fn tick(&self) -> u64 {
         *self.ticks.borrow()
     }
@@ -94,11 +104,11 @@ impl Health {
         let members = &mut state.members;
         members.retain(|id, _| membership.get_node(id).is_some());
         let others = membership.voter_ids().filter_map(|id| {
-            let answers = members.get(&id).filter(|it| it.is_alive(tick))?;
+            let answers = members.get(&id).filter(|it| it.is_recent(tick))?;
             Some((answers.round_trips.spread()?, answers.last.0.sync))
         });
         let voters: Vec<_> = others.chain([(Spread::default(), own_sync)]).collect();
-        // The time after which a majority is done, or all that are alive if they are fewer.
+        // The time after which a majority is done, or all that answer if they are fewer.
         let of_majority = |time: fn(&(Spread, Spread)) -> Duration| {
             let mut times: Vec<_> = voters.iter().map(time).collect();
             times.sort_unstable();
@@ -117,41 +127,18 @@ impl Health {
     }
 
     /// Notes the answer to a ping.
-    pub(super) fn answered(&self, id: NodeId, answer: Pong, sent: Instant, own_term: u64) {
-        let (tick, term, mut state) = (self.tick(), answer.term, self.state.lock());
-        if answer.leads && term >= own_term {
-            state.leader = Some(HeardLeader { id, term, tick });
-        }
+    pub(super) fn answered(&self, id: NodeId, answer: Pong, sent: Instant) {
+        let (tick, mut state) = (self.tick(), self.state.lock());
         let answers = state.members.entry(id).or_default();
         answers.last = (answer, tick);
         answers.round_trips.add(sent, clock::instant());
     }
 
-    /// The last answer of another member, if it is alive.
-    pub(super) fn of(&self, id: NodeId) -> Option<Pong> {
+    /// The last answer of another member, if it is recent.
+    pub(super) fn answer(&self, id: NodeId) -> Option<Pong> {
         let (tick, state) = (self.tick(), self.state.lock());
-        let answers = state.members.get(&id).filter(|it| it.is_alive(tick))?;
+        let answers = state.members.get(&id).filter(|it| it.is_recent(tick))?;
         Some(answers.last.0)
-    }
-
-    /// Whether this is the own node, or a member that has answered lately.
-    pub(super) fn is_alive(&self, id: NodeId) -> bool {
-        id == self.id || self.of(id).is_some()
-    }
-
-    /// Whether another member could take over from this node: it can lead, and its disk is not much
-    /// slower.
-    pub(super) fn is_fit(&self, id: NodeId) -> bool {
-        let sync_max = self.own_sync().max * 2 + SYNC_MARGIN;
-        (self.of(id)).is_some_and(|other| other.can_lead && other.sync.max <= sync_max)
-    }
-
-    pub(super) fn has_majority(&self, membership: &Membership) -> bool {
-        check_majority(membership, None, |id| self.is_alive(id)).is_ok()
-    }
-
-    pub(super) fn leader(&self) -> Option<HeardLeader> {
-        self.state.lock().leader
     }
 
     /// The syncs of this node, as of the last tick.
@@ -187,7 +174,7 @@ impl Health {
 }
 
 impl Answers {
-    const fn is_alive(&self, tick: u64) -> bool {
+    const fn is_recent(&self, tick: u64) -> bool {
         tick < self.last.1 + SILENT_TICKS
     }
 }

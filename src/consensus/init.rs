@@ -26,6 +26,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
+use super::leadership::Event;
 use super::raft::Member;
 use super::replica::{Parts, Replica};
 use super::status::MembershipError;
@@ -164,7 +165,8 @@ impl Parts {
         if *identity.lineage.get_or_init(|| lineage) != lineage {
             return Err(refused("another cluster has just added this node"));
         }
-        self.expect_election(self.id, 1);
+        let (candidate, term) = (self.id, 1);
+        self.decide(Event::Election { candidate, term });
         // In a task of its own, because the caller may disconnect.
         let raft = self.raft.clone();
         let created = tokio::spawn(async move { raft.initialize(members).await }).await;

@@ -52,6 +52,8 @@ pub(super) struct Journal {
 #[derive(Debug, Default)]
 struct State {
     vote: Option<Vote>,
+    /// The term of the vote that was handed to the disk last.
+    saving_term: u64,
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
@@ -140,6 +142,7 @@ impl Journal {
         };
         let state = State {
             vote: recovered.vote.as_deref().map(decode).transpose()?,
+            saving_term: 0,
             committed: recovered.committed.as_deref().map(decode).transpose()?,
             purged,
             last,
@@ -194,6 +197,13 @@ impl Journal {
         let (done, _) = durable();
         wal.save_vote(encode(vote), done)?;
         wal.purge_up_to(last.index, encode(&last))
+    }
+
+    /// The term of the newest vote, even if that is not on the disk yet.
+    pub(super) fn term(&self) -> u64 {
+        let state = self.state.lock();
+        let stored_term = state.vote.map_or(0, |vote| vote.leader_id.term);
+        stored_term.max(state.saving_term)
     }
 
     /// The entry that was appended last.
@@ -365,6 +375,7 @@ impl RaftLogStorage<Types> for Journal {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, durable) = durable();
+        self.state.lock().saving_term = vote.leader_id.term;
         self.wal.save_vote(encode(vote), done)?;
         durable.await?;
         let mut state = self.state.lock();

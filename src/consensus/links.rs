@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -14,15 +14,13 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
 
 use super::admission::Claims;
 use super::applier::Raft;
-use super::health::Health;
+use super::health::{Health, PeerState};
 use super::pace::CommitInterest;
 use super::raft::{Member, Membership, check_majority};
 use super::wire;
-use crate::clock;
 use crate::network::{
     CallError, Calls, Confirmations, Confirmed, Dialer, Link, Position, Rejection, Target, Welcome,
 };
@@ -30,9 +28,6 @@ use crate::planted::{self, Plant};
 
 /// How long to wait for a member's reply to a query.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a voter may take to notice that the process of the leader has ended.
-const NOTICED_WITHIN: Duration = Duration::from_millis(60);
 
 /// The members, as far as openraft knows them. Empty until it has started.
 #[derive(Default)]
@@ -81,9 +76,8 @@ pub(super) struct Links {
     commit_interest: Mutex<BTreeMap<NodeId, Arc<CommitInterest>>>,
     pub(super) claims: Claims,
     pub(super) health: Health,
-    /// The last term in which this node has begun to transfer its leadership. openraft accepts no
-    /// more writes in that term, even if the transfer fails.
-    pub(super) resigned_term: AtomicU64,
+    /// Why the last attempt to open a log stream to a member has failed.
+    pub(super) stream_failures: Mutex<BTreeMap<NodeId, CallError>>,
     /// The first log entry that may be sent. A member that needs earlier ones gets a snapshot.
     pub(super) first_sendable: AtomicU64,
     /// See [`Replica::answer_with`](super::Replica::answer_with).
@@ -109,8 +103,8 @@ impl Links {
             open: Mutex::default(),
             commit_interest: Mutex::default(),
             claims: Claims::new(),
-            health: Health::new(id),
-            resigned_term: AtomicU64::new(0),
+            health: Health::default(),
+            stream_failures: Mutex::default(),
             first_sendable: AtomicU64::new(0),
             answer: OnceLock::new(),
         })
@@ -179,10 +173,10 @@ impl Links {
         Some(membership)
     }
 
-    /// Whether the voters that are alive are a majority.
+    /// Whether the voters that are up are a majority.
     pub(super) fn has_majority(&self) -> bool {
         let membership = self.membership();
-        membership.is_some_and(|membership| self.health.has_majority(&membership))
+        membership.is_some_and(|all| check_majority(&all, None, |id| self.is_up(id)).is_ok())
     }
 
     /// Asks all other voters at once, until this node and those that say yes are a majority.
@@ -295,14 +289,6 @@ impl Links {
         wire::decode(&answer).map_err(CallError::Remote)
     }
 
-    /// How long a member has been unreachable, if its connection is down.
-    pub(super) fn unreachable_for(&self, id: NodeId) -> Option<Duration> {
-        match &*self.work(id)?.link().borrow() {
-            Link::Down { since, .. } => Some(clock::instant().saturating_duration_since(*since)),
-            Link::Opening | Link::Up(_) => None,
-        }
-    }
-
     /// As [`Self::member`], in the newest membership that this node or another member has.
     pub(super) async fn member_in_newest(&self, node: NodeId) -> Option<Member> {
         let own = self.membership()?;
@@ -341,6 +327,8 @@ impl Links {
 
     /// Waits until the process of a member has ended.
     pub(super) async fn end_of(&self, id: NodeId) {
+        let ended = CallError::NotListening;
+        let has_ended = |link: &Link| matches!(link, Link::Down { why, .. } if *why == ended);
         if let Some(calls) = self.control(id)
             && calls.link().wait_for(has_ended).await.is_ok()
         {
@@ -351,43 +339,27 @@ impl Links {
         std::future::pending().await
     }
 
-    /// Gives this node a moment to notice that a member's process has ended.
-    pub(super) async fn notice_end(&self, id: NodeId) {
-        let _ = timeout(NOTICED_WITHIN, self.end_of(id)).await;
+    /// Why a connection for calls to a member is down, and since when.
+    pub(super) fn failure(&self, id: NodeId, number: u8) -> Option<(CallError, Instant)> {
+        let link = self.open.lock().get(&(id, number))?.1.link();
+        match &*link.borrow() {
+            Link::Down { why, since } => Some((why.clone(), *since)),
+            Link::Opening | Link::Up(_) => None,
+        }
     }
 
-    /// Whether this node has noticed that a member's process has ended.
-    pub(super) fn has_ended(&self, id: NodeId) -> bool {
-        let open = self.open.lock();
-        let calls = open.get(&(id, wire::CONTROL));
-        calls.is_some_and(|(_, calls)| has_ended(&calls.link().borrow()))
+    /// How another member is. Every question whether a node is alive is answered from this.
+    pub(super) fn peer(&self, id: NodeId) -> PeerState {
+        match (self.failure(id, wire::CONTROL), self.health.answer(id)) {
+            (Some((why, since)), _) => PeerState::Down { why, since },
+            (None, Some(pong)) => PeerState::Up(pong),
+            (None, None) => PeerState::Silent,
+        }
     }
 
-    /// Whether a member cannot be reached. False while the first connection to it is being opened.
-    pub(super) fn is_down(&self, id: NodeId) -> bool {
-        let open = self.open.lock();
-        let calls = open.get(&(id, wire::CONTROL));
-        calls.is_some_and(|(_, calls)| matches!(*calls.link().borrow(), Link::Down { .. }))
-    }
-
-    /// Whether this is the own node, or a member that replies to it. The connection shows at once
-    /// that a process has ended, and the pings show that it is paused.
+    /// Whether this is the own node, or a member that is [up](PeerState::Up).
     pub(super) fn is_up(&self, id: NodeId) -> bool {
-        self.health.is_alive(id) && !self.is_down(id)
-    }
-
-    /// Whether a node with another data directory answers at the address of a member.
-    pub(super) fn has_other_incarnation(&self, id: NodeId) -> bool {
-        let open = self.open.lock();
-        open.get(&(id, wire::CONTROL)).is_some_and(|(_, calls)| {
-            matches!(
-                *calls.link().borrow(),
-                Link::Down {
-                    why: CallError::Refused(Rejection::WrongIncarnation { .. }),
-                    ..
-                }
-            )
-        })
+        id == self.id || self.peer(id).pong().is_some()
     }
 
     /// The ids of the voters.
@@ -397,12 +369,6 @@ impl Links {
             membership.membership().voter_ids().collect()
         })
     }
-}
-
-/// Whether the process of the member has ended: its machine replies, but has no process at this
-/// address.
-fn has_ended(link: &Link) -> bool {
-    matches!(link, Link::Down { why, .. } if *why == CallError::NotListening)
 }
 
 /// The target for connections to a member.

@@ -12,7 +12,7 @@
 //! **Reads** do not use the log; see `barrier`.
 //!
 //! **Failures and time limits:** the nodes `ping` each other. From the answers, `health` knows who
-//! is alive and how long to wait for anything, and `election` when to replace the leader.
+//! is up and how long to wait for anything, and `leadership` when to replace the leader.
 //!
 //! A file imports only from those before it in the list below, so read them in this order.
 //!
@@ -35,6 +35,7 @@ mod links;
 mod batcher;
 mod snapshot_stream;
 mod peers;
+mod leadership;
 mod tasks;
 mod replica;
 mod role;
@@ -46,12 +47,11 @@ mod backup;
 mod compaction;
 mod compare;
 mod stall;
-mod election;
 mod majority;
 mod transfer;
+mod election;
 mod membership;
 mod repair;
-mod priority;
 mod init;
 mod join_status;
 mod serve;

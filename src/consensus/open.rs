@@ -133,7 +133,7 @@ impl Replica {
             differing_replicas: 0.into(),
             stalled_ms: 0.into(),
             current_until: Mutex::default(),
-            ballot: Mutex::default(),
+            leadership: Mutex::default(),
         });
         let tasks = start(&parts, &options, role_sender, states).await?;
         Ok(Self {
@@ -199,9 +199,7 @@ async fn start(
     others.spawn(own().trim_log());
     let role = AbortOnDropHandle::new(tokio::spawn(own().watch_role(role)));
     let writer = AbortOnDropHandle::new(tokio::spawn(writer.run()));
-    others.spawn(own().ping_members());
-    others.spawn(own().replace_leaders());
-    others.spawn(own().prefer_leaders());
+    others.spawn(own().run_leadership());
     others.spawn(own().repair_members());
     Ok(Tasks {
         listener,

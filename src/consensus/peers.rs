@@ -159,7 +159,13 @@ impl Peer {
             let why = "there is no connection for calls".into();
             return Err(CallError::Unreachable { why });
         }
-        self.links.dialer.stream(&self.target, wire::APPEND).await
+        let opened = self.links.dialer.stream(&self.target, wire::APPEND).await;
+        let mut failures = self.links.stream_failures.lock();
+        match &opened {
+            Ok(_) => failures.remove(&self.target.id),
+            Err(why) => failures.insert(self.target.id, why.clone()),
+        };
+        opened
     }
 
     fn replies<'s, S>(&'s mut self, stream: FrameStream, input: S) -> BoxStream<'s, Appended>
@@ -247,8 +253,6 @@ impl RaftNetworkV2<Types> for Peer {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let term = request.from_leader().leader_id.term;
-        self.links.resigned_term.fetch_max(term, Ordering::Relaxed);
         self.call(wire::TRANSFER, request, option).await
     }
 
@@ -315,7 +319,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
                 biased;
                 frame = receive(receiver, (self.in_flight > 0).then_some(self.reply_by)) => {
                     let is_late = self.in_flight > 0 && clock::now() >= self.reply_by;
-                    if is_late && frame.is_err() && self.links.health.is_alive(self.to) {
+                    if is_late && frame.is_err() && self.links.is_up(self.to) {
                         self.patience.grow();
                     }
                     let appended = frame.and_then(|frame| decode_reply(&frame));
@@ -455,7 +459,7 @@ mod tests {
         };
         assert_eq!([waited().await, waited().await], [3, 3]);
         let now = clock::instant();
-        links.health.answered(2, wire::Pong::default(), now, 0);
+        links.health.answered(2, wire::Pong::default(), now);
         assert_eq!([waited().await, waited().await, waited().await], [3, 6, 12]);
         sleep(GROWN_FOR).await;
         assert_eq!(waited().await, 3);

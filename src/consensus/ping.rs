@@ -1,4 +1,5 @@
-//! Pings all other members at each tick. Each answers how it is.
+//! Pings all other members at each tick. Each answers how it is. The answers and the state of
+//! this node are the view of `leadership`.
 //!
 //! **Why not openraft's heartbeats?** A follower answers those only when its disk has caught up,
 //! and the next one waits for that answer. So they take a slow disk or a long link for a failure.
@@ -7,58 +8,62 @@
 //!
 //! Only answers count. A leader to which this node cannot connect is of no use to its clients.
 
-use std::sync::Arc;
+use std::mem::discriminant;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use lockring_core::NodeId;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{MissedTickBehavior, interval};
+use openraft::{LogIdOptionExt, ServerState};
 
+use super::leadership::{Action, Event, View};
+use super::raft::Membership;
 use super::replica::Parts;
 use super::wire::{self, Pong};
-use crate::clock;
+use crate::{clock, random};
 
 /// A connection on which nothing arrives for this long, and for the election timeout, is replaced.
 const ANSWER_WITHIN: Duration = Duration::from_millis(700);
 
 impl Parts {
-    /// Runs until the replica stops.
-    pub(super) async fn ping_members(self: Arc<Self>) {
-        let mut timer = interval(self.settings.tick());
-        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (health, mut pings) = (&self.links.health, FuturesUnordered::new());
-        loop {
-            tokio::select! {
-                biased;
-                Some(()) = pings.next() => continue,
-                _ = timer.tick() => {}
-            }
-            let membership = self.links.membership().unwrap_or_default();
-            health.advance(&membership, self.wal.recent_syncs());
-            let (own, mut is_heartbeat_needed) = (self.pong(), false);
-            for (id, _) in membership.nodes().filter(|(id, _)| **id != self.id) {
-                pings.push(self.measure(*id));
-                is_heartbeat_needed |= health.of(*id).is_some_and(|other| {
-                    other.term != own.term || other.applied_end < own.applied_end
-                });
-            }
-            // It tells a member of the leader and of commits, or the leader of a later term.
-            if is_heartbeat_needed && self.led_term().is_some() {
+    /// Begins the next tick, and returns its calls to the other members.
+    pub(super) fn begin_tick(&self) -> Vec<BoxFuture<'_, Option<Event>>> {
+        let membership = self.links.membership().unwrap_or_default();
+        self.wal.resample_slow_sync();
+        (self.links.health).advance(&membership, self.wal.recent_syncs());
+        let others = || {
+            membership
+                .nodes()
+                .map(|(id, _)| *id)
+                .filter(|id| *id != self.id)
+        };
+        let mut calls: Vec<_> = others().map(|id| self.measure(id).boxed()).collect();
+        // A heartbeat tells a member of the leader and of commits, or the leader of a later term.
+        let own = self.pong();
+        let differs = |other: Pong| other.term != own.term || other.applied_end < own.applied_end;
+        if self.is_elected()
+            && others()
+                .filter_map(|id| self.links.peer(id).pong())
+                .any(differs)
+        {
+            calls.push(Box::pin(async {
                 // If openraft has stopped, so does this task.
                 let _ = self.raft.trigger().heartbeat().await;
-            }
+                None
+            }));
         }
+        calls
     }
 
-    async fn measure(&self, id: NodeId) {
+    async fn measure(&self, id: NodeId) -> Option<Event> {
         let sent = clock::instant();
-        if let Some(answer) = self.ping(id).await {
-            (self.links.health).answered(id, answer, sent, self.stored_term());
-        }
+        let mut answer = self.ping(id).await?;
+        // Commands have a connection of their own.
+        answer.leads &= self.links.failure(id, wire::WORK).is_none();
+        self.links.health.answered(id, answer, sent);
+        Some(Event::Heard(id, answer))
     }
 
     /// Pings a member, and returns its answer.
@@ -75,9 +80,8 @@ impl Parts {
         let (term, has_majority) = (self.stored_term(), self.links.has_majority());
         Pong {
             term,
-            leads: self.led_term() == Some(term)
-                && self.links.resigned_term.load(Relaxed) < term
-                && has_majority,
+            leads: has_majority && self.is_elected() && self.leadership.lock().leads(),
+            log_end: self.journal.last().next_index(),
             applied_end: self.applied.progress.borrow().next_index,
             can_lead: self.is_current() && has_majority,
             reaches_caller: true,
@@ -91,12 +95,65 @@ impl Parts {
         self.links.dialer.identity().position.lock().term
     }
 
-    /// The term in which openraft takes this node for the leader, with or without a majority.
-    pub(super) fn led_term(&self) -> Option<u64> {
+    /// Whether openraft takes this node for the leader, with or without a majority.
+    pub(super) fn is_elected(&self) -> bool {
+        let (term, metrics) = (self.journal.term(), self.raft.server_metrics());
+        let metrics = metrics.borrow_watched();
+        // The metrics stay as they are when openraft stops, and while it stores a later vote.
+        let are_current = self.role.has_changed().is_ok() && metrics.vote.leader_id.term == term;
+        are_current && metrics.state == ServerState::Leader
+    }
+
+    /// Whether this node may become a candidate. A voter may until its removal is committed, because
+    /// no other node may have that entry.
+    fn is_voter(&self) -> bool {
+        let incarnation = self.links.dialer.identity().incarnation;
+        let votes_in = |members: &Membership| {
+            let own = members.membership().get_node(&self.id);
+            // See `Links::is_member`.
+            own.is_some_and(|own| own.incarnation == incarnation)
+                && members.voter_ids().any(|id| id == self.id)
+        };
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        // The metrics stay as they are when openraft stops.
-        let is_running = self.role.has_changed().is_ok();
-        (is_running && metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
+        votes_in(&metrics.membership_config) || votes_in(&metrics.committed_membership_config)
+    }
+
+    pub(super) fn view(&self) -> View {
+        let links = &self.links;
+        let members = links.membership().unwrap_or_default();
+        let others = members
+            .nodes()
+            .map(|(id, _)| *id)
+            .filter(|id| *id != self.id);
+        let matched = links.confirmed().positions.into_iter();
+        View {
+            id: self.id,
+            tick: links.health.tick(),
+            tick_length: self.settings.tick(),
+            jitter: random::between(0, 2),
+            slack: links.health.slack(),
+            term: self.journal.term(),
+            is_elected: self.is_elected(),
+            is_voter: self.is_voter(),
+            has_majority: links.has_majority(),
+            last_log_id: self.journal.last(),
+            snapshot_bytes: self.snapshots.received_bytes.load(Relaxed),
+            own: self.pong(),
+            voters: members.voter_ids().filter(|id| *id != self.id).collect(),
+            peers: others.map(|id| (id, links.peer(id))).collect(),
+            matched_ends: matched.map(|(id, at)| (id, at.log_end)).collect(),
+        }
+    }
+
+    /// Gives an event to the state machine of `leadership`.
+    pub(super) fn decide(&self, event: Event) -> Option<Action> {
+        let (view, mut machine) = (self.view(), self.leadership.lock());
+        let (before, action) = (machine.state(), machine.step(event, &view));
+        let (View { id, tick, term, .. }, state) = (view, machine.state());
+        if discriminant(&state) != discriminant(&before) {
+            tracing::debug!(id, tick, term, ?state, ?event, "leadership");
+        }
+        action
     }
 }

@@ -185,7 +185,7 @@ impl<'de> Deserialize<'de> for EncodedEntry {
 
 /// Creates the configuration of openraft.
 ///
-/// Its timers cannot adapt, so `ping` and `election` do their work. But openraft also takes its
+/// Its timers cannot adapt, so `ping` and `leadership` do their work. But openraft also takes its
 /// time limits from them: for a heartbeat, for a vote, and for how long ago a majority may have
 /// replied to a leader that accepts a write. So they are longer than any sync that a node survives.
 pub(super) fn config(settings: &RaftSettings) -> openraft::Config {

@@ -22,10 +22,11 @@ use std::time::Duration;
 use lockring_core::NodeId;
 use tokio::time::sleep;
 
+use super::health::PeerState;
 use super::raft::Addresses;
 use super::replica::Parts;
 use super::status::{MemberRole, MembershipError};
-use crate::network::Target;
+use crate::network::{CallError, Rejection, Target};
 
 /// The pause between two steps.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -45,24 +46,24 @@ impl Parts {
     /// Takes the next step, if there is one.
     async fn repair(&self) -> Result<(), MembershipError> {
         let (before, members) = (self.links.membership(), self.status().members);
-        // An operator may have removed the node since `before`.
+        // An operator may have removed the node since `before`. And without a majority, a change
+        // would wait in the log, and take effect when the member returns with its data.
         let permit = || {
             let permit = self.change_permit.try_acquire().ok();
-            permit.filter(|_| self.links.membership() == before && self.is_settled())
+            let can_commit = self.is_settled() && self.links.has_majority();
+            permit.filter(|_| self.links.membership() == before && can_commit)
         };
+        // A learner that lags does not delay the others: it may never catch up.
         let mut learners = members.iter().filter(|it| it.role == MemberRole::Learner);
-        if let Some(learner) = learners.find(|it| self.links.health.is_alive(it.id)) {
-            if learner.has_caught_up()
-                && self.majority(None).is_ok()
-                && let Some(_permit) = permit()
-            {
-                self.promote(learner.id).await?;
-                audit(learner.id, "the node is a voter");
-            }
+        if let Some(learner) = learners.find(|it| self.links.is_up(it.id) && it.has_caught_up())
+            && let Some(_permit) = permit()
+        {
+            self.promote(learner.id).await?;
+            audit(learner.id, "the node is a voter");
             return Ok(());
         }
         let changed = members.into_iter();
-        let changed = changed.filter(|it| self.links.has_other_incarnation(it.id));
+        let changed = changed.filter(|it| has_other_incarnation(&self.links.peer(it.id)));
         let changed = changed.map(|it| {
             let (api, peer) = (it.api, it.peer);
             (it.id, Addresses { api, peer })
@@ -85,6 +86,14 @@ impl Parts {
         }
         Ok(())
     }
+}
+
+/// Whether a node with another data directory answers at the address of a member.
+const fn has_other_incarnation(peer: &PeerState) -> bool {
+    let PeerState::Down { why, .. } = peer else {
+        return false;
+    };
+    matches!(why, CallError::Refused(Rejection::WrongIncarnation { .. }))
 }
 
 fn audit(node: NodeId, step: &str) {

@@ -17,7 +17,9 @@ use tokio::time::Instant;
 
 use super::applier::{AppliedState, Raft};
 use super::batcher::Batcher;
+use super::health::PeerState;
 use super::journal::Journal;
+use super::leadership::Leadership;
 use super::links::{Answer, Links};
 use super::raft::Member;
 use super::settings::RaftSettings;
@@ -74,28 +76,7 @@ pub(super) struct Parts {
     pub(super) stalled_ms: AtomicU64,
     /// Until when this node counts as current, see `contact.rs`.
     pub(super) current_until: Mutex<Option<Instant>>,
-    pub(super) ballot: Mutex<Ballot>,
-}
-
-/// What this node knows about elections, see `election.rs`.
-#[derive(Debug, Default)]
-pub(super) struct Ballot {
-    /// The last election that has begun.
-    pub(super) election: Option<Candidacy>,
-    /// An election to which this node has agreed in a pre-vote.
-    pub(super) yielded: Option<Candidacy>,
-    /// Whether this node waits for the answers to its own pre-vote, and has agreed to no other.
-    pub(super) is_asking: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Candidacy {
-    pub(super) candidate: NodeId,
-    pub(super) term: u64,
-    /// When it began.
-    pub(super) tick: u64,
-    /// Whether this node knows that the election has a winner, or can no longer succeed.
-    pub(super) is_over: bool,
+    pub(super) leadership: Mutex<Leadership>,
 }
 
 impl std::fmt::Debug for Replica {
@@ -197,16 +178,16 @@ impl Replica {
         answer.await.ok()
     }
 
-    /// Whether this is the own node, or a member that has answered a ping lately.
-    pub fn is_alive(&self, id: NodeId) -> bool {
-        self.parts.links.health.is_alive(id)
+    /// Whether this is the own node, or a member that answers its pings.
+    pub fn is_up(&self, id: NodeId) -> bool {
+        self.parts.links.is_up(id)
     }
 
-    /// How long a member has been unreachable from this node, or `None` if it is reachable.
-    pub fn unreachable_for(&self, id: NodeId) -> Option<Duration> {
-        match id == self.id() {
-            true => None,
-            false => self.parts.links.unreachable_for(id),
+    /// For how long this node has had no connection to a member.
+    pub fn down_for(&self, id: NodeId) -> Option<Duration> {
+        match self.parts.links.peer(id) {
+            PeerState::Down { since, .. } => Some(crate::clock::instant() - since),
+            PeerState::Up(_) | PeerState::Silent => None,
         }
     }
 
@@ -281,11 +262,22 @@ impl Parts {
 
     /// The report of this node.
     pub(super) fn report(&self) -> NodeReport {
+        let (links, leads) = (&self.links, self.role.borrow().leader == Some(self.id));
+        let failure = |id| {
+            let of_calls = links
+                .failure(id, wire::CONTROL)
+                .or(links.failure(id, wire::WORK));
+            let of_log = links.stream_failures.lock().get(&id).cloned();
+            let why = of_calls.map(|(why, _)| why).or(of_log.filter(|_| leads))?;
+            Some((id, why.to_string()))
+        };
+        let members = links.membership().unwrap_or_default();
         NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             last_log_index: self.wal.written_end().checked_sub(1),
             sync: self.wal.recent_syncs(),
             leader_priority: self.settings.leader_priority,
+            cannot_connect: members.nodes().filter_map(|(id, _)| failure(*id)).collect(),
         }
     }
 

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::leadership::Event;
 use super::queue::Claim;
 use super::raft::{Member, Runtime, Types};
 use super::replica::Parts;
@@ -106,7 +107,8 @@ impl Parts {
                 let request: TransferLeaderRequest<Types> = wire::decode(&body)?;
                 self.role.borrow().check_term(request.from_leader())?;
                 let term = request.from_leader().leader_id.term + 1;
-                self.expect_election(*request.to_node_id(), term);
+                let candidate = *request.to_node_id();
+                self.decide(Event::Election { candidate, term });
                 Ok(reply(self.raft.handle_transfer_leader(request).await))
             }
             wire::READ_POINT => {
@@ -139,12 +141,12 @@ impl Parts {
 
     async fn vote(&self, from: NodeId, mut request: VoteRequest<Types>) -> Result<Bytes, String> {
         self.role.borrow().check_term(&request.vote)?;
-        let term = request.vote.leader_id.term;
-        if term > self.stored_term() && request.last_log_id >= self.journal.last() {
-            self.expect_election(from, term);
+        if request.last_log_id >= self.journal.last() {
+            let (candidate, term) = (from, request.vote.leader_id.term);
+            self.decide(Event::Election { candidate, term });
         }
         // Without this, openraft would reject candidates for as long as its own timers run. A
-        // majority has agreed already that the leader is lost, see `election`.
+        // majority has agreed already that the leader is lost, see `leadership`.
         request.leadership_transfer = true;
         Ok(reply(self.raft.vote(request).await))
     }

@@ -7,6 +7,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use lockring_core::{Frozen, Machine};
@@ -36,6 +37,8 @@ pub(super) struct SnapshotStore {
     current: Mutex<Option<(SnapshotMeta, Snapshot)>>,
     /// Held while a snapshot is being received. Another one is refused meanwhile.
     pub(super) receiving: Arc<tokio::sync::Semaphore>,
+    /// How many bytes of snapshots have arrived since the start.
+    pub(super) received_bytes: AtomicU64,
     /// When the last warning about the disk space was logged.
     warned_at: Mutex<Option<Instant>>,
 }
@@ -59,6 +62,7 @@ impl SnapshotStore {
             files,
             current: Mutex::new(current),
             receiving: Arc::new(tokio::sync::Semaphore::new(1)),
+            received_bytes: AtomicU64::new(0),
             warned_at: Mutex::new(None),
         })
     }

@@ -4,12 +4,14 @@
 //! the receiver keeps the part that it has. The receiver installs the snapshot when it is complete,
 //! valid and durable, and then replies.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio_util::io::InspectWriter;
 
 use super::applier::Raft;
 use super::raft::{SnapshotMeta, Types, Vote};
@@ -145,7 +147,9 @@ async fn receive_file(
         delete_part(incoming).await?;
         incoming = begin(store, name, offer.bytes).await?;
     }
-    let mut file = incoming.stream();
+    let mut file = InspectWriter::new(incoming.stream(), |bytes| {
+        store.received_bytes.fetch_add(bytes.len() as u64, Relaxed);
+    });
     let offset = incoming.offset;
     let received = transfer::receive(stream, offer, offset, &mut file, STEP_WITHIN).await;
     // After a failed write, the part cannot be trusted: bytes that can be read now may be missing

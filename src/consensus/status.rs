@@ -118,6 +118,8 @@ pub struct NodeReport {
     /// The recent syncs of its log.
     pub sync: Spread,
     pub leader_priority: u8,
+    /// The members to which it cannot open a connection that it needs, with the reasons.
+    pub cannot_connect: Vec<(NodeId, String)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,9 +5,10 @@ use std::time::Duration;
 use lockring_core::NodeId;
 use tokio::time::{sleep, timeout};
 
+use super::leadership::Event;
 use super::majority::CHECK_EVERY;
 use super::replica::Parts;
-use super::status::{MemberRole, MemberStatus, MembershipError};
+use super::status::{MemberStatus, MembershipError};
 use crate::clock::now;
 
 /// The time limit for an entry before a planned change of the leader.
@@ -26,21 +27,17 @@ impl Parts {
         if to == id {
             return Ok(id);
         }
+        self.decide(Event::Resign);
         let triggered = self.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|_| MembershipError::Unready)?;
         let mut role = self.role.clone();
         let moved = role.wait_for(|role| role.leader.is_some_and(|leader| leader != id));
-        // If all nodes are stopping, this one need not wait for the timeout.
-        let ended = async {
-            while !self.links.has_ended(to) {
-                sleep(CHECK_EVERY).await;
-            }
-        };
         let within = TRANSFER_WITHIN + self.links.health.slack();
         let moved = tokio::select! {
             biased;
             moved = timeout(within, moved) => moved,
-            () = ended => {
+            // If all nodes are stopping, this one need not wait for the timeout.
+            () = self.links.end_of(to) => {
                 let why = format!("node {to} has stopped");
                 return Err(MembershipError::Indeterminate(why));
             }
@@ -83,30 +80,17 @@ impl Parts {
     fn possible_leader(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let refused = |why: String| Err(MembershipError::Refused(why));
         let Some(to) = to else {
-            let next = self.next_leader();
+            let next = self.view().successor(|_| true);
             return next.map_or_else(|| refused("no other voter can be reached".into()), Ok);
         };
         let is_voter = self.links.voters().contains(&to);
         match self.links.member(to).map(|_| is_voter) {
-            Some(true) if self.links.is_down(to) => refused(format!("node {to} cannot be reached")),
+            Some(true) if self.links.peer(to).is_down() => {
+                refused(format!("node {to} cannot be reached"))
+            }
             Some(true) => Ok(to),
             Some(false) => refused(format!("node {to} is a learner, and only a voter can lead")),
             None => Err(MembershipError::NotFound(to)),
         }
-    }
-
-    /// The best of the other voters that can be reached: of those that are fit, the one with
-    /// the highest priority, and then the most up-to-date one.
-    fn next_leader(&self) -> Option<NodeId> {
-        let members = self.status().members.into_iter();
-        let others = members.filter(|member| member.role == MemberRole::Voter);
-        others
-            .filter(|member| !self.links.is_down(member.id))
-            .max_by_key(|member| {
-                let health = &self.links.health;
-                let priority = health.of(member.id).map(|ping| ping.priority);
-                (health.is_fit(member.id), priority, member.matched)
-            })
-            .map(|member| member.id)
     }
 }

@@ -56,6 +56,8 @@ pub(super) struct Pong {
     pub(super) term: u64,
     /// Whether it leads this term, reaches a majority, and is not transferring its leadership.
     pub(super) leads: bool,
+    /// The index after the last entry in its log.
+    pub(super) log_end: u64,
     /// The index after the last entry that it has applied.
     pub(super) applied_end: u64,
     /// Whether it has caught up with the leader, and reaches a majority.
@@ -69,10 +71,10 @@ pub(super) struct Pong {
 /// A node wants to become a candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PreVote {
-    /// The term of its election.
-    pub(super) term: u64,
     pub(super) last_log_id: Option<LogId>,
     pub(super) priority: u8,
+    /// The term of its last attempt to lead, if it has lost that election or was deposed.
+    pub(super) failed_term: Option<u64>,
 }
 
 /// What a linearizable read must wait for, and the time of the leader.

@@ -188,6 +188,7 @@ fn cluster(answer: Answer<ClusterView>) -> Success {
         version: node.report.map(|report| report.version),
     };
     Success::answer(answer, |cluster, _| wire::Cluster {
+        obstacles: cluster.obstacles(),
         cluster: cluster.cluster,
         leader: cluster.leader,
         term: cluster.term,

@@ -131,10 +131,10 @@ impl Server {
             .map(|_| service.members().members)
             .unwrap_or_default();
         let others = before.into_iter().chain(members.iter().map(|it| it.id));
-        let leader = role.leader.filter(|id| !service.has_failed(*id));
+        let leader = role.leader.filter(|id| !service.is_down(*id));
         let mut choices = leader
             .into_iter()
-            .chain(others.filter(|id| service.is_alive(*id)));
+            .chain(others.filter(|id| service.is_up(*id)));
         let found = choices.find_map(|id| Some((id, self.address_of(id)?)));
         // The leader may not serve Redis clients at all.
         let own = || Some((service.node_id(), self.address_of(service.node_id())?));

@@ -85,7 +85,10 @@ fn log_outage(cluster: &ClusterView) {
         let reason = node.unreachable_reason.as_ref()?;
         Some(format!("node {}: {reason}", node.status.id))
     });
-    let reasons = reasons.collect::<Vec<_>>().join("; ");
+    let reasons = reasons
+        .chain(cluster.obstacles())
+        .collect::<Vec<_>>()
+        .join("; ");
     let (reachable, unreachable) = (ids(reachable), ids(unreachable));
     match has_majority {
         true => warn!(

@@ -25,6 +25,28 @@ pub struct ClusterView {
     pub unlisted: Vec<NodeId>,
 }
 
+impl ClusterView {
+    /// What keeps the nodes that have answered from working together, in sentences.
+    #[must_use]
+    pub fn obstacles(&self) -> Vec<String> {
+        let reports = self.nodes.iter();
+        let reports = reports.filter_map(|node| Some((node.status.id, node.report.as_ref()?)));
+        let mut obstacles = Vec::new();
+        for (id, report) in reports.clone() {
+            for (to, why) in &report.cannot_connect {
+                if reports.clone().any(|(other, _)| other == *to) {
+                    obstacles.push(format!("node {id} cannot connect to node {to}: {why}"));
+                }
+            }
+            if report.sync.max >= SYNC_REPORTED {
+                let seconds = report.sync.max.as_secs();
+                obstacles.push(format!("node {id} has waited {seconds} s for its disk"));
+            }
+        }
+        obstacles
+    }
+}
+
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
@@ -44,6 +66,9 @@ pub struct NodeView {
 /// How long a node may take to report. If its machine has just failed, each request for the
 /// [`ClusterView`] waits this long, until the connection to the node is closed.
 const REPORT_WITHIN: Duration = Duration::from_millis(500);
+
+/// A sync that takes this long is an obstacle.
+const SYNC_REPORTED: Duration = Duration::from_secs(2);
 
 /// How long writing a snapshot may take.
 const BACKUP_WITHIN: Duration = Duration::from_secs(300);
@@ -66,7 +91,7 @@ impl Service {
         let unlisted = ids.filter(is_unlisted).collect();
         let nodes = status.members.into_iter().zip(reports);
         let nodes = nodes.map(|(status, report)| NodeView {
-            unreachable_for: replica.unreachable_for(status.id),
+            unreachable_for: replica.down_for(status.id),
             round_trip: replica.round_trip(status.id).filter(|_| report.is_ok()),
             ..node(status, report, newest)
         });
@@ -106,13 +131,13 @@ impl Service {
     }
 
     /// Whether this node has lost its link to a member.
-    pub fn has_failed(&self, id: NodeId) -> bool {
-        self.inner.replica.unreachable_for(id).is_some()
+    pub fn is_down(&self, id: NodeId) -> bool {
+        self.inner.replica.down_for(id).is_some()
     }
 
     /// Whether this is the own node, or a member that answers.
-    pub fn is_alive(&self, id: NodeId) -> bool {
-        self.inner.replica.is_alive(id) && !self.has_failed(id)
+    pub fn is_up(&self, id: NodeId) -> bool {
+        self.inner.replica.is_up(id)
     }
 
     /// The id of this node.

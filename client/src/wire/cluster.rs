@@ -19,6 +19,10 @@ pub struct Cluster {
     /// whether there is one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unlisted: Vec<u64>,
+    /// What keeps the reachable nodes from working together, in sentences for people: connections
+    /// that one of them cannot open, and disks that hang.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub obstacles: Vec<String>,
 }
 
 /// A node of the cluster.

@@ -141,7 +141,7 @@ async fn voter_cannot_be_removed_if_the_others_have_no_majority() {
     cluster.stop(down).await;
     let replica = &cluster.nodes[&leader];
     eventually("the leader notices that the node is down", || {
-        replica.parts.links.is_down(down).then_some(())
+        replica.parts.links.peer(down).is_down().then_some(())
     })
     .await;
     let removed = tokio::time::timeout(TIMEOUT, replica.remove(needed)).await;
@@ -252,7 +252,7 @@ async fn leadership_is_not_transferred_to_a_node_that_is_down() {
     cluster.stop(down).await;
     let replica = &cluster.nodes[&leader];
     eventually("the leader notices that the node is down", || {
-        replica.parts.links.is_down(down).then_some(())
+        replica.parts.links.peer(down).is_down().then_some(())
     })
     .await;
     let refused = replica.transfer(Some(down)).await.unwrap_err();

@@ -353,7 +353,13 @@ impl Wal {
         self.shared.recent_syncs()
     }
 
-    /// The same for all batches.
+    /// Measures the disk again if the last syncs were slow, and nothing has been written for a while.
+    /// Otherwise, [`Self::recent_syncs`] would never show that an idle disk has recovered.
+    pub fn resample_slow_sync(&self) {
+        self.shared.resample_slow_sync();
+    }
+
+    /// How long all batches took to become durable.
     #[must_use]
     pub fn sync_histogram(&self) -> Histogram {
         self.shared.state.lock().syncs.histogram.clone()

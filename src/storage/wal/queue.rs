@@ -2,7 +2,7 @@
 //!
 //! One mutex protects both, so requests reach the file in the order in which calls change the view.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fmt, io, mem};
 
 use bytes::Bytes;
@@ -12,7 +12,11 @@ use super::record::Record;
 use super::view::View;
 use crate::clock;
 use crate::latency::{Latencies, Spread};
+use crate::planted::{self, Plant};
 use crate::storage::poison::Poison;
+
+/// A shorter sync hardly changes the time limits that depend on it.
+const SLOW_SYNC: Duration = Duration::from_millis(50);
 
 /// Called once, when a request is durable or has failed.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -26,6 +30,8 @@ pub(super) enum Request {
     },
     /// Any record other than an entry.
     Record { record: Record, done: Option<Done> },
+    /// A write that changes nothing, to measure the disk.
+    Sample,
 }
 
 pub(super) struct Shared {
@@ -172,6 +178,17 @@ impl Shared {
         spread
     }
 
+    /// See [`super::Wal::resample_slow_sync`].
+    pub(super) fn resample_slow_sync(&self) {
+        let mut state = self.state.lock();
+        let is_idle = state.busy_since.is_none() && state.syncs.is_outdated(clock::instant());
+        let is_slow = state.syncs.spread().is_some_and(|it| it.max > SLOW_SYNC);
+        if is_idle && is_slow && !state.closing && !planted::is(Plant::KeepsSlowSync) {
+            state.push(Request::Sample);
+            self.work.notify_one();
+        }
+    }
+
     /// Ends the writer after it has written the queued requests.
     pub(super) fn close(&self) {
         self.state.lock().closing = true;
@@ -193,7 +210,7 @@ impl Shared {
                 } => {
                     done(self.poison.check());
                 }
-                Request::Record { done: None, .. } => {}
+                Request::Record { done: None, .. } | Request::Sample => {}
             }
         }
     }

@@ -184,6 +184,12 @@ impl Writer {
                     records.push(record);
                     done
                 }
+                // Repeats the stored vote. Never after another record, which may be a newer vote.
+                Request::Sample if records.is_empty() => {
+                    records.extend(self.vote.clone().map(Record::Vote));
+                    None
+                }
+                Request::Sample => None,
             };
             callbacks.extend(done);
         }

@@ -308,7 +308,7 @@ impl Nemesis {
     }
 }
 
-fn api(id: NodeId) -> String {
+pub(crate) fn api(id: NodeId) -> String {
     format!("http://node-{id}")
 }
 

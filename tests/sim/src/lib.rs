@@ -18,7 +18,7 @@
 //!
 //! Reading order: `rng`, `net`, `disk`, `node`, `world`, `conditions`, `history`, `call`,
 //! `clients`, `holder`, `member`, `waiter`, `hostile`, `watcher`, `kinds`, `faults`, `quiet`,
-//! `late`, `situations`, `shared_log`, `record`, `run`, `operations`.
+//! `late`, `situations`, `shared_log`, `record`, `run`, `operations`, `liveness`.
 
 pub mod rng;
 pub mod net;
@@ -45,3 +45,4 @@ pub mod shared_log;
 pub mod record;
 pub mod run;
 pub mod operations;
+pub mod liveness;

@@ -8,7 +8,8 @@ use std::time::Instant;
 
 use clap::{Parser, Subcommand};
 use lockring::planted;
-use lockring_sim::operations::operate;
+use lockring_sim::liveness::live;
+use lockring_sim::operations::{Operated, operate};
 use lockring_sim::panics;
 use lockring_sim::run::{Verdict, run};
 use lockring_sim::situations;
@@ -40,6 +41,12 @@ enum Command {
     },
     /// Create, grow, shrink, lose and recover a cluster in random order, for each seed
     Operate {
+        /// Seeds to run, as FROM..TO (TO excluded)
+        #[arg(long, value_parser = range)]
+        seeds: std::ops::Range<u64>,
+    },
+    /// Check that a healthy majority grants a lock while the other nodes keep their faults
+    Live {
         /// Seeds to run, as FROM..TO (TO excluded)
         #[arg(long, value_parser = range)]
         seeds: std::ops::Range<u64>,
@@ -87,7 +94,8 @@ fn main() -> ExitCode {
             }
             lacks_any || totals.failed > 0
         }
-        Command::Operate { seeds } => !operate_all(seeds),
+        Command::Operate { seeds } => !run_until_violation(seeds, operate),
+        Command::Live { seeds } => !run_until_violation(seeds, live),
     };
     ExitCode::from(u8::from(failed))
 }
@@ -120,10 +128,10 @@ fn on_all_cores<T: Send + 'static>(
     });
 }
 
-/// Runs the operations of each seed until one has violations. Returns whether none had.
-fn operate_all(seeds: std::ops::Range<u64>) -> bool {
+/// Runs each seed until one has violations. Returns whether none had.
+fn run_until_violation(seeds: std::ops::Range<u64>, run: fn(u64) -> Operated) -> bool {
     let mut is_clean = true;
-    on_all_cores(seeds, operate, |seed, operated| {
+    on_all_cores(seeds, run, |seed, operated| {
         say(&format!("seed {seed}: {:?}", operated.counts));
         for violation in operated.violations.iter().take(5) {
             say(&format!("  violated: {violation}"));

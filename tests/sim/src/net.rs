@@ -11,6 +11,7 @@
 //!   again on a new one, while the data in flight on the old one still arrives.
 //! - *Cut links*: data is held, in one or both directions, and delivered when the link heals, as
 //!   TCP retransmits it.
+//! - *Links that half work*: see [`LinkFault`].
 //! - *Dead nodes*: a killed process closes its connections. A node without power sends nothing, so
 //!   its peers notice only when it restarts or TCP's keep-alive expires.
 //!
@@ -36,6 +37,22 @@ use pipe::{Pipe, Reader, Writer};
 /// How many connections may wait to be accepted.
 const BACKLOG: usize = 64;
 
+/// A write of more bytes does not fit into one packet.
+const PACKET_BYTES_MAX: usize = 1_200;
+
+/// What is wrong with one direction of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkFault {
+    /// It holds all data.
+    Cut,
+    /// Old connections work, and new ones fail, as with an expired certificate.
+    RejectsNew,
+    /// Old connections work, and new ones time out, as with a new rule of a firewall.
+    DropsNew,
+    /// A connection stops at its first large message, as with a wrong MTU.
+    DropsLarge,
+}
+
 /// The network. Clones are the same network.
 #[derive(Clone, Debug)]
 pub struct Net(Arc<Mutex<State>>);
@@ -51,8 +68,8 @@ struct State {
     /// The two directions of each connection, in the order in which they were opened.
     connections: Vec<[Arc<Mutex<Pipe>>; 2]>,
     dials: Vec<Dial>,
-    /// Cut links. They hold what is sent on them.
-    cut: BTreeSet<(NodeId, NodeId)>,
+    /// The faults of links, with their senders and receivers.
+    faults: BTreeSet<(NodeId, NodeId, LinkFault)>,
     /// Nodes without power.
     dark: BTreeSet<NodeId>,
     /// The shortest and longest delay on every link.
@@ -94,7 +111,7 @@ impl Net {
             routes: BTreeMap::new(),
             connections: Vec::new(),
             dials: Vec::new(),
-            cut: BTreeSet::new(),
+            faults: BTreeSet::new(),
             dark: BTreeSet::new(),
             latency_ms: (1, 1),
             slow: BTreeMap::new(),
@@ -125,7 +142,8 @@ impl Net {
         for pipe in state.connections.iter().flatten() {
             let mut pipe = pipe.lock();
             let (from, to) = (pipe.from, pipe.to);
-            if state.cut.contains(&(from, to)) || state.dark.contains(&to) {
+            let has = |fault| state.faults.contains(&(from, to, fault));
+            if has(LinkFault::Cut) || state.dark.contains(&to) {
                 continue;
             }
             let (least, most) = state.latency_ms;
@@ -134,6 +152,7 @@ impl Net {
             let rng = &mut state.rng;
             pipe.deliver(
                 now_ms,
+                has(LinkFault::DropsLarge).then_some(PACKET_BYTES_MAX),
                 || rng.between(least, most) + more,
                 |bytes| state.trace.note("bytes", &[now_ms, from, to], bytes),
             );
@@ -176,7 +195,22 @@ impl Net {
 
     /// Cuts these links and heals all others.
     pub fn cut_only(&self, links: impl IntoIterator<Item = (NodeId, NodeId)>) {
-        self.0.lock().cut = links.into_iter().collect();
+        let cuts = links
+            .into_iter()
+            .map(|(from, to)| (from, to, LinkFault::Cut));
+        self.0.lock().faults = cuts.collect();
+    }
+
+    /// Adds a fault to these links.
+    pub fn add_fault(&self, fault: LinkFault, links: impl IntoIterator<Item = (NodeId, NodeId)>) {
+        let faults = links.into_iter().map(|(from, to)| (from, to, fault));
+        self.0.lock().faults.extend(faults);
+    }
+
+    /// Heals the links between these nodes.
+    pub fn heal_among(&self, nodes: &[NodeId]) {
+        let faults = &mut self.0.lock().faults;
+        faults.retain(|(from, to, _)| !nodes.contains(from) || !nodes.contains(to));
     }
 
     /// Breaks each connection with this probability, in millionths. For half of them, data in
@@ -235,9 +269,17 @@ impl State {
         if dial.answer.is_closed() {
             return;
         }
-        let held = self.cut.contains(&(from, to)) || self.cut.contains(&(to, from));
+        let has = |fault| self.faults.contains(&(from, to, fault));
+        let is_cut = has(LinkFault::Cut) || self.faults.contains(&(to, from, LinkFault::Cut));
+        let held = is_cut || has(LinkFault::DropsNew);
         if dial.due_ms > self.now_ms || held || self.dark.contains(&to) {
             self.dials.push(dial);
+            return;
+        }
+        if has(LinkFault::RejectsNew) {
+            let _ = dial
+                .answer
+                .send(Err(io::Error::other("certificate expired")));
             return;
         }
         let (forth, back) = (Pipe::new(from, to), Pipe::new(to, from));

@@ -41,6 +41,9 @@ pub const WALL_MS: i64 = 1_750_000_000_000;
 /// A longer step than this is the end of a pause.
 const PAUSE_MS_MIN: u64 = 5;
 
+/// While [`Node::sync_ms`] has this value, no flush ends.
+pub const HANGS: u64 = u64::MAX;
+
 /// A shared number of milliseconds.
 pub type Millis = Arc<AtomicU64>;
 
@@ -358,7 +361,12 @@ async fn write_in_turns(wal: Wal, [sync_ms, sync_ms_max]: [Millis; 2], mut rng: 
         sleep(Duration::from_millis(rng.between(1, most.max(1)))).await;
         let more_ms = sync_ms.load(Ordering::Relaxed);
         if more_ms > 0 && wal.begin_turn() {
-            sleep(Duration::from_millis(more_ms)).await;
+            if more_ms != HANGS {
+                sleep(Duration::from_millis(more_ms)).await;
+            }
+            while sync_ms.load(Ordering::Relaxed) == HANGS {
+                sleep(Duration::from_millis(1)).await;
+            }
         }
         wal.turn();
     }

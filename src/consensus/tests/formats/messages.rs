@@ -134,6 +134,7 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         last_log_index: Some(7),
         sync: spread(),
         leader_priority: 2,
+        cannot_connect: vec![(3, "timed out".to_owned())],
     };
     let other_changes = [Change::Remove { id: 3 }, Change::Transfer { to: None }];
     vec![
@@ -163,6 +164,7 @@ fn pong() -> wire::Pong {
     wire::Pong {
         term: 3,
         leads: true,
+        log_end: 11,
         applied_end: 9,
         can_lead: false,
         reaches_caller: true,
@@ -173,7 +175,7 @@ fn pong() -> wire::Pong {
 
 fn pre_vote() -> wire::PreVote {
     wire::PreVote {
-        term: 4,
+        failed_term: Some(4),
         last_log_id: Some(log_id()),
         priority: 2,
     }

@@ -61,10 +61,11 @@ impl Pipe {
     }
 
     /// Sets the arrival times of new data, and delivers what is due. Calls `record` with all
-    /// delivered data.
+    /// delivered data. A write of more than `bytes_max` is held, with all data after it.
     pub(super) fn deliver(
         &mut self,
         now_ms: u64,
+        bytes_max: Option<usize>,
         mut latency: impl FnMut() -> u64,
         mut record: impl FnMut(&[u8]),
     ) {
@@ -73,7 +74,8 @@ impl Pipe {
             *due = Some(self.last_due_ms);
         }
         let mut moved = false;
-        while let Some((Some(due), _)) = self.under_way.front()
+        while let Some((Some(due), bytes)) = self.under_way.front()
+            && bytes_max.is_none_or(|most| bytes.len() <= most)
             && *due <= now_ms
         {
             let (_, bytes) = self.under_way.pop_front().expect("the queue is not empty");

@@ -25,7 +25,7 @@ impl Operator {
         members.retain(|member| member.id != leader_id);
         let is_healthy = members.iter().all(|member| {
             let is_voter = member.role == MemberRole::Voter;
-            is_voter && replica.is_alive(member.id) && member.lag.is_some_and(|lag| lag < 10)
+            is_voter && replica.is_up(member.id) && member.lag.is_some_and(|lag| lag < 10)
         });
         let followers: Vec<_> = members.iter().map(|it| it.id as usize - 1).collect();
         let all_run = followers.iter().all(|at| self.replica(*at).is_some());

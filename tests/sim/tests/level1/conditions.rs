@@ -8,7 +8,7 @@ use lockring_core::{Close, LockName, Op, RequestId, SessionId};
 use lockring_sim::conditions::Conditions;
 use lockring_sim::faults::links_where;
 use lockring_sim::history::Request;
-use lockring_sim::node::Process;
+use lockring_sim::node::{HANGS, Process};
 use lockring_sim::world::World;
 
 const fn conditions(round_trip_ms: u64, sync_ms: u64) -> Conditions {
@@ -196,7 +196,7 @@ fn leadership_returns_to_the_preferred_node_but_later_each_time() {
 
 /// Lets the disk of a node hang.
 fn hang(world: &World, at: usize) {
-    (world.nodes[at].sync_ms).store(1_000_000, Ordering::Relaxed);
+    (world.nodes[at].sync_ms).store(HANGS, Ordering::Relaxed);
 }
 
 /// Regression test: a transfer that could not succeed left the cluster without a leader.

@@ -5,5 +5,6 @@
 mod conditions;
 mod deposed_leader;
 mod half_change;
+mod liveness;
 mod out_of_touch;
 mod seeds;

@@ -137,33 +137,47 @@ fn finds_a_leader_that_loses_quiet_time() {
 
 #[test]
 fn finds_a_second_cluster_of_a_node_without_data() {
-    finds_in_operations("found-again", "fences rise");
+    finds_with("operate", "found-again", "fences rise");
 }
 
 #[test]
 fn finds_a_voter_that_has_lost_its_disk() {
     // openraft notices that a log has become shorter.
-    finds_in_operations("forgetful-voter", "no panic");
+    finds_with("operate", "forgetful-voter", "no panic");
 }
 
 #[test]
 fn finds_two_processes_that_vote_with_one_id() {
-    finds_in_operations("twin-votes", "fences rise");
+    finds_with("operate", "twin-votes", "fences rise");
 }
 
 #[test]
 fn finds_a_replacement_that_the_next_leader_does_not_finish() {
-    finds_in_operations("forgets-rejoining", "members come back");
+    finds_with("operate", "forgets-rejoining", "members come back");
 }
 
 #[test]
 fn finds_a_removed_node_that_is_taken_back() {
-    finds_in_operations("removed-rejoins", "removed nodes stay out");
+    finds_with("operate", "removed-rejoins", "removed nodes stay out");
 }
 
-fn finds_in_operations(plant: &str, rule: &str) {
+#[test]
+fn finds_a_leader_that_only_answers_pings() {
+    finds_with("live", "trusts-pings", "a healthy majority grants a lock");
+}
+
+#[test]
+fn finds_a_slow_sync_that_counts_for_ever() {
+    finds_with(
+        "live",
+        "keeps-slow-sync",
+        "a healthy majority grants a lock",
+    );
+}
+
+fn finds_with(command: &str, plant: &str, rule: &str) {
     let ran = Command::new(env!("CARGO_BIN_EXE_lockring-sim"))
-        .args(["operate", "--seeds", "0..100"])
+        .args([command, "--seeds", "0..300"])
         .env("LOCKRING_PLANT", plant)
         .output()
         .unwrap();

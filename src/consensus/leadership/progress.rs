@@ -1,0 +1,44 @@
+//! Notices a leader that answers, but commits nothing.
+
+use std::time::Duration;
+
+use super::view::View;
+use crate::consensus::health::SILENT_TICKS;
+use crate::consensus::wire::Pong;
+use crate::planted::{self, Plant};
+
+/// For how long a leader may have pending entries without any progress, in addition to the slack.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
+
+/// The progress of the newest leader, as far as it reaches this node.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    term: u64,
+    /// The index after the last entry that both nodes have applied.
+    applied_end: u64,
+    /// A commit may have to wait for a snapshot, which a new leader would begin again.
+    snapshot_bytes: u64,
+    /// For how many ticks entries have been pending, and nothing of the above has changed.
+    stalled_ticks: u64,
+}
+
+impl Progress {
+    /// Counts a tick in which the leader is up and reaches a majority. Other ticks do not count, so
+    /// a leader is not stuck just because it has been cut off.
+    pub(super) fn tick(&mut self, leader: Pong, view: &View) {
+        let applied_end = leader.applied_end.min(view.own.applied_end);
+        let now = (leader.term, applied_end, view.snapshot_bytes);
+        let has_moved = now != (self.term, self.applied_end, self.snapshot_bytes);
+        (self.term, self.applied_end, self.snapshot_bytes) = now;
+        self.stalled_ticks = match has_moved || applied_end >= leader.log_end {
+            true => 0,
+            false => self.stalled_ticks + 1,
+        };
+    }
+
+    /// Whether the leader of this term has had its time.
+    pub(super) fn is_stuck(&self, term: u64, view: &View) -> bool {
+        let ticks_max = view.ticks_in(STUCK_AFTER).max(SILENT_TICKS) + view.ticks_in(view.slack);
+        self.term == term && self.stalled_ticks >= ticks_max && !planted::is(Plant::TrustsPings)
+    }
+}

@@ -1,0 +1,169 @@
+//! Runs the files in `scripts/`.
+//!
+//! A script shows node 2 of three, whose ticks take 100 ms. Each paragraph begins with a new node in
+//! term 1, whose peers are up. Each line changes its view or is an event; see [`Node::run`]. After
+//! `=>` follow the state after that line, and the actions that it has caused.
+
+use std::time::Duration;
+
+use openraft::vote::RaftLeaderId;
+
+use super::*;
+use crate::clock;
+use crate::consensus::health::PeerState;
+use crate::consensus::raft::Types;
+use crate::network::CallError;
+
+struct Node {
+    machine: Leadership,
+    view: View,
+    actions: Vec<Action>,
+}
+
+fn last_log_id(log_end: u64) -> Option<LogId> {
+    let leader = openraft::alias::LeaderIdOf::<Types>::new(1, 1).to_committed();
+    Some(LogId::new(leader, log_end.checked_sub(1)?))
+}
+
+/// The number of the word `name=NUMBER`.
+fn field(line: &str, name: &str) -> Option<u64> {
+    let mut pairs = line.split(' ').filter_map(|word| word.split_once('='));
+    Some(pairs.find(|(key, _)| *key == name)?.1.parse().unwrap())
+}
+
+/// What a node says about itself in this line.
+fn pong(line: &str) -> Pong {
+    Pong {
+        term: field(line, "term").unwrap_or(1),
+        leads: line.contains("leads"),
+        log_end: field(line, "log").unwrap_or(0),
+        applied_end: field(line, "applied").unwrap_or(0),
+        can_lead: !line.contains("lags"),
+        priority: field(line, "priority").unwrap_or(0).try_into().unwrap(),
+        ..Pong::default()
+    }
+}
+
+impl Node {
+    fn new() -> Self {
+        let view = View {
+            id: 2,
+            tick_length: Duration::from_millis(100),
+            term: 1,
+            is_voter: true,
+            has_majority: true,
+            peers: [1, 3].map(|id| (id, PeerState::Up(pong("")))).into(),
+            voters: vec![1, 3],
+            ..View::default()
+        };
+        let (machine, actions) = Default::default();
+        Self {
+            machine,
+            view,
+            actions,
+        }
+    }
+
+    fn step(&mut self, event: Event) {
+        self.actions.extend(self.machine.step(event, &self.view));
+    }
+
+    /// All peers that are up answer at once.
+    fn tick(&mut self) {
+        self.view.tick += 1;
+        self.step(Event::Tick);
+        for (id, peer) in self.view.peers.clone() {
+            if let Some(pong) = peer.pong() {
+                self.step(Event::Heard(id, pong));
+            }
+        }
+    }
+
+    fn run(&mut self, line: &str) {
+        let (mut words, said, view) = (line.split(' '), pong(line), &mut self.view);
+        let command = words.next().unwrap();
+        let number = words.next().and_then(|it| it.parse().ok()).unwrap_or(0);
+        match command {
+            "ticks" => (0..number).for_each(|_| self.tick()),
+            "own" => {
+                (view.own, view.term, view.is_elected) = (said, said.term, said.leads);
+                view.last_log_id = last_log_id(said.log_end);
+            }
+            "up" => drop(view.peers.insert(number, PeerState::Up(said))),
+            "silent" => drop(view.peers.insert(number, PeerState::Silent)),
+            "ended" => {
+                let (why, since) = (CallError::NotListening, clock::instant());
+                view.peers.insert(number, PeerState::Down { why, since });
+                self.step(Event::Changed);
+            }
+            "alone" => view.voters.clear(),
+            "learner" => view.is_voter = false,
+            "no-majority" => view.has_majority = false,
+            "jitter" => view.jitter = number,
+            "sync-ms" => view.own.sync.max = Duration::from_millis(number),
+            "slack-ms" => view.slack = Duration::from_millis(number),
+            "snapshot-bytes" => view.snapshot_bytes = number,
+            "asked-by" => {
+                let asked = PreVote {
+                    last_log_id: last_log_id(said.log_end),
+                    priority: said.priority,
+                    failed_term: field(line, "failed"),
+                };
+                self.step(Event::Asked(number, asked));
+            }
+            "round" => self.step(Event::Answered {
+                round: number,
+                has_majority: line.ends_with("won"),
+            }),
+            "candidate" => self.step(Event::Election {
+                candidate: number,
+                term: said.term,
+            }),
+            "resign" => self.step(Event::Resign),
+            "not-taken-by" => self.step(Event::HandOverFailed(number)),
+            _ => panic!("unknown command: {line}"),
+        }
+    }
+
+    /// The state and the new actions, without their named fields.
+    fn describe(&mut self) -> String {
+        let mut all = vec![format!("{:?}", self.machine.state)];
+        all.extend(self.actions.drain(..).map(|action| format!("{action:?}")));
+        let names: Vec<_> = all.iter().filter_map(|it| it.split(' ').next()).collect();
+        names.join(" ")
+    }
+}
+
+fn check(script: &str) {
+    let mut node = Node::new();
+    for (number, line) in (1..).zip(script.lines()) {
+        if line.is_empty() {
+            node = Node::new();
+        } else if let Some((command, expected)) = line.split_once("=>") {
+            node.run(command.trim());
+            assert_eq!(node.describe(), expected.trim(), "line {number}: {line}");
+        } else if !line.starts_with('#') {
+            node.run(line);
+        }
+    }
+}
+
+#[test]
+fn lost_leader_is_replaced() {
+    check(include_str!("scripts/elections.txt"));
+}
+
+#[test]
+fn only_one_node_becomes_a_candidate() {
+    check(include_str!("scripts/pre-votes.txt"));
+}
+
+#[test]
+fn progress_is_the_sign_of_life() {
+    check(include_str!("scripts/progress.txt"));
+}
+
+#[test]
+fn leader_hands_over() {
+    check(include_str!("scripts/hand-over.txt"));
+}

@@ -1,0 +1,92 @@
+//! The facts from which a node decides about leadership.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lockring_core::NodeId;
+
+use crate::consensus::health::{PeerState, SILENT_TICKS};
+use crate::consensus::raft::LogId;
+use crate::consensus::wire::Pong;
+
+/// A disk is fit if its syncs take at most twice as long as those of this node, plus this.
+const SYNC_MARGIN: Duration = Duration::from_millis(100);
+
+/// What a node knows at one moment.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct View {
+    pub(crate) id: NodeId,
+    /// The number of ticks so far, and the length of one.
+    pub(crate) tick: u64,
+    pub(crate) tick_length: Duration,
+    /// A few random ticks. They separate nodes that would always act at the same time.
+    pub(crate) jitter: u64,
+    /// What slow links and disks add to each time limit.
+    pub(crate) slack: Duration,
+    /// The term of the newest vote, even if that is not on the disk yet.
+    pub(crate) term: u64,
+    /// Whether this node has won the election of this term.
+    pub(crate) is_elected: bool,
+    /// Whether it may become a candidate.
+    pub(crate) is_voter: bool,
+    /// Whether the voters that are up are a majority.
+    pub(crate) has_majority: bool,
+    pub(crate) last_log_id: Option<LogId>,
+    /// How many bytes of snapshots it has received since its start.
+    pub(crate) snapshot_bytes: u64,
+    /// What it says about itself.
+    pub(crate) own: Pong,
+    /// The other members, and those of them that vote.
+    pub(crate) peers: BTreeMap<NodeId, PeerState>,
+    pub(crate) voters: Vec<NodeId>,
+    /// The index after the last entry that each member has confirmed to this leader.
+    pub(crate) matched_ends: BTreeMap<NodeId, u64>,
+}
+
+impl View {
+    pub(super) fn ticks_in(&self, length: Duration) -> u64 {
+        length.div_duration_f64(self.tick_length) as u64
+    }
+
+    /// Whether this node could store a vote before the election is over. If a majority needs this
+    /// node, the slack has grown with its syncs.
+    pub(super) fn can_vote_in_time(&self) -> bool {
+        self.ticks_in(self.own.sync.max) < SILENT_TICKS + self.ticks_in(self.slack)
+    }
+
+    /// The last answer of another member, if it is up.
+    pub(super) fn pong(&self, id: NodeId) -> Option<Pong> {
+        self.peers.get(&id)?.pong()
+    }
+
+    pub(super) fn has_ended(&self, id: NodeId) -> bool {
+        self.peers.get(&id).is_some_and(PeerState::has_ended)
+    }
+
+    /// The other member that says that it leads, with what it says.
+    pub(super) fn claim(&self) -> Option<(NodeId, Pong)> {
+        let others = self.peers.iter();
+        let others = others.filter_map(|(id, peer)| Some((*id, peer.pong()?)));
+        others
+            .filter(|(_, pong)| pong.leads && pong.term >= self.term)
+            .max_by_key(|(_, pong)| pong.term)
+    }
+
+    /// Whether another voter could take over from this node: it can lead, and its disk is not much
+    /// slower.
+    pub(super) fn is_fit(&self, id: NodeId) -> bool {
+        let sync_max = self.own.sync.max * 2 + SYNC_MARGIN;
+        (self.pong(id)).is_some_and(|other| other.can_lead && other.sync.max <= sync_max)
+    }
+
+    /// The next leader among the eligible voters that are not down: one that is fit, then the one
+    /// with the highest priority, and then the most up-to-date one.
+    pub(crate) fn successor(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let others = self.peers.iter().filter(|(id, _)| self.voters.contains(id));
+        let others = others.filter(|(id, peer)| !peer.is_down() && is_eligible(**id));
+        others.map(|(id, _)| *id).max_by_key(|id| {
+            let priority = self.pong(*id).map(|pong| pong.priority);
+            (self.is_fit(*id), priority, self.matched_ends.get(id))
+        })
+    }
+}

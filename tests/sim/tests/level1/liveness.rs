@@ -1,0 +1,147 @@
+//! A healthy majority gets a leader that commits, whatever the other nodes do.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use lockring::consensus::{MemberRole, RaftSettings, Replica};
+use lockring_sim::faults::links_where;
+use lockring_sim::liveness::{GRANT_MS_MAX, live};
+use lockring_sim::net::LinkFault;
+use lockring_sim::node::{HANGS, Process};
+use lockring_sim::panics::on_simulation_thread;
+use lockring_sim::rng::Rng;
+use lockring_sim::world::World;
+
+/// A cluster in which node 1 leads. It has the index 0.
+fn cluster(voters: u64) -> World {
+    let settings = RaftSettings {
+        auto_replace: true,
+        ..RaftSettings::default()
+    };
+    let mut world = World::new(1, voters, 0, settings);
+    world.run_for(1_000);
+    assert_eq!(world.leader(), Some(0));
+    world
+}
+
+fn process(world: &World, at: usize) -> &Process {
+    world.nodes[at].process.as_ref().unwrap()
+}
+
+fn replica(world: &World, at: usize) -> Replica {
+    process(world, at).replica.clone()
+}
+
+/// Node 1 hands over to the first of these nodes. None of them can open a connection.
+fn with_leader_that_cannot_connect(voters: u64, faulty: &[u64]) -> World {
+    let mut world = cluster(voters);
+    let links = links_where(&[1, 2, 3, 4, 5], |from, _| faulty.contains(&from));
+    world.net.add_fault(LinkFault::RejectsNew, links);
+    let (leader, to) = (replica(&world, 0), Some(faulty[0]));
+    process(&world, 0)
+        .runtime
+        .spawn(async move { leader.transfer(to).await });
+    world.run_for(100);
+    assert_eq!(replica(&world, 0).status().leader, to);
+    world
+}
+
+/// The leader is gone, and node 3 has just been paused for 2.5 s while it synced its vote.
+fn after_a_pause_during_a_vote() -> World {
+    let mut world = cluster(3);
+    world.nodes[2].sync_ms.store(2, Relaxed);
+    world.kill(0, 1_000_000);
+    assert!(world.until(100, |world| world.is_syncing(2)));
+    world.nodes[2].paused_until_ms = world.now_ms + 2_500;
+    world.run_coarsely_for(2_500);
+    world
+}
+
+#[test]
+fn leader_that_cannot_connect_is_named_and_replaced() {
+    let mut world = with_leader_that_cannot_connect(3, &[3]);
+    let (service, (said, heard)) = (
+        process(&world, 0).service.clone(),
+        std::sync::mpsc::channel(),
+    );
+    let ask = async move { said.send(service.cluster().await.body.obstacles()) };
+    process(&world, 0).runtime.spawn(ask);
+    assert!(world.grant_ms(&[1, 2], GRANT_MS_MAX).is_some());
+    let expected = "node 3 cannot connect to node 1: unreachable: certificate expired";
+    assert_eq!(heard.try_recv().unwrap()[0], expected);
+}
+
+#[test]
+fn two_leaders_that_cannot_connect_do_not_take_turns_for_ever() {
+    let mut world = with_leader_that_cannot_connect(5, &[2, 3]);
+    assert!(world.grant_ms(&[1, 4, 5], 3 * GRANT_MS_MAX).is_some());
+}
+
+#[test]
+fn pause_during_a_vote_is_soon_forgotten() {
+    assert!(
+        after_a_pause_during_a_vote()
+            .grant_ms(&[2, 3], 3_000)
+            .is_some()
+    );
+}
+
+#[test]
+#[cfg(feature = "planted")]
+fn planted_bugs_keep_a_healthy_majority_from_granting() {
+    use lockring::planted::{ON_THREAD, Plant};
+
+    on_simulation_thread(|| {
+        ON_THREAD.set(Some(Plant::TrustsPings));
+        let mut world = with_leader_that_cannot_connect(3, &[3]);
+        assert_eq!(world.grant_ms(&[1, 2], 2 * GRANT_MS_MAX), None);
+        ON_THREAD.set(Some(Plant::KeepsSlowSync));
+        let mut world = after_a_pause_during_a_vote();
+        assert_eq!(world.grant_ms(&[2, 3], 2 * GRANT_MS_MAX), None);
+    });
+}
+
+#[test]
+fn fixed_seeds_grant_a_lock_in_time() {
+    on_simulation_thread(|| {
+        // In the last one, a node whose disk hung agreed to candidates that could not win.
+        for seed in (0..8).chain([1_798_554_091]) {
+            assert_eq!(live(seed).violations, [""; 0], "seed {seed}");
+        }
+    });
+}
+
+fn restart_without_data(world: &mut World, at: usize) {
+    world.kill(at, 100);
+    world.nodes[at].wipe(&mut Rng::of(at as u64, "disk"));
+}
+
+fn roles(world: &World) -> Vec<MemberRole> {
+    let members = replica(world, 0).status().members;
+    members.iter().map(|member| member.role).collect()
+}
+
+/// Regression test: the removal waited in the log, and took effect when the volume was back.
+#[test]
+fn member_is_not_replaced_without_a_majority() {
+    let mut world = cluster(2);
+    world.kill(1, 100);
+    let volume = (world.nodes[1].disk.clone(), world.nodes[1].incarnation);
+    restart_without_data(&mut world, 1);
+    world.run_coarsely_for(3_000);
+    world.kill(1, 100);
+    (world.nodes[1].disk, world.nodes[1].incarnation) = volume;
+    world.run_coarsely_for(4_000);
+    assert_eq!(roles(&world).len(), 2);
+}
+
+#[test]
+fn learner_that_never_catches_up_does_not_block_the_repair_of_others() {
+    let mut world = cluster(5);
+    world.nodes[3].sync_ms.store(HANGS, Relaxed);
+    for at in [3, 4] {
+        restart_without_data(&mut world, at);
+        world.run_coarsely_for(3_000);
+    }
+    assert_eq!(roles(&world)[3..], [MemberRole::Learner, MemberRole::Voter]);
+    assert!(world.grant_ms(&[5], GRANT_MS_MAX).is_some());
+}
