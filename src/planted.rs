@@ -26,7 +26,7 @@ pub enum Plant {
     /// An idle leader writes no entries until a deadline is due. The next leader continues from an
     /// old time, so leases end late.
     IdleTimeLost,
-    /// A node without a majority keeps its waiting clients; see `consensus/contact.rs`.
+    /// A node without a majority keeps its waiting clients; see `consensus/requests/contact.rs`.
     KeepsClients,
     /// The response to a renewal does not list revoked leases.
     HiddenRevocations,

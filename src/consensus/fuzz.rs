@@ -7,8 +7,8 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 
-use super::batcher::Failure;
-use super::journal;
+use super::batching::batcher::Failure;
+use super::log::journal;
 use super::raft::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 use super::status::NodeReport;
 use super::wire::{Change, Pong, PreVote, ReadPoint, decode};

@@ -14,7 +14,8 @@
 //! **Failures and time limits:** the nodes `ping` each other. From the answers, `health` knows who
 //! is up and how long to wait for anything, and `leadership` when to replace the leader.
 //!
-//! A file imports only from those before it in the list below, so read them in this order.
+//! A file imports only from those before it in the list below, so read them in this order. The
+//! same holds within each folder.
 //!
 //! Only this module uses openraft. The state machine reads no clock: each entry contains its time,
 //! from `clock.rs`.
@@ -23,37 +24,18 @@ mod settings;
 mod status;
 mod raft;
 mod wire;
-mod health;
-mod journal;
-mod snapshot;
-mod applier;
-mod rebuild;
-mod queue;
-mod pace;
-mod admission;
-mod links;
-mod batcher;
-mod snapshot_stream;
-mod peers;
+mod log;
+mod net;
+mod batching;
 mod leadership;
 mod tasks;
 mod replica;
 mod role;
-mod propose;
 mod ping;
-mod barrier;
-mod contact;
-mod backup;
-mod compaction;
-mod compare;
-mod stall;
-mod majority;
-mod transfer;
+mod requests;
+mod upkeep;
+mod members;
 mod election;
-mod membership;
-mod repair;
-mod init;
-mod join_status;
 mod serve;
 mod open;
 #[cfg(any(test, fuzzing))]
@@ -62,10 +44,10 @@ pub mod fuzz;
 #[cfg(test)]
 mod tests;
 
-pub use init::{Founder, NewCluster};
+pub use log::rebuild::Saved;
+pub use members::init::{Founder, NewCluster};
 pub use open::{OpenError, Options};
 pub use raft::Member;
-pub use rebuild::Saved;
 pub use replica::Replica;
 pub use settings::RaftSettings;
 pub use status::{

@@ -15,15 +15,15 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, broadcast, oneshot, watch};
 use tokio::time::Instant;
 
-use super::applier::{AppliedState, Raft};
-use super::batcher::Batcher;
-use super::health::PeerState;
-use super::journal::Journal;
+use super::batching::batcher::Batcher;
 use super::leadership::Leadership;
-use super::links::{Answer, Links};
+use super::log::applier::{AppliedState, Raft};
+use super::log::journal::Journal;
+use super::log::snapshot::SnapshotStore;
+use super::net::health::PeerState;
+use super::net::links::{Answer, Links};
 use super::raft::Member;
 use super::settings::RaftSettings;
-use super::snapshot::SnapshotStore;
 use super::status::{
     AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberRole, MemberStatus, NodeReport,
     ReplicaMetrics, Role,

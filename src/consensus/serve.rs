@@ -11,11 +11,13 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::batching::queue::Claim;
 use super::leadership::Event;
-use super::queue::Claim;
+use super::net::admission;
+use super::net::snapshot_stream;
 use super::raft::{Member, Runtime, Types};
 use super::replica::Parts;
-use super::{admission, snapshot_stream, wire};
+use super::wire;
 use crate::network::{
     Certificate, Confirmed, ConnectedPeer, FrameReceiver, FrameStream, Hello, PeerHandler, Purpose,
     Rejection,

@@ -6,7 +6,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::applier::Raft;
+use super::log::applier::Raft;
 use crate::network::Listener;
 use crate::storage::offload::offload;
 use crate::storage::wal::Wal;

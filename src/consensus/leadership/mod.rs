@@ -34,7 +34,7 @@ use std::collections::BTreeSet;
 
 use lockring_core::NodeId;
 
-use crate::consensus::health::SILENT_TICKS;
+use crate::consensus::net::health::SILENT_TICKS;
 use crate::consensus::raft::LogId;
 use crate::consensus::wire::{Pong, PreVote};
 use priority::Priorities;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::view::View;
-use crate::consensus::health::SILENT_TICKS;
+use crate::consensus::net::health::SILENT_TICKS;
 use crate::consensus::wire::Pong;
 use crate::planted::{self, Plant};
 

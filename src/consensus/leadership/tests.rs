@@ -10,7 +10,7 @@ use openraft::vote::RaftLeaderId;
 
 use super::*;
 use crate::clock;
-use crate::consensus::health::PeerState;
+use crate::consensus::net::health::PeerState;
 use crate::consensus::raft::Types;
 use crate::network::CallError;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lockring_core::NodeId;
 
-use crate::consensus::health::{PeerState, SILENT_TICKS};
+use crate::consensus::net::health::{PeerState, SILENT_TICKS};
 use crate::consensus::raft::LogId;
 use crate::consensus::wire::Pong;
 

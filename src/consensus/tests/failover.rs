@@ -9,8 +9,13 @@ use tokio::sync::watch;
 
 use super::cluster::{Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session};
 use crate::clock;
+use crate::consensus::ProposeError;
+use crate::consensus::RaftSettings;
+use crate::consensus::Replica;
+use crate::consensus::net::links;
+use crate::consensus::net::snapshot_stream;
 use crate::consensus::raft::Vote;
-use crate::consensus::{ProposeError, RaftSettings, Replica, compaction, links, snapshot_stream};
+use crate::consensus::upkeep::compaction;
 
 #[tokio::test]
 async fn another_node_takes_over_when_the_leader_stops() {

@@ -25,7 +25,7 @@ use openraft::entry::RaftEntry;
 use openraft::vote::RaftLeaderId;
 
 use super::cluster::lock;
-use crate::consensus::journal;
+use crate::consensus::log::journal;
 use crate::consensus::raft::{
     self, EncodedEntry, LogEntry, LogId, Member, Membership, SnapshotMeta, Types, Vote,
 };

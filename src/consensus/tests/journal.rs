@@ -12,10 +12,10 @@ use tempfile::TempDir;
 
 use crate::clock::ClusterClock;
 use crate::consensus::RaftSettings;
-use crate::consensus::applier::{AppliedState, Applier};
-use crate::consensus::journal::Journal;
+use crate::consensus::log::applier::{AppliedState, Applier};
+use crate::consensus::log::journal::Journal;
+use crate::consensus::log::snapshot::SnapshotStore;
 use crate::consensus::raft::{EncodedEntry, LogEntry, LogId, Types, Vote};
-use crate::consensus::snapshot::SnapshotStore;
 use crate::storage::Poison;
 use crate::storage::disk::RealDisk;
 use crate::storage::snapshots::Snapshots;

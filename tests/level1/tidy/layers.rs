@@ -109,7 +109,20 @@ const LAYERS: &[(&str, &[&str])] = &[
 
 /// Folders in `src/` whose `mod.rs` lists the files from the bottom to the top: each file may
 /// import only from those before it in the list.
-pub(crate) const ORDERED: &[&str] = &["consensus", "http", "network", "redis", "server"];
+pub(crate) const ORDERED: &[&str] = &[
+    "consensus",
+    "consensus/batching",
+    "consensus/leadership",
+    "consensus/log",
+    "consensus/members",
+    "consensus/net",
+    "consensus/requests",
+    "consensus/upkeep",
+    "http",
+    "network",
+    "redis",
+    "server",
+];
 
 /// The order in the core: a module may import those in the lines above and in its own line.
 const CORE: &[&[&str]] = &[

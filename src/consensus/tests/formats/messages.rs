@@ -15,9 +15,9 @@ use openraft::raft::{
 use serde::Serialize;
 
 use super::{entry, lineage, lock, log_id, meta, session};
-use crate::consensus::batcher::Failure;
+use crate::consensus::batching::batcher::Failure;
+use crate::consensus::net::snapshot_stream::SnapshotDescription;
 use crate::consensus::raft::{LogEntry, Types, Vote};
-use crate::consensus::snapshot_stream::SnapshotDescription;
 use crate::consensus::wire::{self, Change, ReadPoint};
 use crate::consensus::{Founder, MembershipError, NewCluster, NodeReport};
 use crate::latency::Spread;

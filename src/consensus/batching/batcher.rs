@@ -1,0 +1,387 @@
+//! Puts commands into log entries, on the leader.
+//!
+//! An entry contains all commands that are queued when it is written, as far as
+//! [`super::queue`] allows. So one disk sync and one message to each node serve many callers. On a
+//! fast network, only two entries are in flight at a time; meanwhile, further commands are queued
+//! for the next one. So entries grow with the load, and a single caller does not wait for others.
+//! If links or disks are slow, more entries are in flight, see [`Window`].
+//!
+//! The batcher also writes entries without commands while a lease or another deadline of the state
+//! machine is pending: when it is due, because the state machine has no clock, and regularly before
+//! that, because the next leader continues from the time of the last entry. So after a change of
+//! the leader, a deadline is late by a few seconds at most, however long nothing else happened.
+//! Without deadlines, an idle cluster writes nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use lockring_core::{ClusterTime, Command, Deadline, Entry, Op, Renew, Reply, TokenId};
+use openraft::errors::ClientWriteError;
+use openraft::impls::ProgressResponder;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::task::yield_now;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+
+use super::queue::{CREDIT_EVERY, Claim, FairQueue, Place};
+use crate::clock::{self, now};
+use crate::consensus::log::applier::{AppliedState, Raft};
+use crate::consensus::net::links::Links;
+use crate::consensus::raft::EncodedEntry;
+use crate::consensus::settings::RaftSettings;
+use crate::consensus::status::Role;
+use crate::planted::{self, Plant};
+
+/// One entry is made durable while the next is being sent. If the processor is the limit, more
+/// entries in flight would only be smaller.
+const ENTRIES_IN_FLIGHT: u32 = 2;
+/// The most further entries. With a message about its commit for each entry, they fill a log
+/// stream.
+const FURTHER_ENTRIES_MAX: u32 = 30;
+/// The least time between further entries. Each entry costs all nodes some work.
+const GAP_MIN: Duration = Duration::from_millis(4);
+
+/// How often the leader checks for due deadlines.
+const DUE_EVERY: Duration = Duration::from_millis(20);
+
+/// Why an attempt to commit a command has returned no reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Failure {
+    /// The command is not in the log, and never will be.
+    NoEffect,
+    /// The command may have been applied, or may be applied later.
+    Unknown,
+}
+
+/// Queues commands for the log of this node while it leads.
+#[derive(Debug)]
+pub(crate) struct Batcher {
+    pub(crate) queue: Arc<Queue>,
+    role: watch::Receiver<Role>,
+}
+
+/// The commands that are not in an entry yet, and where their replies go.
+#[derive(Debug)]
+pub(crate) struct Queue {
+    commands: Mutex<FairQueue<(Command, Caller)>>,
+    arrived: Notify,
+}
+
+type Caller = oneshot::Sender<Result<Reply, Failure>>;
+
+/// A command that was queued. It is withdrawn when this is dropped.
+struct Queued<'a> {
+    queue: &'a Queue,
+    token_id: TokenId,
+    place: Option<Place>,
+}
+
+impl Queued<'_> {
+    /// Returns `false` if it is too late, because the command is in an entry.
+    fn withdraw(&mut self) -> bool {
+        let remove = |place| self.queue.commands.lock().remove(self.token_id, place);
+        self.place.take().and_then(remove).is_some()
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
+
+impl Batcher {
+    pub(crate) fn new(role: watch::Receiver<Role>) -> Self {
+        let queue = Arc::new(Queue {
+            commands: Mutex::new(FairQueue::new()),
+            arrived: Notify::new(),
+        });
+        Self { queue, role }
+    }
+
+    /// Commits a command if this node is the leader.
+    ///
+    /// If the future is dropped, the command has no effect, unless it is already in an entry.
+    pub(crate) async fn commit(
+        &self,
+        claim: Claim,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Reply, Failure> {
+        let mut role = self.role.clone();
+        let term = match &*role.borrow_and_update() {
+            role if role.leads && role.in_touch => role.term,
+            _ => return Err(Failure::NoEffect),
+        };
+        let (caller, replied) = oneshot::channel();
+        let queue = &*self.queue;
+        let place = Some(queue.commands.lock().push(claim, (command, caller), now()));
+        let mut queued = Queued {
+            queue,
+            token_id: claim.token_id,
+            place,
+        };
+        queue.arrived.notify_one();
+        // openraft may not reply to the callers of a deposed leader until its log is corrected. A
+        // leader that is out of touch may have been deposed.
+        let deposed = role.wait_for(|role| !role.leads || !role.in_touch || role.term != term);
+        tokio::select! {
+            biased;
+            replied = replied => if let Ok(result) = replied {
+                queued.place = None;
+                return result;
+            },
+            _ = deposed => {}
+            () = sleep_until(deadline) => {}
+        }
+        match queued.withdraw() {
+            true => Err(Failure::NoEffect),
+            false => Err(Failure::Unknown),
+        }
+    }
+
+    /// Commits the current cluster time, if this node is the leader. The next leader then continues
+    /// from there. If it fails, deadlines are as late as after the failure of a leader.
+    pub(crate) async fn commit_time(&self, deadline: Instant) {
+        if planted::is(Plant::IdleTimeLost) {
+            return;
+        }
+        // A renewal of no session changes nothing, but its entry has the time.
+        let sessions = Vec::new();
+        let command = Op::Renew(Renew { sessions }).into();
+        let _ = self.commit(Claim::default(), command, deadline).await;
+    }
+}
+
+/// How many entries can be in flight.
+///
+/// While entries only wait for links and disks, further ones follow at regular gaps, so that a
+/// command need not wait for a round trip before it is even sent. If they take longer than that, a
+/// processor is the limit, and the window is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Window {
+    entries: u32,
+    gap: Duration,
+}
+
+impl Window {
+    fn new(flight: Duration) -> Self {
+        let gap = GAP_MIN.max(flight / FURTHER_ENTRIES_MAX);
+        let entries = ENTRIES_IN_FLIGHT + flight.div_duration_f64(gap) as u32;
+        Self { entries, gap }
+    }
+
+    /// When the next entry can follow the `last` one. `None` if the window is full.
+    fn opens_at(self, in_flight: usize, last: Instant) -> Option<Instant> {
+        let gap = self.gap * u32::from(in_flight >= ENTRIES_IN_FLIGHT as usize);
+        (in_flight < self.entries as usize).then(|| last + gap)
+    }
+}
+
+/// The task that writes the entries.
+pub(crate) struct Writer {
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) role: watch::Receiver<Role>,
+    pub(crate) raft: Raft,
+    pub(crate) applied: Arc<AppliedState>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) settings: RaftSettings,
+    /// Whether to check for due deadlines before the next entry. This is set regularly, and after
+    /// each applied entry, because more deadlines may be due than one entry handles. It is not set
+    /// after a rejected entry, because that would cause a busy loop.
+    pub(crate) check_deadlines: bool,
+}
+
+impl Writer {
+    /// Runs until the replica stops.
+    pub(crate) async fn run(mut self) {
+        let mut in_flight = FuturesUnordered::new();
+        let mut timer = interval(DUE_EVERY);
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut term = 0;
+        let mut written_at = now();
+        loop {
+            let role = self.role.borrow_and_update().clone();
+            if role.term != term {
+                // Entries of an earlier term no longer count, whatever their outcome.
+                in_flight.clear();
+                // While another node led, it may have accepted a node of an older version.
+                self.applied.level.store(0, Ordering::Relaxed);
+                term = role.term;
+            }
+            // Without a majority, commands stay in the queue, and so are known to have no effect.
+            let window = (role.leads && self.links.has_majority())
+                .then(|| Window::new(self.links.health.flight()));
+            let (opens_at, can_write) = loop {
+                let opens_at = window.and_then(|it| it.opens_at(in_flight.len(), written_at));
+                if opens_at.is_none_or(|at| now() < at) {
+                    break (opens_at, false);
+                }
+                let Some(written) = self.write(term).await else {
+                    break (None, true);
+                };
+                written_at = now();
+                in_flight.push(written);
+            };
+            let needs_credit = can_write && !self.queue.commands.lock().is_empty();
+            tokio::select! {
+                biased;
+                Some(applied) = in_flight.next() => self.check_deadlines |= applied,
+                () = self.queue.arrived.notified(), if can_write => {
+                    // The replies of an entry wake many callers at once. Let them queue their next
+                    // commands first, so that these share an entry.
+                    yield_now().await;
+                }
+                () = sleep(CREDIT_EVERY), if needs_credit => {}
+                () = sleep_until(opens_at.unwrap_or(written_at)), if opens_at.is_some() => {}
+                changed = self.role.changed() => if changed.is_err() { return },
+                _ = timer.tick(), if role.leads => {
+                    // An entry in flight causes a check when it is applied.
+                    self.check_deadlines = in_flight.is_empty();
+                }
+            }
+        }
+    }
+
+    /// Writes an entry if there is anything to write. Returns a future that waits until the entry
+    /// is applied, and resolves to `false` if it failed.
+    async fn write(&mut self, term: u64) -> Option<impl Future<Output = bool> + use<>> {
+        let taken = self.queue.commands.lock().take(now());
+        let (commands, callers): (Vec<_>, Vec<_>) = taken.into_iter().unzip();
+        let check_deadlines = std::mem::take(&mut self.check_deadlines);
+        if commands.is_empty() && !(check_deadlines && self.needs_entry(term)) {
+            return None;
+        }
+        let Some(stamp) = self.applied.clock.stamp(term) else {
+            fail_all(callers, Failure::NoEffect);
+            return None;
+        };
+        let stamp = planted::stamp_of_earlier_term(stamp, clock::instant());
+        let (responder, written) = ProgressResponder::complete_only();
+        let proposal = EncodedEntry::new(Entry {
+            stamp,
+            level: self.applied.level.load(Ordering::Relaxed),
+            outcomes_max: self.settings.outcomes_max,
+            stored_bytes_max: self.settings.stored_bytes_max,
+            commands,
+        });
+        // Awaited here, so that entries enter the log in the order of their stamps. If the term has
+        // changed since, openraft rejects the entry, or the state machine ignores it.
+        let write = self.raft.write(proposal).with_leader(term);
+        let sent = write.responder(responder).await;
+        Some(async move {
+            if sent.is_err() {
+                return false;
+            }
+            match written.await {
+                Ok(Ok(response)) if response.data.len() == callers.len() => {
+                    for (caller, reply) in callers.into_iter().zip(response.data) {
+                        // The caller may have timed out.
+                        let _ = caller.send(Ok(reply));
+                    }
+                    true
+                }
+                // The state machine has ignored the entry, or it was never appended.
+                Ok(Ok(_) | Err(ClientWriteError::ForwardToLeader(_))) => {
+                    fail_all(callers, Failure::NoEffect);
+                    false
+                }
+                // Dropping the senders tells the callers that the outcome is unknown.
+                Ok(Err(_)) | Err(_) => false,
+            }
+        })
+    }
+
+    /// Whether the state machine needs the current time, although there is no command.
+    fn needs_entry(&self, term: u64) -> bool {
+        let (applied, deadline) = {
+            let machine = self.applied.machine.read();
+            (machine.clock(), machine.next_deadline())
+        };
+        let now = self.applied.clock.now(term);
+        now.zip(deadline)
+            .is_some_and(|(now, deadline)| is_time_needed(now, applied, deadline))
+    }
+}
+
+/// Whether an entry is needed for this deadline: because it has passed, or because the time
+/// `applied` of the last entry is too old for the next leader to continue from it.
+fn is_time_needed(now: ClusterTime, applied: ClusterTime, deadline: Deadline) -> bool {
+    let Some(left_ms) = deadline.ms_left(now) else {
+        return false;
+    };
+    let age_ms_max = lockring_core::Stamp::age_ms_max(left_ms);
+    let is_old = now.ms_since(applied) >= age_ms_max && !planted::is(Plant::IdleTimeLost);
+    left_ms == 0 || is_old
+}
+
+fn fail_all(callers: Vec<Caller>, failure: Failure) {
+    for caller in callers {
+        let _ = caller.send(Err(failure));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn leader() -> watch::Sender<Role> {
+        watch::Sender::new(Role {
+            term: 1,
+            leader: Some(1),
+            leads: true,
+            in_touch: true,
+        })
+    }
+
+    /// How many entries a leader writes until a deadline, if nothing else happens.
+    fn entries_until(deadline: Deadline) -> u64 {
+        let (mut now, mut applied, mut entries) = (ClusterTime(0), ClusterTime(0), 0);
+        let step_ms = u64::try_from(DUE_EVERY.as_millis()).unwrap();
+        while now < deadline.min(ClusterTime(200_000_000)) {
+            now = now.plus_ms(step_ms);
+            if is_time_needed(now, applied, deadline) {
+                (applied, entries) = (now, entries + 1);
+            }
+        }
+        entries
+    }
+
+    #[test]
+    fn idle_leader_writes_few_entries_until_a_deadline() {
+        assert_eq!(entries_until(ClusterTime(500)), 1);
+        assert_eq!(entries_until(ClusterTime(20_000)), 20);
+        let hours = 3_600_000;
+        assert!((7_000..8_000).contains(&entries_until(ClusterTime(20 * hours))));
+        assert_eq!(entries_until(Deadline::NEVER), 0);
+    }
+
+    #[test]
+    fn window_grows_with_the_time_in_flight() {
+        let window = |flight_ms| {
+            let Window { entries, gap } = Window::new(Duration::from_millis(flight_ms));
+            (entries, gap.as_millis())
+        };
+        assert_eq!([2, 82, 1_500].map(window), [(2, 4), (22, 4), (32, 50)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn command_of_a_caller_that_has_given_up_takes_no_memory() {
+        let role = leader();
+        let batcher = Batcher::new(role.subscribe());
+        let commit = |deadline| {
+            let sessions = Vec::new();
+            let command = Op::Renew(Renew { sessions }).into();
+            batcher.commit(Claim::default(), command, deadline)
+        };
+        // No writer takes the commands, as on a leader without a majority.
+        assert_eq!(commit(now()).await, Err(Failure::NoEffect));
+        assert_eq!(commit(now() + DUE_EVERY).now_or_never(), None);
+        assert!(batcher.queue.commands.lock().is_empty());
+    }
+}

@@ -1,0 +1,4 @@
+//! How the leader turns the commands of many callers into log entries.
+
+pub(super) mod queue;
+pub(super) mod batcher;

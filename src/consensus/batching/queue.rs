@@ -1,0 +1,256 @@
+//! Divides the log between access tokens: decides which commands go into the next entry.
+//!
+//! Each token has a queue of its own, in which renewals and releases come first. The tokens take
+//! turns, and pay the cost of each command from their credit. This is
+//! [deficit round robin](https://doi.org/10.1109/90.502236), with one difference: a token without
+//! credit waits even if the entry has room. Otherwise it would fill all entries in flight, and each
+//! command of another token would wait for these.
+//!
+//! Credit grows with time. So on a fast network entries are small, and on a slow one they are full:
+//! the round trip does not limit a token. A token that is alone needs no credit.
+//!
+//! The queue needs no limit. A command leaves it when its caller gives up, and until then it counts
+//! for the memory of its client.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use lockring_core::{Command, Machine, TokenId};
+use parking_lot::RwLock;
+use tokio::time::Instant;
+
+/// An entry is full when its commands cost this much. That is also the highest credit.
+pub(crate) const ENTRY_COST: u32 = 512;
+/// What a token may use in one turn, and the credit that it gets in each [`CREDIT_EVERY`]. With
+/// twice as much, `jepsen-lite isolation` showed a p99 of 30 ms for other tokens.
+const QUANTUM: i64 = 32;
+pub(crate) const CREDIT_EVERY: Duration = Duration::from_millis(2);
+/// So many bytes take about as long on the disks and in the network as an acquire.
+const BYTES_PER_COST: usize = 256;
+/// For how long a token counts as active after its last command.
+const ACTIVE_FOR: Duration = Duration::from_secs(1);
+
+/// What decides the place of a command.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Claim {
+    pub(crate) token_id: TokenId,
+    /// See [`lockring_core::Rules::is_upkeep`].
+    pub(crate) is_upkeep: bool,
+    /// [`Machine::cost`], and more for many bytes.
+    pub(crate) cost: u32,
+}
+
+impl Claim {
+    pub(crate) fn of(token_id: TokenId, command: &Command, machine: &RwLock<Machine>) -> Self {
+        let rules = command.op.rules();
+        let cost = machine.read().cost(&rules);
+        let cost = cost + command.op.size() / BYTES_PER_COST;
+        Self {
+            token_id,
+            is_upkeep: rules.is_upkeep,
+            cost: u32::try_from(cost).unwrap_or(u32::MAX),
+        }
+    }
+}
+
+/// The order of the commands of one token: upkeep first, then by arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Place {
+    Upkeep(u64),
+    /// It costs more than a turn.
+    LargeUpkeep(u64),
+    Other(u64),
+}
+
+#[derive(Debug)]
+pub(crate) struct FairQueue<T> {
+    /// The active tokens. The first one has the next turn.
+    shares: VecDeque<Share<T>>,
+    arrivals: u64,
+}
+
+#[derive(Debug)]
+struct Share<T> {
+    token_id: TokenId,
+    /// With their costs.
+    commands: BTreeMap<Place, (u32, T)>,
+    /// Negative after a command that cost more than was left.
+    credit: i64,
+    credited_at: Instant,
+    active_at: Instant,
+}
+
+impl<T> FairQueue<T> {
+    pub(crate) const fn new() -> Self {
+        Self {
+            shares: VecDeque::new(),
+            arrivals: 0,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.shares.iter().all(|share| share.commands.is_empty())
+    }
+
+    pub(crate) fn push(&mut self, claim: Claim, command: T, now: Instant) -> Place {
+        if self.share(claim.token_id).is_none() {
+            self.shares.push_front(Share {
+                token_id: claim.token_id,
+                commands: BTreeMap::new(),
+                credit: QUANTUM,
+                credited_at: now,
+                active_at: now,
+            });
+        }
+        self.arrivals += 1;
+        let place = match claim.is_upkeep {
+            true if i64::from(claim.cost) <= QUANTUM => Place::Upkeep(self.arrivals),
+            true => Place::LargeUpkeep(self.arrivals),
+            false => Place::Other(self.arrivals),
+        };
+        let share = self.share(claim.token_id).expect("it was just added");
+        share.commands.insert(place, (claim.cost, command));
+        share.active_at = now;
+        place
+    }
+
+    /// Removes a command. `None` if it is in an entry already.
+    pub(crate) fn remove(&mut self, token_id: TokenId, place: Place) -> Option<T> {
+        let (_, command) = self.share(token_id)?.commands.remove(&place)?;
+        Some(command)
+    }
+
+    /// Takes the commands for one entry. If there are none although the queue is not empty, try
+    /// again after [`CREDIT_EVERY`].
+    pub(crate) fn take(&mut self, now: Instant) -> Vec<T> {
+        self.shares
+            .retain(|share| !share.commands.is_empty() || now < share.active_at + ACTIVE_FOR);
+        let is_alone = self.shares.len() == 1;
+        for share in &mut self.shares {
+            let periods = (now - share.credited_at).as_nanos() / CREDIT_EVERY.as_nanos();
+            let periods = u32::try_from(periods).unwrap_or(u32::MAX);
+            share.credited_at += CREDIT_EVERY * periods;
+            share.credit = match is_alone {
+                true => ENTRY_COST.into(),
+                false => (share.credit + QUANTUM * i64::from(periods)).min(ENTRY_COST.into()),
+            };
+        }
+        let (mut taken, mut cost, mut passed) = (Vec::new(), 0, 0);
+        while cost < ENTRY_COST.into() && passed < self.shares.len() {
+            let used = self.shares[0].take_turn(&mut taken);
+            self.shares.rotate_left(1);
+            cost += used;
+            passed = if used == 0 { passed + 1 } else { 0 };
+        }
+        taken
+    }
+
+    fn share(&mut self, token_id: TokenId) -> Option<&mut Share<T>> {
+        self.shares.iter_mut().find(|it| it.token_id == token_id)
+    }
+}
+
+impl<T> Share<T> {
+    /// Moves commands to an entry, and returns their cost.
+    fn take_turn(&mut self, entry: &mut Vec<T>) -> i64 {
+        let (most, mut used) = (self.credit.min(QUANTUM), 0);
+        while used < most
+            && let Some((_, (cost, command))) = self.commands.pop_first()
+        {
+            used += i64::from(cost.max(1));
+            entry.push(command);
+        }
+        self.credit -= used;
+        used
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A queue whose commands are the names of their tokens.
+    struct Leader {
+        queue: FairQueue<&'static str>,
+        now: Instant,
+    }
+
+    impl Leader {
+        fn new() -> Self {
+            let (queue, now) = (FairQueue::new(), Instant::now());
+            Self { queue, now }
+        }
+
+        fn send(&mut self, token: &'static str, count: usize, cost: u32) {
+            let claim = Claim {
+                token_id: TokenId::named(token),
+                is_upkeep: false,
+                cost,
+            };
+            (0..count).for_each(|_| _ = self.queue.push(claim, token, self.now));
+        }
+
+        /// How many commands of `a` and of `b` are in an entry that is written after this time.
+        fn entry_after(&mut self, ms: u64) -> [usize; 2] {
+            self.now += Duration::from_millis(ms);
+            let entry = self.queue.take(self.now);
+            ["a", "b"].map(|token| entry.iter().filter(|it| **it == token).count())
+        }
+    }
+
+    #[test]
+    fn token_that_is_alone_fills_each_entry() {
+        let mut leader = Leader::new();
+        leader.send("b", 1, 1);
+        leader.entry_after(0);
+        leader.send("a", 1_100, 1);
+        let entries = [1_000, 0, 0].map(|ms| leader.entry_after(ms)[0]);
+        assert_eq!(entries, [512, 512, 76]);
+    }
+
+    #[test]
+    fn command_does_not_wait_for_the_backlog_of_another_token() {
+        let mut leader = Leader::new();
+        leader.send("a", 10_000, 1);
+        for (ms, expected) in [(0, 32), (0, 0), (2, 32), (4, 64)] {
+            leader.send("b", 1, 1);
+            assert_eq!(leader.entry_after(ms), [expected, 1]);
+        }
+    }
+
+    #[test]
+    fn round_trip_does_not_limit_a_token_more_than_the_log() {
+        let mut leader = Leader::new();
+        leader.send("a", 10_000, 1);
+        for _ in 0..10 {
+            leader.send("b", 1, 1);
+            assert_eq!(leader.entry_after(50), [512, 1]);
+        }
+    }
+
+    #[test]
+    fn tokens_get_the_same_cost_whatever_the_size_of_their_commands() {
+        let mut leader = Leader::new();
+        leader.send("a", 1_000, 2_000);
+        leader.send("b", 50_000, 1);
+        let entries: Vec<_> = (0..1_000).map(|_| leader.entry_after(2)).collect();
+        let [a, b] = [0, 1].map(|nth| entries.iter().map(|entry| entry[nth]).sum::<usize>());
+        assert!(b > 30_000 && (a * 2_000).abs_diff(b) <= 2_000, "{a} {b}");
+    }
+
+    #[test]
+    fn upkeep_goes_first_and_a_removed_command_is_not_taken() {
+        let (mut queue, now, token_id) = (FairQueue::new(), Instant::now(), TokenId::default());
+        let places = [false, false, false, true].map(|is_upkeep| {
+            let claim = Claim {
+                token_id,
+                is_upkeep,
+                cost: 1,
+            };
+            queue.push(claim, queue.arrivals, now)
+        });
+        assert_eq!(queue.remove(token_id, places[1]), Some(1));
+        assert_eq!(queue.take(now), [3, 0, 2]);
+        assert_eq!(queue.remove(token_id, places[0]), None);
+    }
+}

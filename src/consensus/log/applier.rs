@@ -1,0 +1,332 @@
+//! Applies committed entries to the state machine.
+//!
+//! openraft calls `apply` on every replica with the committed entries, in order. While a node runs,
+//! only this module changes its state machine. Readers wait for at most one entry.
+//!
+//! **After each entry**, the history and the subscribers get the events, then the progress is
+//! updated, and then the callers get their replies. So a client that has seen a revision can read
+//! its effects on this node.
+//!
+//! **Snapshots do not delay entries:** freezing the state machine takes the same short time for any
+//! size, and a blocking thread encodes and writes the frozen state. The state machine is only in
+//! memory. A restart loads the newest snapshot and applies the log after it. The log is deleted
+//! only up to a durable snapshot.
+//!
+//! **Installing a snapshot skips entries.** Subscribers then receive [`AppliedEvents`] with a gap.
+
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU8;
+
+use futures_util::{Stream, TryStreamExt};
+use lockring_core::{Frozen, Machine, Reply};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
+use parking_lot::RwLock;
+use tokio::sync::{broadcast, mpsc, watch};
+
+use super::journal;
+use super::snapshot::{Snapshot, SnapshotStore};
+use crate::clock::ClusterClock;
+use crate::consensus::raft::{EncodedEntry, LogId, Membership, SnapshotMeta, Types, start_numbers};
+use crate::consensus::settings::RaftSettings;
+use crate::consensus::status::AppliedEvents;
+use crate::storage::history::{Events, History};
+use crate::storage::offload::offload;
+
+/// How many [`AppliedEvents`] a subscriber may lag behind.
+const SUBSCRIBER_LAG_MAX: usize = 4096;
+
+pub(crate) type Raft = openraft::Raft<Types, Applier>;
+
+/// How much this replica has applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    /// The log index after the last applied entry, or 0.
+    pub(crate) next_index: u64,
+    /// The revision of the state machine.
+    pub(crate) revision: u64,
+}
+
+/// The state that the applier shares with the rest of the replica.
+#[derive(Debug)]
+pub(crate) struct AppliedState {
+    pub(crate) machine: RwLock<Machine>,
+    /// The newest feature level that all members support, as far as this node knows.
+    pub(crate) level: AtomicU8,
+    pub(crate) progress: watch::Sender<Progress>,
+    pub(crate) events: broadcast::Sender<Arc<AppliedEvents>>,
+    /// The newest term of an applied entry. The first entry applied in each term sets the anchor of
+    /// `clock`.
+    pub(crate) anchored_term: watch::Sender<u64>,
+    pub(crate) clock: Arc<ClusterClock>,
+    /// Bytes of applied entries since the last snapshot.
+    pub(crate) bytes_since_snapshot: watch::Sender<u64>,
+    /// Whether applying an entry has panicked.
+    pub(crate) broken: watch::Sender<bool>,
+    /// Takes the states that are to be compared with those of other replicas.
+    pub(crate) states_to_compare: mpsc::Sender<Frozen>,
+    /// How often the states are compared, in milliseconds of cluster time.
+    pub(crate) compare_every_ms: u64,
+}
+
+impl AppliedState {
+    /// Also returns the receiver of the states that are to be compared with other replicas.
+    pub(crate) fn new(
+        clock: ClusterClock,
+        settings: &RaftSettings,
+    ) -> (Arc<Self>, mpsc::Receiver<Frozen>) {
+        let (states_to_compare, states) = mpsc::channel(1);
+        let applied = Self {
+            machine: RwLock::new(Machine::new()),
+            level: AtomicU8::new(0),
+            progress: watch::Sender::new(Progress::default()),
+            events: broadcast::Sender::new(SUBSCRIBER_LAG_MAX),
+            anchored_term: watch::Sender::new(0),
+            clock: Arc::new(clock),
+            bytes_since_snapshot: watch::Sender::new(0),
+            broken: watch::Sender::new(false),
+            states_to_compare,
+            compare_every_ms: settings.compare_every_ms,
+        };
+        (Arc::new(applied), states)
+    }
+}
+
+/// The state machine, as openraft uses it.
+#[derive(Debug)]
+pub(crate) struct Applier {
+    applied: Arc<AppliedState>,
+    snapshots: Arc<SnapshotStore>,
+    last_applied: Option<LogId>,
+    membership: Membership,
+    history: Option<Arc<History>>,
+    /// The last revision that was recorded in the history.
+    recorded: u64,
+    /// The interval of cluster time in which the state was last compared.
+    compared: u64,
+}
+
+impl Applier {
+    pub(crate) fn new(
+        applied: Arc<AppliedState>,
+        snapshots: Arc<SnapshotStore>,
+        history: Option<Arc<History>>,
+    ) -> Self {
+        Self {
+            applied,
+            snapshots,
+            last_applied: None,
+            membership: Membership::default(),
+            history,
+            recorded: 0,
+            compared: 0,
+        }
+    }
+
+    fn record_history(&mut self, up_to: u64, events: Events) {
+        if let Some(history) = &self.history {
+            history.record(self.recorded, up_to, events);
+            self.recorded = up_to;
+        }
+    }
+
+    /// Applies an entry and returns the replies, or none if the entry was ignored.
+    fn apply_entry(&mut self, term: u64, proposal: &EncodedEntry) -> Vec<Reply> {
+        let shared = Arc::clone(&self.applied);
+        let (outcome, revision) = {
+            let mut machine = shared.machine.write();
+            let revision_before = machine.revision();
+            let outcome = machine.apply(term, proposal.entry());
+            let (interval, revision) = (
+                machine.clock().0 / shared.compare_every_ms,
+                machine.revision(),
+            );
+            // Replicas compare the checksums of their states at the same revision. An entry that
+            // only advances the clock changes the state without a new revision, so the state after
+            // it cannot be compared, and the next one is.
+            if interval != self.compared && revision != revision_before {
+                self.compared = interval;
+                // If an earlier state still waits for its comparison, this one is skipped.
+                let _ = shared.states_to_compare.try_send(machine.freeze());
+            }
+            (outcome, revision)
+        };
+        if !outcome.events.is_empty() || !outcome.messages.is_empty() {
+            let applied = Arc::new(AppliedEvents {
+                revision,
+                events: outcome.events,
+                messages: outcome.messages,
+                gap: false,
+            });
+            self.record_history(revision, Arc::clone(&applied) as Events);
+            // There may be no subscriber.
+            let _ = shared.events.send(applied);
+        }
+        outcome.replies
+    }
+
+    fn update_progress(&mut self, last: LogId) {
+        let shared = &self.applied;
+        let (clock, revision) = {
+            let machine = shared.machine.read();
+            (machine.clock(), machine.revision())
+        };
+        let term = last.leader_id.term;
+        if shared.clock.anchor(term, clock) {
+            shared.anchored_term.send_replace(term);
+        }
+        self.last_applied = Some(last);
+        shared.progress.send_replace(Progress {
+            next_index: last.index + 1,
+            revision,
+        });
+    }
+}
+
+/// Reports a panic of `apply` or `install_snapshot`. The panic ends openraft's task, which openraft
+/// would notice only with the next entry. Until then, the node would seem healthy.
+struct PanicWatch(Arc<AppliedState>);
+
+impl Drop for PanicWatch {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.broken.send_replace(true);
+        }
+    }
+}
+
+impl RaftStateMachine<Types> for Applier {
+    type SnapshotData = Snapshot;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
+        Ok((self.last_applied, self.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
+    {
+        let _watch = PanicWatch(Arc::clone(&self.applied));
+        let mut bytes = 0;
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let mut replies = Vec::new();
+            match &entry.payload {
+                EntryPayload::Blank => {}
+                EntryPayload::Normal(proposal) => {
+                    journal::check_level(proposal.entry().level)?;
+                    bytes += proposal.size() as u64;
+                    replies = self.apply_entry(entry.log_id.leader_id.term, proposal);
+                }
+                EntryPayload::Membership(membership) => {
+                    start_numbers(&mut self.applied.machine.write(), entry.log_id, membership);
+                    self.membership = Membership::new(Some(entry.log_id), membership.clone());
+                }
+            }
+            self.update_progress(entry.log_id);
+            if let Some(responder) = responder {
+                responder.send(replies);
+            }
+        }
+        self.applied
+            .bytes_since_snapshot
+            .send_modify(|sum| *sum += bytes);
+        Ok(())
+    }
+
+    /// Returns `None` if the disk has too little space. openraft then tries again later. After a
+    /// failed write, it would stop this node.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
+        match force || self.snapshots.has_space().await {
+            true => Some(self.get_snapshot_builder().await),
+            false => None,
+        }
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        self.applied.bytes_since_snapshot.send_replace(0);
+        let frozen = self.applied.machine.read().freeze();
+        // The last revisions may have no events. Record them, so that they do not look like a gap.
+        self.record_history(frozen.revision(), Arc::new([]));
+        Builder {
+            frozen,
+            history: self.history.clone(),
+            meta: SnapshotMeta {
+                last_log_id: self.last_applied,
+                last_membership: self.membership.clone(),
+            },
+            snapshots: Arc::clone(&self.snapshots),
+        }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Snapshot) -> io::Result<()> {
+        let _watch = PanicWatch(Arc::clone(&self.applied));
+        let machine = self.snapshots.install(meta.clone(), data).await?;
+        let revision = machine.revision();
+        *self.applied.machine.write() = machine;
+        // This records no events, but tells the history that the next ones come after `revision`.
+        // If the snapshot has skipped revisions, the history then notes a gap. It must do so now,
+        // for clients that resume an event stream before the next event.
+        self.recorded = revision;
+        self.record_history(revision, Arc::new([]));
+        self.membership = meta.last_membership.clone();
+        if let Some(last) = meta.last_log_id {
+            self.update_progress(last);
+        }
+        let _ = self.applied.events.send(Arc::new(AppliedEvents {
+            revision,
+            events: Vec::new(),
+            messages: Vec::new(),
+            gap: true,
+        }));
+        Ok(())
+    }
+
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<openraft::alias::SnapshotOf<Types, Snapshot>>> {
+        let current = self.snapshots.current();
+        Ok(current.map(|(meta, snapshot)| openraft::Snapshot { meta, snapshot }))
+    }
+}
+
+/// Writes a frozen state machine to a snapshot file.
+#[derive(Debug)]
+pub(crate) struct Builder {
+    frozen: lockring_core::Frozen,
+    meta: SnapshotMeta,
+    snapshots: Arc<SnapshotStore>,
+    history: Option<Arc<History>>,
+}
+
+impl Builder {
+    /// Makes the history durable, because its events cannot be replayed after the log is deleted.
+    async fn sync_history(&mut self) -> io::Result<()> {
+        let Some(history) = self.history.take() else {
+            return Ok(());
+        };
+        let synced = offload(move || history.sync()).await;
+        if let Err(error) = synced? {
+            tracing::warn!(%error, "cannot sync the event history, events may be lost");
+        }
+        Ok(())
+    }
+}
+
+impl RaftSnapshotBuilder<Types> for Builder {
+    type SnapshotData = Snapshot;
+
+    async fn build_snapshot(&mut self) -> io::Result<openraft::alias::SnapshotOf<Types, Snapshot>> {
+        self.sync_history().await?;
+        let meta = self.meta.clone();
+        let snapshot = self
+            .snapshots
+            .write(meta.clone(), self.frozen.clone())
+            .await?;
+        Ok(openraft::Snapshot { meta, snapshot })
+    }
+}

@@ -1,0 +1,459 @@
+//! openraft's log storage, based on the write-ahead log.
+//!
+//! The write-ahead log stores bytes. This module encodes each entry once, and keeps the newest ones
+//! in decoded form as well: the applier and the streams to the other nodes need them at once, and
+//! can share them without decoding.
+//!
+//! Every record begins with a version byte. If a record cannot be decoded, openraft gets a storage
+//! error, and the node stops instead of skipping entries.
+
+use std::collections::VecDeque;
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lockring_core::{Command, level};
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{EntryPayload, OptionalSend, RaftLogReader};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{oneshot, watch};
+
+use crate::consensus::raft::{self, LogEntry, LogId, Types, Vote};
+use crate::network::{Lineage, Position};
+use crate::storage::offload::offload;
+use crate::storage::wal::{Done, Recovered, Wal};
+
+/// The format of the records in the log. Their first byte is this number plus the [`level`] of
+/// features that the entry needs, so that an older version of lockring does not try to read it.
+const VERSION: u8 = 5;
+
+/// The limit of the decoded entries that are kept, in bytes.
+const RECENT_BYTES_MAX: usize = 4 << 20;
+
+/// The limit of the entries in one message to another node, in bytes. A single entry may exceed it.
+const MESSAGE_BYTES_MAX: usize = 2 << 20;
+
+/// The log. Clones are the same log.
+#[derive(Clone, Debug)]
+pub(crate) struct Journal {
+    wal: Wal,
+    state: Arc<Mutex<State>>,
+    /// The index after the entry that was appended last.
+    end: watch::Sender<u64>,
+    /// The term of the last vote, and the end of the log. Handshakes send them.
+    position: Arc<Mutex<Position>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    vote: Option<Vote>,
+    /// The term of the vote that was handed to the disk last.
+    saving_term: u64,
+    committed: Option<LogId>,
+    purged: Option<LogId>,
+    last: Option<LogId>,
+    recent: Recent,
+}
+
+/// The newest entries in decoded form, without gaps.
+#[derive(Debug, Default)]
+struct Recent {
+    entries: VecDeque<LogEntry>,
+    bytes: usize,
+}
+
+impl Recent {
+    /// The index of the first entry, or the end of the log if there is none.
+    fn first(&self, log_end: u64) -> u64 {
+        self.entries
+            .front()
+            .map_or(log_end, |entry| entry.log_id.index)
+    }
+
+    fn push(&mut self, entry: LogEntry) {
+        self.bytes += memory(&entry);
+        self.entries.push_back(entry);
+        while self.bytes > RECENT_BYTES_MAX && self.entries.len() > 1 {
+            self.pop_front();
+        }
+    }
+
+    fn pop_front(&mut self) {
+        self.bytes -= self.entries.pop_front().as_ref().map_or(0, memory);
+    }
+
+    fn truncate_from(&mut self, index: u64) {
+        while let Some(entry) = self.entries.back()
+            && entry.log_id.index >= index
+        {
+            self.bytes -= self.entries.pop_back().as_ref().map_or(0, memory);
+        }
+    }
+
+    /// The entries in a range, which must be empty or not begin before the first one.
+    fn get(&self, range: Range<u64>, log_end: u64) -> impl Iterator<Item = &LogEntry> {
+        let first = self.first(log_end);
+        let skipped = usize::try_from(range.start.saturating_sub(first)).unwrap_or(usize::MAX);
+        let count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+        self.entries.iter().skip(skipped).take(count)
+    }
+}
+
+/// The approximate size of an encoded entry.
+fn size(entry: &LogEntry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(proposal) => 128 + proposal.size(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 128,
+    }
+}
+
+/// The approximate memory of an entry, which has its encoded form and the commands.
+fn memory(entry: &LogEntry) -> usize {
+    let commands = match &entry.payload {
+        EntryPayload::Normal(proposal) => proposal.entry().commands.len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    };
+    size(entry) + commands * size_of::<Command>()
+}
+
+impl Journal {
+    /// Creates the journal for a log that was just opened.
+    pub(crate) fn open(
+        wal: Wal,
+        recovered: &Recovered,
+        position: Arc<Mutex<Position>>,
+    ) -> io::Result<Self> {
+        let purged: Option<LogId> = match &recovered.purged {
+            Some((_, record)) => Some(decode(record)?),
+            None => None,
+        };
+        let entries = &recovered.entries;
+        let last = match entries.is_empty() {
+            true => purged,
+            false => {
+                let last = wal.read(entries.end - 1..entries.end)?;
+                Some(decode::<LogEntry>(&last[0])?.log_id)
+            }
+        };
+        let state = State {
+            vote: recovered.vote.as_deref().map(decode).transpose()?,
+            saving_term: 0,
+            committed: recovered.committed.as_deref().map(decode).transpose()?,
+            purged,
+            last,
+            recent: Recent::default(),
+        };
+        let journal = Self {
+            end: watch::Sender::new(wal.entries().end),
+            wal,
+            state: Arc::new(Mutex::new(state)),
+            position,
+        };
+        journal.update_position(&journal.state.lock());
+        Ok(journal)
+    }
+
+    /// Checks that no entry is missing between the newest snapshot and the log.
+    pub(crate) fn check_continues(&self, snapshot: Option<LogId>) -> io::Result<()> {
+        match self.state.lock().purged <= snapshot {
+            true => Ok(()),
+            false => Err(io::Error::other(
+                "the snapshot that the log continues is missing or corrupt",
+            )),
+        }
+    }
+
+    /// The cluster that this log belongs to, if the log has its first entry. This is the one that
+    /// creates the cluster.
+    pub(crate) fn lineage(&self) -> io::Result<Option<Lineage>> {
+        let stored = self.wal.entries();
+        if stored.is_empty() || stored.start > 0 {
+            return Ok(None);
+        }
+        let first: LogEntry = decode(&self.wal.read(0..1)?[0])?;
+        match &first.payload {
+            EntryPayload::Membership(members) => Ok(raft::lineage(members)),
+            EntryPayload::Blank | EntryPayload::Normal(_) => Err(io::Error::other(
+                "the first entry of the log does not create a cluster",
+            )),
+        }
+    }
+
+    fn update_position(&self, state: &State) {
+        *self.position.lock() = Position {
+            term: state.vote.map_or(0, |vote| vote.leader_id.term),
+            log_end: self.wal.entries().end,
+        };
+    }
+
+    /// Initializes an empty log that continues after a snapshot. The caller must close `wal`, which
+    /// waits until the records are written.
+    pub(crate) fn create(wal: &Wal, vote: &Vote, last: LogId) -> io::Result<()> {
+        let (done, _) = durable();
+        wal.save_vote(encode(vote), done)?;
+        wal.purge_up_to(last.index, encode(&last))
+    }
+
+    /// The term of the newest vote, even if that is not on the disk yet.
+    pub(crate) fn term(&self) -> u64 {
+        let state = self.state.lock();
+        let stored_term = state.vote.map_or(0, |vote| vote.leader_id.term);
+        stored_term.max(state.saving_term)
+    }
+
+    /// The entry that was appended last.
+    pub(crate) fn last(&self) -> Option<LogId> {
+        self.state.lock().last
+    }
+
+    /// Watches the index after the entry that was appended last.
+    pub(crate) fn end(&self) -> watch::Receiver<u64> {
+        self.end.subscribe()
+    }
+
+    /// Returns the entries of a range, as far as the log has them. With a limit in bytes (lower
+    /// than `usize::MAX`), it can return fewer, but at least one.
+    async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
+        let (read_old, recent) = {
+            let state = self.state.lock();
+            let stored = self.wal.entries();
+            let range = range.start.max(stored.start)..range.end.min(stored.end);
+            if range.is_empty() {
+                return Ok(Vec::new());
+            }
+            let recent_from = state.recent.first(stored.end).clamp(range.start, range.end);
+            if recent_from == range.start {
+                return Ok(bounded(
+                    state.recent.get(range, stored.end).cloned(),
+                    bytes_max,
+                ));
+            }
+            let recent = state.recent.get(recent_from..range.end, stored.end);
+            let recent: Vec<LogEntry> = recent.cloned().collect();
+            // openraft can delete the old entries before they are read, for example if this node
+            // has just lost its leadership. If the read failed then, openraft would stop.
+            let read_old = self.wal.locate(range.start..recent_from, bytes_max)?;
+            (read_old, recent)
+        };
+        // Reading and decoding must not delay other tasks.
+        let read = offload(move || {
+            let records = read_old()?;
+            records
+                .iter()
+                .map(|record| decode(record))
+                .collect::<io::Result<Vec<LogEntry>>>()
+        });
+        let mut entries = read.await??;
+        // With a limit, the last old entries may be missing.
+        if bytes_max == usize::MAX {
+            entries.extend(recent);
+        }
+        Ok(entries)
+    }
+}
+
+fn bounded(entries: impl Iterator<Item = LogEntry>, bytes_max: usize) -> Vec<LogEntry> {
+    let mut bytes = 0_usize;
+    let mut fits = |entry: &LogEntry| {
+        let first = bytes == 0;
+        bytes = bytes.saturating_add(size(entry));
+        first || bytes <= bytes_max
+    };
+    entries.take_while(|entry| fits(entry)).collect()
+}
+
+pub(crate) fn encode(content: &impl Serialize) -> Bytes {
+    encode_at(0, content)
+}
+
+fn encode_entry(entry: &LogEntry) -> Bytes {
+    let level = match &entry.payload {
+        EntryPayload::Normal(proposal) => proposal.entry().level,
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    };
+    encode_at(level, entry)
+}
+
+fn encode_at(level: u8, content: &impl Serialize) -> Bytes {
+    let bytes = postcard::to_extend(content, vec![VERSION + level])
+        .expect("these types can always be serialized into a growing buffer");
+    bytes.into()
+}
+
+/// Checks that this version of lockring supports a feature level.
+pub(crate) fn check_level(level: u8) -> io::Result<()> {
+    let newest = level::newest();
+    match level <= newest {
+        true => Ok(()),
+        false => Err(io::Error::other(format!(
+            "the cluster uses feature level {level}, and this version of lockring supports only \
+             {newest}; install a newer version"
+        ))),
+    }
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(record: &[u8]) -> io::Result<T> {
+    let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+    match record.split_first() {
+        Some((version, body)) if *version >= VERSION => {
+            check_level(version - VERSION)?;
+            postcard::from_bytes(body)
+                .map_err(|error| invalid(format!("a record of the log cannot be read: {error}")))
+        }
+        Some((version, _)) => Err(invalid(format!(
+            "a record of the log has the old format {version}, which this version of lockring \
+             cannot read"
+        ))),
+        None => Err(invalid("a record of the log is empty".into())),
+    }
+}
+
+/// Creates a callback, and a future that waits for it.
+fn durable() -> (Done, impl Future<Output = io::Result<()>>) {
+    let (sender, received) = oneshot::channel();
+    let done = move |result| {
+        // The future may have been dropped.
+        let _ = sender.send(result);
+    };
+    let wait = async {
+        let lost = |_| Err(io::Error::other("the log was closed before it replied"));
+        received.await.unwrap_or_else(lost)
+    };
+    (Box::new(done), wait)
+}
+
+fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
+    let start = match range.start_bound() {
+        Bound::Included(start) => *start,
+        Bound::Excluded(before) => before + 1,
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(last) => last + 1,
+        Bound::Excluded(end) => *end,
+        Bound::Unbounded => u64::MAX,
+    };
+    start..end
+}
+
+impl RaftLogReader<Types> for Journal {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> io::Result<Vec<LogEntry>> {
+        self.read(indexes(&range), usize::MAX).await
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
+        self.read(start..end, MESSAGE_BYTES_MAX).await
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.state.lock().vote)
+    }
+}
+
+impl RaftLogStorage<Types> for Journal {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        let state = self.state.lock();
+        Ok(LogState {
+            last_purged_log_id: state.purged,
+            last_log_id: state.last,
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let (done, durable) = durable();
+        self.state.lock().saving_term = vote.leader_id.term;
+        self.wal.save_vote(encode(vote), done)?;
+        durable.await?;
+        let mut state = self.state.lock();
+        state.vote = Some(*vote);
+        self.update_position(&state);
+        Ok(())
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        let Some(log_id) = committed else {
+            return Ok(());
+        };
+        self.wal.save_committed(encode(&log_id))?;
+        self.state.lock().committed = committed;
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.state.lock().committed)
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let entries: Vec<LogEntry> = entries.into_iter().collect();
+        let Some(first) = entries.first().map(|entry| entry.index()) else {
+            callback.io_completed(Ok(()));
+            return Ok(());
+        };
+        let records = entries.iter().map(encode_entry).collect();
+        let mut state = self.state.lock();
+        let done = Box::new(move |result| callback.io_completed(result));
+        self.wal.append(first, records, done)?;
+        for entry in entries {
+            state.last = Some(entry.log_id);
+            state.recent.push(entry);
+        }
+        let end = state.last.map_or(0, |last| last.index + 1);
+        self.update_position(&state);
+        drop(state);
+        self.end.send_replace(end);
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let (done, durable) = durable();
+        {
+            let mut state = self.state.lock();
+            if last < state.committed {
+                return Err(io::Error::other(
+                    "the leader asks to remove committed entries: a node of the cluster has lost \
+                     data",
+                ));
+            }
+            let index = last.map(|log_id| log_id.index);
+            self.wal.truncate_after(index, done)?;
+            state
+                .recent
+                .truncate_from(index.map_or(0, |index| index + 1));
+            state.last = state.last.min(last);
+            self.update_position(&state);
+        }
+        durable.await
+    }
+
+    async fn purge(&mut self, up_to: LogId) -> io::Result<()> {
+        let mut state = self.state.lock();
+        self.wal.purge_up_to(up_to.index, encode(&up_to))?;
+        while let Some(entry) = state.recent.entries.front()
+            && entry.log_id.index <= up_to.index
+        {
+            state.recent.pop_front();
+        }
+        state.purged = state.purged.max(Some(up_to));
+        state.last = state.last.max(Some(up_to));
+        self.update_position(&state);
+        Ok(())
+    }
+}

@@ -1,0 +1,264 @@
+//! Creates a cluster when an operator asks for it.
+//!
+//! **Problem:** an empty data directory does not show whether its cluster exists. If empty nodes
+//! created a cluster by themselves, those that have lost their disks would create a second one, and
+//! it would grant the same locks again.
+//!
+//! **Solution:** only `lockring cluster init` creates a cluster. One node first asks all members in
+//! the configuration, and changes nothing unless each of them answers that it has no data. The
+//! cluster may also have members that are not in the configuration. But they still call a member
+//! that has lost its disk. So each node first listens for longer than their pauses between two
+//! calls, and refuses if a cluster has called it (see `admission.rs`).
+//!
+//! **Calls at the same time** cannot block each other: a node passes them to the member with the
+//! lowest id, which handles one after the other. Once the cluster exists, all of them succeed.
+//!
+//! The new cluster gets a [`Lineage`]. Every entry that changes the members has it, and so do all
+//! logs, snapshots and backups. Nodes with different lineages refuse each other (see
+//! `admission.rs`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lockring_core::{NodeId, limits};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use crate::clock::now;
+use crate::consensus::leadership::Event;
+use crate::consensus::raft::Member;
+use crate::consensus::replica::{Parts, Replica};
+use crate::consensus::status::MembershipError;
+use crate::consensus::wire;
+use crate::network::{CallError, ConnectedPeer, Lineage, Position, Target};
+use crate::planted::{self, Plant};
+
+/// How to create a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewCluster {
+    pub founders: Vec<Founder>,
+    /// Whether the nodes were certainly never members of a cluster. Then they need not listen for
+    /// calls first.
+    pub is_certainly_new: bool,
+}
+
+/// A member of a new cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Founder {
+    pub id: NodeId,
+    /// The URL of its HTTP API.
+    pub api: String,
+    /// The address for connections of other nodes.
+    pub peer: String,
+}
+
+/// How long the creation of a cluster may take.
+const INIT_WITHIN: Duration = Duration::from_secs(25);
+
+/// How long a member may take to accept a connection. The nodes may have been started a moment ago.
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_PAUSE: Duration = Duration::from_millis(50);
+
+/// How long a member may take to answer. This includes the time in which it listens for calls.
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+
+fn refused(why: impl Into<String>) -> MembershipError {
+    MembershipError::Refused(why.into())
+}
+
+impl Replica {
+    /// Creates a cluster, unless this node belongs to one already.
+    pub async fn init(&self, new: NewCluster) -> Result<(), MembershipError> {
+        let made = timeout(INIT_WITHIN, self.parts.init(new)).await;
+        made.unwrap_or_else(|_| {
+            let why = format!("not complete after {} s", INIT_WITHIN.as_secs());
+            Err(MembershipError::Indeterminate(why))
+        })
+    }
+}
+
+impl Parts {
+    async fn init(&self, new: NewCluster) -> Result<(), MembershipError> {
+        let identity = self.links.dialer.identity();
+        if identity.lineage.get().is_some() {
+            return Ok(());
+        }
+        let id = identity.id;
+        if new.founders.iter().all(|founder| founder.id != id) {
+            return Err(refused(format!(
+                "node {id} is not in `members`, so it can only be added to a cluster: run \
+                 `lockring cluster add {id}`"
+            )));
+        }
+        let first = new.founders.iter().min_by_key(|founder| founder.id);
+        let first = first.expect("this node is one of them");
+        match first.id == id {
+            true => self.create(&new).await,
+            false => self.ask(first, wire::INIT, &new).await.map_err(refused)?,
+        }
+    }
+
+    /// Handles [`Self::init`] for another node without data.
+    pub(crate) async fn init_for(
+        &self,
+        from: ConnectedPeer,
+        new: &NewCluster,
+    ) -> Result<(), MembershipError> {
+        self.create(new).await?;
+        let member = self.links.member(from.id);
+        match member.is_some_and(|member| member.incarnation == from.incarnation) {
+            true => Ok(()),
+            false => Err(refused(self.how_to_join(from.id))),
+        }
+    }
+
+    async fn create(&self, new: &NewCluster) -> Result<(), MembershipError> {
+        let change_permit = self.change_permit.acquire().await;
+        let _permit = change_permit.expect("the semaphore is never closed");
+        let identity = self.links.dialer.identity();
+        if identity.lineage.get().is_some() {
+            return Ok(());
+        }
+        let answers = new.founders.iter().map(|founder| async move {
+            let is_certainly_new = new.is_certainly_new;
+            match founder.id == identity.id {
+                true => self.check_new(founder.id, is_certainly_new).await,
+                false => {
+                    let answer = self.ask(founder, wire::IS_NEW, &is_certainly_new);
+                    answer.await.flatten()
+                }
+            }
+        });
+        let answers = join_all(answers).await;
+        let problems = answers.iter().filter_map(|answer| answer.as_ref().err());
+        let problems: Vec<&str> = problems.map(String::as_str).collect();
+        if !problems.is_empty() {
+            return Err(refused(format!(
+                "nothing was changed: {}",
+                problems.join("; ")
+            )));
+        }
+        let wall_ms = self.applied.clock.wall_ms();
+        if wall_ms / 1000 < limits::NUMBERS_SINCE_S {
+            return Err(refused(format!(
+                "the clock of node {} is wrong, it shows a time before 2025. Fences begin with a \
+                 number that depends on it, so set it first",
+                identity.id
+            )));
+        }
+        let lineage = Lineage::new(wall_ms);
+        let incarnations = answers.into_iter().flatten();
+        let members = new.founders.iter().zip(incarnations);
+        let members = members.map(|(founder, incarnation)| {
+            let member = Member {
+                api: founder.api.clone(),
+                peer: founder.peer.clone(),
+                incarnation,
+                lineage,
+                rejoining: BTreeMap::new(),
+            };
+            (founder.id, member)
+        });
+        let members: BTreeMap<NodeId, Member> = members.collect();
+        if *identity.lineage.get_or_init(|| lineage) != lineage {
+            return Err(refused("another cluster has just added this node"));
+        }
+        let (candidate, term) = (self.id, 1);
+        self.decide(Event::Election { candidate, term });
+        // In a task of its own, because the caller may disconnect.
+        let raft = self.raft.clone();
+        let created = tokio::spawn(async move { raft.initialize(members).await }).await;
+        let created = created.map_err(|error| error.to_string());
+        let created = created.and_then(|created| created.map_err(|error| error.to_string()));
+        created.map_err(MembershipError::Indeterminate)?;
+        // openraft publishes the members a moment later.
+        while self.links.member(identity.id).is_none() {
+            sleep(CONNECT_PAUSE / 10).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the incarnation of this node if it can become a member of a new cluster, and
+    /// otherwise the reason why not. `asking` is the node that wants to know.
+    pub(crate) async fn check_new(
+        &self,
+        asking: NodeId,
+        is_certainly_new: bool,
+    ) -> Result<u64, String> {
+        let identity = self.links.dialer.identity();
+        if !is_certainly_new {
+            self.links.claims.listen().await;
+        }
+        let id = identity.id;
+        if identity.lineage.get().is_some() {
+            return Err(self.how_to_join(asking));
+        }
+        if let Some(by) = self.links.claims.newest()
+            && !planted::is(Plant::FoundAgain)
+        {
+            return Err(lost(id, by));
+        }
+        if *identity.position.lock() != Position::default() {
+            return Err(format!(
+                "node {id} has voted in a cluster that has no data yet. Start it with an empty \
+                 data directory"
+            ));
+        }
+        Ok(identity.incarnation)
+    }
+
+    fn how_to_join(&self, id: NodeId) -> String {
+        let own = self.id;
+        let command = match self.links.member(id) {
+            Some(_) => "replace",
+            None => "add",
+        };
+        format!(
+            "node {own} belongs to a cluster already. To bring node {id} into it, run `lockring \
+             cluster {command} {id}` with the address of node {own} in --endpoints"
+        )
+    }
+
+    /// Asks a member. Repeats the question until the member can be reached.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        founder: &Founder,
+        kind: u8,
+        question: &impl Serialize,
+    ) -> Result<T, String> {
+        let target = Target {
+            id: founder.id,
+            address: founder.peer.clone(),
+            incarnation: None,
+        };
+        let calls = self.links.dialer.calls(target, wire::WORK);
+        let deadline = now() + CONNECT_WITHIN;
+        let answer = loop {
+            let answer = calls
+                .call(kind, wire::encode(question), ANSWER_WITHIN)
+                .await;
+            match answer {
+                Err(CallError::Unreachable { .. } | CallError::NotListening)
+                    if now() < deadline =>
+                {
+                    sleep(CONNECT_PAUSE).await;
+                }
+                answer => break answer,
+            }
+        };
+        let answer = answer.map_err(|error| error.to_string());
+        let answer = answer.and_then(|answer| wire::decode(&answer));
+        answer.map_err(|error| format!("node {} at {}: {error}", founder.id, founder.peer))
+    }
+}
+
+/// Explains that a cluster still counts on the data that node `id` has lost.
+pub(crate) fn lost(id: NodeId, by: NodeId) -> String {
+    format!(
+        "node {id} has no data, but is a member of the cluster of node {by}. With a majority and \
+         `auto_replace`, the cluster takes it back by itself. Otherwise, run `lockring cluster \
+         replace {id}` with the address of node {by} in --endpoints"
+    )
+}

@@ -1,0 +1,85 @@
+//! Finds out whether this node is a member of a cluster.
+//!
+//! A node that is not a member waits until an operator creates a cluster or adds it. Its log and
+//! `/readyz` say which command is needed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::init::lost;
+use crate::consensus::replica::Parts;
+use crate::consensus::status::JoinStatus;
+
+/// The pause between two checks. It is shorter than the time after which a node logs that it has no
+/// leader.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// The pause while this node has no data.
+const PAUSE_WITHOUT_DATA: Duration = Duration::from_millis(100);
+
+impl Parts {
+    /// Updates the [`JoinStatus`]. Runs until the replica stops, because a member can be removed.
+    pub(crate) async fn watch_join_status(self: Arc<Self>) {
+        loop {
+            let by_membership = self.by_membership().await;
+            let pause = match by_membership {
+                Some(_) => PAUSE,
+                None => PAUSE_WITHOUT_DATA,
+            };
+            self.publish(by_membership.unwrap_or_else(|| self.without_data()));
+            if let Some(refusal) = self.links.refusal_as_outdated() {
+                self.fail(refusal.to_string(), true);
+                return;
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Determines the status from the membership, if there is one. Also asks the other members,
+    /// because a removed node often does not receive the log entry that removes it.
+    async fn by_membership(&self) -> Option<JoinStatus> {
+        self.links.membership()?.membership().nodes().next()?;
+        let id = self.id;
+        let incarnation = self.links.dialer.identity().incarnation;
+        Some(match self.links.member_in_newest(id).await {
+            Some(member) if member.incarnation == incarnation => JoinStatus::Member,
+            Some(_) => JoinStatus::Outside(format!(
+                "node {id} is a member with another data directory; if that directory is lost, run \
+                 `lockring cluster replace {id}`"
+            )),
+            None => JoinStatus::Outside(format!(
+                "with this data directory, node {id} is not a member (any more)"
+            )),
+        })
+    }
+
+    fn without_data(&self) -> JoinStatus {
+        let id = self.id;
+        JoinStatus::Outside(match self.links.claims.newest() {
+            Some(by) => lost(id, by),
+            None => format!(
+                "node {id} has no data. To create a new cluster, run `lockring cluster init`. To \
+                 add the node to an existing one, run `lockring cluster add {id}`, or `replace` if \
+                 it was a member"
+            ),
+        })
+    }
+
+    /// Publishes the status, and logs it if it has changed.
+    fn publish(&self, status: JoinStatus) {
+        let changed = self.join_status.send_if_modified(|known| {
+            let differs = *known != status;
+            known.clone_from(&status);
+            differs
+        });
+        if !changed {
+            return;
+        }
+        match status {
+            JoinStatus::Outside(why) => tracing::warn!(why, "this node is not in a cluster"),
+            JoinStatus::Member => tracing::info!("this node is a member of the cluster"),
+        }
+    }
+}

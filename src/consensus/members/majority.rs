@@ -1,0 +1,109 @@
+//! Whether the cluster can commit a change of its members.
+
+use std::time::Duration;
+
+use lockring_core::NodeId;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{sleep, timeout_at};
+
+use crate::clock;
+use crate::consensus::raft::{NoMajority, check_majority};
+use crate::consensus::replica::Parts;
+use crate::consensus::status::MembershipError;
+
+/// How often the progress of a change is checked.
+pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(20);
+
+/// How long to wait for a majority. A new leader may still be connecting to the other voters.
+const MAJORITY_WITHIN: Duration = Duration::from_secs(2);
+
+/// How long an earlier change of members may take to be committed.
+const COMMITTED_WITHIN: Duration = Duration::from_secs(5);
+
+impl Parts {
+    /// Checks that a majority of the voters replies to this leader.
+    pub(crate) async fn check_majority(&self) -> Result<(), MembershipError> {
+        let Err(NoMajority { up, all }) = self.wait_majority(None).await else {
+            return Ok(());
+        };
+        let why = format!(
+            "only {up} of {all} voters can be reached, and a change of the members needs a \
+             majority. Start the others again. If they are lost for good, see `lockring recover \
+             --help`"
+        );
+        // This call may repeat an earlier one, whose change is in the log.
+        match self.is_committed() {
+            true => Err(MembershipError::Refused(why)),
+            false => Err(MembershipError::Indeterminate(format!(
+                "{why}. An earlier change of the members may still take effect"
+            ))),
+        }
+    }
+
+    /// Checks that a majority of the other voters replies to this leader. Without one, the cluster
+    /// could neither commit the removal nor undo it, and could commit nothing else either.
+    pub(crate) async fn check_majority_without(&self, id: NodeId) -> Result<(), MembershipError> {
+        let checked = self.wait_majority(Some(id)).await;
+        checked.map_err(|NoMajority { up, all }| {
+            MembershipError::Refused(format!(
+                "without node {id}, the cluster would have no majority: only {up} of the other \
+                 {all} voters can be reached. Start the others first, or remove those that are lost"
+            ))
+        })
+    }
+
+    async fn wait_majority(&self, without: Option<NodeId>) -> Result<(), NoMajority> {
+        let deadline = self.deadline(MAJORITY_WITHIN);
+        loop {
+            match self.majority(without) {
+                Err(_) if clock::now() < deadline => sleep(CHECK_EVERY).await,
+                checked => return checked,
+            }
+        }
+    }
+
+    /// Whether this leader and the voters that reply to it are a majority, if `without` is not
+    /// counted.
+    pub(crate) fn majority(&self, without: Option<NodeId>) -> Result<(), NoMajority> {
+        let is_up = |id| self.links.is_up(id);
+        check_majority(&self.links.membership().unwrap_or_default(), without, is_up)
+    }
+
+    /// Waits until there has been no majority for a while. Counts checks instead of time, because
+    /// this process may have been paused.
+    pub(crate) async fn majority_lost(&self) {
+        let mut left = MAJORITY_WITHIN;
+        while !left.is_zero() {
+            sleep(CHECK_EVERY).await;
+            left = match self.majority(None) {
+                Ok(()) => MAJORITY_WITHIN,
+                Err(_) => left.saturating_sub(CHECK_EVERY),
+            };
+        }
+    }
+
+    /// Waits until the newest membership is committed. Until then, openraft refuses other changes.
+    pub(crate) async fn wait_committed(&self) -> Result<(), MembershipError> {
+        let committed = async {
+            while !self.is_committed() {
+                sleep(CHECK_EVERY).await;
+            }
+        };
+        let committed = timeout_at(self.deadline(COMMITTED_WITHIN), committed);
+        committed.await.map_err(|_| {
+            let why = "an earlier change of the members is not committed yet, and may take effect";
+            MembershipError::Indeterminate(why.into())
+        })
+    }
+
+    /// Whether no change of the members is in progress.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.is_committed() && !self.status().changing
+    }
+
+    fn is_committed(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        *metrics.membership_config.log_id() <= metrics.local_committed
+    }
+}

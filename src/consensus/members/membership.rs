@@ -1,0 +1,411 @@
+//! Changes the members and the leader of the cluster.
+//!
+//! The leader makes all changes, one at a time; other nodes forward them. A new node joins as a
+//! *learner*, which receives the log but has no vote. It becomes a voter when it has caught up, so
+//! a join never adds a voter that cannot reply yet.
+//!
+//! **A member that has lost its data directory** gets a new incarnation, and must not vote as the
+//! old member (see `admission.rs`). So the old member is removed first. To commit the removal, a
+//! majority of the remaining voters must store it and all entries before it. After that, no
+//! committed entry depends on the lost disk, and the node joins like any other. `join` does all
+//! this, and can be repeated after a failure. `repair.rs` does it without an operator.
+//!
+//! **Without a majority**, a change would wait in the log, and take effect much later. So
+//! `majority.rs` checks first that a majority of the voters replies, before and after the change.
+//!
+//! **If the leader fails during a change:** a change of voters consists of two entries. Between
+//! them, each commit needs a majority of the old voters and a majority of the new ones. The call
+//! that requested the change writes both entries. If the leader fails in between, the second one is
+//! missing: the cluster would need both majorities from then on, and three healthy nodes of five
+//! might not be enough. So every new leader writes a missing second entry
+//! ([`Parts::finish_changes`]), and every later change of members does this first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lockring_core::{NodeId, level};
+use openraft::ChangeMembers;
+use openraft::errors::{ClientWriteError, RaftError};
+use tokio::time::{sleep, sleep_until, timeout};
+
+use super::majority::CHECK_EVERY;
+use super::transfer::TRANSFER_WITHIN;
+use crate::clock::now;
+use crate::consensus::raft::{Addresses, Member};
+use crate::consensus::replica::{Parts, Replica};
+use crate::consensus::status::MembershipError;
+use crate::consensus::wire::{self, Change};
+use crate::network::{CallError, Target, Welcome};
+use crate::planted::{self, Plant};
+
+/// How long a new node may take to catch up. After that, the caller must repeat the request.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(60);
+
+/// How long a new node may take to accept the first connection.
+const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_PAUSE: Duration = Duration::from_millis(200);
+
+/// How long a change may take, including the time to catch up.
+const CHANGE_WITHIN: Duration = Duration::from_secs(75);
+
+/// How often a leader checks for an unfinished change.
+const FINISH_EVERY: Duration = Duration::from_millis(250);
+
+/// How long a former leader may take to report the result of a change.
+const REPORT_WITHIN: Duration = Duration::from_secs(5);
+
+impl Replica {
+    /// Adds a node to the cluster: first as a learner, and as a voter when it has caught up. If
+    /// `id` is a member with another data directory or address, that member is removed first.
+    pub async fn join(&self, id: NodeId, api: String, peer: String) -> Result<(), MembershipError> {
+        let change = Change::Join { id, api, peer };
+        self.parts.change(change).await.map(drop)
+    }
+
+    /// Removes a node from the cluster.
+    pub async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
+        self.parts.change(Change::Remove { id }).await.map(drop)
+    }
+
+    /// Transfers leadership to the voter `to`, or to the best other one. Returns the new
+    /// leader.
+    pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
+        self.parts.change(Change::Transfer { to }).await
+    }
+}
+
+impl Parts {
+    /// Makes a change, or sends it to the leader. Returns the leader after the change.
+    async fn change(&self, change: Change) -> Result<NodeId, MembershipError> {
+        let leader = self.role.borrow().leader;
+        let leader = leader.ok_or(MembershipError::Unready)?;
+        if leader == self.id {
+            let made = timeout(CHANGE_WITHIN, self.change_as_leader(change)).await;
+            return made.unwrap_or_else(|_| {
+                let why = format!("not complete after {} s", CHANGE_WITHIN.as_secs());
+                Err(MembershipError::Indeterminate(why))
+            });
+        }
+        // The leader may have been paused or cut off, and then does not reply.
+        let mut role = self.role.clone();
+        let deposed = async {
+            let _ = role.wait_for(|role| role.leader != Some(leader)).await;
+            sleep_until(self.deadline(REPORT_WITHIN)).await;
+        };
+        let made = tokio::select! {
+            made = self.links.ask(leader, wire::CHANGE, &change, CHANGE_WITHIN) => made,
+            () = deposed => {
+                let why = format!("node {leader} no longer leads, and does not reply");
+                return Err(MembershipError::Indeterminate(why));
+            }
+        };
+        let made: Result<NodeId, MembershipError> = made.map_err(|error| match error {
+            error if error.may_have_been_served() => {
+                MembershipError::Indeterminate(error.to_string())
+            }
+            _ => MembershipError::Unready,
+        })?;
+        made
+    }
+
+    /// Makes a change if this node is the leader. Returns the leader after the change.
+    pub(crate) async fn change_as_leader(&self, change: Change) -> Result<NodeId, MembershipError> {
+        let id = self.id;
+        if !self.role.borrow().leads {
+            return Err(MembershipError::Unready);
+        }
+        let changes_members = !matches!(change, Change::Transfer { .. });
+        if changes_members {
+            self.check_majority().await?;
+        }
+        let change_permit = self.change_permit.acquire().await;
+        let _permit = change_permit.expect("the semaphore is never closed");
+        if changes_members {
+            self.finish_change().await?;
+            // That change may have removed this node. The next leader makes the new change.
+            if self.links.member(id).is_none() {
+                return Err(MembershipError::Unready);
+            }
+        }
+        let before = self.links.membership();
+        let made = match change {
+            Change::Join { id: new, api, peer } => self.join(new, api, peer).await.map(|()| id),
+            Change::Remove { id: removed } if removed == id => self.remove_self().await,
+            Change::Remove { id: removed } => self.remove(removed).await.map(|()| id),
+            Change::Transfer { to } => self.transfer(to).await,
+        };
+        made.map_err(|error| match error {
+            MembershipError::Indeterminate(_) => error,
+            // Most changes consist of several entries, and the first may be committed.
+            _ if self.links.membership() != before => {
+                MembershipError::Indeterminate(format!("the change is incomplete: {error}"))
+            }
+            _ => error,
+        })
+    }
+
+    /// Finishes incomplete changes and enables new features while this node leads. Runs until the
+    /// replica stops.
+    pub(crate) async fn finish_changes(self: Arc<Self>) {
+        let mut role = self.role.clone();
+        while role.wait_for(|role| role.leads).await.is_ok() {
+            sleep(FINISH_EVERY).await;
+            self.raise_level().await;
+            let change_permit = self.change_permit.acquire().await;
+            let _permit = change_permit.expect("the semaphore is never closed");
+            if let Err(error) = self.finish_change().await {
+                tracing::debug!(%error, "cannot finish an incomplete change of members yet");
+            }
+        }
+    }
+
+    /// Enables new features when all members support them.
+    async fn raise_level(&self) {
+        let level = self.applied.machine.read().level();
+        if level::newest() <= level {
+            return;
+        }
+        if let Some(common) = self.links.common_level().await
+            && self.applied.level.fetch_max(common, Ordering::Relaxed) < common
+        {
+            tracing::info!(level = common, "all members support a newer feature level");
+        }
+    }
+
+    /// Finishes an earlier change of members, if it is incomplete.
+    async fn finish_change(&self) -> Result<(), MembershipError> {
+        self.wait_committed().await?;
+        if !self.status().changing {
+            return Ok(());
+        }
+        tracing::info!("finishing an incomplete change of members");
+        // Any change makes openraft write the missing entry, also one that adds no voter. If the
+        // incomplete change removes a voter, the second argument `false` removes it completely, as
+        // in `drop_member`. With `true`, it would remain as a learner.
+        let no_voters = ChangeMembers::AddVoterIds(BTreeSet::new());
+        self.change_members(no_voters, false).await
+    }
+
+    async fn join(&self, id: NodeId, api: String, peer: String) -> Result<(), MembershipError> {
+        let target = Target {
+            id,
+            address: peer.clone(),
+            incarnation: None,
+        };
+        // The node may have been started a moment ago.
+        let deadline = now() + CONNECT_WITHIN;
+        let welcome = loop {
+            match self.links.dialer.handshake(&target).await {
+                Err(CallError::Unreachable { .. } | CallError::NotListening)
+                    if now() < deadline =>
+                {
+                    sleep(CONNECT_PAUSE).await
+                }
+                completed => break completed,
+            }
+        };
+        let welcome = welcome.map_err(|error| cannot_join(id, &peer, &error))?;
+        self.check_level(id, &welcome)?;
+        let addresses = Addresses { api, peer };
+        self.enlist(id, addresses, welcome.incarnation).await?;
+        if !self.links.voters().contains(&id) {
+            self.wait_caught_up(id).await?;
+            self.promote(id).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_level(&self, id: NodeId, welcome: &Welcome) -> Result<(), MembershipError> {
+        // The next log entry may enable a newer level than the state machine has.
+        let level = self.applied.machine.read().level();
+        let level = level.max(self.applied.level.load(Ordering::Relaxed));
+        if welcome.level < level {
+            return Err(MembershipError::Refused(format!(
+                "node {id} runs a version of lockring that is too old: it supports \
+                 feature level {}, and the cluster uses {level}",
+                welcome.level
+            )));
+        }
+        Ok(())
+    }
+
+    /// Makes a node a learner, unless it is a member with these addresses and this incarnation.
+    pub(crate) async fn enlist(
+        &self,
+        id: NodeId,
+        addresses: Addresses,
+        incarnation: u64,
+    ) -> Result<(), MembershipError> {
+        let lineage = self.links.dialer.identity().lineage.get();
+        let joining = Member {
+            api: addresses.api.clone(),
+            peer: addresses.peer.clone(),
+            incarnation,
+            lineage: *lineage.expect("this node leads a cluster"),
+            rejoining: self.rejoining_without(id),
+        };
+        match self.links.member(id) {
+            Some(member) if member == joining => return Ok(()),
+            // The node has lost its data, or has a new address. It must be removed first, so that
+            // openraft forgets what it has confirmed.
+            Some(_) => {
+                tracing::info!(
+                    node = id,
+                    "removing a member to add it again, its data or address has changed"
+                );
+                let returns_at = Some(addresses).filter(|_| !planted::is(Plant::ForgetsRejoining));
+                self.drop_member(id, returns_at).await?;
+            }
+            None => {}
+        }
+        let learner = ChangeMembers::AddNodes(BTreeMap::from([(id, joining)]));
+        let change = self.with_rejoining(learner, id, None);
+        self.change_members(change, true).await
+    }
+
+    pub(crate) async fn promote(&self, id: NodeId) -> Result<(), MembershipError> {
+        let voter = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
+        self.change_members(voter, true).await
+    }
+
+    /// See [`Member::rejoining`].
+    pub(crate) fn rejoining(&self) -> BTreeMap<NodeId, Addresses> {
+        let own = self.links.member(self.id);
+        own.map(|own| own.rejoining).unwrap_or_default()
+    }
+
+    fn rejoining_without(&self, id: NodeId) -> BTreeMap<NodeId, Addresses> {
+        let mut rejoining = self.rejoining();
+        rejoining.remove(&id);
+        rejoining
+    }
+
+    /// Extends a change, so that its entry also says where node `id` is expected back, if at all.
+    fn with_rejoining(
+        &self,
+        change: ChangeMembers<NodeId, Member>,
+        id: NodeId,
+        returns_at: Option<Addresses>,
+    ) -> ChangeMembers<NodeId, Member> {
+        let mut rejoining = self.rejoining_without(id);
+        rejoining.extend(returns_at.map(|addresses| (id, addresses)));
+        let membership = self.links.membership().unwrap_or_default();
+        let members = membership.nodes().map(|(id, member)| {
+            let mut member = member.clone();
+            member.rejoining.clone_from(&rejoining);
+            (*id, member)
+        });
+        ChangeMembers::Batch(vec![ChangeMembers::SetNodes(members.collect()), change])
+    }
+
+    async fn drop_member(
+        &self,
+        id: NodeId,
+        returns_at: Option<Addresses>,
+    ) -> Result<(), MembershipError> {
+        let is_voter = self.links.voters().contains(&id);
+        if is_voter {
+            self.check_majority_without(id).await?;
+        }
+        let removal = match is_voter {
+            true => ChangeMembers::RemoveVoters(BTreeSet::from([id])),
+            false => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
+        };
+        let change = self.with_rejoining(removal, id, returns_at);
+        self.change_members(change, false).await
+    }
+
+    async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
+        let member = self.links.member(id);
+        if member.is_none() && !self.rejoining().contains_key(&id) {
+            return Err(MembershipError::NotFound(id));
+        }
+        let member = member.filter(|_| planted::is(Plant::RemovedRejoins));
+        let returns_at = member.map(|Member { api, peer, .. }| Addresses { api, peer });
+        self.drop_member(id, returns_at).await
+    }
+
+    /// Transfers leadership first, so that clients do not have to wait for an election. Then the
+    /// new leader removes this node.
+    async fn remove_self(&self) -> Result<NodeId, MembershipError> {
+        let id = self.id;
+        if self.links.voters().len() == 1 {
+            let why = format!("node {id} is the only voter, and a cluster needs one");
+            return Err(MembershipError::Refused(why));
+        }
+        let leader = self.transfer(None).await?;
+        let removal = Change::Remove { id };
+        // The new leader may not accept changes at once.
+        let deadline = self.deadline(TRANSFER_WITHIN);
+        while now() < deadline {
+            let made = self
+                .links
+                .ask(leader, wire::CHANGE, &removal, CHANGE_WITHIN)
+                .await;
+            let made: Result<NodeId, MembershipError> =
+                made.map_err(|error| MembershipError::Indeterminate(error.to_string()))?;
+            if made != Err(MembershipError::Unready) {
+                return made;
+            }
+            sleep(CHECK_EVERY).await;
+        }
+        Err(MembershipError::Unready)
+    }
+
+    /// Changes the membership. `retain` keeps removed voters as learners.
+    pub(crate) async fn change_members(
+        &self,
+        change: ChangeMembers<NodeId, Member>,
+        retain: bool,
+    ) -> Result<(), MembershipError> {
+        let changed = tokio::select! {
+            changed = self.raft.change_membership(change, retain) => changed,
+            () = self.majority_lost() => {
+                let why = "a majority of the voters no longer replies; when it does again, the \
+                           change may still take effect";
+                return Err(MembershipError::Indeterminate(why.into()));
+            }
+        };
+        changed.map(drop).map_err(|error| match error {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => MembershipError::Unready,
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
+                MembershipError::Refused(error.to_string())
+            }
+            error => MembershipError::Indeterminate(error.to_string()),
+        })
+    }
+
+    async fn wait_caught_up(&self, id: NodeId) -> Result<(), MembershipError> {
+        let caught_up = async {
+            loop {
+                if !self.role.borrow().leads {
+                    return Err(MembershipError::Unready);
+                }
+                let mut members = self.status().members.into_iter();
+                let member = members.find(|member| member.id == id);
+                let member = member.ok_or(MembershipError::NotFound(id))?;
+                if member.has_caught_up() {
+                    return Ok(());
+                }
+                sleep(CHECK_EVERY).await;
+            }
+        };
+        timeout(CATCH_UP_WITHIN, caught_up)
+            .await
+            .unwrap_or_else(|_| {
+                let why =
+                    format!("node {id} is a learner and has not caught up yet; repeat the join");
+                Err(MembershipError::Indeterminate(why))
+            })
+    }
+}
+
+fn cannot_join(id: NodeId, peer: &str, error: &CallError) -> MembershipError {
+    let why = format!("node {id} at {peer} cannot join: {error}");
+    match error.may_have_been_served() {
+        true => MembershipError::Indeterminate(why),
+        false => MembershipError::Refused(why),
+    }
+}

@@ -1,0 +1,8 @@
+//! Creates a cluster, and changes its members and its leader.
+
+pub(super) mod majority;
+pub(super) mod transfer;
+pub(super) mod membership;
+pub(super) mod repair;
+pub(super) mod init;
+pub(super) mod join_status;

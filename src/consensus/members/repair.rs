@@ -1,0 +1,101 @@
+//! Takes back members that return with an empty data directory, without an operator.
+//!
+//! The leader does what `lockring cluster replace` does, with the same checks, so nothing happens
+//! without a majority. The handshake has shown that the node has the secret of the cluster.
+//!
+//! It takes one step at a time, and finds the next one in the membership alone. So a new leader
+//! continues where the old one has stopped, and an operator never has to wait for long:
+//!
+//! 1. The old member is removed. The same entry notes it in [`Member::rejoining`], which
+//!    distinguishes it from a node that an operator has removed.
+//! 2. The empty node becomes a learner.
+//! 3. When it has caught up, it becomes a voter.
+//!
+//! A node with other data is left out. Otherwise, two processes with one id would replace each
+//! other whenever the address leads to the other one.
+//!
+//! [`Member::rejoining`]: crate::consensus::raft::Member::rejoining
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockring_core::NodeId;
+use tokio::time::sleep;
+
+use crate::consensus::net::health::PeerState;
+use crate::consensus::raft::Addresses;
+use crate::consensus::replica::Parts;
+use crate::consensus::status::{MemberRole, MembershipError};
+use crate::network::{CallError, Rejection, Target};
+
+/// The pause between two steps.
+const PAUSE: Duration = Duration::from_millis(250);
+
+impl Parts {
+    /// Runs until the replica stops.
+    pub(crate) async fn repair_members(self: Arc<Self>) {
+        let mut role = self.role.clone();
+        while self.settings.auto_replace && role.wait_for(|role| role.leads).await.is_ok() {
+            sleep(PAUSE).await;
+            if let Err(error) = self.repair().await {
+                tracing::warn!(%error, "cannot take back a member yet");
+            }
+        }
+    }
+
+    /// Takes the next step, if there is one.
+    async fn repair(&self) -> Result<(), MembershipError> {
+        let (before, members) = (self.links.membership(), self.status().members);
+        // An operator may have removed the node since `before`. And without a majority, a change
+        // would wait in the log, and take effect when the member returns with its data.
+        let permit = || {
+            let permit = self.change_permit.try_acquire().ok();
+            let can_commit = self.is_settled() && self.links.has_majority();
+            permit.filter(|_| self.links.membership() == before && can_commit)
+        };
+        // A learner that lags does not delay the others: it may never catch up.
+        let mut learners = members.iter().filter(|it| it.role == MemberRole::Learner);
+        if let Some(learner) = learners.find(|it| self.links.is_up(it.id) && it.has_caught_up())
+            && let Some(_permit) = permit()
+        {
+            self.promote(learner.id).await?;
+            audit(learner.id, "the node is a voter");
+            return Ok(());
+        }
+        let changed = members.into_iter();
+        let changed = changed.filter(|it| has_other_incarnation(&self.links.peer(it.id)));
+        let changed = changed.map(|it| {
+            let (api, peer) = (it.api, it.peer);
+            (it.id, Addresses { api, peer })
+        });
+        for (id, addresses) in changed.chain(self.rejoining()) {
+            let target = Target {
+                id,
+                address: addresses.peer.clone(),
+                incarnation: None,
+            };
+            if self.majority(Some(id)).is_ok()
+                && let Ok(welcome) = self.links.dialer.handshake(&target).await
+                && welcome.position.log_end == 0
+                && self.check_level(id, &welcome).is_ok()
+                && let Some(_permit) = permit()
+            {
+                audit(id, "the node has no data, adding it again as a learner");
+                return self.enlist(id, addresses, welcome.incarnation).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a node with another data directory answers at the address of a member.
+const fn has_other_incarnation(peer: &PeerState) -> bool {
+    let PeerState::Down { why, .. } = peer else {
+        return false;
+    };
+    matches!(why, CallError::Refused(Rejection::WrongIncarnation { .. }))
+}
+
+fn audit(node: NodeId, step: &str) {
+    tracing::info!(target: "audit", call = "auto_replace", node, step, "operated");
+}

@@ -1,0 +1,187 @@
+//! Rejects nodes of other clusters, and those that have lost their data directory, because a voter
+//! must not forget its vote.
+//!
+//! **Problem:** Raft counts votes and acknowledgements because they are on the disk of the node. If
+//! the data directory of a node is lost, replaced or restored, the node has the same id and
+//! address, but not the same log. Counting it could lead to two leaders, or to the loss of
+//! acknowledged commands.
+//!
+//! **Solution:** the membership contains the *incarnation* of each member, a random number of its
+//! data directory. A node that connects to a member requires this incarnation. So votes and
+//! acknowledgements of another incarnation are never counted. Safety depends only on this check of
+//! the dialer.
+//!
+//! **The listener's check**, which is in this file, helps operators: a node with another data
+//! directory gets an error instead of waiting. It does not apply to the connections that only
+//! members open, for the log and for votes. If the listener's log is behind, its membership may
+//! still have the old incarnation of a node that was replaced, and the newer entries can only
+//! arrive over such a connection.
+//!
+//! **Clusters** have a [lineage](crate::network::Lineage), and nodes with different ones refuse
+//! each other. A node without a log has none. It belongs to the first cluster whose membership has
+//! its incarnation. That is only possible if an operator has created the cluster with this node, or
+//! has added it.
+
+use std::time::{Duration, Instant};
+
+use lockring_core::NodeId;
+use parking_lot::Mutex;
+use tokio::time::{Instant as Deadline, sleep_until};
+
+use crate::clock;
+use crate::consensus::raft::Member;
+use crate::consensus::wire;
+use crate::network::{Hello, Identity, Purpose, Rejection};
+
+/// How long a node listens for calls of a cluster before it can become a member of a new one. The
+/// members of a cluster try to connect at least every half a second.
+const LISTEN: Duration = Duration::from_secs(3);
+
+/// The calls of clusters that count this node as a member, although it has no data.
+pub(crate) struct Claims {
+    started_at: Instant,
+    newest: Mutex<Option<(Instant, NodeId)>>,
+}
+
+impl Claims {
+    pub(crate) fn new() -> Self {
+        Self {
+            started_at: clock::instant(),
+            newest: Mutex::new(None),
+        }
+    }
+
+    /// Waits until this node has listened for long enough since its start.
+    pub(crate) async fn listen(&self) {
+        sleep_until(Deadline::from_std(self.started_at + LISTEN)).await;
+    }
+
+    /// Notes a call. It stays with one caller while that goes on calling, because each change of it
+    /// is logged.
+    fn note(&self, from: NodeId) {
+        let (now, mut newest) = (clock::instant(), self.newest.lock());
+        if newest.is_none_or(|(at, by)| by == from || now.saturating_duration_since(at) > LISTEN) {
+            *newest = Some((now, from));
+        }
+    }
+
+    /// The node that has called, if it did so in the last seconds.
+    pub(crate) fn newest(&self) -> Option<NodeId> {
+        let newest = *self.newest.lock();
+        let (at, by) = newest?;
+        let is_recent = clock::instant().saturating_duration_since(at) < LISTEN * 3;
+        is_recent.then_some(by)
+    }
+}
+
+/// Checks that the connecting node belongs to the same cluster.
+pub(crate) fn check_lineage(
+    hello: &Hello,
+    own: &Identity,
+    claims: &Claims,
+) -> Result<(), Rejection> {
+    let Some(theirs) = hello.lineage else {
+        // It has no log, and asks whether there is a cluster.
+        return Ok(());
+    };
+    let lineage = match hello.to_incarnation == Some(own.incarnation) {
+        true => Some(own.lineage.get_or_init(|| theirs)),
+        false => own.lineage.get(),
+    };
+    match (lineage, hello.to_incarnation) {
+        (Some(lineage), _) if *lineage == theirs => Ok(()),
+        (Some(lineage), _) if lineage.is_before(theirs) => Err(Rejection::Recovered(own.id)),
+        (Some(lineage), _) if theirs.is_before(*lineage) => Err(Rejection::Recovered(hello.from)),
+        (Some(_), _) => Err(Rejection::OtherCluster),
+        // The leader asks for the incarnation, to add this node.
+        (None, None) => Ok(()),
+        (None, Some(expected)) => {
+            claims.note(hello.from);
+            Err(Rejection::WrongIncarnation {
+                id: own.id,
+                expected,
+                found: own.incarnation,
+            })
+        }
+    }
+}
+
+/// Compares the hello of a connecting node with the membership of this node.
+pub(crate) fn check(hello: &Hello, member: Option<&Member>) -> Result<(), Rejection> {
+    match hello.purpose {
+        Purpose::Calls(wire::CONTROL) | Purpose::Stream(_) => Ok(()),
+        Purpose::Handshake | Purpose::Calls(_) => match member {
+            Some(member) if member.incarnation != hello.from_incarnation => {
+                Err(Rejection::WrongIncarnation {
+                    id: hello.from,
+                    expected: member.incarnation,
+                    found: hello.from_incarnation,
+                })
+            }
+            Some(_) | None => Ok(()),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::Position;
+
+    fn hello(from_incarnation: u64, purpose: Purpose) -> Hello {
+        Hello {
+            cluster: "test".into(),
+            lineage: None,
+            fingerprint: 1,
+            from: 2,
+            from_incarnation,
+            position: Position::default(),
+            to: 1,
+            to_incarnation: None,
+            purpose,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_that_take_turns_are_reported_as_one() {
+        let claims = Claims::new();
+        claims.note(2);
+        claims.note(3);
+        assert_eq!(claims.newest(), Some(2));
+        tokio::time::sleep(LISTEN * 2).await;
+        claims.note(3);
+        assert_eq!(claims.newest(), Some(3));
+    }
+
+    #[test]
+    fn node_with_another_directory_is_rejected() {
+        let member = Member {
+            incarnation: 7,
+            ..Member::default()
+        };
+        let replaced = hello(8, Purpose::Handshake);
+        let refused = check(&replaced, Some(&member)).unwrap_err();
+        assert!(matches!(
+            refused,
+            Rejection::WrongIncarnation {
+                id: 2,
+                expected: 7,
+                found: 8
+            }
+        ));
+        assert!(check(&hello(8, Purpose::Calls(wire::WORK)), Some(&member)).is_err());
+        assert!(check(&hello(7, Purpose::Handshake), Some(&member)).is_ok());
+        // A node that is not a member yet can connect, to join.
+        assert!(check(&hello(8, Purpose::Handshake), None).is_ok());
+    }
+
+    #[test]
+    fn listener_that_is_behind_still_accepts_the_leader() {
+        let member = Member {
+            incarnation: 7,
+            ..Member::default()
+        };
+        assert!(check(&hello(8, Purpose::Stream(wire::APPEND)), Some(&member)).is_ok());
+        assert!(check(&hello(8, Purpose::Calls(wire::CONTROL)), Some(&member)).is_ok());
+    }
+}

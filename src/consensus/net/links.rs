@@ -1,0 +1,381 @@
+//! Connections for calls to the other members. They are opened when they are first needed.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use lockring_core::{NodeId, level};
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::admission::Claims;
+use super::health::{Health, PeerState};
+use super::pace::CommitInterest;
+use crate::consensus::log::applier::Raft;
+use crate::consensus::raft::{Member, Membership, check_majority};
+use crate::consensus::wire;
+use crate::network::{
+    CallError, Calls, Confirmations, Confirmed, Dialer, Link, Position, Rejection, Target, Welcome,
+};
+use crate::planted::{self, Plant};
+
+/// How long to wait for a member's reply to a query.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The members, as far as openraft knows them. Empty until it has started.
+#[derive(Default)]
+struct Members(OnceLock<Raft>);
+
+impl std::fmt::Debug for Members {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Members")
+    }
+}
+
+impl Confirmations for Members {
+    /// The leader knows which entries each member has confirmed.
+    fn confirmed(&self) -> Confirmed {
+        // If the bug `CorruptSuffixCut` is planted, this reports nothing. Otherwise, the nodes
+        // would notice the lost data by themselves, and the test tools could not find the bug.
+        let raft = self.0.get();
+        let Some(raft) = raft.filter(|_| !planted::is(Plant::CorruptSuffixCut)) else {
+            return Confirmed::default();
+        };
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let mut confirmed = Confirmed {
+            term: metrics.current_term,
+            ..Confirmed::default()
+        };
+        for (id, last) in metrics.replication.iter().flatten() {
+            if let Some(last) = last {
+                let position = Position {
+                    term: last.leader_id.term,
+                    log_end: last.index + 1,
+                };
+                confirmed.positions.insert(*id, position);
+            }
+        }
+        confirmed
+    }
+}
+
+pub(crate) struct Links {
+    id: NodeId,
+    pub(crate) dialer: Dialer,
+    members: Arc<Members>,
+    /// The connections, by member and number ([`wire::CONTROL`] or [`wire::WORK`]).
+    open: Mutex<BTreeMap<(NodeId, u8), (Target, Calls)>>,
+    commit_interest: Mutex<BTreeMap<NodeId, Arc<CommitInterest>>>,
+    pub(crate) claims: Claims,
+    pub(crate) health: Health,
+    /// Why the last attempt to open a log stream to a member has failed.
+    pub(crate) stream_failures: Mutex<BTreeMap<NodeId, CallError>>,
+    /// The first log entry that may be sent. A member that needs earlier ones gets a snapshot.
+    pub(crate) first_sendable: AtomicU64,
+    /// See [`Replica::answer_with`](crate::consensus::Replica::answer_with).
+    pub(crate) answer: OnceLock<Answer>,
+}
+
+/// Answers a question.
+pub(crate) type Answer = Box<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
+
+impl std::fmt::Debug for Links {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Links of node {}", self.id)
+    }
+}
+
+impl Links {
+    pub(crate) fn new(id: NodeId, dialer: Dialer) -> Arc<Self> {
+        let members = Arc::<Members>::default();
+        Arc::new(Self {
+            id,
+            dialer: dialer.with_confirmations(Arc::clone(&members) as Arc<dyn Confirmations>),
+            members,
+            open: Mutex::default(),
+            commit_interest: Mutex::default(),
+            claims: Claims::new(),
+            health: Health::default(),
+            stream_failures: Mutex::default(),
+            first_sendable: AtomicU64::new(0),
+            answer: OnceLock::new(),
+        })
+    }
+
+    pub(crate) fn set_raft(&self, raft: Raft) {
+        let set = self.members.0.set(raft);
+        assert!(set.is_ok(), "openraft is started once");
+    }
+
+    /// The positions that the members have confirmed to this node.
+    pub(crate) fn confirmed(&self) -> Confirmed {
+        self.members.confirmed()
+    }
+
+    /// Asks the other members whether the data of this node can be used, and returns the reason if
+    /// not. Members that do not reply in time are skipped.
+    pub(crate) async fn refusal_of_data(&self) -> Option<Rejection> {
+        let results = self.handshake_with_all().await.into_iter();
+        let mut refusals = results.filter_map(|result| match result {
+            Err(CallError::Refused(refusal)) => Some(refusal),
+            _ => None,
+        });
+        let id = self.id;
+        refusals.find(|refusal| match refusal {
+            Rejection::LostData(node) | Rejection::Recovered(node) => *node == id,
+            _ => false,
+        })
+    }
+
+    /// The refusal of a member that belongs to a later generation of the cluster, if there is one.
+    pub(crate) fn refusal_as_outdated(&self) -> Option<Rejection> {
+        let outdated = Rejection::Recovered(self.id);
+        let is_outdated = |calls: &Calls| match &*calls.link().borrow() {
+            Link::Down { why, .. } => *why == CallError::Refused(outdated.clone()),
+            Link::Opening | Link::Up(_) => false,
+        };
+        let open = self.open.lock();
+        let found = open.values().any(|(_, calls)| is_outdated(calls));
+        found.then_some(outdated)
+    }
+
+    /// The newest feature level that all members support. `None` if a member does not reply.
+    pub(crate) async fn common_level(&self) -> Option<u8> {
+        let results = self.handshake_with_all().await.into_iter();
+        let mut levels = results.map(|result| Some(result.ok()?.level));
+        levels.try_fold(level::newest(), |lowest, level| Some(lowest.min(level?)))
+    }
+
+    /// Does a handshake with all other members.
+    async fn handshake_with_all(&self) -> Vec<Result<Welcome, CallError>> {
+        let Some(membership) = self.membership() else {
+            return Vec::new();
+        };
+        let members = membership.membership().nodes();
+        let replies = members
+            .filter(|(id, _)| **id != self.id)
+            .map(async |(id, member)| self.dialer.handshake(&target(*id, member)).await);
+        join_all(replies).await
+    }
+
+    /// The newest membership, committed or not. `None` until openraft has started.
+    pub(crate) fn membership(&self) -> Option<Arc<Membership>> {
+        let metrics = self.members.0.get()?.server_metrics();
+        let membership = Arc::clone(&metrics.borrow_watched().membership_config);
+        Some(membership)
+    }
+
+    /// Whether the voters that are up are a majority.
+    pub(crate) fn has_majority(&self) -> bool {
+        let membership = self.membership();
+        membership.is_some_and(|all| check_majority(&all, None, |id| self.is_up(id)).is_ok())
+    }
+
+    /// Asks all other voters at once, until this node and those that say yes are a majority.
+    pub(crate) async fn majority_says<F>(&self, says: impl Fn(NodeId) -> F) -> bool
+    where
+        F: Future<Output = bool>,
+    {
+        let membership = self.membership().unwrap_or_default();
+        let others = membership.voter_ids().filter(|id| *id != self.id);
+        let answers = others.map(|id| says(id).map(move |is_yes| is_yes.then_some(id)));
+        let mut answers: FuturesUnordered<_> = answers.collect();
+        let mut ayes = vec![self.id];
+        while check_majority(&membership, None, |id| ayes.contains(&id)).is_err() {
+            match answers.next().await {
+                Some(answer) => ayes.extend(answer),
+                None => return false,
+            }
+        }
+        true
+    }
+
+    /// The addresses and the incarnation of a node, if it is in the newest membership that this
+    /// node has.
+    pub(crate) fn member(&self, id: NodeId) -> Option<Member> {
+        self.membership()?.membership().get_node(&id).cloned()
+    }
+
+    /// Whether this node is a member with its present data directory.
+    ///
+    /// Otherwise it must not take part in an election. If it replaces a node that has lost its
+    /// disk, it first gets a snapshot and older entries, in which its predecessor has the same id.
+    /// If that was the only voter then, this node would take itself for a majority.
+    pub(crate) fn is_member(&self) -> bool {
+        let member = self.member(self.id);
+        member.is_some_and(|member| member.incarnation == self.dialer.identity().incarnation)
+    }
+
+    /// Returns the connection for calls to a member, and opens it if necessary. Replaces it if the
+    /// address or the incarnation has changed.
+    pub(crate) fn calls(&self, id: NodeId, member: &Member, number: u8) -> Calls {
+        let target = target(id, member);
+        let mut open = self.open.lock();
+        if let Some((known, calls)) = open.get(&(id, number))
+            && *known == target
+        {
+            return calls.clone();
+        }
+        let calls = self.dialer.calls(target.clone(), number);
+        open.insert((id, number), (target, calls.clone()));
+        calls
+    }
+
+    /// Closes the connections to nodes that are no longer members.
+    pub(crate) fn close_removed(&self) {
+        if let Some(membership) = self.membership() {
+            let members = membership.membership();
+            let mut open = self.open.lock();
+            open.retain(|(id, _), _| members.get_node(id).is_some());
+            let mut commit_interest = self.commit_interest.lock();
+            commit_interest.retain(|id, _| members.get_node(id).is_some());
+        }
+    }
+
+    /// Reconnects to a node at once, because it has connected to this one.
+    pub(crate) fn hint_reachable(&self, id: NodeId) {
+        for ((of, _), (_, calls)) in self.open.lock().iter() {
+            if *of == id {
+                calls.hint_reachable();
+            }
+        }
+    }
+
+    /// Whether a member needs to learn of commits at once.
+    pub(crate) fn commit_interest(&self, id: NodeId) -> Arc<CommitInterest> {
+        Arc::clone(self.commit_interest.lock().entry(id).or_default())
+    }
+
+    /// The connection for all calls to a member that are not urgent.
+    fn work(&self, id: NodeId) -> Option<Calls> {
+        let member = self.member(id)?;
+        Some(self.calls(id, &member, wire::WORK))
+    }
+
+    /// Sends a question to a member, and waits for the answer for `within` and the slack. `kind` is
+    /// one of those in [`wire`].
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &self,
+        id: NodeId,
+        kind: u8,
+        question: &impl Serialize,
+        within: Duration,
+    ) -> Result<T, CallError> {
+        let within = within + self.health.link_slack();
+        self.ask_holding(id, kind, question, within, None).await
+    }
+
+    /// As [`Self::ask`], with [`Calls::call_holding`] and without the slack.
+    pub(crate) async fn ask_holding<T: DeserializeOwned>(
+        &self,
+        id: NodeId,
+        kind: u8,
+        question: &impl Serialize,
+        within: Duration,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<T, CallError> {
+        let calls = self.work(id);
+        let calls = calls.ok_or(CallError::Refused(Rejection::NotAMember(id)))?;
+        let body = wire::encode(question);
+        let answer = calls.call_holding(kind, body, within, permit).await?;
+        wire::decode(&answer).map_err(CallError::Remote)
+    }
+
+    /// As [`Self::member`], in the newest membership that this node or another member has.
+    pub(crate) async fn member_in_newest(&self, node: NodeId) -> Option<Member> {
+        let own = self.membership()?;
+        let others = own.membership().nodes().map(|(id, _)| *id);
+        let others = others.filter(|id| ![self.id, node].contains(id));
+        let replies = others.map(|id| self.ask(id, wire::MEMBERSHIP, &(), REPLY_TIMEOUT));
+        let replies: Vec<Result<Option<Arc<Membership>>, _>> = join_all(replies).await;
+        // If this node asks about itself: the others reject a node that was replaced and, with TLS,
+        // one that was removed. A member that lags behind also rejects one that was just added, so
+        // rejections count only if no member has sent its membership.
+        let is_rejected = replies.iter().any(|reply| match reply {
+            Err(CallError::Refused(
+                Rejection::NotAMember(id) | Rejection::WrongIncarnation { id, .. },
+            )) => *id == node,
+            _ => false,
+        });
+        let known: Vec<_> = replies.into_iter().flatten().flatten().collect();
+        if is_rejected && known.is_empty() {
+            return None;
+        }
+        let newest = known
+            .into_iter()
+            .chain([own])
+            .max_by_key(|known| *known.log_id())?;
+        newest.membership().get_node(&node).cloned()
+    }
+
+    /// The connection for urgent calls to a member. If it is down, it is tried at once.
+    pub(crate) fn control(&self, id: NodeId) -> Option<Calls> {
+        let calls = self.calls(id, &self.member(id)?, wire::CONTROL);
+        if matches!(*calls.link().borrow(), Link::Down { .. }) {
+            calls.hint_reachable();
+        }
+        Some(calls)
+    }
+
+    /// Waits until the process of a member has ended.
+    pub(crate) async fn end_of(&self, id: NodeId) {
+        let ended = CallError::NotListening;
+        let has_ended = |link: &Link| matches!(link, Link::Down { why, .. } if *why == ended);
+        if let Some(calls) = self.control(id)
+            && calls.link().wait_for(has_ended).await.is_ok()
+        {
+            return;
+        }
+        // The connection was closed, because the member was removed or its address has changed. So
+        // this node cannot notice the end of its process.
+        std::future::pending().await
+    }
+
+    /// Why a connection for calls to a member is down, and since when.
+    pub(crate) fn failure(&self, id: NodeId, number: u8) -> Option<(CallError, Instant)> {
+        let link = self.open.lock().get(&(id, number))?.1.link();
+        match &*link.borrow() {
+            Link::Down { why, since } => Some((why.clone(), *since)),
+            Link::Opening | Link::Up(_) => None,
+        }
+    }
+
+    /// How another member is. Every question whether a node is alive is answered from this.
+    pub(crate) fn peer(&self, id: NodeId) -> PeerState {
+        match (self.failure(id, wire::CONTROL), self.health.answer(id)) {
+            (Some((why, since)), _) => PeerState::Down { why, since },
+            (None, Some(pong)) => PeerState::Up(pong),
+            (None, None) => PeerState::Silent,
+        }
+    }
+
+    /// Whether this is the own node, or a member that is [up](PeerState::Up).
+    pub(crate) fn is_up(&self, id: NodeId) -> bool {
+        id == self.id || self.peer(id).pong().is_some()
+    }
+
+    /// The ids of the voters.
+    pub(crate) fn voters(&self) -> Vec<NodeId> {
+        let membership = self.membership();
+        membership.map_or_else(Vec::new, |membership| {
+            membership.membership().voter_ids().collect()
+        })
+    }
+}
+
+/// The target for connections to a member.
+pub(crate) fn target(id: NodeId, member: &Member) -> Target {
+    Target {
+        id,
+        address: member.peer.clone(),
+        incarnation: Some(member.incarnation).filter(|_| !planted::is(Plant::ForgetfulVoter)),
+    }
+}

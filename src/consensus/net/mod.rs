@@ -1,0 +1,8 @@
+//! The other members: how they are, and the connections to them.
+
+pub(super) mod health;
+pub(super) mod pace;
+pub(super) mod admission;
+pub(super) mod links;
+pub(super) mod snapshot_stream;
+pub(super) mod peers;

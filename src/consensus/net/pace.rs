@@ -1,0 +1,220 @@
+//! Delays messages that only report a new commit index to another node.
+//!
+//! **Problem:** if there is no newer entry to send after a commit, openraft sends every node a
+//! message that only contains the new commit index. At low load, this doubles the number of
+//! messages, system calls and wake-ups. Most of these messages are useless, because the next entry
+//! contains the same information.
+//!
+//! **Solution:** after a log stream has sent entries, it asks openraft for more only when the log
+//! has grown, or after [`QUIET`]. It asks at once if clients of the other node are waiting for the
+//! commit: a node needs commits without delay for some time after it has forwarded a command, and
+//! for one commit after a linearizable read.
+//!
+//! Entries, heartbeats and votes are never delayed, and every request of openraft is sent.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use openraft::entry::RaftEntry;
+use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::task::yield_now;
+use tokio::time::sleep_until;
+
+use crate::clock;
+use crate::consensus::raft::Types;
+
+/// The longest delay of a commit for a node without waiting clients.
+const QUIET: Duration = Duration::from_millis(20);
+
+/// How long a node needs commits without delay after it has forwarded a command. This is longer
+/// than a node keeps a waiting request open.
+const NEEDED_FOR: Duration = Duration::from_secs(40);
+
+/// Whether a node needs to learn of commits without delay.
+#[derive(Debug, Default)]
+pub(crate) struct CommitInterest {
+    until: Mutex<Option<Instant>>,
+    once: AtomicBool,
+    changed: Notify,
+}
+
+impl CommitInterest {
+    /// The node waits for a commit to complete a linearizable read.
+    pub(crate) fn need_next(&self) {
+        self.once.store(true, Ordering::Release);
+        self.changed.notify_one();
+    }
+
+    /// The node has forwarded a command, and its client may wait for later commits.
+    pub(crate) fn need_all(&self) {
+        let now = clock::instant();
+        let before = self.until.lock().replace(now + NEEDED_FOR);
+        if before.is_none_or(|until| until <= now) {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Whether the node needs the next commit without delay. This ends the effect of
+    /// [`Self::need_next`].
+    fn take_need(&self) -> bool {
+        self.once.swap(false, Ordering::AcqRel)
+            || self
+                .until
+                .lock()
+                .is_some_and(|until| clock::instant() < until)
+    }
+}
+
+/// Decides when a log stream asks openraft for more.
+#[derive(Debug)]
+pub(crate) struct Pace {
+    /// The index after the last log entry.
+    end: watch::Receiver<u64>,
+    commit_interest: Arc<CommitInterest>,
+    /// The index after the last entry that was sent.
+    sent_end: u64,
+    /// Until when to wait if nothing happens. `None` if there is no need to wait.
+    quiet_until: Option<Instant>,
+}
+
+impl Pace {
+    pub(crate) fn new(end: watch::Receiver<u64>, commit_interest: Arc<CommitInterest>) -> Self {
+        Self {
+            end,
+            commit_interest,
+            sent_end: 0,
+            quiet_until: None,
+        }
+    }
+
+    /// Must be called for each request that is sent.
+    pub(crate) fn sent(&mut self, request: &AppendEntriesRequest<Types>) {
+        self.quiet_until = match request.entries.last() {
+            Some(last) => {
+                self.sent_end = last.index() + 1;
+                Some(clock::instant() + QUIET)
+            }
+            None => None,
+        };
+    }
+
+    /// Waits until openraft should be asked for more. Cancellation-safe.
+    pub(crate) async fn ready(&mut self) {
+        while let Some(until) = self.quiet_until {
+            if *self.end.borrow_and_update() > self.sent_end {
+                break;
+            }
+            if self.commit_interest.take_need() {
+                // `take_need` may return `true` only once, so remember it in case this future is
+                // dropped.
+                self.quiet_until = None;
+                // Let this node apply the entry and respond to its callers first, because that
+                // takes less time than sending a message.
+                yield_now().await;
+                return;
+            }
+            tokio::select! {
+                biased;
+                changed = self.end.changed() => if changed.is_err() { break },
+                () = self.commit_interest.changed.notified() => {}
+                () = sleep_until(until.into()) => break,
+            }
+        }
+        self.quiet_until = None;
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use futures_util::FutureExt;
+    use openraft::entry::RaftEntry;
+    use openraft::vote::RaftLeaderId;
+    use openraft::{EntryPayload, Vote};
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::consensus::raft::{LogEntry, LogId};
+
+    pub(in crate::consensus) fn request(
+        indexes: impl Iterator<Item = u64>,
+    ) -> AppendEntriesRequest<Types> {
+        let entry = |index| {
+            let leader = openraft::alias::LeaderIdOf::<Types>::new(1, 1).to_committed();
+            LogEntry::new(LogId::new(leader, index), EntryPayload::Blank)
+        };
+        AppendEntriesRequest {
+            vote: Vote::new_committed(1, 1),
+            prev_log_id: None,
+            entries: indexes.map(entry).collect(),
+            leader_commit: None,
+        }
+    }
+
+    fn pace() -> (watch::Sender<u64>, Arc<CommitInterest>, Pace) {
+        let (grow, end) = watch::channel(0);
+        let commit_interest = Arc::new(CommitInterest::default());
+        let pace = Pace::new(end, Arc::clone(&commit_interest));
+        (grow, commit_interest, pace)
+    }
+
+    async fn is_ready(pace: &mut Pace) -> bool {
+        timeout(Duration::from_millis(1), pace.ready())
+            .await
+            .is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_waits_until_the_log_grows() {
+        let (grow, _commit_interest, mut pace) = pace();
+        assert!(is_ready(&mut pace).await, "nothing was sent yet");
+        pace.sent(&request(1..3));
+        assert!(!is_ready(&mut pace).await);
+        grow.send_replace(3);
+        assert!(!is_ready(&mut pace).await, "the log has no newer entry");
+        grow.send_replace(4);
+        assert!(is_ready(&mut pace).await);
+        pace.sent(&request(0..0));
+        assert!(is_ready(&mut pace).await, "only entries cause a delay");
+    }
+
+    #[tokio::test]
+    async fn wait_ends_after_a_time() {
+        let (_grow, _commit_interest, mut pace) = pace();
+        pace.sent(&request(1..2));
+        let ready = timeout(Duration::from_secs(20), pace.ready()).await;
+        assert!(ready.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_with_a_reader_gets_one_commit_without_delay() {
+        let (_grow, commit_interest, mut pace) = pace();
+        pace.sent(&request(1..2));
+        commit_interest.need_next();
+        assert!(is_ready(&mut pace).await);
+        pace.sent(&request(2..3));
+        assert!(!is_ready(&mut pace).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_wait_does_not_delay_a_commit() {
+        let (_grow, commit_interest, mut pace) = pace();
+        pace.sent(&request(1..2));
+        commit_interest.need_next();
+        assert!(pace.ready().now_or_never().is_none());
+        assert!(pace.ready().now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_with_waiting_clients_gets_all_commits_without_delay() {
+        let (_grow, commit_interest, mut pace) = pace();
+        pace.sent(&request(1..2));
+        assert!(!is_ready(&mut pace).await);
+        commit_interest.need_all();
+        assert!(is_ready(&mut pace).await);
+        pace.sent(&request(2..3));
+        assert!(is_ready(&mut pace).await);
+    }
+}

@@ -1,0 +1,488 @@
+//! openraft's connections to the other nodes.
+//!
+//! There are three kinds of connections to each node, which do not delay each other: calls for
+//! votes and heartbeats, a stream for the log, and a stream for each snapshot. So neither a full
+//! log stream nor a large snapshot can delay the heartbeats of the leader.
+//!
+//! The log stream is pipelined: entries are sent without waiting for earlier replies, which arrive
+//! in the same order. There is no task between openraft's replication and the socket. After any
+//! error, the stream is closed, because late replies could be mistaken for those to newer requests.
+//!
+//! **If a node is down**, only its connection for calls tries to reconnect, with growing pauses.
+//! The log stream waits until that connection is open, and then continues at once. This also
+//! prevents openraft from retrying in a busy loop.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt, stream};
+use lockring_core::NodeId;
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::entry::RaftEntry;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, stream_append_sequential, v2::RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::{OptionalSend, RaftNetworkFactory};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::links::{Links, target};
+use super::pace::Pace;
+use super::snapshot_stream;
+use crate::clock;
+use crate::consensus::log::snapshot::Snapshot;
+use crate::consensus::raft::{Member, Types, Vote};
+use crate::consensus::wire;
+use crate::network::{CallError, Calls, Frame, FrameStream, Link, Target};
+
+/// The maximum number of requests on a log stream that have no reply yet. This many replies fit
+/// into the buffers of the sockets. With more, both nodes could block: one while it sends requests,
+/// and the other while it sends replies.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// How long a log stream waits for a node that is down before it returns an error to openraft.
+const DOWN_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// How long openraft waits before it opens a log stream again.
+const LOG_PAUSE: Duration = Duration::from_millis(25);
+
+/// How long openraft waits before it sends a snapshot again. Both nodes log each failure, and the
+/// cause may be a full disk.
+const SNAPSHOT_RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+/// A log stream is closed if there is no reply within this time. If the node is alive, its disk or
+/// its link is slow, and the time doubles. It shrinks again when that has not happened for a while.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT_MAX: Duration = Duration::from_secs(48);
+const GROWN_FOR: Duration = Duration::from_secs(300);
+
+type Appended = Result<StreamAppendResult<Types>, RPCError<Types>>;
+
+/// Creates openraft's connections.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    pub(crate) links: Arc<Links>,
+    /// The index after the last log entry.
+    pub(crate) log_end: watch::Receiver<u64>,
+}
+
+/// What openraft uses a [`Peer`] for: the log and votes, or heartbeats and snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lane {
+    Log,
+    Control,
+}
+
+/// openraft's connection to one node.
+pub(crate) struct Peer {
+    links: Arc<Links>,
+    target: Target,
+    lane: Lane,
+    control: Calls,
+    /// A log stream without pending requests. The mutex is never locked. It only makes `Peer`
+    /// `Sync`, which openraft requires.
+    idle: Mutex<Option<FrameStream>>,
+    log_end: watch::Receiver<u64>,
+    patience: Patience,
+}
+
+/// How long to wait for a reply on the log stream, if it has grown, and until when that applies.
+#[derive(Debug, Default)]
+struct Patience(Option<(Duration, Instant)>);
+
+impl Patience {
+    fn length(&self) -> Duration {
+        let grown = self.0.filter(|(_, until)| clock::now() < *until);
+        grown.map_or(REPLY_TIMEOUT, |(length, _)| length)
+    }
+
+    fn grow(&mut self) {
+        let length = REPLY_TIMEOUT_MAX.min(self.length() * 2);
+        self.0 = Some((length, clock::now() + GROWN_FOR));
+    }
+}
+
+impl Peers {
+    fn peer(&self, id: NodeId, member: &Member, lane: Lane) -> Peer {
+        Peer {
+            links: Arc::clone(&self.links),
+            target: target(id, member),
+            lane,
+            control: self.links.calls(id, member, wire::CONTROL),
+            idle: Mutex::new(None),
+            log_end: self.log_end.clone(),
+            patience: Patience::default(),
+        }
+    }
+}
+
+impl RaftNetworkFactory<Types> for Peers {
+    type Network = Peer;
+
+    async fn new_client(&mut self, id: NodeId, member: &Member) -> Peer {
+        self.peer(id, member, Lane::Log)
+    }
+
+    async fn new_heartbeat_client(&mut self, id: NodeId, member: &Member) -> Peer {
+        self.peer(id, member, Lane::Control)
+    }
+
+    async fn new_snapshot_client(&mut self, id: NodeId, member: &Member) -> Peer {
+        self.peer(id, member, Lane::Control)
+    }
+}
+
+impl Peer {
+    async fn call<Q: Serialize, R: for<'a> Deserialize<'a>>(
+        &self,
+        kind: u8,
+        request: Q,
+        option: RPCOption,
+    ) -> Result<R, RPCError<Types>> {
+        let body = wire::encode(&request);
+        let reply = self.control.call(kind, body, option.hard_ttl()).await;
+        let reply = reply.map_err(rpc_error)?;
+        let reply: Result<R, String> = wire::decode(&reply).and_then(|reply| reply);
+        reply.map_err(|why| RPCError::Network(NetworkError::from_string(why)))
+    }
+
+    /// Opens a log stream when the node is reachable.
+    async fn dial(&self) -> Result<FrameStream, CallError> {
+        let mut link = self.control.link();
+        let up = link.wait_for(|link| matches!(link, Link::Up(_)));
+        if timeout(DOWN_WAIT_MAX, up).await.is_err() {
+            let why = "there is no connection for calls".into();
+            return Err(CallError::Unreachable { why });
+        }
+        let opened = self.links.dialer.stream(&self.target, wire::APPEND).await;
+        let mut failures = self.links.stream_failures.lock();
+        match &opened {
+            Ok(_) => failures.remove(&self.target.id),
+            Err(why) => failures.insert(self.target.id, why.clone()),
+        };
+        opened
+    }
+
+    fn replies<'s, S>(&'s mut self, stream: FrameStream, input: S) -> BoxStream<'s, Appended>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+    {
+        let pipeline = Pipeline {
+            pace: Pace::new(
+                self.log_end.clone(),
+                self.links.commit_interest(self.target.id),
+            ),
+            input: Some(input),
+            stream: Some(stream),
+            in_flight: 0,
+            reply_by: clock::now(),
+            patience: &mut self.patience,
+            links: &self.links,
+            to: self.target.id,
+            idle: self.idle.get_mut(),
+        };
+        stream::unfold(pipeline, Pipeline::next).boxed()
+    }
+}
+
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = Snapshot;
+
+    /// Sends a heartbeat. `stream_append` sends the log.
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        self.call(wire::HEARTBEAT, request, option).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<Types>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+    {
+        if self.lane == Lane::Control {
+            return stream_append_sequential(self, input, option);
+        }
+        Box::pin(async move {
+            let stream = self.idle.get_mut().take();
+            if let Some(stream) = stream {
+                return Ok(self.replies(stream, input));
+            }
+            // After a failure, openraft pauses by delaying the next item of the input. So wait for
+            // this item before connecting again.
+            let mut input = input;
+            let Some(first) = input.next().await else {
+                return Ok(stream::empty().boxed());
+            };
+            let stream = self.dial().await.map_err(rpc_error)?;
+            let input = stream::iter([first]).chain(input);
+            Ok(self.replies(stream, input))
+        })
+    }
+
+    /// How long openraft pauses after a failure. For a log stream, this is short, because `dial`
+    /// waits for the node. Heartbeats have no such pause.
+    fn backoff(&self) -> Option<Backoff> {
+        let pause = match self.lane {
+            Lane::Log => LOG_PAUSE,
+            Lane::Control => SNAPSHOT_RETRY_PAUSE,
+        };
+        Some(Backoff::new(std::iter::repeat(pause)))
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.call(wire::VOTE, request, option).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        self.call(wire::TRANSFER, request, option).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: openraft::alias::SnapshotOf<Types, Snapshot>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let sent = snapshot_stream::send(&self.links.dialer, &self.target, vote, snapshot);
+        tokio::select! {
+            biased;
+            closed = cancel => Err(StreamingError::Closed(closed)),
+            sent = sent => sent.map_err(|why| {
+                StreamingError::Unreachable(Unreachable::from_string(why))
+            }),
+        }
+    }
+}
+
+/// Converts an error for openraft, which pauses after `Unreachable` and retries at once after
+/// `Network`.
+fn rpc_error(error: CallError) -> RPCError<Types> {
+    match error {
+        CallError::Unreachable { .. }
+        | CallError::NotListening
+        | CallError::Refused(_)
+        | CallError::Lost { .. } => RPCError::Unreachable(Unreachable::from_string(error)),
+        CallError::TimedOut | CallError::TooLong { .. } | CallError::Remote(_) => {
+            RPCError::Network(NetworkError::from_string(error))
+        }
+    }
+}
+
+/// An open log stream.
+struct Pipeline<'s, S> {
+    /// The requests of openraft, or `None` after the last one.
+    input: Option<S>,
+    pace: Pace,
+    /// `None` after an error.
+    stream: Option<FrameStream>,
+    in_flight: usize,
+    /// The deadline of the next reply, if a request is in flight. After that, the stream is closed.
+    reply_by: Instant,
+    patience: &'s mut Patience,
+    links: &'s Links,
+    to: NodeId,
+    /// Receives the stream when all requests have replies.
+    idle: &'s mut Option<FrameStream>,
+}
+
+impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
+    async fn next(mut self) -> Option<(Appended, Self)> {
+        let mut stream = self.stream.take()?;
+        loop {
+            if self.input.is_none() && self.in_flight == 0 {
+                *self.idle = Some(stream);
+                return None;
+            }
+            let more = self.in_flight < IN_FLIGHT_MAX;
+            let FrameStream { sender, receiver } = &mut stream;
+            tokio::select! {
+                biased;
+                frame = receive(receiver, (self.in_flight > 0).then_some(self.reply_by)) => {
+                    let is_late = self.in_flight > 0 && clock::now() >= self.reply_by;
+                    if is_late && frame.is_err() && self.links.is_up(self.to) {
+                        self.patience.grow();
+                    }
+                    let appended = frame.and_then(|frame| decode_reply(&frame));
+                    self.in_flight = self.in_flight.saturating_sub(1);
+                    self.reply_by = clock::now() + self.patience.length();
+                    // After a rejection, the peer closes the stream and ignores later requests.
+                    if matches!(appended, Ok(Ok(_))) {
+                        self.stream = Some(stream);
+                    }
+                    return Some((appended, self));
+                }
+                Some(request) = next_of(&mut self.input, &mut self.pace),
+                    if more && self.input.is_some() =>
+                {
+                    let Some(request) = request else {
+                        self.input = None;
+                        continue;
+                    };
+                    let first = request.entries.first().map(|entry| entry.index());
+                    let first_sendable = self.links.first_sendable.load(Ordering::Relaxed);
+                    if first.is_some_and(|first| first < first_sendable) {
+                        let why = "the member lags too far behind, and needs a snapshot";
+                        return Some((Err(unreachable(why)), self));
+                    }
+                    self.pace.sent(&request);
+                    let frame = Frame::new(wire::APPEND, wire::encode(&request));
+                    if let Err(error) = sender.send(frame).await {
+                        return Some((Err(unreachable(error)), self));
+                    }
+                    if self.in_flight == 0 {
+                        self.reply_by = clock::now() + self.patience.length();
+                    }
+                    self.in_flight += 1;
+                }
+            }
+        }
+    }
+}
+
+/// Returns the next request of openraft, after the delay that [`Pace`] may require. Returns
+/// `Some(None)` at the end of the input.
+async fn next_of<S: Stream + Unpin>(
+    input: &mut Option<S>,
+    pace: &mut Pace,
+) -> Option<Option<S::Item>> {
+    let input = input.as_mut()?;
+    pace.ready().await;
+    Some(input.next().await)
+}
+
+async fn receive(
+    receiver: &mut crate::network::FrameReceiver,
+    reply_by: Option<Instant>,
+) -> Result<Frame, RPCError<Types>> {
+    let received = receiver.receive();
+    let received = match reply_by {
+        Some(deadline) => timeout_at(deadline, received)
+            .await
+            .map_err(|_| unreachable("no reply on the log stream"))?,
+        None => received.await,
+    };
+    received
+        .map_err(unreachable)?
+        .ok_or_else(|| unreachable("the peer closed the log stream"))
+}
+
+fn decode_reply(frame: &Frame) -> Appended {
+    wire::decode(&frame.body).map_err(|why| RPCError::Network(NetworkError::from_string(why)))
+}
+
+fn unreachable(why: impl ToString) -> RPCError<Types> {
+    RPCError::Unreachable(Unreachable::from_string(why))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::super::pace::tests::request;
+    use super::*;
+    use crate::network::{Dialer, Duplex, Identity, Memory, PeerLimits};
+
+    fn links() -> Arc<Links> {
+        let identity = Arc::new(Identity::new("test", 1, 7));
+        let dialer = Dialer::new(Arc::new(Memory::new()), identity, PeerLimits::default());
+        Links::new(1, dialer)
+    }
+
+    /// Sends requests to a member that never replies, and returns the time until the stream is
+    /// closed.
+    async fn closed_after(
+        requests: impl Stream<Item = AppendEntriesRequest<Types>> + Send + 'static,
+        links: &Links,
+        patience: &mut Patience,
+    ) -> Duration {
+        let (near, _silent) = tokio::io::duplex(1 << 20);
+        let limits = PeerLimits::default();
+        let (_grow, log_end) = watch::channel(0);
+        let pipeline = Pipeline {
+            input: Some(requests.boxed()),
+            pace: Pace::new(log_end, Arc::default()),
+            stream: Some(FrameStream::new(
+                Duplex::split(near),
+                &limits,
+                limits.body_bytes_max,
+            )),
+            in_flight: 0,
+            reply_by: clock::now(),
+            patience,
+            links,
+            to: 2,
+            idle: &mut None,
+        };
+        let started = Instant::now();
+        let (appended, _) = pipeline.next().await.unwrap();
+        assert!(appended.is_err());
+        started.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_without_replies_is_closed_although_requests_are_sent() {
+        let requests = stream::unfold((), |()| async {
+            sleep(REPLY_TIMEOUT / 2).await;
+            Some((request(0..0), ()))
+        });
+        let closed_after = closed_after(requests, &links(), &mut Patience::default()).await;
+        assert!(closed_after < 2 * REPLY_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn member_that_is_alive_gets_more_time_for_a_while() {
+        let (links, mut patience) = (links(), Patience::default());
+        let mut waited = async || {
+            let requests = stream::iter([request(0..1)]).chain(stream::pending());
+            let waited = closed_after(requests, &links, &mut patience).await;
+            waited.as_secs()
+        };
+        assert_eq!([waited().await, waited().await], [3, 3]);
+        let now = clock::instant();
+        links.health.answered(2, wire::Pong::default(), now);
+        assert_eq!([waited().await, waited().await, waited().await], [3, 6, 12]);
+        sleep(GROWN_FOR).await;
+        assert_eq!(waited().await, 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_to_a_member_that_lags_too_far_is_closed_at_once() {
+        for (first_sendable, is_at_once) in [(4, false), (5, true)] {
+            let (links, patience) = (links(), &mut Patience::default());
+            (links.first_sendable).store(first_sendable, Ordering::Relaxed);
+            let requests = stream::iter([request(4..6)]).chain(stream::pending());
+            let waited = closed_after(requests, &links, patience).await;
+            assert_eq!(waited < REPLY_TIMEOUT, is_at_once);
+        }
+    }
+
+    #[tokio::test]
+    async fn rejected_snapshot_is_not_sent_again_at_once() {
+        let ((_grow, log_end), links) = (watch::channel(0), links());
+        let mut peers = Peers { links, log_end };
+        let peer = peers.new_snapshot_client(2, &Member::default()).await;
+        let pause = peer.backoff().unwrap().next().unwrap();
+        assert!(pause >= Duration::from_secs(1), "{pause:?}");
+    }
+}

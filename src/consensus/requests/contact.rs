@@ -1,0 +1,150 @@
+//! Checks whether this node still learns what happens in the cluster, and sets [`Role::in_touch`].
+//!
+//! A leader that has lost its links to the other nodes remains the leader for openraft. It would
+//! keep from its clients what the cluster has decided in the meantime. So each node regularly asks
+//! for a read barrier. If none succeeds for a while, the node is out of touch: it answers the
+//! calls that wait, ends its streams, refuses new ones, and names no leader. Its clients can then
+//! continue at another node.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use lockring_core::NodeId;
+use tokio::sync::watch;
+use tokio::time::{sleep_until, timeout_at};
+
+use crate::clock;
+use crate::consensus::net::health::SILENT_TICKS;
+use crate::consensus::replica::{Parts, Replica};
+use crate::consensus::role::wait_for_new_leader;
+use crate::consensus::status::Role;
+use crate::planted::{self, Plant};
+
+/// The time between two barriers.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// How long this node counts as current after a barrier that has succeeded, at least. An election
+/// usually takes less.
+const CURRENT_FOR_MIN: Duration = Duration::from_secs(1);
+/// How long the barriers may fail, at least. A shorter limit would make clients change their node
+/// at each election.
+const LIMIT_MIN: Duration = Duration::from_secs(2);
+
+impl Replica {
+    /// Waits until the others can count on this node, so that one of them may stop. The error says
+    /// why they cannot.
+    ///
+    /// That this node reaches them is not enough: after a restart, their DNS caches may still have
+    /// its old address.
+    pub async fn wait_reachable(&self, within: Duration) -> Result<(), String> {
+        let health = &self.parts.links.health;
+        let (deadline, mut ticks) = (clock::now() + within + health.link_slack(), health.ticks());
+        loop {
+            let checked = self.parts.check_reachable();
+            if checked.is_ok() || timeout_at(deadline, ticks.changed()).await.is_err() {
+                return checked;
+            }
+        }
+    }
+}
+
+impl Parts {
+    /// Checks that this is a voter which the leader reaches, and so does each possible next leader.
+    /// A voter that reaches no majority does not count, or it would make all others unready.
+    fn check_reachable(&self) -> Result<(), String> {
+        let (id, role, voters) = (self.id, self.role.borrow().clone(), self.links.voters());
+        if !self.links.is_member() || !voters.contains(&id) {
+            return Err(format!("node {id} is not a voter"));
+        }
+        // Until then, the old voters still need a majority of their own, without this node.
+        if self.status().changing {
+            return Err("a change of the voters is not finished".to_owned());
+        }
+        let health = &self.links.health;
+        let misses_this_node = |other: &NodeId| {
+            let leads = role.leader == Some(*other);
+            match self.links.peer(*other).pong() {
+                Some(pong) => !pong.reaches_caller && (leads || pong.can_lead),
+                None => leads || health.tick() < SILENT_TICKS,
+            }
+        };
+        let mut others = voters.into_iter().filter(|other| *other != id);
+        match others.find(misses_this_node).filter(|_| !role.leads) {
+            None => Ok(()),
+            Some(other) => Err(format!(
+                "node {other} does not reach node {id} at its peer address"
+            )),
+        }
+    }
+
+    /// Checks the contact until the replica stops. [`Self::watch_role`] owns `role`, and drops it
+    /// when openraft has stopped.
+    pub(crate) async fn check_contact(self: Arc<Self>, role: Weak<watch::Sender<Role>>) {
+        let election = Duration::from_millis(2 * self.settings.election_ms);
+        let (limit, current_for) = (LIMIT_MIN.max(3 * election), CURRENT_FOR_MIN.max(election));
+        let mut roles = self.role.clone();
+        let mut next_at = clock::now();
+        let mut failing_until = None;
+        // While the cluster is being created, clients cannot miss an event, so calls may wait for
+        // the first leader.
+        let mut is_in_cluster = self.links.dialer.identity().lineage.get().is_some();
+        while roles.has_changed().is_ok() {
+            let asked_at = clock::now();
+            // A pause of this node counts, because its clients have been waiting for news. But
+            // afterwards, the node gets a chance to catch up.
+            let fails_at =
+                *failing_until.get_or_insert_with(|| (next_at + limit).max(asked_at + INTERVAL));
+            // A node that is out of touch has no clients to tell, so it can wait for a slow answer.
+            let ends_at = match roles.borrow().in_touch {
+                true => fails_at.max(asked_at + INTERVAL),
+                false => self.deadline(limit),
+            };
+            let in_time = timeout_at(ends_at, self.catch_up());
+            let is_reached = in_time.await.unwrap_or(false);
+            if is_reached {
+                // The next barrier takes two round trips.
+                let leader = roles.borrow().leader;
+                let trip = leader.and_then(|leader| self.links.health.round_trip(leader));
+                let next_takes = trip.unwrap_or_default().median * 2;
+                *self.current_until.lock() = Some(asked_at + current_for + next_takes);
+            }
+            if is_reached || !is_in_cluster {
+                failing_until = None;
+            }
+            is_in_cluster |= roles.borrow().leader.is_some();
+            if let Some(role) = role.upgrade()
+                && (is_reached || (is_in_cluster && clock::now() >= fails_at))
+            {
+                let in_touch = is_reached || planted::is(Plant::KeepsClients);
+                role.send_if_modified(|role| {
+                    std::mem::replace(&mut role.in_touch, in_touch) != in_touch
+                });
+            }
+            let known = roles.borrow_and_update().clone();
+            next_at = asked_at + INTERVAL;
+            match is_reached {
+                true => sleep_until(next_at).await,
+                // A new leader is asked at once.
+                false => {
+                    wait_for_new_leader(&mut roles, &known, INTERVAL, next_at).await;
+                }
+            }
+        }
+    }
+
+    /// See [`Replica::is_current`](crate::consensus::Replica::is_current).
+    pub(crate) fn is_current(&self) -> bool {
+        let until = *self.current_until.lock();
+        until.is_some_and(|until| clock::now() < until)
+    }
+
+    /// Waits until this node has applied everything that was committed when this was called.
+    /// Returns `false` if there is no confirmed leader.
+    async fn catch_up(&self) -> bool {
+        let Some(point) = self.read_point().await else {
+            return false;
+        };
+        let mut progress = self.applied.progress.subscribe();
+        let caught_up = progress.wait_for(|now| now.next_index >= point.next_index);
+        caught_up.await.is_ok()
+    }
+}

@@ -1,0 +1,52 @@
+//! Snapshots on request: for a backup, or to delete old log entries.
+
+use std::time::Duration;
+
+use tokio::time::sleep_until;
+
+use crate::clock;
+use crate::consensus::replica::Replica;
+use crate::consensus::status::ProposeError;
+use crate::storage::disk::DiskStream;
+
+/// How often a backup checks whether its snapshot is finished.
+const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
+
+impl Replica {
+    /// Returns a snapshot of everything that this replica has applied: the length of the file and
+    /// its bytes. `None` if it is not finished in time. [`super::Saved::from_backup`] reads it.
+    pub async fn backup(
+        &self,
+        within: Duration,
+    ) -> Result<Option<(u64, DiskStream)>, ProposeError> {
+        let parts = &self.parts;
+        let needed = parts.applied.progress.borrow().next_index;
+        let deadline = clock::now() + within;
+        loop {
+            let newest = parts.snapshots.current();
+            if let Some((meta, snapshot)) = newest
+                && meta
+                    .last_log_id
+                    .is_some_and(|last| last.index + 1 >= needed)
+                && let Ok(reader) = snapshot.files.read(&snapshot.name)
+                && let Ok(length) = reader.length()
+            {
+                return Ok(Some((length, reader.stream())));
+            }
+            if parts.raft.trigger().snapshot().await.is_err() {
+                return Err(ProposeError::Stopped);
+            }
+            let again_at = clock::now() + SNAPSHOT_PAUSE;
+            if again_at >= deadline {
+                return Ok(None);
+            }
+            sleep_until(again_at).await;
+        }
+    }
+
+    /// Takes a snapshot, so that earlier log entries can be deleted.
+    pub async fn compact(&self) {
+        // It fails only if the replica has stopped, which `on_fatal` reports.
+        let _ = self.parts.raft.trigger().snapshot().await;
+    }
+}

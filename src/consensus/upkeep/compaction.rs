@@ -1,0 +1,67 @@
+//! Limits the log in bytes. openraft only counts entries, and an entry can be a megabyte long.
+//!
+//! openraft does not delete entries that a member still needs. So a slow member could prevent the
+//! leader from deleting its log, until the leader's disk is full. If a member lags too far behind,
+//! the leader ends its log stream. openraft then deletes the entries, and sends a snapshot.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::consensus::log::applier::Raft;
+use crate::consensus::replica::Parts;
+
+/// How often the size of the log is checked.
+const TRIM_EVERY: Duration = Duration::from_secs(5);
+
+/// The pause after a request for a snapshot.
+const REQUEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// How many times longer than usual the log may become for a slow member. A member that has just
+/// received a snapshot lacks much less, so it can catch up before it would get another one.
+const SLOW_MEMBER_FACTOR: u64 = 8;
+
+/// Takes a snapshot when this many bytes were applied since the last one.
+pub(crate) async fn snapshot_when_needed(
+    raft: Raft,
+    mut bytes_since_snapshot: watch::Receiver<u64>,
+    snapshot_bytes: u64,
+) {
+    let enough = |bytes: &u64| *bytes >= snapshot_bytes;
+    while bytes_since_snapshot.wait_for(enough).await.is_ok() {
+        if raft.trigger().snapshot().await.is_err() {
+            return;
+        }
+        // openraft ignores the request while it takes another snapshot, so it may have to be
+        // repeated.
+        sleep(REQUEST_PAUSE).await;
+    }
+}
+
+impl Parts {
+    /// If the log exceeds its limit in bytes, deletes the oldest entries that a snapshot covers.
+    /// Also updates `first_sendable` of the links, which ends the log streams of slow members.
+    pub(crate) async fn trim_log(self: Arc<Self>) {
+        let (kept_bytes, wal) = (self.settings.kept_bytes, &self.wal);
+        let slow_bytes = SLOW_MEMBER_FACTOR * (kept_bytes + self.settings.snapshot_bytes);
+        loop {
+            sleep(TRIM_EVERY).await;
+            let first = wal.first_within(kept_bytes);
+            let is_long = wal.entries().start < first;
+            if is_long && self.raft.trigger().purge_log(first - 1).await.is_err() {
+                return;
+            }
+            let snapshot = self.raft.metrics().borrow_watched().snapshot;
+            let covered = snapshot.map_or(0, |last| last.index + 1);
+            let first_sendable = wal.first_within(slow_bytes).min(covered);
+            let links = &self.links;
+            links
+                .first_sendable
+                .store(first_sendable, Ordering::Relaxed);
+        }
+    }
+}

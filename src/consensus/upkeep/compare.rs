@@ -1,0 +1,122 @@
+//! Compares the state of this replica with the state of the others.
+//!
+//! All replicas apply the same entries, so their states are equal after each entry. This is no
+//! longer true if memory or a disk has changed data, or if a node has started with the wrong data.
+//! Then the nodes give different replies to the same request.
+//!
+//! After the first entry in each interval of cluster time that changes the revision, each replica
+//! computes a checksum of its state, and requests those of the others at this revision. If a
+//! majority agrees on another checksum, this replica stops, and its data is not used again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lockring_core::{Frozen, NodeId};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use crate::consensus::net::links::REPLY_TIMEOUT;
+use crate::consensus::replica::Parts;
+use crate::consensus::wire;
+use crate::network::Rejection;
+use crate::storage::offload::offload;
+
+/// How many checksums are kept for replicas that request them later.
+const KEPT: usize = 8;
+
+/// How many times to request a checksum from a replica that has not applied the revision yet, and
+/// the pause between the requests.
+const TRIES: u32 = 10;
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// How often to ask the other members whether the cluster was recovered without this node. They may
+/// not have replied when this node started.
+const RECOVERY_CHECK_EVERY: Duration = Duration::from_secs(5);
+
+impl Parts {
+    /// The checksum of this replica at a revision, if it is still known.
+    pub(crate) fn checksum_at(&self, revision: u64) -> Option<u64> {
+        let known = self.checksums.lock();
+        let found = known.iter().find(|(at, _)| *at == revision);
+        found.map(|(_, checksum)| *checksum)
+    }
+
+    /// Compares the states that the applier sends, until the replica stops.
+    pub(crate) async fn compare_states(self: Arc<Self>, mut states: mpsc::Receiver<Frozen>) {
+        loop {
+            match timeout(RECOVERY_CHECK_EVERY, states.recv()).await {
+                Ok(Some(state)) => {
+                    let revision = state.revision();
+                    let Ok(own) = offload(move || state.digest()).await else {
+                        return;
+                    };
+                    {
+                        let mut known = self.checksums.lock();
+                        known.push_back((revision, own));
+                        if known.len() > KEPT {
+                            known.pop_front();
+                        }
+                    }
+                    self.compare(revision, own).await;
+                }
+                Ok(None) => return,
+                Err(_) => {
+                    if let Some(refusal @ Rejection::Recovered(_)) =
+                        self.links.refusal_of_data().await
+                    {
+                        self.fail(refusal.to_string(), true);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn compare(&self, revision: u64, own: u64) {
+        let voters = self.links.voters();
+        let mut others: BTreeMap<NodeId, Option<u64>> = voters
+            .iter()
+            .filter(|id| **id != self.id)
+            .map(|id| (*id, None))
+            .collect();
+        for _ in 0..TRIES {
+            let missing = others.iter_mut().filter(|(_, checksum)| checksum.is_none());
+            let requests = missing.map(|(id, checksum)| async {
+                let asked = self
+                    .links
+                    .ask(*id, wire::CHECKSUM, &revision, REPLY_TIMEOUT);
+                *checksum = asked.await.ok().flatten();
+            });
+            join_all(requests).await;
+            if others.values().all(Option::is_some) {
+                break;
+            }
+            sleep(PAUSE).await;
+        }
+        let known = others
+            .iter()
+            .filter_map(|(id, checksum)| Some((id, (*checksum)?)));
+        let differing = known.filter(|(_, checksum)| *checksum != own);
+        let (nodes, checksums): (Vec<NodeId>, Vec<u64>) = differing.unzip();
+        self.differing_replicas
+            .store(nodes.len(), Ordering::Relaxed);
+        if nodes.is_empty() {
+            return;
+        }
+        tracing::error!(
+            revision,
+            ?nodes,
+            "other nodes have another state than this one"
+        );
+        let has_majority = |checksum: &u64| {
+            let same = checksums.iter().filter(|other| *other == checksum);
+            same.count() * 2 > voters.len()
+        };
+        if checksums.iter().any(has_majority) {
+            let why = format!("a majority of the nodes has another state at revision {revision}");
+            self.fail(why, true);
+        }
+    }
+}
