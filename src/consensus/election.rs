@@ -61,11 +61,13 @@ impl Parts {
                     has_majority,
                 });
             }
-            Action::Campaign => {
+            Action::Campaign(terms) => {
                 let (slack_ms, pre_vote) = (self.links.health.slack().as_millis(), false);
                 tracing::info!(slack_ms, "there is no leader, starting an election");
-                // If openraft has stopped, so does this task.
-                let _ = self.raft.trigger().elect(pre_vote).await;
+                for _ in 0..terms {
+                    // If openraft has stopped, so does this task.
+                    let _ = self.raft.trigger().elect(pre_vote).await;
+                }
             }
             Action::GiveUp(leader) => {
                 tracing::warn!(leader, "the leader answers, but this node gets no commits");

@@ -104,8 +104,8 @@ impl Parts {
         are_current && metrics.state == ServerState::Leader
     }
 
-    /// Whether this node may become a candidate. A voter may until its removal is committed, because
-    /// no other node may have that entry.
+    /// Whether this node may become a candidate. A voter may until its removal is committed,
+    /// because no other node may have that entry.
     fn is_voter(&self) -> bool {
         let incarnation = self.links.dialer.identity().incarnation;
         let votes_in = |members: &Membership| {

@@ -49,6 +49,9 @@ const DELAY_TICKS: u64 = 4;
 /// For how long a failure causes delays.
 const FAILURE_TICKS: u64 = 600;
 
+/// Each term that a candidate skips costs it a sync.
+const SKIPPED_TERMS_MAX: u64 = 2;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum State {
     /// Has just started, and listens for a leader.
@@ -112,8 +115,8 @@ pub(crate) enum Action {
     Ask { round: u64, pre_vote: PreVote },
     /// Say yes to the node that has asked.
     Agree,
-    /// Begin an election.
-    Campaign,
+    /// Begin an election, so many terms after the present one.
+    Campaign(u64),
     /// Tell the operator that this leader is stuck.
     GiveUp(NodeId),
     /// Transfer leadership to this voter.
@@ -125,8 +128,8 @@ pub(crate) struct Leadership {
     state: State,
     /// The last tick with a leader or an election.
     occupied_at: u64,
-    /// The nodes to which this one has yielded since then. Each gets one turn. Otherwise a node that
-    /// never gets a majority could keep this one from asking.
+    /// The nodes to which this one has yielded since then. Each gets one turn. Otherwise a node
+    /// that never gets a majority could keep this one from asking.
     yielded_to: BTreeSet<NodeId>,
     /// The number of its own pre-votes.
     rounds: u64,
@@ -281,10 +284,17 @@ impl Leadership {
     }
 
     fn campaign(&mut self, view: &View) -> Action {
-        let term = view.term + 1;
+        // openraft does not adopt the term of a candidate with a shorter log. So the node with the
+        // longest log could lag behind, and always choose a term in which the others have voted.
+        let taken = view
+            .voters
+            .iter()
+            .filter_map(|id| Some(view.pong(*id)?.term));
+        let taken = taken.max().unwrap_or(0);
+        let term = taken.clamp(view.term, view.term + SKIPPED_TERMS_MAX) + 1;
         self.attempt = Some((term, view.tick));
         self.await_election(view.id, term, view);
-        Action::Campaign
+        Action::Campaign(term - view.term)
     }
 
     const fn await_election(&mut self, candidate: NodeId, term: u64, view: &View) {

@@ -1,6 +1,6 @@
 //! Runs the files in `scripts/`.
 //!
-//! A script shows node 2 of three, whose ticks take 100 ms. Each paragraph begins with a new node in
+//! A script shows node 2 of three, whose ticks take 100 ms. Each paragraph has a new node in
 //! term 1, whose peers are up. Each line changes its view or is an event; see [`Node::run`]. After
 //! `=>` follow the state after that line, and the actions that it has caused.
 

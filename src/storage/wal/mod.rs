@@ -30,6 +30,7 @@
 //!
 //! This code contains no rules of Raft. The caller encodes the entries, and checks their terms.
 
+mod guard;
 mod maintenance;
 mod queue;
 mod record;
@@ -42,17 +43,16 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 
+use self::guard::{WriterGuard, WriterHandle};
 use self::maintenance::Maintainer;
 use self::queue::{Request, Shared};
 use self::record::Record;
@@ -173,17 +173,6 @@ impl From<Failure> for WalError {
 pub struct Wal {
     shared: Arc<Shared>,
     guard: Arc<WriterGuard>,
-}
-
-/// Ends the writer when the last [`Wal`] is dropped.
-struct WriterGuard {
-    shared: Arc<Shared>,
-    handle: Mutex<Option<WriterHandle>>,
-}
-
-enum WriterHandle {
-    Thread(JoinHandle<()>),
-    InTurns(Box<Writer>),
 }
 
 impl Wal {
@@ -353,7 +342,7 @@ impl Wal {
         self.shared.recent_syncs()
     }
 
-    /// Measures the disk again if the last syncs were slow, and nothing has been written for a while.
+    /// Measures the disk again if the last syncs were slow, and it has been idle since.
     /// Otherwise, [`Self::recent_syncs`] would never show that an idle disk has recovered.
     pub fn resample_slow_sync(&self) {
         self.shared.resample_slow_sync();
@@ -457,48 +446,4 @@ impl Wal {
 
 fn invalid(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, what)
-}
-
-impl WriterHandle {
-    fn begin(writing: Writing, writer: Writer, shared: Arc<Shared>) -> io::Result<Self> {
-        match writing {
-            Writing::InTurns => Ok(Self::InTurns(Box::new(writer))),
-            Writing::Thread => std::thread::Builder::new()
-                .name("wal-writer".to_owned())
-                .spawn(move || writer.run(&shared))
-                .map(Self::Thread),
-        }
-    }
-}
-
-impl WriterGuard {
-    fn end(&self) {
-        self.shared.close();
-        let handle = self.handle.lock().take();
-        match handle {
-            None => {}
-            Some(WriterHandle::InTurns(writer)) => writer.run(&self.shared),
-            // A callback closes the log or drops the last clone, so this is the writer thread. It
-            // cannot wait for itself, and ends soon.
-            Some(WriterHandle::Thread(it)) if it.thread().id() == std::thread::current().id() => {}
-            Some(WriterHandle::Thread(thread)) => {
-                let ended = thread.join();
-                if ended.is_err() {
-                    tracing::error!("log writer thread panicked");
-                }
-            }
-        }
-    }
-}
-
-impl Drop for WriterGuard {
-    fn drop(&mut self) {
-        self.end();
-    }
-}
-
-impl fmt::Debug for WriterGuard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WriterGuard").finish_non_exhaustive()
-    }
 }

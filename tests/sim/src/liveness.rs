@@ -123,8 +123,8 @@ impl Run {
         self.world.violations.push(format!("{rule}\n    {story}"));
     }
 
-    /// The nodes that will be healthy, and the others. The first are a majority before and after the
-    /// change.
+    /// The nodes that will be healthy, and the others. The first are a majority before and after
+    /// the change.
     fn draw_majority(&mut self) -> (Vec<NodeId>, Vec<NodeId>) {
         let fewest = self.voters.len() - usize::from(!matches!(self.change, Change::None));
         let mut healthy = self.voters.clone();

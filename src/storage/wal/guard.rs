@@ -1,0 +1,66 @@
+//! Starts and ends the writer.
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::{fmt, io};
+
+use parking_lot::Mutex;
+
+use super::Writing;
+use super::queue::Shared;
+use super::writer::Writer;
+
+/// Ends the writer when the last [`Wal`] is dropped.
+pub(super) struct WriterGuard {
+    pub(super) shared: Arc<Shared>,
+    pub(super) handle: Mutex<Option<WriterHandle>>,
+}
+
+pub(super) enum WriterHandle {
+    Thread(JoinHandle<()>),
+    InTurns(Box<Writer>),
+}
+
+impl WriterHandle {
+    pub(super) fn begin(writing: Writing, writer: Writer, shared: Arc<Shared>) -> io::Result<Self> {
+        match writing {
+            Writing::InTurns => Ok(Self::InTurns(Box::new(writer))),
+            Writing::Thread => std::thread::Builder::new()
+                .name("wal-writer".to_owned())
+                .spawn(move || writer.run(&shared))
+                .map(Self::Thread),
+        }
+    }
+}
+
+impl WriterGuard {
+    pub(super) fn end(&self) {
+        self.shared.close();
+        let handle = self.handle.lock().take();
+        match handle {
+            None => {}
+            Some(WriterHandle::InTurns(writer)) => writer.run(&self.shared),
+            // A callback closes the log or drops the last clone, so this is the writer thread. It
+            // cannot wait for itself, and ends soon.
+            Some(WriterHandle::Thread(it)) if it.thread().id() == std::thread::current().id() => {}
+            Some(WriterHandle::Thread(thread)) => {
+                let ended = thread.join();
+                if ended.is_err() {
+                    tracing::error!("log writer thread panicked");
+                }
+            }
+        }
+    }
+}
+
+impl Drop for WriterGuard {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+impl fmt::Debug for WriterGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WriterGuard").finish_non_exhaustive()
+    }
+}
