@@ -272,7 +272,10 @@ impl Parts {
             Some((id, why.to_string()))
         };
         let members = links.membership().unwrap_or_default();
+        let view = self.view();
+        let stuck_leader = self.leadership.lock().stuck_leader(&view);
         NodeReport {
+            stuck_leader,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             last_log_index: self.wal.written_end().checked_sub(1),
             sync: self.wal.recent_syncs(),

@@ -125,7 +125,7 @@ async fn run_node(
             }
             _ = hangup.recv() => reread(),
             Some(config) = changes.recv() => config,
-            () = sleep(reload::READ_EVERY), if refused.is_some() => {
+            () = sleep(reload::RETRY_EVERY), if refused.is_some() => {
                 refused.take_if(|config| node.reload(config).is_ok());
                 continue;
             }

@@ -14,7 +14,9 @@ use tokio::time::sleep;
 
 use crate::config::{Config, ConfigError, Member, Token};
 
-pub(super) const READ_EVERY: Duration = Duration::from_secs(1);
+const READ_EVERY: Duration = Duration::from_secs(1);
+/// How often a node tries a configuration that it has refused.
+pub(super) const RETRY_EVERY: Duration = Duration::from_secs(5);
 
 /// Reads the configuration.
 pub type Reread = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;

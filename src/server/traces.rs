@@ -46,7 +46,8 @@ pub(super) fn start(url: &str) -> Result<(Traces, SdkTracer), String> {
         .with_protocol(Protocol::HttpJson)
         .with_endpoint(format!("{}/v1/traces", url.trim_end_matches('/')))
         .build()
-        .map_err(|error| error.to_string())?;
+        // The URL can contain a password.
+        .map_err(|error| error.to_string().replace(url.trim_end_matches('/'), "URL"))?;
     let provider = SdkTracerProvider::builder()
         .with_resource(Resource::builder().with_service_name("lockring").build())
         .with_batch_exporter(exporter)

@@ -38,6 +38,9 @@ impl ClusterView {
                     obstacles.push(format!("node {id} cannot connect to node {to}: {why}"));
                 }
             }
+            if let Some(leader) = report.stuck_leader {
+                obstacles.push(format!("node {id} gets no commits from node {leader}"));
+            }
             if report.sync.max >= SYNC_REPORTED {
                 let seconds = report.sync.max.as_secs();
                 obstacles.push(format!("node {id} has waited {seconds} s for its disk"));

@@ -181,6 +181,12 @@ impl Leadership {
         }
     }
 
+    /// The leader that answers, but on which this node has given up.
+    pub(crate) fn stuck_leader(&self, view: &View) -> Option<NodeId> {
+        let (leader, pong) = view.claim()?;
+        self.progress.is_stuck(pong.term, view).then_some(leader)
+    }
+
     pub(crate) const fn state(&self) -> State {
         self.state
     }
@@ -218,7 +224,7 @@ impl Leadership {
             State::Yielding { candidate, since }
             | State::Electing {
                 candidate, since, ..
-            } => (candidate, since + view.ticks_in(view.slack)),
+            } => (candidate, since + view.election_slack()),
         };
         tick < since + SILENT_TICKS && !view.has_ended(node)
     }

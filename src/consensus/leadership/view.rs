@@ -12,6 +12,11 @@ use crate::consensus::wire::Pong;
 /// A disk is fit if its syncs take at most twice as long as those of this node, plus this.
 const SYNC_MARGIN: Duration = Duration::from_millis(100);
 
+/// How many syncs of one node an election can take.
+const ELECTION_SYNCS: u32 = 3;
+/// Limits by how much a single disk prolongs an election that fails.
+const SLOWEST_SYNC_MAX: Duration = Duration::from_secs(1);
+
 /// What a node knows at one moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
@@ -48,10 +53,20 @@ impl View {
         length.div_duration_f64(self.tick_length) as u64
     }
 
-    /// Whether this node could store a vote before the election is over. If a majority needs this
-    /// node, the slack has grown with its syncs.
+    /// The slack of an election, in ticks. The fastest majority may have a node that does not vote,
+    /// such as a leader that is stuck. So it also covers the usual syncs of the slowest voter.
+    pub(super) fn election_slack(&self) -> u64 {
+        let voters = self.voters.iter().filter_map(|id| self.pong(*id));
+        let slowest = voters.fold(self.own.sync.median, |most, it| most.max(it.sync.median));
+        self.ticks_in(
+            self.slack
+                .max(slowest.min(SLOWEST_SYNC_MAX) * ELECTION_SYNCS),
+        )
+    }
+
+    /// Whether this node could store a vote before the election is over.
     pub(super) fn can_vote_in_time(&self) -> bool {
-        self.ticks_in(self.own.sync.max) < SILENT_TICKS + self.ticks_in(self.slack)
+        self.ticks_in(self.own.sync.max) < SILENT_TICKS + self.election_slack()
     }
 
     /// The last answer of another member, if it is up.

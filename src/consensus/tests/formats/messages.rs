@@ -134,6 +134,7 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         last_log_index: Some(7),
         sync: spread(),
         leader_priority: 2,
+        stuck_leader: Some(3),
         cannot_connect: vec![(3, "timed out".to_owned())],
     };
     let other_changes = [Change::Remove { id: 3 }, Change::Transfer { to: None }];

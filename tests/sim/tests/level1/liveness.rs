@@ -31,18 +31,22 @@ fn replica(world: &World, at: usize) -> Replica {
     process(world, at).replica.clone()
 }
 
-/// Node 1 hands over to the first of these nodes. None of them can open a connection.
 fn with_leader_that_cannot_connect(voters: u64, faulty: &[u64]) -> World {
     let mut world = cluster(voters);
+    hand_over_to_node_that_cannot_connect(&mut world, faulty);
+    world
+}
+
+/// Node 1 hands over to the first of these nodes. None of them can open a connection.
+fn hand_over_to_node_that_cannot_connect(world: &mut World, faulty: &[u64]) {
     let links = links_where(&[1, 2, 3, 4, 5], |from, _| faulty.contains(&from));
     world.net.add_fault(LinkFault::RejectsNew, links);
-    let (leader, to) = (replica(&world, 0), Some(faulty[0]));
-    process(&world, 0)
+    let (leader, to) = (replica(world, 0), Some(faulty[0]));
+    process(world, 0)
         .runtime
         .spawn(async move { leader.transfer(to).await });
     world.run_for(100);
-    assert_eq!(replica(&world, 0).status().leader, to);
-    world
+    assert_eq!(replica(world, 0).status().leader, to);
 }
 
 /// The leader is gone, and node 3 has just been paused for 2.5 s while it synced its vote.
@@ -56,18 +60,43 @@ fn after_a_pause_during_a_vote() -> World {
     world
 }
 
-#[test]
-fn leader_that_cannot_connect_is_named_and_replaced() {
-    let mut world = with_leader_that_cannot_connect(3, &[3]);
+/// The obstacles in the status of node 1.
+fn obstacles(world: &mut World) -> Vec<String> {
     let (service, (said, heard)) = (
-        process(&world, 0).service.clone(),
+        process(world, 0).service.clone(),
         std::sync::mpsc::channel(),
     );
     let ask = async move { said.send(service.cluster().await.body.obstacles()) };
-    process(&world, 0).runtime.spawn(ask);
-    assert!(world.grant_ms(&[1, 2], GRANT_MS_MAX).is_some());
+    process(world, 0).runtime.spawn(ask);
+    world.run_for(100);
+    heard.try_recv().unwrap()
+}
+
+#[test]
+fn leader_that_cannot_connect_is_named_and_replaced() {
+    let mut world = with_leader_that_cannot_connect(3, &[3]);
     let expected = "node 3 cannot connect to node 1: unreachable: certificate expired";
-    assert_eq!(heard.try_recv().unwrap()[0], expected);
+    assert_eq!(obstacles(&mut world)[0], expected);
+    assert!(world.grant_ms(&[1, 2], GRANT_MS_MAX).is_some());
+}
+
+#[test]
+fn stuck_leader_that_cannot_be_replaced_is_named() {
+    let mut world = with_leader_that_cannot_connect(2, &[2]);
+    world.run_coarsely_for(GRANT_MS_MAX);
+    assert_eq!(
+        obstacles(&mut world)[0],
+        "node 1 gets no commits from node 2"
+    );
+}
+
+/// Regression test: the fast disk of the leader counted for the election that should replace it.
+#[test]
+fn stuck_leader_is_replaced_with_the_vote_of_a_slow_disk() {
+    let mut world = cluster(3);
+    world.nodes[1].sync_ms.store(800, Relaxed);
+    hand_over_to_node_that_cannot_connect(&mut world, &[3]);
+    assert!(world.grant_ms(&[1, 2], 3 * GRANT_MS_MAX).is_some());
 }
 
 #[test]
