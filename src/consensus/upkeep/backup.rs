@@ -14,7 +14,8 @@ const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
 
 impl Replica {
     /// Returns a snapshot of everything that this replica has applied: the length of the file and
-    /// its bytes. `None` if it is not finished in time. [`super::Saved::from_backup`] reads it.
+    /// its bytes. `None` if it is not finished in time.
+    /// [`crate::consensus::Saved::from_backup`] reads it.
     pub async fn backup(
         &self,
         within: Duration,

@@ -10,7 +10,7 @@ use super::Writing;
 use super::queue::Shared;
 use super::writer::Writer;
 
-/// Ends the writer when the last [`Wal`] is dropped.
+/// Ends the writer when the last [`super::Wal`] is dropped.
 pub(super) struct WriterGuard {
     pub(super) shared: Arc<Shared>,
     pub(super) handle: Mutex<Option<WriterHandle>>,
