@@ -1,10 +1,13 @@
 //! Every error code, and what its response contains.
 
+use std::sync::Arc;
+
 use futures_util::future::join_all;
 use lockring::access::Tokens;
 use lockring::config::{Permission, Token};
 use lockring::network::Memory;
 use lockring::service::{Allowance, Key};
+use lockring::storage::disk::FaultDisk;
 use lockring_client::wire::ErrorCode;
 use lockring_core::{Break, LockName, Op, Reason};
 use prometheus_client::collector::Collector;
@@ -402,17 +405,26 @@ async fn only_stale_reads_work_without_a_majority() {
 
 #[tokio::test]
 async fn write_is_indeterminate_when_the_majority_is_lost() {
-    let network = Memory::new();
-    let of = |id| Node::of(id, &[1, 2], &network, Options::default(), POLL_WINDOW);
+    let (network, disk) = (Memory::new(), FaultDisk::new());
+    let of = |id| {
+        let options = Options {
+            disk: Arc::new(disk.clone()),
+            ..Options::default()
+        };
+        Node::of(id, &[1, 2], &network, options, POLL_WINDOW)
+    };
     let (one, two) = tokio::join!(of(1), of(2));
     let (leader, other) = tokio::select! {
         () = one.wait_until_leader() => (one, two),
         () = two.wait_until_leader() => (two, one),
     };
     leader.hold("before").await;
-    other.stop_replica().await;
+    // If the other node stopped instead, the leader would notice that, and write nothing.
+    disk.hang(true);
     let answer = leader.post("/v1/sessions", "").await;
+    disk.hang(false);
     answer.problem(504, "indeterminate");
+    other.stop().await;
     leader.stop().await;
 }
 

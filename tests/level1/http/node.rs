@@ -31,13 +31,14 @@ pub(crate) const POLL_WINDOW: Duration = Duration::from_secs(25);
 /// The default TTL in these tests, which is longer than any of them.
 pub(crate) const TTL_MS: u64 = 3_600_000;
 
-/// How a node serves its clients.
+/// How a node serves its clients, and where it stores its log.
 #[derive(Debug)]
 pub(crate) struct Options {
     pub(crate) tokens: Tokens,
     pub(crate) limits: config::Limits,
     pub(crate) timeouts: Timeouts,
     pub(crate) metrics: Option<Box<dyn Collector>>,
+    pub(crate) disk: Arc<dyn Disk>,
 }
 
 impl Default for Options {
@@ -51,6 +52,7 @@ impl Default for Options {
             },
             timeouts: Timeouts::default(),
             metrics: None,
+            disk: Arc::new(RealDisk),
         }
     }
 }
@@ -124,7 +126,15 @@ impl Node {
         };
         let history = History::open(&path, history_options).unwrap();
         let history = Arc::new(history);
-        let replica = replica(id, network, &directory, &history, raft_settings).await;
+        let replica = replica(
+            options.disk,
+            id,
+            network,
+            &directory,
+            &history,
+            raft_settings,
+        )
+        .await;
         let founder = |founder: &NodeId| Founder {
             id: *founder,
             api: match *founder == id {
@@ -254,13 +264,13 @@ fn peer(id: NodeId) -> String {
 }
 
 async fn replica(
+    disk: Arc<dyn Disk>,
     id: NodeId,
     network: &Memory,
     directory: &TempDir,
     history: &Arc<History>,
     raft_settings: RaftSettings,
 ) -> Replica {
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let options = wal::Options {
         segment_bytes: 1 << 20,
         files: Maintenance::Inline,

@@ -222,7 +222,7 @@ async fn exec_still_waits_after_a_long_outage() {
     let held = caller.acquire(&session, "job", 0).await;
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("job");
-    let arguments = "exec job --ttl 1s --wait 10m -- echo run";
+    let arguments = "exec job --ttl 5s --wait 10m -- echo run";
     let arguments: Vec<&str> = arguments.split(' ').collect();
     let mut exec = start(&arguments, &cluster.endpoints(), &file);
     caller.wait_queued("job", 1).await;

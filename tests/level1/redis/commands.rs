@@ -275,10 +275,13 @@ pub(crate) async fn raw(port: u16, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     let mut reply = Vec::new();
-    // If there is unread data, the node resets the connection. That counts as closed.
-    let _ = timeout(TIMEOUT, stream.read_to_end(&mut reply))
-        .await
-        .expect("the node closes the connection");
+    loop {
+        let read = timeout(TIMEOUT, stream.read_buf(&mut reply)).await;
+        // If there is unread data, the node resets the connection. That counts as closed.
+        if let Ok(0) | Err(_) = read.expect("the node answers, or closes the connection") {
+            break;
+        }
+    }
     String::from_utf8_lossy(&reply).into_owned()
 }
 
