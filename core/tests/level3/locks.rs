@@ -117,7 +117,7 @@ pub(crate) struct State {
     broken: Option<&'static str>,
 }
 
-fn lock() -> LockName {
+pub(crate) fn lock() -> LockName {
     LockName::parse("a").unwrap()
 }
 
