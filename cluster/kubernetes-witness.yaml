@@ -16,7 +16,7 @@ spec:
       image: billing
       env: &cluster
         - { name: LOCKRING_ENDPOINTS, value: "https://lockring.lockring.svc:7420" }
-        - { name: LOCKRING_AUTHORITY, value: /etc/lockring/ca.crt }
+        - { name: LOCKRING_CACERT, value: /etc/lockring/ca.crt }
         - { name: LOCKRING_TOKEN_FILE, value: /etc/lockring/token }
       volumeMounts: &mounts
         - { name: memory, mountPath: /dev/shm }

@@ -1,25 +1,18 @@
-//! Durations such as `500ms`, `10s`, `1m`, `2h` and `7d`.
+//! Durations such as `500ms`, `10s`, `1m30s`, `2h` and `7d`.
 
 use std::time::Duration;
+
+use jiff::{Span, SpanRelativeTo};
 
 /// Parses a duration. Every number except `0` needs a unit, because readers disagree about what a
 /// bare number means.
 pub(super) fn parse(text: &str) -> Result<Duration, String> {
-    let invalid = || "expected a number with a unit, such as 500ms, 10s, 1m, 2h or 7d".to_owned();
-    let unit_at = text.find(|c: char| !c.is_ascii_digit());
-    let (number, unit) = text.split_at(unit_at.unwrap_or(text.len()));
-    let unit_ms = match unit {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 24 * 3_600_000,
-        "" if number == "0" => 1,
-        _ => return Err(invalid()),
-    };
-    let number: u64 = number.parse().map_err(|_| invalid())?;
-    let ms = number.checked_mul(unit_ms).ok_or_else(invalid)?;
-    Ok(Duration::from_millis(ms))
+    if text == "0" {
+        return Ok(Duration::ZERO);
+    }
+    let exact = |span: Span| span.to_duration(SpanRelativeTo::days_are_24_hours());
+    let parsed = text.parse().and_then(exact).and_then(Duration::try_from);
+    parsed.map_err(|_| "expected a duration with units, such as 500ms, 10s, 1m30s, 2h or 7d".into())
 }
 
 /// Whole milliseconds.
@@ -55,6 +48,7 @@ mod tests {
             ("10s", 10_000),
             ("1m", 60_000),
             ("0", 0),
+            ("1m30s", 90_000),
             ("2h", 7_200_000),
             ("30d", 2_592_000_000),
         ] {
@@ -64,9 +58,8 @@ mod tests {
             "10",
             "",
             "s",
-            "1.5s",
             "-1s",
-            "1w",
+            "1mo",
             "99999999999999999999s",
             "9999999999999999999m",
         ] {
@@ -78,5 +71,8 @@ mod tests {
     fn durations_are_formatted_with_their_largest_units() {
         let formatted = [7, 1_250, 30_000, 61_000, 3_660_000, 90_000_000].map(format);
         assert_eq!(formatted, ["7ms", "1.2s", "30s", "1m01s", "1h01m", "1d01h"]);
+        for text in formatted {
+            assert_eq!(format(to_ms(parse(&text).unwrap())), text);
+        }
     }
 }

@@ -94,7 +94,7 @@ pub async fn run(
         cause = member.left() => Some(cause),
     };
     // Wait until the session is closed, but not for long.
-    let _ = timeout(Duration::from_secs(2), node.config.client.settled()).await;
+    let _ = timeout(Duration::from_secs(2), node.config.client.close()).await;
     match left {
         Some(LeftCause::Drained) => tracing::info!("this node is drained"),
         Some(cause) => return Err(format!("this node has left the ring: {cause}")),

@@ -40,25 +40,25 @@ impl Tls {
     /// Reads the TLS settings from PEM files:
     /// - `certificate`: the certificate of this node, followed by intermediate certificates, if any
     /// - `key`: its private key
-    /// - `authority`: the CA certificates with which members check each other's certificates
+    /// - `ca`: the CA certificates with which members check each other's certificates
     ///
     /// # Errors
     /// A message with the name of the file that cannot be used.
-    pub fn load(certificate: &Path, key: &Path, authority: &Path) -> Result<Self, String> {
+    pub fn load(certificate: &Path, key: &Path, ca: &Path) -> Result<Self, String> {
         let chain = certificates(certificate)?;
         let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
             format!("cannot read a private key from {}: {error}", key.display())
         })?;
         let mut roots = RootCertStore::empty();
-        for root in certificates(authority)? {
+        for root in certificates(ca)? {
             let added = roots.add(root);
-            added.map_err(|error| unreadable(authority, error))?;
+            added.map_err(|error| unreadable(ca, error))?;
         }
         let provider = Arc::new(ring::default_provider());
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
                 .build()
-                .map_err(|error| unreadable(authority, error))?;
+                .map_err(|error| unreadable(ca, error))?;
         let versions = "the crypto provider supports the default versions of TLS";
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()

@@ -2,14 +2,12 @@
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Write};
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use lockring_client::wire::ErrorCode;
 use lockring_client::{
-    Client, ClientBuilder, Error, Leadership, LockGuard, LostCause, Mode, MultiGuard,
+    Client, Error, Fence, LockGuard, LockRequest, LostCause, Mode, MultiGuard, Revocation,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -42,13 +40,14 @@ struct Command {
 
 type AnyError = Box<dyn std::error::Error>;
 
-#[tokio::main]
+/// With one worker, a task that blocks stops all others, and the timers.
+#[tokio::main(worker_threads = 1)]
 async fn main() -> Result<(), AnyError> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
-    let client = connect()?;
+    let client = Client::from_env()?;
     let mut locks = HashMap::new();
     let mut tasks = JoinSet::new();
-    // This blocks only the main thread. The tasks run in others.
+    // This blocks only the main thread. The tasks run in the worker.
     for line in io::stdin().lock().lines() {
         let (client, command) = (client.clone(), serde_json::from_str::<Command>(&line?)?);
         let id = command.id;
@@ -67,10 +66,6 @@ async fn main() -> Result<(), AnyError> {
             ("worker", _) => {
                 std::thread::spawn(move || answer(id, result(work(&client, &command))));
             }
-            ("block", _) => {
-                std::thread::sleep(Duration::from_millis(command.ms) * command.steps);
-                answer(id, json!({}));
-            }
             _ => drop(tokio::spawn(async move {
                 let answered = run_other(client, command).await;
                 answer(id, answered.unwrap_or_else(|error| result(Err(error))));
@@ -81,24 +76,6 @@ async fn main() -> Result<(), AnyError> {
     tasks.join_all().await;
     client.close().await;
     Ok(())
-}
-
-fn connect() -> Result<Client, AnyError> {
-    let endpoints = std::env::var("LOCKRING_ENDPOINTS")?;
-    let mut builder = endpoints
-        .split(',')
-        .fold(Client::builder(), ClientBuilder::endpoint);
-    if let Some(path) = std::env::var_os("LOCKRING_TOKEN_FILE") {
-        builder = builder.token_file(path);
-    }
-    #[cfg(feature = "tls")]
-    if let [Some(authority), Some(certificate), Some(key)] = ["AUTHORITY", "CERTIFICATE", "KEY"]
-        .map(|name| std::env::var_os(format!("LOCKRING_{name}")).map(std::fs::read))
-    {
-        let tls = lockring_client::Tls::mutual(&authority?, &certificate?, &key?);
-        builder = builder.tls(tls?);
-    }
-    Ok(builder.build()?)
 }
 
 /// Acquires and releases a lock in a runtime of its own, which then ends.
@@ -113,6 +90,12 @@ async fn run_other(client: Client, command: Command) -> Result<Value, Error> {
         "observe" => {
             let mut leaders = client.observe(&command.name);
             while leaders.next().await?.map(|it| it.value).unwrap_or_default() != command.value {}
+        }
+        "block" => {
+            for _ in 0..command.steps {
+                std::thread::sleep(Duration::from_millis(command.ms));
+                tokio::task::yield_now().await;
+            }
         }
         "count" => {
             let inside = Arc::new(AtomicU32::new(0));
@@ -155,7 +138,7 @@ fn write(line: &Value) {
     writeln!(io::stdout(), "{line}").expect("the tests read all answers");
 }
 
-/// Acquires a lock, and runs the commands for it until it is released.
+/// Acquires a lock, and runs the commands for it.
 async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<Command>) {
     let id = acquire.id;
     let acquired = tokio::select! {
@@ -170,12 +153,22 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
     };
     let lock = match acquired {
         Ok(lock) => lock,
-        Err(error) if error.is_held() || error.code() == Some(ErrorCode::Delayed) => {
+        Err(error) if error.is_held() => {
             return answer(id, json!({ "held": true }));
         }
         Err(error) => return answer(id, json!({ "error": error.to_string() })),
     };
-    answer(id, json!({ "fence": lock.fence() }));
+    let fence = lock.fence(&acquire.name);
+    answer(id, json!({ "fence": fence }));
+    hold(lock, &acquire, &mut commands).await;
+    // A release consumes the guard, so the compiler refuses any further use.
+    while let Some(command) = commands.recv().await {
+        answer(command.id, json!({ "valid": false, "fence": fence }));
+    }
+}
+
+async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Command>) {
+    let id = acquire.id;
     let (mut is_lost, mut is_revoked) = (false, false);
     loop {
         let command = tokio::select! {
@@ -193,7 +186,10 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
         };
         let Some(command) = command else { return };
         match &*command.action {
-            "state" => answer(command.id, json!({ "valid": lock.is_valid() })),
+            "state" => {
+                let (valid, fence) = (lock.is_valid(), lock.fence(&acquire.name));
+                answer(command.id, json!({ "valid": valid, "fence": fence }));
+            }
             "drop" => return answer(command.id, json!({})),
             "release" => return answer(command.id, result(lock.release().await)),
             "complete" => {
@@ -207,84 +203,76 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
     }
 }
 
-enum Held {
-    Lock(LockGuard),
-    Locks(MultiGuard, String),
-    Leadership(Leadership),
+fn with_options<G>(request: LockRequest<G>, command: &Command) -> LockRequest<G> {
+    let ms = Duration::from_millis;
+    let request = request
+        .wait(command.wait_ms.map_or(Duration::MAX, ms))
+        .ttl(ms(command.ttl_ms.unwrap_or(10_000)))
+        .lock_delay(ms(command.lock_delay_ms));
+    match command.max_hold_ms {
+        Some(max_hold) => request.max_hold(ms(max_hold)),
+        None => request,
+    }
 }
 
-impl Deref for Held {
-    type Target = LockGuard;
-
-    fn deref(&self) -> &LockGuard {
-        match self {
-            Self::Lock(guard) => guard,
-            Self::Locks(guards, name) => guards.get(name).expect("it was requested"),
-            Self::Leadership(leadership) => leadership,
-        }
-    }
+enum Held {
+    Lock(LockGuard),
+    Locks(MultiGuard),
 }
 
 impl Held {
-    /// Acquires a lock with a session of its own. If that is lost during the wait, opens another.
     async fn acquire(client: &Client, command: &Command) -> Result<Self, Error> {
-        let wait = command.wait_ms.map_or(Duration::MAX, Duration::from_millis);
-        let started = Instant::now();
-        loop {
-            let left = wait.saturating_sub(started.elapsed());
-            match Self::attempt(client, command, left).await {
-                Err(error) if error.is_temporary_with_new_session() && !left.is_zero() => {}
-                acquired => return acquired,
-            }
-        }
-    }
-
-    async fn attempt(client: &Client, command: &Command, wait: Duration) -> Result<Self, Error> {
         let mode = match command.permits {
             Some((permits, of)) => Mode::Permits { permits, of },
             None if command.shared => Mode::Shared,
             None => Mode::Exclusive,
         };
-        let ttl = Duration::from_millis(command.ttl_ms.unwrap_or(10_000));
-        let delay = Duration::from_millis(command.lock_delay_ms);
-        let session = client.session().ttl(ttl).lock_delay(delay).open().await?;
         let name = &command.name;
-        if command.action == "campaign" {
-            let election = session.election(name);
-            let campaign = election.campaign_for(&command.value, wait);
-            return campaign.await.map(Self::Leadership);
-        }
         if !command.others.is_empty() {
             let locks = command.others.iter().chain([name]).map(|it| (it, mode));
-            let guards = session.locks(locks).acquire_for(wait).await?;
-            return Ok(Self::Locks(guards, name.clone()));
+            return with_options(client.lock_all(locks), command)
+                .await
+                .map(Self::Locks);
         }
-        let mut request = session.lock(name).mode(mode);
-        if let Some(max_hold) = command.max_hold_ms {
-            request = request.max_hold(Duration::from_millis(max_hold));
-        }
-        request.acquire_for(wait).await.map(Self::Lock)
+        let request = match &*command.action {
+            "campaign" => client.campaign(name, &command.value),
+            _ => client.lock(name).mode(mode),
+        };
+        with_options(request, command).await.map(Self::Lock)
     }
 
-    async fn lost(&self) -> LostCause {
+    fn fence(&self, name: &str) -> Option<Fence> {
         match self {
-            Self::Locks(guards, _) => guards.lost().await,
-            _ => LockGuard::lost(self).await,
+            Self::Lock(guard) => Some(guard.fence()),
+            Self::Locks(guard) => guard.fence(name),
         }
     }
 
     fn is_valid(&self) -> bool {
         match self {
-            Self::Locks(guards, _) => guards.is_valid(),
-            _ => LockGuard::is_valid(self),
+            Self::Lock(guard) => guard.is_valid(),
+            Self::Locks(guard) => guard.is_valid(),
+        }
+    }
+
+    async fn lost(&self) -> LostCause {
+        match self {
+            Self::Lock(guard) => guard.lost().await,
+            Self::Locks(guard) => guard.lost().await,
+        }
+    }
+
+    async fn revoke_requested(&self) -> Revocation {
+        match self {
+            Self::Lock(guard) => guard.revoke_requested().await,
+            Self::Locks(guard) => guard.revoke_requested().await,
         }
     }
 
     async fn release(self) -> Result<(), Error> {
         match self {
             Self::Lock(guard) => guard.release().await,
-            Self::Locks(guards, _) => guards.release().await,
-            Self::Leadership(leadership) => leadership.resign().await,
+            Self::Locks(guard) => guard.release().await,
         }
     }
 }

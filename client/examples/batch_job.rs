@@ -25,12 +25,6 @@ pub async fn run(
     apply: impl AsyncFn(&MultiGuard, Step),
 ) -> Result<usize, Error> {
     let client = Client::new(endpoints)?;
-    let session = client
-        .session()
-        .ttl(Duration::from_secs(5))
-        .owner(owner)
-        .open()
-        .await?;
     let account = |number: usize| format!("examples/account/{number}");
     let mut done = 0;
     for step in steps {
@@ -40,21 +34,14 @@ pub async fn run(
             (account(to), Mode::Exclusive),
             ("examples/books".to_owned(), Mode::Shared),
         ];
-        let guards = session.acquire_all(wants).await?;
-        tokio::select! {
-            biased;
-            cause = guards.lost() => {
-                println!("{owner} stopped: {cause}");
-                break;
-            }
-            () = apply(&guards, step) => {}
+        let ttl = Duration::from_secs(5);
+        let guards = client.lock_all(wants).ttl(ttl).owner(owner).await?;
+        if let Err(error) = guards.run(apply(&guards, step)).await {
+            println!("{owner} stopped: {error}");
+            break;
         }
         guards.release().await?;
         done += 1;
-    }
-    // Fails if the session was lost.
-    if let Err(error) = session.close().await {
-        println!("{owner}: {error}");
     }
     Ok(done)
 }
@@ -68,8 +55,8 @@ async fn main() -> Result<(), Error> {
     let owner = format!("batch_job/{}", std::process::id());
     let steps = (0..10).map(|n| (n, n + 1, 100)).collect();
     let apply = async |guards: &MultiGuard, (from, to, amount): Step| {
-        for guard in guards.iter() {
-            println!("{} with fence {}", guard.lock(), guard.fence());
+        for lease in guards.leases() {
+            println!("{} with fence {}", lease.lock, lease.fence);
         }
         println!("moving {amount} from {from} to {to}");
         tokio::time::sleep(Duration::from_millis(500)).await;

@@ -48,14 +48,7 @@ pub async fn run(
     work: impl Future<Output = ()>,
 ) -> Result<Run, Box<dyn std::error::Error>> {
     let client = Client::new(endpoints)?;
-    let owner = format!("cron_once/{}", std::process::id());
-    let session = client
-        .session()
-        .ttl(Duration::from_secs(5))
-        .owner(owner)
-        .open()
-        .await?;
-    let guard = match session.try_acquire("examples/cron_once").await {
+    let guard = match client.try_lock("examples/cron_once").await {
         Err(error) if error.is_held() => return Ok(Run::Running),
         acquired => acquired?,
     };
@@ -63,13 +56,9 @@ pub async fn run(
         guard.release().await?;
         return Ok(Run::AlreadyDone);
     }
-    tokio::select! {
-        biased;
-        cause = guard.lost() => {
-            println!("stopped: {cause}");
-            return Ok(Run::Lost);
-        }
-        () = work => {}
+    if let Err(error) = guard.run(work).await {
+        println!("stopped: {error}");
+        return Ok(Run::Lost);
     }
     // Unlike a database, a file system cannot compare and write in one step. So a newer run could
     // still write between this check and the `rename`. See `lockring_client::fence`.
@@ -81,7 +70,6 @@ pub async fn run(
     std::fs::write(&new, format!("{fence} {period}\n"))?;
     std::fs::rename(new, directory.join("done"))?;
     guard.release().await?;
-    session.close().await?;
     Ok(Run::Done)
 }
 

@@ -7,14 +7,11 @@ use lockring_client::{Client, Error};
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    charge(&Client::new(["http://127.0.0.1:7420"])?).await
+    charge(&Client::from_env()?).await
 }
 
 pub async fn charge(client: &Client) -> Result<(), Error> {
-    let session = client.session().owner("billing").open().await?;
-    let lock = session.acquire("invoices/7").await?; // waits for its turn
-    println!("write invoice 7 with fence {}", lock.fence());
-    lock.release().await?;
-    session.close().await?;
-    Ok(())
+    let guard = client.lock("invoices/7").await?; // waits for its turn
+    println!("write invoice 7 with fence {}", guard.fence());
+    guard.release().await
 }

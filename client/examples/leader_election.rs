@@ -21,29 +21,21 @@ pub async fn run<W: Future<Output = ()>>(
     lead: impl Fn(u64) -> W,
 ) -> Result<(), Error> {
     let client = Client::new(endpoints)?;
-    let session = client
-        .session()
-        .ttl(Duration::from_secs(2))
-        .owner(address)
-        .open()
-        .await?;
-    let election = session.election(ELECTION);
-    if let Some(leader) = election.leader().await? {
+    if let Some(leader) = client.leader(ELECTION).await? {
         println!(
             "{address}: the leader is {} at {}",
             leader.owner, leader.value
         );
     }
     loop {
-        // If the session was lost, this opens another one.
-        let leadership = election.campaign(address).await?;
+        let campaign = client.campaign(ELECTION, address).owner(address);
+        let leadership = campaign.ttl(Duration::from_secs(2)).await?;
         println!("{address}: leader with fence {}", leadership.fence());
-        tokio::select! {
-            biased;
-            cause = leadership.lost() => println!("{address}: no longer the leader: {cause}"),
-            () = lead(leadership.fence().number()) => {
+        match leadership.run(lead(leadership.fence().number())).await {
+            Err(error) => println!("{address}: no longer the leader: {error}"),
+            Ok(()) => {
                 println!("{address}: resigning");
-                return leadership.resign().await;
+                return leadership.release().await;
             }
         }
     }

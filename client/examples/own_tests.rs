@@ -10,25 +10,19 @@ use lockring_client::{Client, Error};
 /// A part of your service: only one process at a time may send an invoice. Returns whether this
 /// process has sent it.
 async fn send_invoice(client: &Client, invoice: &str) -> Result<bool, Error> {
-    let session = client.session().open().await?;
-    let sent = match session.try_acquire(&format!("invoices/{invoice}")).await {
-        Ok(guard) => {
-            // The invoice would be sent here, with guard.fence().
-            guard.release().await?;
-            true
-        }
-        Err(error) if error.is_held() => false,
-        Err(error) => return Err(error),
+    let guard = match client.try_lock(format!("invoices/{invoice}")).await {
+        Err(error) if error.is_held() => return Ok(false),
+        acquired => acquired?,
     };
-    session.close().await?;
-    Ok(sent)
+    // The invoice would be sent here, with guard.fence().
+    guard.release().await?;
+    Ok(true)
 }
 
 /// An invoice is not sent while another process sends it.
 pub async fn test(cluster: &TestCluster) -> Result<(), Error> {
     let client = cluster.client();
-    let other = client.session().open().await?;
-    let guard = other.acquire("invoices/7").await?;
+    let guard = client.lock("invoices/7").await?;
     assert!(!send_invoice(&client, "7").await?);
     guard.release().await?;
     assert!(send_invoice(&client, "7").await?);

@@ -1,5 +1,5 @@
 //! Workers on many machines that share a few licences or connections. Each worker acquires a permit
-//! for its task. If a worker crashes, its permit is released after the TTL of its session.
+//! for its task. If a worker crashes, its permit is released after its TTL.
 //!
 //! Start a cluster with `lockring dev`, and several of these:
 //! `cargo run -p lockring-client --example worker_pool -- [ENDPOINT…]`.
@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockring_client::{Client, Error, Session};
+use lockring_client::{Client, Error};
 use tokio::task::JoinSet;
 
 const POOL: &str = "examples/worker_pool";
@@ -27,45 +27,31 @@ pub async fn run<W: Future<Output = ()> + Send + 'static>(
     let task = Arc::new(task);
     let mut pool = JoinSet::new();
     for worker in 0..workers {
-        // One session for each worker, because a session is the holder of a permit.
-        let session = client
-            .session()
-            .ttl(Duration::from_secs(5))
-            .owner(format!("worker {worker}"))
-            .open()
-            .await?;
-        let task = task.clone();
-        pool.spawn(async move { work(session, worker, &*task).await });
+        let (client, task) = (client.clone(), task.clone());
+        pool.spawn(async move { work(&client, worker, &*task).await });
     }
     let mut done = 0;
     for worker in pool.join_all().await {
         done += usize::from(worker?);
     }
-    // Wait until the sessions are closed.
-    client.settled().await;
     Ok(done)
 }
 
 /// Runs a task with a permit. Returns whether it has finished.
 async fn work<W: Future<Output = ()>>(
-    session: Session,
+    client: &Client,
     worker: usize,
     task: &impl Fn(usize) -> W,
 ) -> Result<bool, Error> {
-    let permit = session.lock(POOL).permits(1, PERMITS).acquire().await?;
+    let permit = client.lock(POOL).permits(1, PERMITS).await?;
     println!("worker {worker} started with fence {}", permit.fence());
-    tokio::select! {
-        biased;
-        cause = permit.lost() => {
-            println!("worker {worker} stopped: {cause}");
-            Ok(false)
-        }
-        () = task(worker) => {
-            permit.release().await?;
-            println!("worker {worker} finished");
-            Ok(true)
-        }
+    if let Err(error) = permit.run(task(worker)).await {
+        println!("worker {worker} stopped: {error}");
+        return Ok(false);
     }
+    permit.release().await?;
+    println!("worker {worker} finished");
+    Ok(true)
 }
 
 #[tokio::main]

@@ -1,25 +1,26 @@
 //! One method for each request of the HTTP API.
 //!
-//! These methods are for command-line tools, and for programs that renew their sessions themselves.
-//! Services use [`crate::Session`] and [`crate::LockGuard`].
+//! Those that use a session are hidden. Our command line needs them, but nothing renews such a
+//! session, and two callers in it would get the same lease. Programs use [`Client::lock`].
 
-mod acquire;
+use std::time::Duration;
 
 use lockring_core::{Fence, LockName, Reason, SessionId};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::client::Client;
-use crate::connection::Method;
 use crate::error::Error;
+use crate::session::life;
+use crate::transport::answer::from_json;
+use crate::transport::connection::{Connection, Method};
+use crate::transport::request::to_json;
 use crate::wire::{
-    AddNode, Break, Broken, ChangeSlots, Check, Closed, Cluster, ConfirmSlots, DrainMember,
-    HistoryPage, HistoryQuery, InitCluster, JoinRing, Lock, LockPage, LocksQuery, Lookup,
-    LookupQuery, NewLeader, OpenSession, Opened, Release, Released, Renewed, Revoke, Revoking,
-    Ring, RingChanged, RingList, Session, SessionPage, SessionsQuery, SetValue, Top, TopQuery,
-    TransferLeader, ValueSet, Why, WhyQuery, route,
+    Acquire, AcquireAll, AddNode, Break, Broken, ChangeSlots, Check, Closed, Cluster, ConfirmSlots,
+    DrainMember, Granted, GrantedAll, HistoryPage, HistoryQuery, InitCluster, JoinRing, Lock,
+    LockPage, LocksQuery, Lookup, LookupQuery, NewLeader, OpenSession, Opened, Release, Released,
+    Renewed, Revoke, Revoking, Ring, RingChanged, RingList, Session, SessionPage, SessionsQuery,
+    SetValue, Top, TopQuery, TransferLeader, ValueSet, Why, WhyQuery, route,
 };
-pub(crate) use acquire::Grant;
 
 /// Declares methods of [`Client`]: `fn name(arguments) -> Response = Method(path, body);`
 macro_rules! calls {
@@ -36,22 +37,26 @@ macro_rules! calls {
             /// # Errors
             /// [`Error`].
             pub async fn $name(&self, $($argument: $type),*) -> Result<$response, Error> {
+                self.sessions().check_open()?;
                 let body = calls!(@json $($body)?);
-                let mut request = self.request(Method::$method, $path, body);
-                Ok(self.call(&mut request, from_json).await?.body)
+                let mut request = self.transport().request(Method::$method, $path, body);
+                Ok(self.transport().call(&mut request, from_json).await?.body)
             }
         )*}
     };
 }
 
 calls! {
-    /// Opens a session without renewing it. [`Client::session`] opens one that is kept alive.
+    /// Opens a session without renewing it.
+    #[doc(hidden)]
     fn open_session(open: &OpenSession) -> Opened = Post(route::SESSIONS.to_owned(), open);
 
     /// Closes a session and releases its locks.
+    #[doc(hidden)]
     fn close_session(session: SessionId) -> Closed = Delete(route::session(session));
 
     /// Ends a session that its holder counts as lost. Its locks are lost instead of released.
+    #[doc(hidden)]
     fn expire_session(session: SessionId) -> Closed = Delete(route::expire_session(session));
 
     /// Ends a session as an operator, by the first 8 digits of its id.
@@ -59,6 +64,7 @@ calls! {
         = Delete(route::end_session(first_digits, reason));
 
     /// Gets a session by its complete id.
+    #[doc(hidden)]
     fn get_session(session: SessionId) -> Session = Get(route::session(session));
 
     /// Lists live sessions, one page at a time.
@@ -82,7 +88,13 @@ calls! {
     fn transfer_leader(to: Option<u64>) -> NewLeader
         = Post(route::CLUSTER_TRANSFER.to_owned(), &TransferLeader { to });
 
+    /// Acquires several locks in one step, or none if one of them is not free.
+    #[doc(hidden)]
+    fn acquire_locks(acquire: &AcquireAll) -> GrantedAll
+        = Post(route::ACQUIRE.to_owned(), acquire);
+
     /// Releases a lock. Fails with `fence_stale` if the lease has ended.
+    #[doc(hidden)]
     fn release_lock(lock: &str, release: &Release) -> Released
         = Post(route::release(valid(lock)?), release);
 
@@ -96,6 +108,7 @@ calls! {
     fn check_fence(lock: &str, fence: Fence) -> Check = Get(route::check(valid(lock)?, fence));
 
     /// Changes the value shown with a lease. Fails with `fence_stale` if the lease has ended.
+    #[doc(hidden)]
     fn set_value(lock: &str, value: &SetValue) -> ValueSet
         = Put(route::value(valid(lock)?), value);
 
@@ -134,6 +147,7 @@ calls! {
 
     /// Adds a member to a ring, or changes its settings. Fails with `held` while another session
     /// uses the name of the member.
+    #[doc(hidden)]
     fn join_ring(ring: &str, member: &str, join: &JoinRing) -> RingChanged
         = Put(route::ring_member(ring, member), join);
 
@@ -143,14 +157,17 @@ calls! {
         = Post(route::ring_member(ring, member) + "/drain", drain);
 
     /// Takes slots that no other member serves, so that the member may serve them.
+    #[doc(hidden)]
     fn take_slots(ring: &str, member: &str, slots: &ChangeSlots) -> RingChanged
         = Post(route::ring_member(ring, member) + "/take", slots);
 
     /// Reports that a member serves the slots that it has taken, so that it can get further ones.
+    #[doc(hidden)]
     fn confirm_slots(ring: &str, member: &str, confirm: &ConfirmSlots) -> RingChanged
         = Post(route::ring_member(ring, member) + "/confirm", confirm);
 
     /// Reports that a member has stopped serving slots that are moving away from it.
+    #[doc(hidden)]
     fn release_slots(ring: &str, member: &str, slots: &ChangeSlots) -> RingChanged
         = Post(route::ring_member(ring, member) + "/release", slots);
 }
@@ -160,23 +177,42 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`].
+    #[doc(hidden)]
     pub async fn renew_session(&self, session: SessionId) -> Result<Renewed, Error> {
         // A renewal needs no idempotency key, because repeating it does no harm.
-        let mut request = self.request_without_key(Method::Post, route::renew(session));
-        Ok(self.call(&mut request, from_json).await?.body)
+        let mut request = self
+            .transport()
+            .request_without_key(Method::Post, route::renew(session));
+        Ok(self.transport().call(&mut request, from_json).await?.body)
+    }
+
+    /// Acquires a lock, and waits in its queue for up to `acquire.wait_ms`. If the future is
+    /// dropped, the session may get the lease anyway.
+    #[doc(hidden)]
+    pub async fn acquire_lock(&self, lock: &str, acquire: &Acquire) -> Result<Granted, Error> {
+        let (transport, path) = (self.transport(), route::acquire(valid(lock)?));
+        let mut request = transport.request(Method::Post, path, to_json(acquire));
+        let wait = Duration::from_millis(acquire.wait_ms.unwrap_or(0));
+        let (_sent, granted) = transport.acquire(&mut request, wait).await?;
+        Ok(granted)
+    }
+
+    /// As [`life::report_death`].
+    #[doc(hidden)]
+    pub async fn report_death(&self, session: SessionId) -> Result<(), Error> {
+        life::report_death(self.transport().clone(), session).await
+    }
+
+    /// Sends a GET request without retries, and returns the connection with its response.
+    #[doc(hidden)]
+    pub async fn open_stream(&self, path: &str) -> Result<(Connection, Option<u64>), Error> {
+        let server = self.transport().endpoints.pick();
+        self.transport().open_stream_at(&server, path).await
     }
 }
 
-pub(crate) fn from_json<T: DeserializeOwned>(_status: u16, body: &[u8]) -> serde_json::Result<T> {
-    serde_json::from_slice(body)
-}
-
-pub(crate) fn to_json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("request bodies contain only text, numbers and lists")
-}
-
 /// Returns the lock name if it is valid.
-pub(crate) fn valid(lock: &str) -> Result<&str, Error> {
+fn valid(lock: &str) -> Result<&str, Error> {
     match LockName::parse(lock) {
         Ok(_) => Ok(lock),
         Err(error) => Err(Error::invalid("lock name", error)),

@@ -85,6 +85,11 @@ pub(crate) fn countdown_end(sent: BootTime, ttl: Duration) -> BootTime {
     sent.plus(ttl - ttl / DRIFT_DIVISOR)
 }
 
+/// When a countdown of the whole `ttl` has begun, if it ends at `end`.
+pub(crate) fn countdown_start(end: BootTime, ttl: Duration) -> BootTime {
+    BootTime(end.0.saturating_sub(countdown_end(BootTime(0), ttl).0))
+}
+
 /// Waits until `end`. Timers stop while the machine is suspended, but the boot-time clock does not.
 /// So this checks the time regularly, and is at most [`CHECK_INTERVAL`] late.
 pub(crate) async fn sleep_until(end: BootTime) {

@@ -1,13 +1,17 @@
 //! Errors of the client, and the reasons why a lease ends.
 
+use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::wire::{Certainty, ErrorCode, Problem, Retry, SessionEndCause};
 
 /// Why a call failed.
 ///
-/// [`Self::certainty`] says whether the call may have had an effect anyway.
+/// [`Self::certainty`] says whether the call may have had an effect anyway. The message is
+/// complete. For programs, `source()` has the underlying error, such as a [`std::io::Error`].
 #[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The cluster rejected the request.
     #[error("{} [{}]", .problem.detail, .problem.code)]
@@ -19,34 +23,40 @@ pub enum Error {
         certainty: Certainty,
     },
     /// No server responded in time.
-    #[error("no response within {within:.0?}, last error: {last}")]
+    #[error("no response within {within:.0?}, last error: {server}: {}", &**.source)]
     NoAnswer {
         /// The timeout.
         within: Duration,
-        /// The error of the last attempt.
-        last: String,
+        /// The server of the last attempt.
+        server: String,
+        /// Its error.
+        source: Source,
         /// Whether the call may have had an effect.
         certainty: Certainty,
     },
-    /// The TLS handshake with the last server that was tried has failed, usually because this
-    /// client does not trust its certificate.
-    #[error("{why}")]
+    /// No server can be trusted: their certificates are not, or they belong to another cluster.
+    #[error("{server}: {}", &**.source)]
     Distrusted {
-        /// The server, and why the handshake failed.
-        why: String,
+        /// The server of the last attempt.
+        server: String,
+        /// What is wrong with it.
+        source: Source,
         /// Whether the call may have had an effect.
         certainty: Certainty,
     },
     /// The lease or the session is lost.
     #[error("lease or session lost: {0}")]
-    Lost(LostCause),
+    Lost(#[source] LostCause),
+    /// The client was closed.
+    #[error("the client was closed")]
+    Closed,
     /// The response does not come from lockring, but from a proxy or another service.
-    #[error("unexpected response with status {status}, check the endpoint: {detail}")]
+    #[error("unexpected response with status {status}, check the endpoint: {}", &**.source)]
     Foreign {
         /// HTTP status.
         status: u16,
         /// What is wrong with the response.
-        detail: String,
+        source: Source,
         /// Whether the call may have had an effect.
         certainty: Certainty,
     },
@@ -59,6 +69,24 @@ pub enum Error {
         /// What is wrong with it.
         why: String,
     },
+}
+
+/// The error behind an [`Error`].
+#[derive(Clone, Debug)]
+pub struct Source(Arc<dyn std::error::Error + Send + Sync>);
+
+impl Source {
+    pub(crate) fn new(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self(error.into().into())
+    }
+}
+
+impl Deref for Source {
+    type Target = dyn std::error::Error + Send + Sync;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
 }
 
 impl Error {
@@ -91,7 +119,7 @@ impl Error {
             | Self::Distrusted { certainty, .. }
             | Self::Foreign { certainty, .. } => *certainty,
             // The request may have been sent before the loss.
-            Self::Lost(_) => Certainty::Unknown,
+            Self::Lost(_) | Self::Closed => Certainty::Unknown,
             Self::Invalid { .. } => Certainty::NoEffect,
         }
     }
@@ -102,13 +130,14 @@ impl Error {
             | Self::NoAnswer { certainty, .. }
             | Self::Distrusted { certainty, .. }
             | Self::Foreign { certainty, .. } => *certainty = new,
-            Self::Lost(_) | Self::Invalid { .. } => {}
+            Self::Lost(_) | Self::Closed | Self::Invalid { .. } => {}
         }
         self
     }
 
     /// Whether a new call may succeed later or at another server.
-    pub(crate) fn is_temporary(&self) -> bool {
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
         match self {
             // `StaleRequest`: the revision in the call was too old. A new call has a newer one.
             Self::Refused { problem, .. } => {
@@ -119,25 +148,17 @@ impl Error {
             }
             Self::Foreign { status, .. } => matches!(status, 502..=504),
             Self::NoAnswer { .. } => true,
-            Self::Distrusted { .. } | Self::Lost(_) | Self::Invalid { .. } => false,
-        }
-    }
-
-    /// Whether a new call may succeed later, if it uses a new session. A program that only waits
-    /// for a lock can continue in this way after a long outage.
-    #[must_use]
-    pub fn is_temporary_with_new_session(&self) -> bool {
-        match self {
             Self::Lost(cause) => *cause != LostCause::Closed,
-            _ => self.is_temporary() || self.session_lost().is_some(),
+            Self::Distrusted { .. } | Self::Closed | Self::Invalid { .. } => false,
         }
     }
 
-    /// Whether the call failed because another session holds the lock. If the call has waited, the
-    /// lock was not granted before the wait timed out.
+    /// Whether the lock was not free in time: others hold it, or it is closed for a while, see
+    /// [`ErrorCode::Delayed`].
     #[must_use]
     pub fn is_held(&self) -> bool {
-        matches!(self.code(), Some(ErrorCode::Held | ErrorCode::WaitTimeout))
+        use ErrorCode::{Delayed, Held, WaitTimeout};
+        matches!(self.code(), Some(Held | Delayed | WaitTimeout))
     }
 
     /// If the cluster rejected the request because the session has ended: why it has ended.
@@ -155,29 +176,30 @@ impl Error {
 
 /// Why a lease ended, or a session with all its leases.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LostCause {
     /// No renewal succeeded in time, so the session may have expired.
     #[error("no renewal succeeded in time")]
     Unreachable,
     /// The cluster has ended the session.
-    #[error("{cause}{}", .reason.as_ref().map_or_else(String::new, |it| format!(": {it}")))]
+    #[error("{cause}{}", after_colon(.reason.as_deref()))]
     Gone {
         /// Why.
         cause: SessionEndCause,
-        /// The operator's reason, if an operator ended the session while it held a lock.
+        /// The operator's reason. Only known with [`crate::LockRequest::follow_events`].
         reason: Option<String>,
     },
-    /// This client closed the session.
+    /// The client was closed.
     #[error("closed by this client")]
     Closed,
     /// The maximum hold time was reached.
     #[error("maximum hold time reached")]
     MaxHold,
-    /// An operator ended the lease.
-    #[error("ended by an operator: {reason}")]
+    /// The cluster no longer has the lease, usually because an operator has broken the lock.
+    #[error("ended by an operator{}", after_colon(.reason.as_deref()))]
     Broken {
-        /// The operator's reason.
-        reason: String,
+        /// The operator's reason. Only known with [`crate::LockRequest::follow_events`].
+        reason: Option<String>,
     },
     /// The holder was asked to release the lock, and did not do so in time.
     #[error("revoked: {reason}")]
@@ -185,10 +207,8 @@ pub enum LostCause {
         /// The operator's reason.
         reason: String,
     },
-    /// The session has a newer lease of the lock.
-    #[error("replaced by a newer lease")]
-    Replaced,
-    /// The lease was released, or has ended for an unknown reason.
-    #[error("released, or ended for an unknown reason")]
-    Released,
+}
+
+fn after_colon(reason: Option<&str>) -> String {
+    reason.map_or_else(String::new, |reason| format!(": {reason}"))
 }

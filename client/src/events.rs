@@ -3,7 +3,7 @@
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::stream::EventStream;
+use crate::transport::stream::EventStream;
 use crate::wire::{Event, Gap, route};
 
 /// An item of a subscription.
@@ -38,7 +38,7 @@ impl Client {
     /// ```
     pub fn events(&self) -> EventsBuilder {
         let path = route::EVENTS.to_owned();
-        EventsBuilder(EventStream::new(self, path, None))
+        EventsBuilder(EventStream::new(self.transport(), path, None))
     }
 }
 

@@ -1,88 +1,25 @@
 //! The client of lockring, a distributed lock service with fencing tokens.
 //!
-//! ```
-//! use lockring_client::Client;
-//!
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), lockring_client::Error> {
-//! let endpoints = ["http://127.0.0.1:7420", "http://127.0.0.1:7430"];
-//! # let endpoints = [fake_server()];
-//! let client = Client::new(endpoints)?;
-//! let session = client.session().owner("reports-3").open().await?;
-//! let guard = session.acquire("reports/nightly").await?;
-//! // Send guard.fence() with each write. The receiver must reject a lower fence than the highest
-//! // one it has seen.
-//! assert!(guard.is_valid());
+//! ```no_run
+//! # use lockring_client::{Client, Error, Fence};
+//! # async fn write_invoice(_: Fence) -> Result<(), Error> { Ok(()) }
+//! # async fn example() -> Result<(), Error> {
+//! let client = Client::from_env()?;
+//! let guard = client.lock("invoices/7").await?; // options before the await: .ttl(…), .shared(), …
+//! write_invoice(guard.fence()).await?;
 //! guard.release().await?;
-//! session.close().await?;
 //! # Ok(())
-//! # }
-//! # // A fake server, so that the example runs.
-//! # fn fake_server() -> String {
-//! #     use std::io::{Read, Write};
-//! #     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-//! #     let url = format!("http://{}", listener.local_addr().unwrap());
-//! #     std::thread::spawn(move || {
-//! #         for mut stream in listener.incoming().flatten() {
-//! #             std::thread::spawn(move || {
-//! #                 let mut bytes = [0; 4096];
-//! #                 while let Ok(read @ 1..) = stream.read(&mut bytes) {
-//! #                     let request = String::from_utf8_lossy(&bytes[..read]).into_owned();
-//! #                     let body = match request.split(' ').nth(1).unwrap() {
-//! #                         "/v1/sessions" => r#"{"session":"00000000000000000000000000000007",
-//! #                             "ttl_ms":10000,"expires_in_ms":10000}"#,
-//! #                         path if path.ends_with("/acquire") => r#"{"lock":"reports/nightly",
-//! #                             "session":"00000000000000000000000000000007","replayed":false,
-//! #                             "mode":"exclusive","fence":3,"expires_in_ms":10000}"#,
-//! #                         path if path.ends_with("/release") => r#"{"released":true}"#,
-//! #                         _ => r#"{"released":[]}"#,
-//! #                     };
-//! #                     let length = body.len();
-//! #                     let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n");
-//! #                     stream.write_all(format!("{head}{body}").as_bytes()).unwrap();
-//! #                 }
-//! #             });
-//! #         }
-//! #     });
-//! #     url
 //! # }
 //! ```
 //!
 //! # Locks
 //!
-//! A [`Session`] holds locks. [`Client::session`] opens it, and a background task renews it. It is
-//! closed when its last handle and its last guard are dropped. A [`LockGuard`] has the fence, the
-//! remaining time, and a future that completes when the lease is lost. Locks can also be shared,
-//! limited to a number of holders, or acquired together:
+//! Share one [`Client`] among all tasks. Each call of [`Client::lock`] is an acquisition of its
+//! own, whose [`LockGuard`] has a fence that never changes. [`LockGuard::run`] stops work when the
+//! lock is lost. Locks can also be shared, limited to a number of holders, or
+//! [acquired together](Client::lock_all). [`Client::campaign`] elects a leader.
 //!
-//! ```no_run
-//! # async fn example(session: lockring_client::Session) -> Result<(), lockring_client::Error> {
-//! use lockring_client::Mode;
-//!
-//! let reading = session.lock("catalogue").shared().acquire().await?;
-//! let licence = session.lock("licences").permits(1, 10).acquire().await?;
-//! let both = session.acquire_all([("a", Mode::Exclusive), ("b", Mode::Exclusive)]).await?;
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! The receiver of a write checks the fence. The module [`fence`] does this for Redis, for HTTP
-//! services, and in memory. [`Client::events`] follows the events of all locks.
-//!
-//! # Leader election
-//!
-//! A candidate waits for its turn, and opens another session if the old one is lost. Others find
-//! the leader with [`Client::observe`]:
-//!
-//! ```no_run
-//! # async fn example(session: lockring_client::Session) -> Result<(), lockring_client::Error> {
-//! let election = session.election("scheduler");
-//! let leadership = election.campaign("http://10.0.0.7:8080").await?;
-//! println!("leader with fence {}", leadership.fence());
-//! println!("not leader any more: {}", leadership.lost().await);
-//! # Ok(())
-//! # }
-//! ```
+//! The receiver of a write must check the fence, see the module [`fence`].
 //!
 //! # Rings
 //!
@@ -105,9 +42,10 @@
 //!
 //! # Also
 //!
-//! - [`blocking`]: for programs without an async runtime.
+//! - [`LockRequest::blocking_acquire`]: for programs without an async runtime.
+//! - [`Client::events`] follows the events of all locks.
 //! - [`testing`]: a throw-away cluster for the tests of your service.
-//! - [`Client`] has a method for each request of the HTTP API, with the types in [`wire`].
+//! - [`Client`] has methods to inspect and operate the cluster, with the types in [`wire`].
 //!
 //! # Cargo features
 //!
@@ -117,13 +55,14 @@
 //! |---|---|
 //! | `tls` | connections with TLS, see [`Tls`] |
 //! | `redis` | [`fence::redis`]: fenced commands with the crate redis |
+//! | `tower` | `ShardLayer`, which forwards HTTP requests to the ring member with their key |
 //! | `openapi` | OpenAPI schemas of the types in [`wire`], for servers |
 //!
 //! # Guarantees
 //!
 //! **The holder notices first.** The client counts down a lease by the boot-time clock of its
 //! machine. It starts before it sends the request, and its count is 1 % shorter than the lease. So
-//! [`LockGuard::is_valid`] is false and [`LockGuard::lost`] has completed before the lock can be
+//! [`LockGuard::is_valid`] is false and [`LockGuard::lost`] is ready before the lock can be
 //! granted to another session, even if the cluster is unreachable. There are three exceptions: a
 //! process that is paused *between* the check and the write, a clock that is slowed down by more
 //! than 1 %, and a lease that an operator ends. The fence protects in all three cases. After the
@@ -133,52 +72,40 @@
 //! changes something is retried with the same `Idempotency-Key`. An [`Error`] says whether its call
 //! may have had an effect.
 //!
-//! **Futures can be dropped.** Dropping an acquire call of a [`Session`] cancels the request. If
-//! the lock was granted at that moment, it is released in the background. A dropped release
-//! continues in the background, too.
+//! **Your runtime cannot cost you a lock.** The client renews on a thread of its own, even while
+//! your tasks block. So a program that hangs keeps its locks, unless [`LockRequest::max_hold`]
+//! limits that. Ring members are renewed on your runtime: one that hangs loses its slots.
+//!
+//! **Futures can be dropped,** also with their whole runtime. That cancels an acquisition, and a
+//! lock that was granted at that moment is released. A dropped release goes on.
 //!
 //! # Logs
 //!
-//! The crate logs with `tracing`, in the spans `session` and `acquire`. A failed renewal, a lost
-//! session and a lease that the cluster has ended are logged as warnings. The holder of a lock for
-//! which a session has waited for 30 s is logged at the info level, and details at the debug level.
-//! Tokens and complete session ids are never logged.
+//! The crate logs with `tracing`. A failed renewal, a lost lock and a wait for an unavailable
+//! cluster are warnings. The holder of a lock for which a call has waited for 30 s is logged at the
+//! info level, and retries at the debug level. Tokens and complete session ids are never logged.
 //!
 //! # Source code
 //!
-//! Read the modules in this order: [`wire`] contains the types of the HTTP API. [`Connection`]
-//! sends a request to one server. [`Client`] sends it to the cluster: it finds the leader and
-//! retries. The module `session` renews sessions and manages their locks.
+//! Each of these modules uses only those before it: [`wire`] has the types of the HTTP API.
+//! `transport` sends a request to the cluster. `session` opens, renews and closes sessions.
+//! `client` puts them together. `lock` and `ring` are what programs use.
 
 #![deny(missing_docs)]
 
-mod answer;
-mod batch;
-pub mod blocking;
 mod calls;
 mod client;
-mod connection;
 mod countdown;
 mod election;
-mod endpoint;
-mod endpoints;
 mod error;
 mod events;
 pub mod fence;
-mod life;
-mod renewals;
-mod request;
-mod resolver;
-mod response;
-mod retry;
+mod lock;
+mod log;
 mod ring;
 mod session;
-mod silence;
-mod sse;
-mod stream;
 pub mod testing;
-mod tls;
-mod token;
+mod transport;
 pub mod wire;
 #[cfg(target_os = "linux")]
 mod witness;
@@ -186,21 +113,31 @@ mod witness;
 #[cfg(test)]
 mod tests;
 
-pub use client::{Client, ClientBuilder};
-pub use connection::{Call, Connection, Method};
-pub use countdown::BootTime;
-pub use election::{Election, Leader, Leadership, Observer};
-pub use endpoint::Endpoint;
-pub use error::{Error, LostCause};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use client::{Client, ClientBuilder, DEFAULT_ENDPOINTS};
+pub use election::{Leader, Observer};
+pub use error::{Error, LostCause, Source};
 pub use events::{Events, EventsBuilder, Notice};
+pub use lock::{LockGuard, LockRequest, MultiGuard, Revocation};
 pub use lockring_core::{Fence, LockName, MemberName, Mode, SessionId, SlotRange};
-pub use response::{ClusterId, Response};
 pub use ring::{LeftCause, Membership, MembershipBuilder, MembershipState, NotServed, SlotGuard};
 pub use ring::{RingSnapshot, RingView};
 #[cfg(feature = "tower")]
 pub use ring::{ShardLayer, ShardLimits, Sharded};
 pub use ring::{SlotHandler, SlotSet};
-pub use session::{
-    LockGuard, LockRequest, LocksRequest, MultiGuard, Revocation, Session, SessionBuilder, State,
+pub use transport::tls::Tls;
+
+// For the other crates of lockring. These can change in any version.
+#[doc(hidden)]
+pub use {
+    countdown::BootTime,
+    transport::connection::{Call, Connection, Method},
+    transport::endpoint::Endpoint,
+    transport::response::{ClusterId, Response},
 };
-pub use tls::Tls;
+
+/// Ignores poisoning, because no panic can leave the values of this crate half-changed.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -20,7 +20,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::life;
+use crate::session::life;
 
 /// The time between two scans of the directory. They find what the events have missed.
 const SCAN_EVERY: Duration = Duration::from_secs(1);
@@ -48,7 +48,11 @@ impl Client {
             sleep(SCAN_EVERY).await;
         }
         let invalid = |error: io::Error| Error::invalid("directory of life files", error);
-        let cluster = self.cluster_number().unwrap_or_default();
+        let cluster = self
+            .transport()
+            .endpoints
+            .cluster_number()
+            .unwrap_or_default();
         let directory = life::directory().map_err(invalid)?;
         tracing::info!(directory = %directory.display(), "watching");
         let closed = Closed::watch(&directory, cluster).map_err(invalid)?;
@@ -82,7 +86,7 @@ impl Client {
     async fn look_at(self, path: PathBuf, tries: u32, turns: Arc<Semaphore>) -> Option<PathBuf> {
         let _turn = turns.acquire().await;
         for nth in 1..=tries {
-            match self.report_if_dead(&path).await {
+            match life::report_if_dead(self.transport(), &path).await {
                 Ok(false) if nth < tries && path.exists() => sleep(TRY_EVERY).await,
                 Ok(_) => break,
                 Err(error) => {

@@ -29,6 +29,20 @@ impl Fence {
     }
 }
 
+/// For SQL, which has no unsigned integers. Every fence that a cluster grants fits. A claimed one
+/// that does not becomes `i64::MAX`.
+impl From<Fence> for i64 {
+    fn from(fence: Fence) -> Self {
+        Self::try_from(fence.0).unwrap_or(Self::MAX)
+    }
+}
+
+impl From<Fence> for u64 {
+    fn from(fence: Fence) -> Self {
+        fence.0
+    }
+}
+
 impl fmt::Display for Fence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

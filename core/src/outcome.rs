@@ -382,11 +382,12 @@ impl fmt::Display for Limit {
 /// - `never_existed`: it was never opened, or it ended too long ago to be remembered.
 /// - `closed`: its client closed it, or the lease that it was opened for was released or never
 ///   granted.
-/// - `expired`: its client did not renew it within its TTL or gave it up as lost, or the lease that
-///   it was opened for reached its `max_hold_ms`.
+/// - `expired`: its client did not renew it within its TTL, or the lease that it was opened for
+///   reached its `max_hold_ms`.
 /// - `died`: its client's process ended without closing it. Another process on the same machine
 ///   reported that.
 /// - `ended_by_operator`: an operator ended it, or the lease that it was opened for.
+/// - `gave_up`: its client ended it, because it was no longer sure of its leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -397,6 +398,7 @@ pub enum SessionEndCause {
     Expired,
     Died,
     EndedByOperator,
+    GaveUp,
 }
 
 impl fmt::Display for SessionEndCause {
@@ -407,6 +409,7 @@ impl fmt::Display for SessionEndCause {
             Self::Expired => "expired",
             Self::Died => "its process died",
             Self::EndedByOperator => "ended by an operator",
+            Self::GaveUp => "given up by its client",
         })
     }
 }

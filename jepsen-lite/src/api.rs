@@ -52,10 +52,10 @@ impl Api {
     /// The API at an `https` URL. The server certificate must be signed by this CA (PEM).
     ///
     /// # Errors
-    /// If `authority` is not a certificate.
-    pub fn trusting(url: &str, authority: &str) -> anyhow::Result<Self> {
+    /// If `ca` is not a certificate.
+    pub fn trusting(url: &str, ca: &str) -> anyhow::Result<Self> {
         Ok(Self {
-            tls: Some(Tls::trusting(authority.as_bytes())?),
+            tls: Some(Tls::from_pem(Some(ca.as_bytes()), None)?),
             ..Self::new(url)
         })
     }

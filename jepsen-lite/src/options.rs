@@ -25,7 +25,7 @@ pub struct Options {
     /// Additional sections for every node, such as `[snapshots]`.
     pub sections: String,
     /// The CA certificate (PEM), if the sections configure TLS.
-    pub authority: Option<String>,
+    pub ca: Option<String>,
     /// How nodes and clients are connected.
     pub wiring: Wiring,
     /// Where clients reach the proxies. By default at free ports, and only with HTTP.
@@ -117,7 +117,7 @@ impl Options {
             nodes: 3,
             cluster: String::new(),
             sections: String::new(),
-            authority: None,
+            ca: None,
             wiring: Wiring::Direct,
             public: None,
             environment: Vec::new(),
@@ -139,7 +139,7 @@ impl Options {
 
     /// A client for the node that listens on this port.
     pub(crate) fn api(&self, port: u16) -> anyhow::Result<Api> {
-        match &self.authority {
+        match &self.ca {
             None => Ok(Api::new(&format!("http://127.0.0.1:{port}"))),
             Some(pem) => Api::trusting(&format!("https://127.0.0.1:{port}"), pem),
         }

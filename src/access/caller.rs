@@ -54,15 +54,21 @@ impl Caller {
         self.note(acquired.await)
     }
 
-    /// As [`Service::renew`], after checking that the client may use the sessions.
+    /// As [`Service::renew`], for the sessions that the client may use. The others get `None`.
     pub(crate) async fn renew(
         &self,
         sessions: &[SessionId],
-    ) -> Result<Answer<Vec<RenewedSession>>, AccessError> {
+    ) -> Result<Answer<Vec<Option<RenewedSession>>>, AccessError> {
         let _charge = self.budget.charge(2 * COPIES * size_of_val(sessions));
-        self.check_sessions(sessions).await?;
+        let allowed = self.may_use(sessions).await?;
+        let own = sessions.iter().zip(&allowed).filter(|(_, is_own)| **is_own);
+        let own: Vec<_> = own.map(|(session, _)| *session).collect();
         let token_id = self.tenant.token_id().unwrap_or_default();
-        Ok(self.service.renew(token_id, sessions).await?)
+        Ok(self.service.renew(token_id, &own).await?.map(|renewed| {
+            let mut renewed = renewed.into_iter();
+            let row = |is_own: bool| is_own.then(|| renewed.next()).flatten();
+            allowed.into_iter().map(row).collect()
+        }))
     }
 
     /// Counts the refusal of an operation, if it exceeds a quota.
@@ -75,10 +81,18 @@ impl Caller {
         Ok(done?)
     }
 
-    /// Checks that the client may use these sessions.
-    pub(crate) async fn check_sessions(&self, sessions: &[SessionId]) -> Result<(), AccessError> {
+    /// Checks that the client may use this session.
+    pub(crate) async fn check_session(&self, session: SessionId) -> Result<(), AccessError> {
+        match self.may_use(&[session]).await?[0] {
+            true => Ok(()),
+            false => Err(AccessError::ForeignSession(session)),
+        }
+    }
+
+    /// For each session, whether the client may use it.
+    async fn may_use(&self, sessions: &[SessionId]) -> Result<Vec<bool>, ServiceError> {
         let Some(token_id) = self.tenant.token_id() else {
-            return Ok(());
+            return Ok(vec![true; sessions.len()]);
         };
         let token_ids = |machine: &Machine| {
             let token_ids = sessions.iter().map(|id| machine.token_id_of(*id));
@@ -93,8 +107,7 @@ impl Caller {
         // `None`: there is no such session, so the operation will be refused when it is applied.
         // Default: the session was opened before tokens were configured, so any token can use it.
         let allowed = [None, Some(TokenId::default()), Some(token_id)];
-        let foreign = found.iter().position(|it| !allowed.contains(it));
-        foreign.map_or(Ok(()), |at| Err(AccessError::ForeignSession(sessions[at])))
+        Ok(found.iter().map(|it| allowed.contains(it)).collect())
     }
 
     /// Checks that the client may send this operation now.
@@ -135,7 +148,7 @@ impl Caller {
             }
         }?;
         match session {
-            Some(session) => self.check_sessions(&[session]).await,
+            Some(session) => self.check_session(session).await,
             None => Ok(()),
         }
     }

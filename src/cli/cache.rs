@@ -85,16 +85,16 @@ pub(super) struct Cache {
     /// With it, clients and other cache nodes can connect only with TLS. Use TLS on all cache nodes
     /// of a ring or on none. --metrics stays without TLS.
     #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_CERTIFICATE")]
-    #[arg(requires_all = ["tls_key", "tls_authority"])]
+    #[arg(requires_all = ["tls_key", "tls_ca"])]
     tls_certificate: Option<PathBuf>,
     /// Private key of the TLS certificate (PEM)
     #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_KEY")]
     #[arg(requires = "tls_certificate")]
     tls_key: Option<PathBuf>,
     /// CA certificate of the other cache nodes (PEM)
-    #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_AUTHORITY")]
+    #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_CA")]
     #[arg(requires = "tls_certificate")]
-    tls_authority: Option<PathBuf>,
+    tls_ca: Option<PathBuf>,
     /// Allow listening beyond loopback without a password
     #[arg(long, env = "LOCKRING_INSECURE")]
     insecure: bool,
@@ -179,9 +179,9 @@ impl Cache {
             Some(path) => Some(read_secret(path, "password")?),
             None => self.password,
         };
-        let tls = match (self.tls_certificate, self.tls_key, self.tls_authority) {
-            (Some(certificate), Some(key), Some(authority)) => {
-                Some(Tls::load(&certificate, &key, &authority).map_err(Exit::usage)?)
+        let tls = match (self.tls_certificate, self.tls_key, self.tls_ca) {
+            (Some(certificate), Some(key), Some(ca)) => {
+                Some(Tls::load(&certificate, &key, &ca).map_err(Exit::usage)?)
             }
             // The options require each other.
             _ => None,

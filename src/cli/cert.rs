@@ -90,8 +90,12 @@ impl Cert {
 fn set_name_and_validity(params: &mut CertificateParams, name: &str, days: u32) {
     let today = timestamp::now_ms() / 86_400_000;
     let date = |day| {
-        let (year, month, day) = timestamp::date_of(day);
-        rcgen::date_time_ymd(year, month, day)
+        let date = timestamp::in_utc(day * 86_400_000);
+        rcgen::date_time_ymd(
+            date.year().into(),
+            date.month().unsigned_abs(),
+            date.day().unsigned_abs(),
+        )
     };
     // Valid from yesterday, because the clocks of the nodes may differ.
     params.not_before = date(today - 1);

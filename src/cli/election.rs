@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use lockring_client::{Leader, Leadership};
+use lockring_client::{Leader, LockGuard};
 use serde_json::json;
 
 use super::exit::Exit;
 use super::options::CallOptions;
 use super::revoke::RevokeRequest;
-use super::watch::report_and_pause;
 use super::{duration, print};
 use crate::server::Signals;
 
@@ -84,6 +83,7 @@ struct Resign {
 
 impl Election {
     pub(super) async fn run(self) -> anyhow::Result<()> {
+        print::show_why_waiting();
         match self.command {
             Command::Campaign(campaign) => campaign.run().await,
             Command::Show(election) => {
@@ -104,13 +104,12 @@ impl Election {
 
 impl ElectionName {
     async fn observe(self) -> anyhow::Result<()> {
-        let mut observer = self.options.client()?.observe(&self.name);
-        print_leader(observer.next().await?.as_ref(), self.options.json)?;
+        let client = self.options.client()?;
+        // The observer would also wait for a cluster that has never answered.
+        client.leader(&self.name).await?;
+        let mut observer = client.observe(&self.name);
         loop {
-            match observer.next().await {
-                Ok(leader) => print_leader(leader.as_ref(), self.options.json)?,
-                Err(error) => report_and_pause(&error).await,
-            }
+            print_leader(observer.next().await?.as_ref(), self.options.json)?;
         }
     }
 }
@@ -140,33 +139,20 @@ impl Campaign {
     async fn run(self) -> anyhow::Result<()> {
         let mut signals = Signals::listen();
         let client = self.options.client()?;
-        let mut session = client.session().ttl(self.ttl);
+        let campaign = client.campaign(&self.name, &self.value).follow_events();
+        let mut campaign = campaign
+            .ttl(self.ttl)
+            .wait(self.wait.unwrap_or(Duration::MAX));
         if let Some(owner) = &self.owner {
-            session = session.owner(owner);
+            campaign = campaign.owner(owner);
         }
-        let session = session.open().await?;
-        let election = session.election(&self.name);
-        let campaign = async {
-            match self.wait {
-                Some(wait) => election.campaign_for(self.value.clone(), wait).await,
-                None => election.campaign(self.value.clone()).await,
-            }
-        };
-        let elected = tokio::select! {
-            elected = campaign => Some(elected),
-            () = signals.next() => None,
-        };
-        let result = match elected {
-            Some(Ok(leadership)) => self.lead(leadership, &mut signals).await,
-            Some(Err(error)) => Err(error.into()),
-            None => Ok(()),
-        };
-        // If closing fails, the session expires after its TTL.
-        let _ = tokio::time::timeout(Duration::from_secs(1), session.close()).await;
-        result
+        tokio::select! {
+            elected = campaign => self.lead(elected?, &mut signals).await,
+            () = signals.next() => Ok(()),
+        }
     }
 
-    async fn lead(&self, leadership: Leadership, signals: &mut Signals) -> anyhow::Result<()> {
+    async fn lead(&self, leadership: LockGuard, signals: &mut Signals) -> anyhow::Result<()> {
         self.print_state("leads", &leadership)?;
         tokio::select! {
             cause = leadership.lost() => {
@@ -179,11 +165,11 @@ impl Campaign {
             () = signals.next() => {}
         }
         self.print_state("resigns", &leadership)?;
-        Ok(leadership.resign().await?)
+        Ok(leadership.release().await?)
     }
 
     /// Prints `leads` or `resigns`; scripts rely on these words in the JSON.
-    fn print_state(&self, state: &str, leadership: &Leadership) -> anyhow::Result<()> {
+    fn print_state(&self, state: &str, leadership: &LockGuard) -> anyhow::Result<()> {
         let (election, fence) = (&self.name, leadership.fence().number());
         if self.options.json {
             return print::json(&json!({

@@ -51,7 +51,11 @@ pub(super) fn report(result: anyhow::Result<()>, endpoints: Option<&Endpoints>) 
         (None, None) => 1,
     };
     if exit.is_none_or(|exit| !exit.message.is_empty()) {
-        print::message(format_args!("lockring: {error:#}"));
+        // The message of a call has its causes already.
+        let last = error.chain().position(|cause| cause.is::<Error>());
+        let causes = error.chain().take(last.map_or(usize::MAX, |last| last + 1));
+        let causes: Vec<_> = causes.map(ToString::to_string).collect();
+        print::message(format_args!("lockring: {}", causes.join(": ")));
     }
     if let (Some(call), Some(endpoints)) = (call, endpoints)
         && let Ok(Some(hint)) = block_on(async { Ok(hint(call, endpoints).await) })
@@ -67,7 +71,6 @@ fn code_of_call(error: &Error) -> u8 {
         Error::Invalid { .. } => 2,
         Error::NoAnswer { .. } | Error::Distrusted { .. } => 5,
         Error::Lost(_) => 4,
-        Error::Foreign { .. } => 1,
         Error::Refused { problem, certainty } => match problem.code {
             ErrorCode::Held | ErrorCode::WaitTimeout | ErrorCode::Delayed => 3,
             ErrorCode::Unready | ErrorCode::Indeterminate => 5,
@@ -93,6 +96,7 @@ fn code_of_call(error: &Error) -> u8 {
             },
             ErrorCode::Bug => 1,
         },
+        _ => 1,
     }
 }
 

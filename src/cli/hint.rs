@@ -8,7 +8,7 @@ use lockring_client::wire::ErrorCode;
 use tokio::net::TcpStream;
 
 use super::cluster::require_leader;
-use super::options::{DEFAULT_ENDPOINTS, Endpoints};
+use super::options::Endpoints;
 
 /// How long to wait for the status of the cluster. This is short, because the user has already
 /// waited for the failed call.
@@ -54,7 +54,10 @@ pub(super) async fn hint(error: &Error, endpoints: &Endpoints) -> Option<&'stati
 }
 
 fn is_default(endpoints: &Endpoints) -> bool {
-    endpoints.urls.iter().eq(DEFAULT_ENDPOINTS.split(','))
+    endpoints
+        .urls
+        .iter()
+        .eq(lockring_client::DEFAULT_ENDPOINTS.split(','))
 }
 
 /// Whether a process listens on any of the endpoints, even if it does not respond.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use lockring_client::{Client, Error, Tls};
+use lockring_client::{Client, DEFAULT_ENDPOINTS, Error, Tls};
 use serde::{Deserialize, Serialize};
 
 use super::print;
@@ -40,16 +40,18 @@ pub(super) struct Endpoints {
     #[arg(long, value_name = "FILE", env = "LOCKRING_TOKEN_FILE", help_heading = HEADING)]
     #[arg(conflicts_with = "token")]
     pub(super) token_file: Option<PathBuf>,
-    /// CA certificate of the nodes (PEM), required for https:// endpoints
-    #[arg(long, value_name = "FILE", env = "LOCKRING_AUTHORITY", help_heading = HEADING)]
-    pub(super) authority: Option<PathBuf>,
+    /// CA certificate of the nodes (PEM) [default: those that the system trusts]
+    #[arg(long, value_name = "FILE", env = "LOCKRING_CACERT", help_heading = HEADING)]
+    pub(super) cacert: Option<PathBuf>,
+    /// Client certificate (PEM), in place of a token
+    #[arg(long, value_name = "FILE", env = "LOCKRING_CERT", help_heading = HEADING)]
+    pub(super) cert: Option<PathBuf>,
+    /// Private key of the client certificate (PEM)
+    #[arg(long = "key", value_name = "FILE", env = "LOCKRING_KEY", help_heading = HEADING)]
+    pub(super) cert_key: Option<PathBuf>,
 }
 
 const HEADING: &str = "Connection options";
-
-/// The nodes that `lockring dev` starts.
-pub(super) const DEFAULT_ENDPOINTS: &str =
-    "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440";
 
 /// Timeout of a call, with its retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -114,9 +116,13 @@ impl Endpoints {
         }
     }
 
-    /// The TLS settings, if a CA certificate is configured.
+    /// The TLS settings, if a certificate or an endpoint asks for TLS.
     pub(super) fn tls(&self) -> Result<Option<Tls>, Error> {
-        self.authority.as_deref().map(read_authority).transpose()
+        let is_https = self.urls.iter().any(|url| url.starts_with("https://"));
+        match [&self.cacert, &self.cert, &self.cert_key].map(Option::as_deref) {
+            [None, None, None] if !is_https => Ok(None),
+            [ca, cert, key] => Tls::from_files(ca, cert, key).map(Some),
+        }
     }
 }
 
@@ -127,14 +133,6 @@ pub(super) fn read_secret(path: &Path, what: &'static str) -> Result<String, Err
         why: format!("{} cannot be read: {error}", path.display()),
     })?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-}
-
-fn read_authority(path: &Path) -> Result<Tls, Error> {
-    let authority = std::fs::read(path).map_err(|error| Error::Invalid {
-        what: "CA certificate",
-        why: format!("{} cannot be read: {error}", path.display()),
-    })?;
-    Tls::trusting(&authority)
 }
 
 /// Runs an async subcommand on a runtime of one thread.

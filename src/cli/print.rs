@@ -28,6 +28,14 @@ pub(super) fn message(text: impl Display) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
+/// Shows on standard error why the client goes on waiting for a lock or a leader.
+pub(super) fn show_why_waiting() {
+    let filter = "lockring_client::lock::acquire=warn,lockring_client::election=warn";
+    let lines = tracing_subscriber::fmt().with_writer(std::io::stderr);
+    let lines = lines.with_ansi(false).with_target(false);
+    let _ = lines.with_env_filter(filter).try_init();
+}
+
 /// Replaces control characters. Text from another client could otherwise change the terminal.
 pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")

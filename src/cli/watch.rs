@@ -79,7 +79,7 @@ impl Watch {
 }
 
 /// Reports an error, and pauses before the caller tries again.
-pub(super) async fn report_and_pause(error: &Error) {
+async fn report_and_pause(error: &Error) {
     print::message(format_args!("lockring: {error}; retrying"));
     sleep(RETRY_PAUSE).await;
 }
@@ -112,9 +112,7 @@ mod tests {
         let url = format!("http://{}", listener.local_addr().unwrap());
         let endpoints = Endpoints {
             urls: vec![url],
-            token: None,
-            token_file: None,
-            authority: None,
+            ..Endpoints::default()
         };
         let watch = Watch {
             prefix: None,

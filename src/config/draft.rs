@@ -103,7 +103,7 @@ pub struct NodeDraft {
 pub struct TlsDraft {
     pub certificate: PathBuf,
     pub key: PathBuf,
-    pub authority: PathBuf,
+    pub ca: PathBuf,
 }
 
 #[derive(Clone, Debug, Deserialize)]

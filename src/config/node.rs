@@ -57,7 +57,7 @@ pub struct TlsFiles {
     /// The key of that certificate.
     pub key: PathBuf,
     /// The CA that signed the certificates of all nodes.
-    pub authority: PathBuf,
+    pub ca: PathBuf,
 }
 
 /// An access token. Only its hash is stored.
@@ -250,7 +250,7 @@ pub(super) fn resolve(draft: &Draft, cluster: &ClusterConfig) -> Result<NodeConf
         tls: draft.tls.as_ref().map(|tls| TlsFiles {
             certificate: tls.value.certificate.clone(),
             key: tls.value.key.clone(),
-            authority: tls.value.authority.clone(),
+            ca: tls.value.ca.clone(),
         }),
         tokens: tokens(draft)?,
         limits: limits(draft)?,

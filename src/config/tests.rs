@@ -80,7 +80,7 @@ fn listening_beyond_loopback_requires_tls_and_tokens_or_insecure() {
     assert!(error(&by_member).starts_with("node.toml:4: node.api_listen 10.0.0.1:7420"));
     let insecure = open.replace("data_dir", "insecure = true\ndata_dir");
     assert!(resolve(&insecure).is_ok());
-    let tls = "[tls]\ncertificate = 'c'\nkey = 'k'\nauthority = 'a'\n";
+    let tls = "[tls]\ncertificate = 'c'\nkey = 'k'\nca = 'a'\n";
     assert!(error(&format!("{open}{tls}")).contains("configure [tls] and [[tokens]]"));
     let token = format!(
         "[[tokens]]\nname = 'ci'\nsha256 = '{}'\npermissions = ['read', 'lock']\n",

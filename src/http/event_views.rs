@@ -142,7 +142,7 @@ fn ending(end: &LeaseEnd) -> (EventKind, LeaseEndCause, Option<&Reason>) {
     };
     let kind = match cause {
         Cause::Released | Cause::Closed => EventKind::Released,
-        Cause::Expired | Cause::Died | Cause::MaxHold => EventKind::Expired,
+        Cause::Expired | Cause::GaveUp | Cause::Died | Cause::MaxHold => EventKind::Expired,
         Cause::EndedByOperator | Cause::Broken => EventKind::Broken,
         Cause::Revoked => EventKind::Revoked,
         Cause::Replaced => EventKind::Changed,

@@ -188,7 +188,7 @@ pub(super) async fn session_events(
     last: LastEventId,
 ) -> Result<Success, Failure> {
     let after = last.or(query.after, EVENT_ID)?;
-    caller.check_sessions(&[session]).await?;
+    caller.check_session(session).await?;
     let (service, tenant) = (caller.service, caller.tenant);
     let answer = service.watch_session(session, after).await?;
     let events = stream::unfold((service, answer.body), |(service, mut watch)| async {

@@ -13,7 +13,7 @@ use super::error::Failure;
 use super::error_sets;
 use super::extract::{Json, Nothing, Path, Query, RequestKey, SessionRef, fresh, rows};
 use super::success::Success;
-use crate::access::Caller;
+use crate::access::{AccessError, Caller};
 use crate::service::{RenewedSession, Service, new_session_id, outcome, session_page};
 
 /// Open a session
@@ -85,13 +85,13 @@ pub(super) async fn renew_session(
     Path(session): Path<SessionId>,
     _: Json<Nothing>,
 ) -> Result<Success, Failure> {
-    let answer = caller.renew(&[session]).await?;
-    let renewed = answer.map(|mut renewals| {
-        let renewed = renewals.remove(0);
-        match renewed.renewal {
-            Renewal::Until(deadline) => Ok((deadline, renewed)),
-            Renewal::Gone(cause) => Err(Refusal::SessionGone { session, cause }),
-        }
+    let mut answer = caller.renew(&[session]).await?;
+    let renewed = answer.body[0]
+        .take()
+        .ok_or(AccessError::ForeignSession(session))?;
+    let renewed = answer.map(|_| match renewed.renewal {
+        Renewal::Until(deadline) => Ok((deadline, renewed)),
+        Renewal::Gone(cause) => Err(Refusal::SessionGone { session, cause }),
     });
     Ok(Success::answer(
         renewed.accepted()?,
@@ -118,7 +118,8 @@ fn revoked(leases: Vec<RevokedLease>, now: ClusterTime) -> Vec<wire::RevokedLeas
 
 /// Renew several sessions
 ///
-/// Sessions that have ended are reported with the reason, and do not affect the others.
+/// Sessions that have ended, or belong to another token, are reported with the reason, and do not
+/// affect the others.
 #[utoipa::path(
     post, path = route::SESSIONS_RENEW, tag = "sessions", request_body = wire::RenewSessions,
     responses(
@@ -140,7 +141,17 @@ pub(super) async fn renew_sessions(
     }
     let answer = caller.renew(&body.sessions).await?;
     let now = caller.service.now();
-    let row = |(session, renewed): (_, RenewedSession)| {
+    let row = |(session, renewed): (_, Option<RenewedSession>)| {
+        let Some(renewed) = renewed else {
+            return wire::SessionRenewal {
+                session,
+                expires_in_ms: Some(0),
+                leases: 0,
+                revoked: Vec::new(),
+                cause: None,
+                error: Some(wire::ErrorCode::Forbidden),
+            };
+        };
         let (expires_in_ms, cause) = match renewed.renewal {
             Renewal::Until(deadline) => (deadline.ms_left(now), None),
             Renewal::Gone(cause) => (None, Some(cause)),
@@ -151,6 +162,7 @@ pub(super) async fn renew_sessions(
             leases: renewed.leases,
             revoked: revoked(renewed.revoked, now),
             cause,
+            error: None,
         }
     };
     Ok(Success::answer(answer, |renewals, _| {
@@ -175,7 +187,7 @@ pub(super) async fn get_session(
     Path(session): Path<SessionId>,
     Query(query): Query<wire::ReadQuery>,
 ) -> Result<Success, Failure> {
-    caller.check_sessions(&[session]).await?;
+    caller.check_session(session).await?;
     let fresh = fresh(query.consistency, query.min_revision);
     let read = caller.service.read(fresh, |machine, now| {
         let view = machine.session(session).map(|view| (view, now));
@@ -268,7 +280,7 @@ pub(super) async fn close_session(
 ) -> Result<Success, Failure> {
     let (cause, flag) = match (query.died, query.expired) {
         (true, _) => (CloseCause::Died, Some("died")),
-        (false, true) => (CloseCause::Expired, Some("expired")),
+        (false, true) => (CloseCause::GaveUp, Some("expired")),
         (false, false) => (CloseCause::Done, None),
     };
     if let (SessionRef::Digits(_), Some(flag)) = (&session, flag) {

@@ -188,10 +188,8 @@ impl Lease {
         matches!(self.end.cause, Some(Cause::Released | Cause::Closed))
     }
 
-    /// Whether its session has expired before its time, because the holder has asked for that.
     fn was_given_up(&self) -> bool {
-        self.end.cause == Some(Cause::Expired)
-            && self.ms_since(self.times.renewed) < self.times.ttl.ms()
+        self.end.cause == Some(Cause::GaveUp)
     }
 
     /// Whether an outage can have ended it. Clients renew after a third of the TTL, and `lockring
@@ -242,7 +240,7 @@ impl Lease {
         let what = match cause {
             Cause::Released => "released the lock",
             Cause::Closed => "released the lock by closing its session",
-            Cause::Expired if self.was_given_up() => "gave up the lock as lost",
+            Cause::GaveUp => "gave up the lock as lost",
             Cause::Expired => "lost the lock: its session expired",
             Cause::Died => {
                 "lost the lock: a witness or another program on its machine reported that its \
@@ -282,7 +280,7 @@ impl Lease {
                  The cluster cannot know whether it gave up for that reason or had failed, too."
             }
             _ if self.is_near_limit() => "Its maximum hold time was almost over.",
-            Cause::Expired if has_stopped && !is_overdue => {
+            Cause::GaveUp if !is_overdue => {
                 "Its renewals did arrive, so their answers were too late, unless it had lost \
                  another lock. Look for slow disks of the nodes, and at the network."
             }
@@ -291,11 +289,11 @@ impl Lease {
                  that reason, or had gone silent."
             }
             // A pause that does not count as an outage is enough to miss two renewals.
-            Cause::Expired if ttl_ms / 3 * 2 <= Outage::pause_ms_max(ttl_ms) => {
+            Cause::Expired | Cause::GaveUp if ttl_ms / 3 * 2 <= Outage::pause_ms_max(ttl_ms) => {
                 "No renewal came in time. With so short a TTL, the cluster cannot know whether \
                  the holder had gone silent, or the cluster itself had paused briefly."
             }
-            Cause::Expired => {
+            Cause::Expired | Cause::GaveUp => {
                 "The holder had gone silent. The cluster cannot know whether it was paused, cut \
                  off, dead without a witness, refused by a quota, or did not try to renew."
             }

@@ -39,7 +39,7 @@ impl TlsSettings {
 /// # Errors
 /// The first problem.
 pub fn check(files: &TlsFiles, addresses: &[&str]) -> Result<(), TlsError> {
-    check_authorities(&files.authority)?;
+    check_authorities(&files.ca)?;
     let chain = certificates(&files.certificate)?;
     check_with(&files.certificate, &chain[0], |certificate| {
         check_validity(&files.certificate, certificate)?;
@@ -60,15 +60,14 @@ pub fn check(files: &TlsFiles, addresses: &[&str]) -> Result<(), TlsError> {
 /// Checks that a trusted CA has issued the certificate of the node. The other nodes have the same
 /// CAs, so they would reject any other.
 fn check_signature(files: &TlsFiles, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
-    let (path, authority) = (&files.certificate, files.authority.display());
+    let (path, ca) = (&files.certificate, files.ca.display());
     let verified = ParsedCertificate::try_from(&chain[0]).and_then(|leaf| {
         let algorithms = ring::default_provider().signature_verification_algorithms;
-        let roots =
-            roots(&files.authority).map_err(|why| rustls::Error::General(why.to_string()))?;
+        let roots = roots(&files.ca).map_err(|why| rustls::Error::General(why.to_string()))?;
         let (others, now) = (&chain[1..], UnixTime::now());
         verify_server_cert_signed_by_trust_anchor(&leaf, &roots, others, now, algorithms.all)
     });
-    verified.map_err(|why| invalid(path, format!("no CA in {authority} has issued it: {why}")))
+    verified.map_err(|why| invalid(path, format!("no CA in {ca} has issued it: {why}")))
 }
 
 /// Checks the certificates of the CAs. The old certificate of a CA often stays in the file after it
@@ -79,9 +78,9 @@ fn check_signature(files: &TlsFiles, chain: &[CertificateDer<'_>]) -> Result<(),
 pub fn check_authorities(path: &PathBuf) -> Result<(), TlsError> {
     let authorities = certificates(path)?;
     let mut errors = Vec::new();
-    for authority in &authorities {
-        check_with(path, authority, check_authority)?;
-        let valid = check_with(path, authority, |authority| check_validity(path, authority));
+    for ca in &authorities {
+        check_with(path, ca, check_authority)?;
+        let valid = check_with(path, ca, |ca| check_validity(path, ca));
         errors.extend(valid.err());
     }
     if errors.len() == authorities.len() {
@@ -178,21 +177,21 @@ mod tests {
     /// Creates a CA and a node certificate, which `change` can change.
     fn create(directory: &Path, change: impl FnOnce(&mut CertificateParams)) -> TlsFiles {
         let key = KeyPair::generate().unwrap();
-        let mut authority = CertificateParams::default();
-        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let mut ca = CertificateParams::default();
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let write = |name: &str, text: String| {
             let path = directory.join(name);
             fs::write(&path, text).unwrap();
             path
         };
-        let pem = authority.self_signed(&key).unwrap().pem();
+        let pem = ca.self_signed(&key).unwrap().pem();
         let path = write("ca.pem", pem);
         let mut params = CertificateParams::new(vec!["10.0.0.1".to_owned()]).unwrap();
         change(&mut params);
-        let issuer = Issuer::new(authority, &key);
+        let issuer = Issuer::new(ca, &key);
         let certificate = params.signed_by(&key, &issuer).unwrap().pem();
         TlsFiles {
-            authority: path,
+            ca: path,
             certificate: write("node.pem", certificate),
             key: write("node.key", key.serialize_pem()),
         }
@@ -220,20 +219,20 @@ mod tests {
 
     #[test]
     fn expired_ca_is_an_error_only_if_no_other_is_valid() {
-        let authority = |year| {
+        let ca = |year| {
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.not_after = date_time_ymd(year, 1, 1);
             let key = KeyPair::generate().unwrap();
             params.self_signed(&key).unwrap().pem()
         };
-        let old = authority(2020);
+        let old = ca(2020);
         let directory = tempfile::tempdir().unwrap();
         let files = create(directory.path(), |_| {});
-        let new = fs::read_to_string(&files.authority).unwrap();
-        fs::write(&files.authority, format!("{old}{new}")).unwrap();
+        let new = fs::read_to_string(&files.ca).unwrap();
+        fs::write(&files.ca, format!("{old}{new}")).unwrap();
         check(&files, &["10.0.0.1:7421"]).unwrap();
-        fs::write(&files.authority, old).unwrap();
+        fs::write(&files.ca, old).unwrap();
         let error = check(&files, &["10.0.0.1:7421"]).unwrap_err().to_string();
         assert!(error.contains("ca.pem: it is only valid from"), "{error}");
     }
@@ -243,7 +242,7 @@ mod tests {
         let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [ours, theirs] = directories.each_ref().map(|it| create(it.path(), |_| {}));
         let mixed = TlsFiles {
-            authority: theirs.authority,
+            ca: theirs.ca,
             ..ours
         };
         let error = check(&mixed, &["10.0.0.1:7421"]).unwrap_err().to_string();

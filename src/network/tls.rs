@@ -136,7 +136,7 @@ impl Loaded {
         let certificate = CertifiedKey::from_der(chain, key, &provider).map_err(unfit)?;
         let certificate = Arc::new(certificate);
         let own = Arc::new(SingleCertAndKey::from(Arc::clone(&certificate)));
-        let roots = Arc::new(roots(&files.authority)?);
+        let roots = Arc::new(roots(&files.ca)?);
 
         let to_nodes = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -171,9 +171,9 @@ impl Loaded {
     }
 }
 
-pub(super) fn roots(authority: &PathBuf) -> Result<RootCertStore, TlsError> {
+pub(super) fn roots(ca: &PathBuf) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(authority)? {
+    for certificate in certificates(ca)? {
         roots.add(certificate).map_err(unfit)?;
     }
     Ok(roots)

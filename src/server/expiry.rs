@@ -52,8 +52,8 @@ pub(super) async fn warn_daily(certificate: Option<TlsSettings>, files: Option<T
         if days_left < WARN_DAYS {
             warn!(days_left, "the certificate of this node expires soon");
         }
-        let authority = files.authority.clone();
-        let checked = spawn_blocking(move || check_authorities(&authority)).await;
+        let ca = files.ca.clone();
+        let checked = spawn_blocking(move || check_authorities(&ca)).await;
         if let Ok(Err(error)) = checked {
             warn!(%error, "the node cannot start again with its file of CA certificates");
         }

@@ -32,7 +32,7 @@ pub(super) struct Reloadable {
 impl Reloadable {
     pub(super) fn read(config: &Config) -> Self {
         let tls = config.node.tls.iter();
-        let paths = tls.flat_map(|tls| [&tls.certificate, &tls.key, &tls.authority]);
+        let paths = tls.flat_map(|tls| [&tls.certificate, &tls.key, &tls.ca]);
         Self {
             tokens: config.node.tokens.clone(),
             members: config.cluster.members.clone(),

@@ -125,9 +125,12 @@ impl Statistics {
                 What::LeaseEnded {
                     lock, cause, times, ..
                 } => {
-                    use SessionEndCause::{Died, Expired};
+                    use SessionEndCause::{Died, Expired, GaveUp};
                     self.held.observe(seconds(event.at.ms_since(times.since)));
-                    if matches!(cause, LeaseEnd::MaxHold | LeaseEnd::Session(Expired | Died)) {
+                    if matches!(
+                        cause,
+                        LeaseEnd::MaxHold | LeaseEnd::Session(Expired | GaveUp | Died)
+                    ) {
                         minute(&mut minutes, event.at).activity(lock).expiries += 1;
                     }
                 }

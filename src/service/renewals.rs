@@ -88,7 +88,8 @@ impl Service {
         let revision = answers.iter().map(|answer| answer.revision).max();
         let rows = answers.into_iter().flat_map(|answer| answer.body);
         let rows = rows.map(|(_, renewal)| renewal).collect();
-        Ok(Answer::new(revision.unwrap_or_default(), rows))
+        let revision = revision.unwrap_or_else(|| self.view(lockring_core::Machine::revision));
+        Ok(Answer::new(revision, rows))
     }
 }
 

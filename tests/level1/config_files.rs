@@ -97,7 +97,7 @@ fn commented_examples_in_node_toml_are_valid() {
             "redis_port",
             "certificate",
             "key",
-            "authority",
+            "ca",
             "name",
             "sha256",
             "permissions",

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use lockring_client::{Endpoint, LockGuard, Session};
+use lockring_client::{Endpoint, LockGuard};
 use lockring_load::{Client, Direct};
 
 use super::{Cluster, TTL};
@@ -66,32 +66,28 @@ impl Cluster for Lockring {
 
     async fn share(&self, tasks: usize) -> Result<Vec<Shared>> {
         let client = lockring_client::Client::new(self.nodes.iter().map(String::as_str))?;
-        let session = client.session().ttl(TTL).open().await?;
         let task = || Shared {
             client: client.clone(),
-            session: session.clone(),
             held: None,
         };
         Ok(std::iter::repeat_with(task).take(tasks).collect())
     }
 }
 
-/// A task that uses the client crate. All tasks share one client and one session.
+/// A task that uses the client crate. All tasks share one client.
 pub(crate) struct Shared {
     client: lockring_client::Client,
-    session: Session,
     held: Option<LockGuard>,
 }
 
 impl Client for Shared {
     async fn acquire(&mut self, lock: &str) -> Result<()> {
-        self.held = Some(self.session.try_acquire(lock).await?);
+        self.held = Some(self.client.lock(lock).ttl(TTL).await?);
         Ok(())
     }
 
     async fn wait(&mut self, lock: &str) -> Result<()> {
-        self.held = Some(self.session.acquire(lock).await?);
-        Ok(())
+        self.acquire(lock).await
     }
 
     async fn release(&mut self) -> Result<()> {

@@ -30,7 +30,7 @@
 //! - Use one resource for each lock. If two locks share a resource, it can reject a holder whose
 //!   lease is valid, because the other lock has a higher fence.
 //! - Equal fences are accepted, because a holder writes more than once. So tasks that share a
-//!   session are not protected from each other.
+//!   guard are not protected from each other.
 //! - Fences of different clusters cannot be compared. Use one cluster for a resource.
 //! - Each holder of a shared lock or of permits has its own fence, and only the newest could write.
 //!   Let them only read, or protect their writes with an exclusive lock.

@@ -9,44 +9,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use lockring_core::{Owner, SessionId};
-use tokio::runtime::Handle;
+use lockring_core::SessionId;
 
-use crate::calls::{from_json, to_json};
 use crate::client::Client;
-use crate::connection::Method;
-use crate::countdown::{BootTime, countdown_end, lifetime, millis};
+use crate::countdown::{BootTime, countdown_end, lifetime};
 use crate::error::{Error, LostCause};
-use crate::life::Life;
-use crate::wire::{OpenSession, Opened, route};
+use crate::session::renewals::Renewals;
+use crate::session::{Session, Settings};
 
+/// Dropping it closes the session, so that other members get the slots at once.
 #[derive(Debug)]
 pub(super) struct Heartbeat {
-    client: Client,
     pub(super) id: SessionId,
-    ttl: Duration,
+    session: Session,
+    renewals: Arc<Renewals>,
     /// The end of the countdown: [`BootTime`] in nanoseconds.
     end: AtomicU64,
-    life: Option<Life>,
-}
-
-/// Closes the session, so that other members get the slots at once.
-impl Drop for Heartbeat {
-    fn drop(&mut self) {
-        let (client, id, life) = (self.client.clone(), self.id, self.life.take());
-        // Without a runtime, the session expires.
-        if let Ok(runtime) = Handle::try_current() {
-            let session_guard = client.sessions.subscribe();
-            runtime.spawn(async move {
-                if client.close_session(id).await.is_ok()
-                    && let Some(life) = life
-                {
-                    life.end();
-                }
-                drop(session_guard);
-            });
-        }
-    }
 }
 
 impl Heartbeat {
@@ -56,23 +34,17 @@ impl Heartbeat {
         ttl: Duration,
         owner: &str,
     ) -> Result<Arc<Self>, Error> {
-        let owner = Owner::parse(owner).map_err(|error| Error::invalid("owner", error))?;
-        let settings = OpenSession {
-            ttl_ms: Some(millis(ttl)),
-            owner: Some(owner),
-            ..OpenSession::default()
+        let settings = Settings {
+            ttl: Some(ttl),
+            owner: Some(owner.to_owned()),
+            lock_delay: None,
         };
-        let path = route::SESSIONS.to_owned();
-        let mut request = client.request(Method::Post, path, to_json(&settings));
-        let answer = client.call(&mut request, from_json::<Opened>).await?;
-        let end = countdown_end(answer.sent, lifetime(answer.body.expires_in_ms));
-        let (id, ttl) = (answer.body.session, lifetime(answer.body.ttl_ms));
+        let session = client.sessions().open(&settings).await?;
         Ok(Arc::new(Self {
-            client: client.clone(),
-            id,
-            ttl,
-            end: AtomicU64::new(end.nanos()),
-            life: client.begin_life(id, ttl).await,
+            id: session.id,
+            end: AtomicU64::new(session.end.nanos()),
+            renewals: Renewals::new(client.transport()),
+            session,
         }))
     }
 
@@ -88,7 +60,8 @@ impl Heartbeat {
 
     /// Renews the session until the cluster has ended it. Calls `changed` after each attempt.
     pub(super) async fn keep(&self, changed: impl Fn()) -> LostCause {
-        let mut renewal = self.client.renewal(self.id, self.ttl, BootTime::now());
+        let end = BootTime::from_nanos(self.end.load(Ordering::Acquire));
+        let mut renewal = self.renewals.add(self.id, self.session.ttl, end);
         loop {
             match renewal.next().await {
                 Ok(answer) => {

@@ -42,7 +42,7 @@ impl Joining {
                 Ok(session) => return Ok(session),
                 Err(error) => error,
             };
-            if !error.is_temporary_with_new_session() {
+            if !error.is_temporary() && error.session_lost().is_none() {
                 return Err(error);
             }
             tracing::warn!(ring = self.ring.name(), %error, "cannot join, retrying");

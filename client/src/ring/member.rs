@@ -223,7 +223,19 @@ impl MembershipBuilder {
             drains: watch::Sender::new(false),
         });
         let mut task = JoinSet::new();
-        task.spawn(Keeper::new(joining, shared.clone(), handler).run(session));
+        let (mut work, own) = (shared.ring.client().sessions().begin_work(), shared.clone());
+        let keeper = Keeper::new(joining, shared.clone(), handler);
+        task.spawn(async move {
+            let closed = async {
+                work.stopped().await;
+                own.left.get_or_init(|| LeftCause::Closed);
+            };
+            tokio::select! {
+                biased;
+                () = closed => {}
+                () = keeper.run(session) => {}
+            }
+        });
         Ok(Membership {
             shared,
             _task: task,
@@ -233,6 +245,7 @@ impl MembershipBuilder {
 
 /// Whether a member is on its ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum MembershipState {
     /// The member is on the ring.
     Joined,
@@ -245,6 +258,7 @@ pub enum MembershipState {
 
 /// Why a member has left its ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LeftCause {
     /// The program or an operator has drained it.
     #[error("the member was drained")]
@@ -255,6 +269,9 @@ pub enum LeftCause {
     /// A call of its [`SlotHandler`] has panicked.
     #[error("the slot handler has panicked")]
     Panicked,
+    /// Its client was closed.
+    #[error("the client was closed")]
+    Closed,
 }
 
 #[derive(Debug)]

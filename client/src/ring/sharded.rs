@@ -4,6 +4,7 @@
 //! to each other. A request is forwarded at most once: the receiver serves it, or refuses it. Only
 //! a refused request, or one for which there was no connection, is sent again.
 
+use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -46,7 +47,9 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// while a request is on its way, and it would be unknown whether the request has run.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
-type Answer = Response<UnsyncBoxBody<Bytes, BoxError>>;
+type Answer = Response<AnyBody>;
+/// With `BoxError`, the compiler could not prove that the future of the service is `Send`.
+type AnyBody = UnsyncBoxBody<Bytes, io::Error>;
 type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
 /// Makes an HTTP service sharded: a request is served by the member that owns its key, whichever
@@ -66,7 +69,7 @@ pub struct ShardLayer<C = HttpConnector> {
 /// The limits of a [`ShardLayer`].
 #[derive(Clone, Copy, Debug)]
 pub struct ShardLimits {
-    /// A request with a larger body gets status 413. Default: 8 MiB.
+    /// A request with a key and a larger body gets status 413. Default: 8 MiB.
     pub body_bytes_max: usize,
     /// How long a request waits for a slot that moves, until it gets status 503. Default: 10 s.
     pub hold_timeout: Duration,
@@ -100,7 +103,7 @@ impl std::fmt::Debug for Shared {
 }
 
 impl ShardLayer {
-    /// `key_of` finds the key of a request. One without a key is served here.
+    /// `key_of` finds the key of a request. One without a key is served here, and not buffered.
     pub fn new(
         member: Arc<Membership>,
         key_of: impl Fn(&Parts) -> Option<Vec<u8>> + Send + Sync + 'static,
@@ -160,10 +163,10 @@ pub struct Sharded<S, C = HttpConnector> {
 
 impl<S, C, B, R> Service<Request<B>> for Sharded<S, C>
 where
-    S: Service<Request<Full<Bytes>>, Response = Response<R>, Future: Send, Error: Send>,
+    S: Service<Request<AnyBody>, Response = Response<R>, Future: Send, Error: Send>,
     S: Clone + Send + 'static,
     C: Connect + Clone + Send + Sync + 'static,
-    B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+    B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     R: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
     type Response = Answer;
@@ -176,21 +179,10 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let Self { layer, inner } = self.clone();
+        let (mut head, body) = request.map(boxed).into_parts();
         Box::pin(async move {
-            let (mut head, body) = request.into_parts();
-            let meant_for = head.headers.remove(FORWARDED);
-            let body = match Limited::new(body, layer.limits.body_bytes_max)
-                .collect()
-                .await
-            {
-                Ok(body) => Full::new(body.to_bytes()),
-                Err(error) if error.is::<LengthLimitError>() => {
-                    return Ok(text(StatusCode::PAYLOAD_TOO_LARGE, "the body is too large"));
-                }
-                Err(_) => return Ok(text(StatusCode::BAD_REQUEST, "the body is incomplete")),
-            };
-            let guard = match layer.route(&head, &body, meant_for.as_ref()).await {
-                Ok(guard) => guard.map(Arc::new),
+            let (body, guard) = match layer.admit(&mut head, body).await {
+                Ok((body, guard)) => (body, guard.map(Arc::new)),
                 Err(answer) => return Ok(answer),
             };
             let mut request = Request::from_parts(head, body);
@@ -200,7 +192,7 @@ where
             let served = async {
                 let mut response = inner.oneshot(request).await?;
                 response.headers_mut().remove(FORWARDED);
-                Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
+                Ok(response.map(boxed))
             };
             match guard {
                 Some(guard) => guarded(served, guard, layer.limits.grace).await,
@@ -212,28 +204,57 @@ where
 
 impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
     /// Waits until the request can be served here. An `Err` is its response if it cannot.
+    async fn admit(
+        &self,
+        head: &mut Parts,
+        body: AnyBody,
+    ) -> Result<(AnyBody, Option<SlotGuard>), Answer> {
+        let meant_for = head.headers.remove(FORWARDED);
+        let Some(key) = (self.shared.key_of)(head) else {
+            return match self.is_misdirected(meant_for.as_ref()) {
+                true => Err(refusal()),
+                false => Ok((body, None)),
+            };
+        };
+        // The body is kept, because the request may have to be sent more than once.
+        let limited = Limited::new(body, self.limits.body_bytes_max);
+        let body = match limited.collect().await {
+            Ok(body) => Full::new(body.to_bytes()),
+            Err(error) if error.is::<LengthLimitError>() => {
+                return Err(text(StatusCode::PAYLOAD_TOO_LARGE, "the body is too large"));
+            }
+            Err(_) => return Err(text(StatusCode::BAD_REQUEST, "the body is incomplete")),
+        };
+        let guard = self
+            .route(slot_of(&key), head, &body, meant_for.as_ref())
+            .await?;
+        Ok((boxed(body), Some(guard)))
+    }
+
+    /// Whether a request was forwarded to another session than the present one of this member.
+    fn is_misdirected(&self, meant_for: Option<&HeaderValue>) -> bool {
+        let session = self.shared.member.shared.session.load();
+        meant_for.is_some_and(|meant| session.as_ref().is_none_or(|own| *meant != own.id.short()))
+    }
+
+    /// Waits for the slot, or forwards the request to its member.
     async fn route(
         &self,
+        slot: u16,
         head: &Parts,
         body: &Full<Bytes>,
         meant_for: Option<&HeaderValue>,
-    ) -> Result<Option<SlotGuard>, Answer> {
-        let Shared {
-            member,
-            key_of,
-            held,
-        } = &*self.shared;
-        let (own, slot) = (&member.shared, key_of(head).map(|key| slot_of(&key)));
+    ) -> Result<SlotGuard, Answer> {
+        let Shared { member, held, .. } = &*self.shared;
+        let own = &member.shared;
         let (until, mut place) = (Instant::now() + self.limits.hold_timeout, None);
         loop {
             let (now, opened) = (own.ring.now(), own.gates.opened.notified());
-            let session = || own.session.load().as_ref().map(|it| it.id.short());
-            if meant_for.is_some_and(|meant| session().is_none_or(|own| *meant != own)) {
+            if self.is_misdirected(meant_for) {
                 return Err(refusal());
             }
-            let Some(slot) = slot else { return Ok(None) };
             if let Ok(guard) = member.serve_slot(slot) {
-                return Ok(Some(guard));
+                return Ok(guard);
             }
             if meant_for.is_some() && now.table.owner(slot) != Some(&own.member) {
                 return Err(refusal());
@@ -290,10 +311,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
         }
         remove_hop_by_hop(&mut head.headers);
         head.version = Version::default();
-        Some(Response::from_parts(
-            head,
-            body.map_err(Into::into).boxed_unsync(),
-        ))
+        Some(Response::from_parts(head, boxed(body)))
     }
 }
 
@@ -327,13 +345,13 @@ async fn guarded<E>(
     tokio::spawn(async move {
         let copied = async {
             while let Some(frame) = body.frame().await {
-                sender.send(frame?).await?;
+                sender.send(frame?).await.map_err(io::Error::other)?;
             }
             Ok(())
         };
         let copied = tokio::select! {
             copied = pin!(copied) => copied,
-            () = is_over => Err("the slot has moved".into()),
+            () = is_over => Err(io::Error::other("the slot has moved")),
         };
         copied.unwrap_or_else(|error| sender.abort(error));
     });
@@ -379,8 +397,12 @@ fn items<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = 
     lines.flat_map(|line| line.split(',').map(str::trim))
 }
 
+fn boxed(body: impl Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) -> AnyBody {
+    body.map_err(io::Error::other).boxed_unsync()
+}
+
 fn text(status: StatusCode, text: &'static str) -> Answer {
-    let mut answer = Response::new(Full::from(text).map_err(Into::into).boxed_unsync());
+    let mut answer = Response::new(boxed(Full::from(text)));
     *answer.status_mut() = status;
     answer
 }

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::stream::EventStream;
+use crate::transport::stream::EventStream;
 use crate::wire::{Ring, RingMember, route};
 
 /// Pause after the ring could not be followed, or its table was invalid.
@@ -109,7 +109,7 @@ impl Client {
     /// [`Error`] if the cluster does not respond, or refuses the request.
     pub async fn follow_ring(&self, name: impl Into<String>) -> Result<RingView, Error> {
         let name = name.into();
-        let mut stream = EventStream::new(self, route::ring_part(&name, "watch"), None);
+        let mut stream = EventStream::new(self.transport(), route::ring_part(&name, "watch"), None);
         let first = snapshot(&stream.next().await?.data, None);
         let first = first.ok_or_else(|| Error::invalid("ring", "cannot be read"))?;
         let shared = Arc::new(Shared {

@@ -1,36 +1,228 @@
-//! Sessions, and the locks that they hold.
+//! The sessions of a client. Each belongs to one acquisition or ring member at a time.
 //!
-//! ```text
-//! acquire      LockRequest, LocksRequest: acquire locks
-//!    │
-//!  guard       LockGuard, MultiGuard: check and release what was acquired
-//!    │
-//!  handle      Session, SessionBuilder: open, close and watch a session
-//!    │
-//! keep_alive   the task of the session: renews it, and closes it in the end
-//!    ├─ events   learns from the cluster which leases have ended
-//!    ├─ cleanup  releases leases that have no guard
-//!    │
-//!  state       the state of the session, which the task and all handles read
-//!    └─ leases   the session's locks; each has a `lease`
-//! ```
-//!
-//! Each module uses only those below it. Handles and guards change the shared state, and the task
-//! notices that: a dropped guard leaves its lease to `cleanup`, and when the last handle is
-//! dropped, `keep_alive` closes the session.
+//! A [`Session`] is closed when it is dropped, which undoes all that was done in it. So code that
+//! fails or is cancelled has nothing to clean up.
 
-mod acquire;
-mod cleanup;
-mod events;
-mod guard;
-mod handle;
-mod keep_alive;
-mod lease;
-mod leases;
-mod state;
+pub(crate) mod life;
+mod pool;
+pub(crate) mod renewals;
+pub(crate) mod thread;
 
-pub use acquire::{LockRequest, LocksRequest};
-pub use guard::{LockGuard, MultiGuard};
-pub use handle::{Session, SessionBuilder};
-pub use lease::Revocation;
-pub use state::State;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockring_core::{Owner, SessionId};
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+
+use crate::countdown::{BootTime, countdown_end, lifetime, millis};
+use crate::error::Error;
+use crate::transport::Transport;
+use crate::transport::answer::from_json;
+use crate::transport::connection::Method;
+use crate::transport::request::to_json;
+use crate::wire::{Closed, OpenSession, Opened, route};
+use life::{Life, Lives};
+pub(crate) use pool::{LockSession, SessionPool};
+use thread::{Background, block_for};
+
+/// The pause after a call that could not close a session.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The settings of a session. `None`: the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Settings {
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) owner: Option<String>,
+    pub(crate) lock_delay: Option<Duration>,
+}
+
+/// Opens and closes sessions, on the thread of the client.
+#[derive(Debug)]
+pub(crate) struct Sessions {
+    pub(crate) transport: Arc<Transport>,
+    background: Background,
+    /// The process that has this thread.
+    process: u32,
+    lives: Lives,
+    is_closed: watch::Sender<bool>,
+}
+
+/// Work that may leave a session behind. Closing the client waits until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Work(watch::Receiver<bool>);
+
+impl Work {
+    /// Waits until the client is being closed.
+    pub(crate) async fn stopped(&mut self) {
+        let _ = self.0.wait_for(|is_closed| *is_closed).await;
+    }
+}
+
+impl Sessions {
+    pub(crate) fn start(transport: Arc<Transport>) -> Result<Arc<Self>, Error> {
+        let failed = |error| Error::invalid("client thread", format!("cannot start: {error}"));
+        Ok(Arc::new(Self {
+            transport,
+            background: Background::start().map_err(failed)?,
+            process: std::process::id(),
+            lives: Lives::default(),
+            is_closed: watch::Sender::new(false),
+        }))
+    }
+
+    /// A forked process has no thread that would answer.
+    pub(crate) fn check_process(&self) -> Result<(), Error> {
+        match self.process == std::process::id() {
+            true => Ok(()),
+            false => Err(Error::invalid(
+                "client",
+                "was created before a fork; create a new one",
+            )),
+        }
+    }
+
+    pub(crate) fn check_open(&self) -> Result<(), Error> {
+        self.check_process()?;
+        match *self.is_closed.borrow() {
+            true => Err(Error::Closed),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn begin_work(&self) -> Work {
+        Work(self.is_closed.subscribe())
+    }
+
+    /// Runs a task on the thread of the client. The task must keep `self` alive.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.background.runtime.spawn(task);
+    }
+
+    pub(crate) async fn close(&self) {
+        if self.check_process().is_ok() {
+            self.is_closed.send_replace(true);
+            self.is_closed.closed().await;
+        }
+    }
+
+    /// Blocks for at most `time`. Closing then continues in the background.
+    pub(crate) fn close_within(&self, time: Duration) {
+        #[cfg(test)]
+        let time = crate::tests::simulated_nanos().map_or(time, |_| Duration::ZERO);
+        if self.check_open().is_ok() {
+            block_for(time, self.close());
+        }
+    }
+
+    /// Opens a session. If the future is dropped, the request goes on, and its session is closed.
+    pub(crate) async fn open(self: &Arc<Self>, settings: &Settings) -> Result<Session, Error> {
+        let owner = settings.owner.as_deref().map(Owner::parse).transpose();
+        let owner = owner.map_err(|error| Error::invalid("owner", error))?;
+        let open = OpenSession {
+            ttl_ms: settings.ttl.map(millis),
+            owner: owner.or_else(default_owner),
+            lock_delay_ms: settings.lock_delay.map(millis),
+            no_expiry: None,
+        };
+        let (sessions, work) = (self.clone(), self.begin_work());
+        self.check_open()?;
+        let (caller, opened) = oneshot::channel();
+        self.spawn(async move {
+            drop(caller.send(sessions.send_open(&open).await));
+            drop(work);
+        });
+        opened.await.unwrap_or(Err(Error::Closed))
+    }
+
+    async fn send_open(self: Arc<Self>, open: &OpenSession) -> Result<Session, Error> {
+        let (transport, path) = (&self.transport, route::SESSIONS.to_owned());
+        let mut request = transport.request(Method::Post, path, to_json(open));
+        let answer = transport.call(&mut request, from_json::<Opened>).await?;
+        let (id, ttl) = (answer.body.session, lifetime(answer.body.ttl_ms));
+        Ok(Session {
+            id,
+            ttl,
+            end: countdown_end(answer.sent, lifetime(answer.body.expires_in_ms)),
+            life: self.lives.enter(transport, id, ttl).await.map(Arc::new),
+            on_drop: OnDrop::Close,
+            sessions: self,
+        })
+    }
+
+    /// Ends a session, and removes it from the life file.
+    async fn send_end(&self, path: String, life: Option<&Life>) -> Result<Closed, Error> {
+        let mut request = self.transport.request(Method::Delete, path, Vec::new());
+        let ended = self.transport.call(&mut request, from_json).await;
+        if ended
+            .as_ref()
+            .err()
+            .is_none_or(|error| error.session_lost().is_some())
+        {
+            life.inspect(|life| life.end());
+        }
+        Ok(ended?.body)
+    }
+}
+
+fn default_owner() -> Option<Owner> {
+    let system = rustix::system::uname();
+    let host = system.nodename().to_string_lossy();
+    Owner::parse(&format!("{host}/{}", std::process::id())).ok()
+}
+
+/// An open session. Its owner has to renew it.
+#[derive(Debug)]
+pub(crate) struct Session {
+    sessions: Arc<Sessions>,
+    pub(crate) id: SessionId,
+    pub(crate) ttl: Duration,
+    /// The end of its countdown.
+    pub(crate) end: BootTime,
+    pub(crate) life: Option<Arc<Life>>,
+    on_drop: OnDrop,
+}
+
+#[derive(Debug)]
+enum OnDrop {
+    Close,
+    GiveUp,
+    Nothing,
+}
+
+impl Session {
+    /// Releases all its locks. After an error, that is repeated in the background.
+    pub(crate) async fn close(mut self) -> Result<Closed, Error> {
+        let (path, life) = (route::session(self.id), self.life.as_deref());
+        let closed = self.sessions.send_end(path, life).await?;
+        self.on_drop = OnDrop::Nothing;
+        Ok(closed)
+    }
+
+    /// Ends the session in the background. Its locks count as lost, so their lock delay begins.
+    pub(crate) fn give_up(mut self) {
+        self.on_drop = OnDrop::GiveUp;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let path = match self.on_drop {
+            OnDrop::Close => route::session(self.id),
+            OnDrop::GiveUp => route::expire_session(self.id),
+            OnDrop::Nothing => return,
+        };
+        let (sessions, life) = (self.sessions.clone(), self.life.take());
+        let (mut work, expiry) = (Some(sessions.begin_work()), BootTime::now().plus(self.ttl));
+        self.sessions.spawn(async move {
+            while let Err(error) = sessions.send_end(path.clone(), life.as_deref()).await
+                && error.is_temporary()
+                && BootTime::now() < expiry
+            {
+                // Closing the client waits only for the first call.
+                work.take();
+                sleep(PAUSE).await;
+            }
+        });
+    }
+}

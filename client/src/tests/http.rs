@@ -15,7 +15,7 @@ pub(super) struct Request {
     /// Method and path.
     pub(super) line: String,
     key: Option<String>,
-    body: String,
+    pub(super) body: String,
 }
 
 /// What a request does.
@@ -23,10 +23,6 @@ pub(super) enum Wanted {
     Op(Op),
     /// Reads the lock.
     GetLock,
-    /// Reads the session.
-    GetSession(SessionId),
-    /// Opens the event stream of the session.
-    Events,
     /// Checks that the server runs.
     Health,
 }
@@ -74,7 +70,7 @@ impl Request {
                     session: SessionId::from_bits(
                         u128::from(rng.next()) << 64 | u128::from(rng.next()),
                     ),
-                    ttl: Ttl::parse(open.ttl_ms.unwrap()).unwrap(),
+                    ttl: Ttl::parse(open.ttl_ms.unwrap_or(10_000)).unwrap(),
                     owner: Owner::parse("").unwrap(),
                     token_id: TokenId::default(),
                     lock_delay_ms: 0,
@@ -83,11 +79,14 @@ impl Request {
             ("POST", ["sessions", id, "renew"]) => Op::Renew(Renew {
                 sessions: vec![session(id)],
             }),
+            ("POST", ["sessions", "renew"]) => Op::Renew(Renew {
+                sessions: self.body::<wire::RenewSessions>().sessions,
+            }),
             ("DELETE", ["sessions", id]) => Op::Close(Close {
                 session: session(id),
                 cause: match query {
                     "died=true" => lockring_core::CloseCause::Died,
-                    "expired=true" => lockring_core::CloseCause::Expired,
+                    "expired=true" => lockring_core::CloseCause::GaveUp,
                     _ => lockring_core::CloseCause::Done,
                 },
             }),
@@ -98,7 +97,7 @@ impl Request {
                     lock: name(lock),
                     mode: Mode::Exclusive,
                     wait_ms: acquire.wait_ms.unwrap(),
-                    max_hold_ms: None,
+                    max_hold_ms: acquire.max_hold_ms,
                     value: String::new(),
                 })
             }
@@ -113,17 +112,16 @@ impl Request {
             }
             ("GET", ["", "healthz"]) => return Wanted::Health,
             ("GET", ["locks", _]) => return Wanted::GetLock,
-            ("GET", ["sessions", _, "events"]) => return Wanted::Events,
-            ("GET", ["sessions", id]) => return Wanted::GetSession(session(id)),
             other => panic!("unexpected request: {other:?}"),
         })
     }
 }
 
-fn response(status: u16, body: &impl serde::Serialize) -> String {
+pub(super) fn response(status: u16, body: &impl serde::Serialize) -> String {
     let body = serde_json::to_string(body).unwrap();
     let length = body.len();
-    format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n\r\n{body}")
+    let revision = "lockring-revision: 1";
+    format!("HTTP/1.1 {status} X\r\n{revision}\r\ncontent-length: {length}\r\n\r\n{body}")
 }
 
 pub(super) fn problem(code: ErrorCode) -> String {
@@ -138,11 +136,6 @@ fn gone(cause: lockring_core::SessionEndCause) -> String {
 
 pub(super) fn health() -> String {
     response(200, &"ok")
-}
-
-/// The head of a stream without events.
-pub(super) fn stream() -> String {
-    "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n".to_owned()
 }
 
 impl Cluster {
@@ -163,6 +156,10 @@ impl Cluster {
                     replayed,
                 },
             ),
+            Outcome::Renewed(rows) if rows.len() > 1 => {
+                let sessions = rows.iter().map(|row| self.renewal(*row)).collect();
+                response(200, &wire::SessionsRenewed { sessions })
+            }
             Outcome::Renewed(rows) => match rows[0].1 {
                 Renewal::Until(until) => response(
                     200,
@@ -209,6 +206,21 @@ impl Cluster {
                 replayed,
             },
         )
+    }
+
+    fn renewal(&self, (session, renewal): (SessionId, Renewal)) -> wire::SessionRenewal {
+        let (expires_in_ms, cause) = match renewal {
+            Renewal::Until(until) => (until.ms_left(self.machine.clock()), None),
+            Renewal::Gone(cause) => (None, Some(cause)),
+        };
+        wire::SessionRenewal {
+            session,
+            expires_in_ms,
+            leases: self.machine.leases_total(session),
+            revoked: self.revoked(session),
+            cause,
+            error: None,
+        }
     }
 
     fn revoked(&self, session: SessionId) -> Vec<wire::RevokedLease> {
@@ -260,27 +272,6 @@ impl Cluster {
             delayed_for_ms: None,
         };
         response(200, &lock)
-    }
-
-    /// The response that shows a session.
-    pub(super) fn get_session(&self, session: SessionId) -> String {
-        let view = match self.machine.session(session) {
-            Ok(view) => view,
-            Err(cause) => return gone(cause),
-        };
-        // In this simulation, the client only reads the leases.
-        let shown = wire::Session {
-            session,
-            owner: Owner::default(),
-            ttl_ms: view.ttl.limited(),
-            expires_in_ms: view.expires_at.ms_left(self.machine.clock()),
-            leases: view.leases,
-            leases_total: view.leases_total,
-            waits: Vec::new(),
-            waits_total: 0,
-            lock_delay_ms: 0,
-        };
-        response(200, &shown)
     }
 }
 

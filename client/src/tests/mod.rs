@@ -14,18 +14,22 @@
 //!   all clients that are running.
 //! - A client that writes has the newest fence.
 //!
-//! Operators revoke the lock, and clients learn of that only when they renew their sessions: the
-//! event streams of the simulation are always silent.
+//! Operators revoke the lock, and clients learn of that when they renew their sessions.
 //!
 //! When a client is killed, a witness reports that, late and sometimes twice.
 //!
 //! One test runs the clock of the cluster too fast, and another reports the death of paused
 //! clients. The checker must notice that, or the other tests would prove nothing.
+//!
+//! [`locks`] and [`reuse`] test single schedules, with the faults of a script.
 
 mod checker;
 mod cluster;
 mod found;
 mod http;
+mod locks;
+mod reuse;
+mod scripted;
 mod program;
 mod simulation;
 
@@ -37,7 +41,8 @@ use tokio::io::DuplexStream;
 use tokio::time::timeout;
 
 use crate::countdown::{BootTime, sleep_until};
-use crate::endpoints::{Endpoints, Pool};
+use crate::transport::endpoints::Endpoints;
+use crate::transport::request::Pool;
 use crate::{Connection, Endpoint};
 use found::{Found, World};
 use simulation::Simulation;
@@ -53,7 +58,7 @@ thread_local! {
 
 /// The boot-time clock in nanoseconds. `None` if this thread runs no simulation.
 pub(crate) fn simulated_nanos() -> Option<u64> {
-    NOW.get()
+    NOW.get().or_else(scripted::nanos)
 }
 
 /// Fills the bytes with random numbers of the simulation. Returns `false` if this thread runs no
@@ -73,6 +78,7 @@ pub(crate) fn simulated_dial() -> Option<DuplexStream> {
     simulated_nanos()?;
     let (here, there) = tokio::io::duplex(64 * 1024);
     DIALLED.with_borrow_mut(|dialled| dialled.push(there));
+    scripted::accept();
     Some(here)
 }
 

@@ -1,5 +1,4 @@
-//! What each simulated client does: it opens a session, acquires the lock, writes several times,
-//! and releases the lock.
+//! What each simulated client does: it acquires the lock, writes several times, and releases it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
 use super::{Rng, simulated_nanos};
-use crate::{Client, Error, LockGuard, Session, State};
+use crate::{Client, LockGuard};
 
 pub(super) struct Program {
     pub(super) number: usize,
@@ -32,24 +31,13 @@ impl Program {
             .attempt_timeout(Duration::from_millis(300))
             .build()
             .unwrap();
+        let ttl = self.random_time(500, 1_500);
         loop {
-            let ttl = self.random_time(500, 1_500);
-            if let Ok(session) = client.session().ttl(ttl).open().await {
-                self.use_session(session).await;
-            }
-            sleep(self.random_time(1, 100)).await;
-        }
-    }
-
-    async fn use_session(&mut self, session: Session) {
-        while !matches!(session.state(), State::Lost(_)) {
             let wait = self.random_time(0, 1_500);
             // Some acquire calls are dropped before they end.
             let patience = self.random_time(100, 2_000);
-            match timeout(patience, session.acquire_for("db", wait)).await {
-                Ok(Ok(guard)) => self.work(guard).await,
-                Ok(Err(Error::Lost(_))) => return,
-                Ok(Err(_)) | Err(_) => {}
+            if let Ok(Ok(guard)) = timeout(patience, client.lock("db").ttl(ttl).wait(wait)).await {
+                self.work(guard).await;
             }
             sleep(self.random_time(0, 50)).await;
         }

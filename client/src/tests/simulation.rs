@@ -62,8 +62,6 @@ enum Event {
     Arrives(usize, Request),
     /// A response arrives at the client, over this connection.
     Answers(usize, String),
-    /// A sign of life on this connection, which has an event stream.
-    Comment(usize),
     /// This connection breaks.
     Cut(usize),
     /// The cluster notices that the client of this queued request has closed the connection.
@@ -71,7 +69,7 @@ enum Event {
     Tick,
     LeaderDies,
     LeaderBegins,
-    /// An operator revokes the lock. No client receives the event of this.
+    /// An operator revokes the lock.
     Revoke,
     /// A witness reports the death of the process that used this session.
     Died(SessionId),
@@ -266,12 +264,6 @@ impl Simulation {
         match event {
             Event::Arrives(link, request) => self.arrive(link, request),
             Event::Answers(link, answer) => self.send(link, &answer),
-            Event::Comment(link) => {
-                self.send(link, ":\n\n");
-                if self.links[link].stream.is_some() {
-                    self.plan(1_000, Event::Comment(link));
-                }
-            }
             Event::Cut(link) => self.links[link].stream = None,
             Event::Vanished(session, attachment) => {
                 if self.cluster.has_leader() {
@@ -406,13 +398,6 @@ impl Simulation {
         let op = match request.wanted(&mut self.rng) {
             Wanted::Op(op) => op,
             Wanted::GetLock => return self.answer(link, self.cluster.get_lock()),
-            Wanted::GetSession(session) => {
-                return self.answer(link, self.cluster.get_session(session));
-            }
-            Wanted::Events => {
-                self.plan(1_000, Event::Comment(link));
-                return self.answer(link, http::stream());
-            }
             Wanted::Health => return self.answer(link, http::health()),
         };
         let opens = match &op {

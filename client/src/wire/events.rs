@@ -114,6 +114,7 @@ pub enum EventKind {
 /// - `released`: the holder released it.
 /// - `closed`: the client closed the session.
 /// - `expired`: the session was not renewed in time.
+/// - `gave_up`: the holder ended the session, because it was no longer sure of its leases.
 /// - `died`: the process of the holder ended without closing the session.
 /// - `ended_by_operator`: an operator ended the session.
 /// - `max_hold`: it reached its `max_hold_ms`.
@@ -134,6 +135,7 @@ pub enum LeaseEndCause {
     Broken,
     Revoked,
     Replaced,
+    GaveUp,
     /// A value that this version does not know. Servers never send it.
     #[serde(other)]
     Other,
@@ -326,6 +328,7 @@ impl LeaseEndCause {
             Self::Released => "released by its holder",
             Self::Closed => "session closed",
             Self::Expired => "session expired",
+            Self::GaveUp => "given up by its holder",
             Self::Died => "process died",
             Self::EndedByOperator => "session ended by an operator",
             Self::MaxHold => "maximum hold time reached",
@@ -343,6 +346,7 @@ impl From<SessionEndCause> for LeaseEndCause {
             // A session that had a lease existed, so `NeverExisted` does not occur here.
             SessionEndCause::NeverExisted | SessionEndCause::Expired => Self::Expired,
             SessionEndCause::Closed => Self::Closed,
+            SessionEndCause::GaveUp => Self::GaveUp,
             SessionEndCause::Died => Self::Died,
             SessionEndCause::EndedByOperator => Self::EndedByOperator,
         }

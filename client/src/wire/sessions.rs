@@ -6,7 +6,7 @@ use lockring_core::{
     Fence, LeaseRow, LockName, Owner, Reason, SessionEndCause, SessionId, WaitRow,
 };
 
-use super::Consistency;
+use super::{Consistency, ErrorCode};
 
 /// Body of `POST /v1/sessions`. Every field is optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub struct SessionsRenewed {
     pub sessions: Vec<SessionRenewal>,
 }
 
-/// A session that was renewed, or the reason why it has ended.
+/// A session that was renewed, or the reason why it was not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionRenewal {
@@ -116,6 +116,10 @@ pub struct SessionRenewal {
     /// Why the session has ended, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<SessionEndCause>,
+    /// Why a session that may still exist was not renewed: `forbidden` if it belongs to a token of
+    /// another name. `expires_in_ms` is then 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<ErrorCode>,
 }
 
 /// A session with its leases and waits.
@@ -205,7 +209,7 @@ pub struct EndQuery {
     #[serde(default)]
     pub died: bool,
     /// With the whole id: the client gives up, because it is no longer sure of its leases. The
-    /// session ends as if it had expired, so its `lock_delay_ms` begins.
+    /// session ends with the cause `gave_up`, and its `lock_delay_ms` begins.
     #[serde(default)]
     pub expired: bool,
 }

@@ -119,7 +119,7 @@ async fn observer_returns_each_leader_once() {
     for (owner, fence) in [("a", 3), ("b", 4)] {
         let leader = timeout(TIMEOUT, observer.next()).await.unwrap();
         let leader = leader.unwrap().unwrap();
-        assert_eq!((&*leader.owner, leader.fence), (owner, fence));
+        assert_eq!((&*leader.owner, leader.fence.number()), (owner, fence));
         assert_eq!(leader.value, format!("at {owner}"));
     }
 }

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::fake::{Act, Fake};
-use crate::sessions::healthy;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -128,4 +127,16 @@ async fn invalid_table_is_requested_again_after_a_pause() {
     fake.until("two more requests", |seen| seen.count(AGAIN) >= 2)
         .await;
     assert!(begun.elapsed() >= Duration::from_secs(1), "no pause");
+}
+
+/// The responses to requests about a session.
+fn healthy(request: &crate::fake::Request) -> Act {
+    Act::ok(match &*request.line {
+        "POST /v1/sessions" => {
+            r#"{"session":"00000000000000000000000000000007","ttl_ms":2000,"expires_in_ms":2000}"#
+        }
+        line if line.ends_with("/renew") => r#"{"expires_in_ms":2000}"#,
+        line if line.starts_with("DELETE /v1/sessions/") => r#"{"released":[]}"#,
+        other => panic!("unexpected request: {other}"),
+    })
 }

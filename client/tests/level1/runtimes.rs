@@ -1,12 +1,9 @@
 //! One client in several tokio runtimes.
 
-use std::time::{Duration, Instant};
-
-use lockring_client::{Client, blocking};
+use lockring_client::Client;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::fake::{Act, Fake};
-use crate::sessions::healthy;
 
 /// Regression test: a request used a connection of a runtime that was not running, and timed out.
 #[test]
@@ -22,16 +19,4 @@ fn each_runtime_has_its_own_connections() {
     let requests = fake.seen().requests;
     let connections: Vec<_> = requests.iter().map(|request| request.connection).collect();
     assert_eq!(connections, [0, 1, 0, 1]);
-}
-
-/// Regression test: this took 3 s.
-#[tokio::test(flavor = "multi_thread")]
-async fn dropped_blocking_client_does_not_wait_for_async_sessions() {
-    let fake = Fake::start(healthy).await;
-    let client = Client::new([&*fake.url]).unwrap();
-    let session = client.session().open().await.unwrap();
-    let begun = Instant::now();
-    drop(blocking::Client::of(client).unwrap());
-    assert!(begun.elapsed() < Duration::from_secs(3));
-    drop(session);
 }

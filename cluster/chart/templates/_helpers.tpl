@@ -98,7 +98,7 @@ projected:
 
 {{- define "lockring.clientEnv" -}}
 - { name: LOCKRING_ENDPOINTS, value: "https://{{ .Release.Name }}:7420" }
-- { name: LOCKRING_AUTHORITY, value: /etc/lockring/ca.crt }
+- { name: LOCKRING_CACERT, value: /etc/lockring/ca.crt }
 - { name: LOCKRING_TOKEN_FILE, value: /etc/lockring/token }
 {{- end }}
 

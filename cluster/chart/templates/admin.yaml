@@ -83,7 +83,7 @@ spec:
               value: "{{ if not .Values.tls.issuerRef }}{{ include "lockring.certificateNames" . }}{{ end }}"
             # Not the service for clients, because it has no endpoints without a leader.
             - { name: LOCKRING_ENDPOINTS, value: {{ include "lockring.endpoints" . | quote }} }
-            - { name: LOCKRING_AUTHORITY, value: /tmp/ca.crt }
+            - { name: LOCKRING_CACERT, value: /tmp/ca.crt }
             - { name: LOCKRING_TOKEN_FILE, value: /tmp/token }
           # `helm --wait` returns when the cluster is founded, has its size, and is up to date.
           readinessProbe:

@@ -35,7 +35,7 @@ data:
     [tls]
     certificate = "/etc/lockring/tls.crt"
     key = "/etc/lockring/tls.key"
-    authority = "/etc/lockring/ca.crt"
+    ca = "/etc/lockring/ca.crt"
     {{- range $name, $token := include "lockring.tokens" $ | fromJson }}
     [[tokens]]
     name = "{{ $name }}"

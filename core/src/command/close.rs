@@ -20,7 +20,7 @@ pub enum CloseCause {
     /// The process that used it is dead.
     Died,
     /// The holder has given up, because it was no longer sure of its leases.
-    Expired,
+    GaveUp,
 }
 
 impl Close {
@@ -48,7 +48,7 @@ impl Operation for Close {
         let cause = match self.cause {
             CloseCause::Done => SessionEndCause::Closed,
             CloseCause::Died => SessionEndCause::Died,
-            CloseCause::Expired => SessionEndCause::Expired,
+            CloseCause::GaveUp => SessionEndCause::GaveUp,
         };
         Ok(machine.close(self.session, cause, None))
     }

@@ -155,9 +155,10 @@ impl Machine {
         }
         // The holder did not end the lease itself, so it may still be using what the lock protects.
         let is_abnormal = match session_cause {
-            SessionEndCause::Expired | SessionEndCause::Died | SessionEndCause::EndedByOperator => {
-                true
-            }
+            SessionEndCause::Expired
+            | SessionEndCause::GaveUp
+            | SessionEndCause::Died
+            | SessionEndCause::EndedByOperator => true,
             SessionEndCause::Closed | SessionEndCause::NeverExisted => false,
         };
         if is_abnormal && delay_ms > 0 {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use lockring_client::Mode;
 use serde_json::from_value;
 
-use super::lifetimes::{expired, lifetimes};
+use super::lifetimes::expired;
 use super::{Findings, Rule};
 use crate::history::{Call, History, Log, Row};
 
@@ -35,7 +35,7 @@ fn check(history: &History, findings: &mut Findings) {
     }
     check_fences(&log, findings);
     check_sessions(&log, findings);
-    check_expiries(history, &log, findings);
+    check_expiries(&log, findings);
 }
 
 /// Whether these leases can be held at the same time.
@@ -201,12 +201,9 @@ fn check_sessions(log: &Log<'_>, findings: &mut Findings) {
     }
 }
 
-/// Checks that no lease went to a session whose time was over. Sessions of the client crate are
-/// left out: it ends one as `expired` when it gives up, at any time, and the history has no call
-/// for that.
-fn check_expiries(history: &History, log: &Log<'_>, findings: &mut Findings) {
-    let lifetimes = lifetimes(history);
-    for end in expired(log).filter(|end| end.is_end() && lifetimes.contains_key(end.session)) {
+/// Checks that no lease went to a session whose time was over.
+fn check_expiries(log: &Log<'_>, findings: &mut Findings) {
+    for end in expired(log).filter(|end| end.is_end()) {
         let (lock, fence) = (end.lock, end.fence);
         if let Some(grant) = log.granted(fence).filter(|it| end.at_ms() <= it.at_ms()) {
             let what = format!("{lock}: fence {fence} expired as soon as it was granted");

@@ -217,23 +217,10 @@ fn selection<T: ValueEnum>(what: &str, names: &[String]) -> anyhow::Result<Vec<T
 
 /// Parses a duration such as `500ms`, `30s`, `5m` or `1h`.
 fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let invalid = || "expected a number with a unit, such as 500ms, 30s, 5m or 1h".to_owned();
-    let number: u64 = number.parse().map_err(|_| invalid())?;
-    let ms = match unit {
-        "ms" => Some(1),
-        "s" => Some(1_000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        _ => None,
-    };
-    let ms = ms
-        .and_then(|ms: u64| ms.checked_mul(number))
-        .ok_or_else(invalid)?;
-    Ok(Duration::from_millis(ms))
+    let parsed = text
+        .parse::<jiff::SignedDuration>()
+        .and_then(Duration::try_from);
+    parsed.map_err(|_| "expected a duration with units, such as 500ms, 30s, 1m30s or 1h".into())
 }
 
 /// The default path of the lockring binary: next to this program, because a build puts both into
@@ -266,7 +253,7 @@ mod tests {
     #[test]
     fn durations_need_a_unit() {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(duration("1m30s"), Ok(Duration::from_secs(90)));
         for wrong in ["", "5", "s", "5d", "-1s", "99999999999999999h"] {
             assert!(duration(wrong).is_err(), "{wrong}");
         }

@@ -1,15 +1,15 @@
 //! Clients that change a set in an external resource while they hold a lock, as real services do.
 //!
-//! They use the client crate, with a session that is kept alive and a guard for each lease. They do
-//! not check the guard again before they write, because a process can always be paused between that
-//! check and the write. Only the resource can prevent such late writes.
+//! They use the client crate, with a guard for each lease. They do not check the guard again before
+//! they write, because a process can always be paused between that check and the write.
+//! Only the resource can prevent such late writes.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::Context;
 use lockring_client::wire::Certainty;
-use lockring_client::{ClientBuilder, Error, LockGuard, Session};
+use lockring_client::{ClientBuilder, Error, LockGuard};
 use serde_json::{Value, json};
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
@@ -27,53 +27,60 @@ pub(super) async fn run(mut client: Client) {
     // Counts the leases of this client in all its sessions, so that it never writes a value twice.
     let mut nth = 0;
     while client.is_working() {
-        // After an error, start again with a new session and a new connection to the resource.
-        let _ = with_session(&mut client, &mut nth).await;
+        // After an error, start again with a new client and a new connection to the resource.
+        let _ = with_client(&mut client, &mut nth).await;
         client.pause().await;
     }
 }
 
-async fn with_session(client: &mut Client, nth: &mut u64) -> anyhow::Result<()> {
+async fn with_client(client: &mut Client, nth: &mut u64) -> anyhow::Result<()> {
     let address = client.spec.resource.context("missing resource")?;
     let mut resource = BufReader::new(TcpStream::connect(address).await?);
     let endpoints = client.spec.endpoints.iter();
     let lockring = endpoints.fold(lockring_client::Client::builder(), ClientBuilder::endpoint);
     let lockring = lockring.token(TOKEN).build()?;
-    let ttl = Duration::from_millis(client.spec.ttl_ms);
-    let owner = format!("{} {}", client.spec.workload, client.number);
-    let session = lockring.session().ttl(ttl).owner(owner).open().await?;
     while client.is_working() {
         let key = client.random_key();
-        if let Some(guard) = acquire(client, &session, &key).await? {
+        if let Some(guard) = acquire(client, &lockring, &key).await? {
             let fence = guard.fence().number();
             *nth += 1;
             let done = add(client, &mut resource, &key, fence, *nth).await;
-            release(client, &session, &key, guard).await;
+            release(client, &key, guard).await;
             done?;
         }
         client.pause().await;
     }
-    session.close().await?;
+    lockring.close().await;
     Ok(())
 }
 
 /// Acquires a lock. Returns `None` if others held it for the whole [`WAIT`].
 async fn acquire(
     client: &mut Client,
-    session: &Session,
+    lockring: &lockring_client::Client,
     key: &str,
 ) -> anyhow::Result<Option<LockGuard>> {
     let event = Event {
-        session: Some(session.id().short()),
+        // The crate chooses the session. Without one, the call would open a session for itself.
+        session: Some(String::new()),
         ttl_ms: Some(client.spec.ttl_ms),
         ..draft("acquire", key, None)
     };
     client.invoke(&event);
-    let acquired = session.acquire_for(key, WAIT).await;
-    match acquired {
+    let ttl = Duration::from_millis(client.spec.ttl_ms);
+    let owner = format!("{} {}", client.spec.workload, client.number);
+    match lockring.lock(key).ttl(ttl).owner(owner).wait(WAIT).await {
         Ok(guard) => {
+            let session = Some(guard.session().short());
             let fence = Some(guard.fence().number());
-            client.complete(Kind::Ok, Event { fence, ..event });
+            client.complete(
+                Kind::Ok,
+                Event {
+                    session,
+                    fence,
+                    ..event
+                },
+            );
             Ok(Some(guard))
         }
         Err(error) => {
@@ -90,9 +97,9 @@ async fn acquire(
     }
 }
 
-async fn release(client: &mut Client, session: &Session, key: &str, guard: LockGuard) {
+async fn release(client: &mut Client, key: &str, guard: LockGuard) {
     let event = Event {
-        session: Some(session.id().short()),
+        session: Some(guard.session().short()),
         fence: Some(guard.fence().number()),
         ..draft("release", key, None)
     };
@@ -229,19 +236,19 @@ fn check_unfenced(history: &History, findings: &mut Findings) {
 #[cfg(test)]
 mod tests {
     use lockring_client::LostCause;
+    use lockring_client::wire::{ErrorCode, Problem};
 
     use super::*;
     use crate::checker::tests::builder::{HistoryBuilder, call};
 
     #[test]
     fn errors_with_an_unknown_outcome_are_not_failures() {
-        let no_answer = |certainty| Error::NoAnswer {
-            within: WAIT,
-            last: "timed out".to_owned(),
+        let unready = |certainty| Error::Refused {
+            problem: Problem::new(ErrorCode::Unready, "").into(),
             certainty,
         };
-        assert_eq!(kind_of(&no_answer(Certainty::NoEffect)), Kind::Fail);
-        assert_eq!(kind_of(&no_answer(Certainty::Unknown)), Kind::Info);
+        assert_eq!(kind_of(&unready(Certainty::NoEffect)), Kind::Fail);
+        assert_eq!(kind_of(&unready(Certainty::Unknown)), Kind::Info);
         assert_eq!(kind_of(&Error::Lost(LostCause::Unreachable)), Kind::Info);
     }
 

@@ -171,7 +171,7 @@ impl Dev {
             // The cache nodes read their token from the same variables.
             token: env::var("LOCKRING_TOKEN").ok(),
             token_file: env::var_os("LOCKRING_TOKEN_FILE").map(PathBuf::from),
-            authority: None,
+            ..Endpoints::default()
         };
         let client = endpoints.client_with_timeouts(INIT_TIMEOUT, INIT_TIMEOUT)?;
         let init = InitCluster {

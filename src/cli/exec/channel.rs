@@ -35,7 +35,7 @@ pub(super) struct Start {
 pub(super) struct Inherited<F = OwnedFd> {
     /// Standard input.
     pub(super) input: F,
-    /// See [`lockring_client::Session::life_file`].
+    /// See [`lockring_client::LockGuard::life_file`].
     pub(super) life_file: Option<F>,
 }
 

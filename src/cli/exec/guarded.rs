@@ -4,8 +4,9 @@ use std::ffi::OsString;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::Stdio;
+use std::time::Duration;
 
-use lockring_client::{BootTime, LockGuard, Session};
+use lockring_client::{BootTime, LockGuard};
 use rustix::process::Signal;
 
 use super::channel::{self, Channel, FromGuardian, Inherited, Start, ToGuardian};
@@ -21,7 +22,7 @@ pub(super) struct GuardedCommand {
 impl GuardedCommand {
     pub(super) fn start(
         command: &[OsString],
-        session: &Session,
+        ttl: Duration,
         guard: &LockGuard,
         endpoints: &Endpoints,
     ) -> anyhow::Result<Self> {
@@ -29,10 +30,10 @@ impl GuardedCommand {
         let channel = Channel::new(ours)?;
         let guardian = tokio::process::Command::from(this_program())
             .arg("exec-guardian")
-            .arg(session.ttl().as_millis().to_string())
+            .arg(ttl.as_millis().to_string())
             .arg("--")
             .args(command)
-            .env("LOCKRING_LOCK", guard.lock())
+            .env("LOCKRING_LOCK", guard.name())
             .env("LOCKRING_FENCE", guard.fence().to_string())
             .env("LOCKRING_SESSION", guard.session().to_string())
             .process_group(0)
@@ -44,14 +45,14 @@ impl GuardedCommand {
         let now = BootTime::now();
         let start = Start {
             deadline: now.plus(guard.remaining()).nanos(),
-            session: session.id(),
+            session: guard.session(),
             endpoints: endpoints.clone(),
         };
         // This starts the command, so nothing after it may fail: the caller would release the lock
         // while the command runs.
         let inherited = Inherited {
             input: input.as_fd(),
-            life_file: session.life_file(),
+            life_file: guard.life_file(),
         };
         channel.send_first(&start, &inherited)?;
         Ok(Self { guardian, channel })

@@ -53,7 +53,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockring_client::wire::ErrorCode;
-use lockring_client::{BootTime, Client, LockGuard, LockRequest, Revocation, Session};
+use lockring_client::{BootTime, Client, LockGuard, LockRequest, Revocation};
 use lockring_core::limits::LOCK_DELAY_MS_MAX;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::{sleep, timeout};
@@ -186,35 +186,29 @@ impl Exec {
             Ok(client) => client,
             Err(error) => return Err(exit_of(&error, &self.endpoints).await.into()),
         };
-        let (session, guard) = match self.acquire(&client).await {
-            Ok((session, Some(guard))) => (session, guard),
-            Ok((session, None)) => {
+        print::show_why_waiting();
+        let acquired = match self.once_per {
+            None => self.request(&client).wait(self.wait).await.map(Some),
+            Some(_) => self.acquire_if_due(&client).await,
+        };
+        let guard = match acquired {
+            Ok(Some(guard)) => guard,
+            Ok(None) => {
                 print::message(format_args!(
                     "lockring: too early to run {} again",
                     self.name
                 ));
-                let _ = session.close().await;
                 return Ok(());
             }
             Err(error) => return Err(exit_of(&error, &self.endpoints).await.into()),
         };
-        let ended = match self.run_command(&session, &guard).await {
-            Ok(ended) => ended,
-            Err(error) => {
-                let _ = session.close().await;
-                return Err(error);
-            }
-        };
+        let ended = self.run_command(&guard).await?;
         match ended {
             Ended::Exited(code) if !BY_SIGNAL.contains(&code) => {
-                let period = self.once_per.filter(|_| code == 0);
-                self.release(guard, session, period).await;
+                self.release(guard, self.once_per.filter(|_| code == 0))
+                    .await;
             }
-            // Others get the lock right away, or after the lock delay.
-            Ended::LeaseLost => {
-                _ = timeout(CLOSE_WITHIN, client.expire_session(session.id())).await;
-            }
-            _ => _ = timeout(CLOSE_WITHIN, client.report_death(session.id())).await,
+            _ => abandon(&client, guard, &ended).await,
         }
         match ended {
             Ended::Exited(0) => Ok(()),
@@ -224,47 +218,12 @@ impl Exec {
         }
     }
 
-    /// Opens a session and waits for the lock. Returns no guard if it is too early for the next run
-    /// of a periodic job.
-    ///
-    /// If the cluster is unavailable for so long that the session is lost, the wait goes on with
-    /// another one.
-    async fn acquire(
-        &self,
-        client: &Client,
-    ) -> Result<(Session, Option<LockGuard>), lockring_client::Error> {
-        let give_up_at = Instant::now() + self.wait;
-        loop {
-            let wait = give_up_at.saturating_duration_since(Instant::now());
-            let attempt = async {
-                let session = self.open_session(client).await?;
-                let acquired = match self.once_per {
-                    None => self.request(&session).acquire_for(wait).await.map(Some),
-                    Some(_) => self.acquire_if_due(&session, give_up_at).await,
-                };
-                match acquired {
-                    Ok(guard) => Ok((session, guard)),
-                    Err(error) => {
-                        let _ = session.close().await;
-                        Err(error)
-                    }
-                }
-            };
-            match attempt.await {
-                Err(error)
-                    if error.is_temporary_with_new_session()
-                        && Instant::now() + RETRY < give_up_at =>
-                {
-                    print::message(format_args!("lockring: {error}; still waiting"));
-                    sleep(RETRY).await;
-                }
-                ended => return ended,
-            }
-        }
-    }
-
-    fn request<'a>(&self, session: &'a Session) -> LockRequest<'a> {
-        session.lock(&self.name).mode(self.mode.mode())
+    fn request(&self, client: &Client) -> LockRequest {
+        let request = client.try_lock(&self.name).mode(self.mode.mode());
+        let request = request.ttl(self.ttl).lock_delay(self.lock_delay);
+        self.owner
+            .iter()
+            .fold(request.follow_events(), LockRequest::owner)
     }
 
     /// Acquires the lock of a periodic job. Returns `None` if it is too early for the next run.
@@ -273,11 +232,11 @@ impl Exec {
     /// the queue would wait until the next run is due, without learning that the job has run.
     async fn acquire_if_due(
         &self,
-        session: &Session,
-        give_up_at: Instant,
+        client: &Client,
     ) -> Result<Option<LockGuard>, lockring_client::Error> {
+        let give_up_at = Instant::now() + self.wait;
         loop {
-            let error = match self.request(session).try_acquire().await {
+            let error = match self.request(client).await {
                 Ok(guard) => return Ok(Some(guard)),
                 Err(error) => error,
             };
@@ -290,25 +249,21 @@ impl Exec {
                 Some(ms) if ms <= wait_ms => sleep(Duration::from_millis(ms)).await,
                 Some(_) => return Ok(None),
                 None if error.is_held() && !wait.is_zero() => sleep(RETRY.min(wait)).await,
+                None if error.is_temporary() && RETRY < wait => {
+                    print::message(format_args!("lockring: {error}; still waiting"));
+                    sleep(RETRY).await;
+                }
                 None => return Err(error),
             }
         }
     }
 
-    async fn open_session(&self, client: &Client) -> Result<Session, lockring_client::Error> {
-        let mut session = client.session().ttl(self.ttl);
-        if let Some(owner) = &self.owner {
-            session = session.owner(owner);
-        }
-        session.lock_delay(self.lock_delay).open().await
-    }
-
     /// Runs the command, and ends it if the lease is lost or revoked.
-    async fn run_command(&self, session: &Session, guard: &LockGuard) -> anyhow::Result<Ended> {
+    async fn run_command(&self, guard: &LockGuard) -> anyhow::Result<Ended> {
         let mut signals = Signals::catch()?;
         // If the guardian dies, the processes that it started become children of this process.
         descendants::become_subreaper()?;
-        let mut command = GuardedCommand::start(&self.command, session, guard, &self.endpoints)?;
+        let mut command = GuardedCommand::start(&self.command, self.ttl, guard, &self.endpoints)?;
         // From here on, this must not return an error: the caller would release the lock while the
         // command runs.
         let margins = Margins::of(self.ttl);
@@ -394,7 +349,7 @@ impl Exec {
 
     /// Releases the lock. With a `period`, the lock stays closed until the next run is due. If the
     /// release fails, the lease expires after its TTL.
-    async fn release(&self, guard: LockGuard, session: Session, period: Option<Duration>) {
+    async fn release(&self, guard: LockGuard, period: Option<Duration>) {
         let released = match period {
             Some(period) => guard.complete(period).await,
             None => guard.release().await,
@@ -405,8 +360,18 @@ impl Exec {
                 self.name
             ));
         }
-        let _ = timeout(CLOSE_WITHIN, session.close()).await;
     }
+}
+
+/// Ends the lease of a command that was killed. Others get the lock right away, or after the lock
+/// delay.
+async fn abandon(client: &Client, guard: LockGuard, ended: &Ended) {
+    match ended {
+        Ended::LeaseLost => _ = timeout(CLOSE_WITHIN, client.expire_session(guard.session())).await,
+        _ => _ = timeout(CLOSE_WITHIN, client.report_death(guard.session())).await,
+    }
+    // If that has failed, dropping the guard would release the lock, and skip its delay.
+    std::mem::forget(guard);
 }
 
 /// Forwards a signal to the command. After Ctrl-Z, stops this process too.

@@ -213,7 +213,7 @@ fn ends() -> Vec<Op> {
         }),
         Op::Close(Close {
             session: session(1),
-            cause: lockring_core::CloseCause::Expired,
+            cause: lockring_core::CloseCause::GaveUp,
         }),
     ]
 }

@@ -14,6 +14,7 @@ const EVENTS = {
   released: "Released",
   closed: "Released: session closed",
   expired: "Expired: session not renewed",
+  gave_up: "Expired: given up by its holder",
   died: "Expired: process died",
   max_hold: "Expired: maximum hold time reached",
   ended_by_operator: "Session ended by an operator",

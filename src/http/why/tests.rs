@@ -98,7 +98,7 @@ impl Log {
     }
 
     fn give_up(&mut self) -> &mut Self {
-        let (session, cause) = (session(1), CloseCause::Expired);
+        let (session, cause) = (session(1), CloseCause::GaveUp);
         self.apply(Some(Op::Close(Close { session, cause })))
     }
 

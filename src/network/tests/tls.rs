@@ -23,7 +23,7 @@ impl Authority {
         }
     }
 
-    /// The TLS settings of a node. This authority has issued its certificate, which is valid for
+    /// The TLS settings of a node. This ca has issued its certificate, which is valid for
     /// the host `name`. The node accepts certificates that `trusted` has issued.
     fn node(&self, name: &str, trusted: &Self) -> Tcp {
         self.node_until(3000, name, trusted)
@@ -42,7 +42,7 @@ impl Authority {
             path
         };
         let files = TlsFiles {
-            authority: write("authority.pem", &trusted.pem),
+            ca: write("ca.pem", &trusted.pem),
             certificate: write("node.pem", &certificate),
             key: write("node.key", &key.serialize_pem()),
         };
@@ -121,7 +121,7 @@ fn error_names_an_empty_file() {
     let empty = folder.path().join("empty.pem");
     std::fs::write(&empty, "").unwrap();
     let files = TlsFiles {
-        authority: empty.clone(),
+        ca: empty.clone(),
         certificate: empty.clone(),
         key: empty,
     };

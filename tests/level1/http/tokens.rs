@@ -86,11 +86,20 @@ async fn token_gives_no_access_to_what_belongs_to_another() {
         ("GET", &format!("/v1/sessions/{a}"), Value::Null),
         ("GET", &format!("/v1/sessions/{a}/events"), Value::Null),
         ("DELETE", &format!("/v1/sessions/{a}"), Value::Null),
-        ("POST", "/v1/sessions/renew", json!({"sessions": [b, a]})),
     ] {
         let refused = call("b", method, path, body).await;
         refused.problem(403, "forbidden");
     }
+    let renewed = call(
+        "b",
+        "POST",
+        "/v1/sessions/renew",
+        json!({"sessions": [a, b]}),
+    )
+    .await;
+    let rows = &renewed.success(200)["sessions"];
+    let refused = json!({"session": a, "error": "forbidden", "expires_in_ms": 0, "leases": 0});
+    assert!(rows[0] == refused && rows[1]["expires_in_ms"].as_u64() > Some(0));
     let release = json!({"session": a, "fence": fence});
     let refused = call("b", "POST", "/v1/locks/a%2F1/release", release).await;
     refused.problem(403, "forbidden");

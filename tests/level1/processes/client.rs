@@ -4,22 +4,16 @@ use std::time::Duration;
 
 use jepsen_lite::{Cluster, wait_for};
 use lockring_client::wire::{EventKind, Reason, Revoke, SessionEndCause};
-use lockring_client::{Client, LostCause, Mode, Notice, Session, blocking};
+use lockring_client::{Client, Error, LockRequest, LostCause, Mode, Notice};
 use tokio::time::timeout;
 
 use crate::support::calls::{LONG, LONG_MS};
-use crate::support::three_nodes;
+use crate::support::{one_node, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn open(client: &Client, owner: &str) -> Session {
-    client
-        .session()
-        .ttl(LONG)
-        .owner(owner)
-        .open()
-        .await
-        .unwrap()
+fn lock(client: &Client, name: &str) -> LockRequest {
+    client.lock(name).ttl(LONG)
 }
 
 fn client(cluster: &Cluster) -> Client {
@@ -40,26 +34,25 @@ async fn wait_settled(client: &Client, lock: &str, holders: usize) {
 async fn dropped_acquire_leaves_no_waiter_and_no_lease() {
     let cluster = three_nodes().await;
     let client = client(&cluster);
-    let (holder, other) = (open(&client, "holder").await, open(&client, "other").await);
     for round in 0..12 {
-        let guard = holder.acquire("db").await.unwrap();
+        let guard = lock(&client, "db").await.unwrap();
         let delay = Duration::from_millis(round * 4);
-        let dropped = timeout(delay, other.acquire("db")).await;
-        assert!(dropped.is_err(), "`holder` has the lock");
+        let dropped = timeout(delay, lock(&client, "db")).await;
+        assert!(dropped.is_err(), "the lock is held");
         wait_settled(&client, "db", 1).await;
         guard.release().await.unwrap();
         wait_settled(&client, "db", 0).await;
     }
     // Whether the grant or the drop comes first, no lease and no waiter is left.
     for round in 0..12 {
-        let guard = holder.acquire("db").await.unwrap();
+        let guard = lock(&client, "db").await.unwrap();
         let delay = Duration::from_millis(round);
         let (released, dropped) = tokio::join!(
             async {
                 tokio::time::sleep(delay).await;
                 guard.release().await
             },
-            timeout(delay + Duration::from_millis(3), other.acquire("db")),
+            timeout(delay + Duration::from_millis(3), lock(&client, "db")),
         );
         released.unwrap();
         drop(dropped);
@@ -71,15 +64,17 @@ async fn dropped_acquire_leaves_no_waiter_and_no_lease() {
 async fn holder_is_notified_of_break_revoke_and_session_end() {
     let cluster = three_nodes().await;
     let client = client(&cluster);
-    let session = open(&client, "holder").await;
-    let (broken, revoked) = (session.acquire("one").await, session.acquire("two").await);
+    let (broken, revoked) = (
+        lock(&client, "one").follow_events().await,
+        lock(&client, "two").follow_events().await,
+    );
     let (broken, revoked) = (broken.unwrap(), revoked.unwrap());
     client
         .break_lock("one", Reason::parse("a stuck deployment").unwrap())
         .await
         .unwrap();
     let cause = timeout(TIMEOUT, broken.lost()).await.unwrap();
-    let reason = "a stuck deployment".to_owned();
+    let reason = Some("a stuck deployment".to_owned());
     assert_eq!(cause, LostCause::Broken { reason });
     assert!(!broken.is_valid() && revoked.is_valid());
 
@@ -93,34 +88,30 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
     assert!(revoked.is_valid());
 
     let reason = "the machine is shut down";
-    let digits = &session.id().short();
+    let digits = &revoked.session().short();
     client.end_session(digits, reason).await.unwrap();
     let ended = LostCause::Gone {
         cause: SessionEndCause::EndedByOperator,
         reason: Some(reason.to_owned()),
     };
     assert_eq!(timeout(TIMEOUT, revoked.lost()).await.unwrap(), ended);
-    assert_eq!(timeout(TIMEOUT, session.lost()).await.unwrap(), ended);
 }
 
 #[tokio::test]
 async fn holder_detects_the_end_of_its_maximum_hold_time() {
     let cluster = three_nodes().await;
     let client = client(&cluster);
-    let (one, two) = (open(&client, "one").await, open(&client, "two").await);
     let hold = Duration::from_millis(400);
-    let guard = one.lock("db").max_hold(hold).acquire().await.unwrap();
-    let (lost, next) = tokio::join!(timeout(TIMEOUT, guard.lost()), two.acquire("db"));
+    let guard = lock(&client, "db").max_hold(hold).await.unwrap();
+    let (lost, next) = tokio::join!(timeout(TIMEOUT, guard.lost()), lock(&client, "db"));
     assert_eq!(lost.unwrap(), LostCause::MaxHold);
     assert!(!guard.is_valid() && next.unwrap().fence() > guard.fence());
-    assert!(one.remaining() > hold, "the session continues");
 }
 
 #[tokio::test]
 async fn event_stream_continues_after_its_node_was_killed() {
     let mut cluster = three_nodes().await;
     let client = client(&cluster);
-    let session = open(&client, "worker").await;
     let mut events = client.events().prefix("jobs/").subscribe();
     events.connect().await.unwrap();
     let mut fences = Vec::new();
@@ -130,7 +121,7 @@ async fn event_stream_continues_after_its_node_was_killed() {
             let leader = client.cluster().await.unwrap().leader.unwrap();
             cluster.kill(leader).unwrap();
         }
-        let guard = session.acquire(&format!("jobs/{round}")).await.unwrap();
+        let guard = lock(&client, &format!("jobs/{round}")).await.unwrap();
         fences.push(guard.fence().number());
         guard.release().await.unwrap();
     }
@@ -148,25 +139,137 @@ async fn event_stream_continues_after_its_node_was_killed() {
 }
 
 #[tokio::test]
-async fn blocking_client_works_in_an_async_runtime() {
-    let cluster = three_nodes().await;
-    // Deliberately not in `spawn_blocking`, because the client must not panic in a runtime either.
-    let client = blocking::Client::new(cluster.endpoints()).unwrap();
-    let session = client.session(|session| session.owner("blocking")).unwrap();
-    let guard = session.acquire("db").unwrap();
-    assert!(guard.is_valid());
-    let other = client.session(|session| session.owner("other")).unwrap();
-    assert!(other.try_acquire("db").unwrap_err().is_held());
-    let wait = TIMEOUT;
-    let shared = other.acquire_with("s", wait, |lock| lock.shared()).unwrap();
+async fn blocking_calls_work_in_a_runtime_and_a_dropped_client_leaves_nothing() {
+    let cluster = one_node().await;
+    let client = client(&cluster);
+    // Deliberately not in `spawn_blocking`, and more often than a task can wait without yielding.
+    for _ in 0..100 {
+        let guard = lock(&client, "db").blocking_acquire().unwrap();
+        assert!(
+            client
+                .try_lock("db")
+                .blocking_acquire()
+                .unwrap_err()
+                .is_held()
+        );
+        guard.blocking_release().unwrap();
+    }
+    let shared = lock(&client, "db").shared().blocking_acquire().unwrap();
     assert_eq!(shared.mode(), Mode::Shared);
-    assert_eq!(guard.lost_within(Duration::from_millis(10)), None);
-    guard.release().unwrap();
-    let guard = other.acquire_for("db", wait).unwrap();
-    drop((shared, guard, session, other));
-    // Dropping the last handle waits until the sessions are closed.
     drop(client);
-    let check = self::client(&cluster);
-    assert!(check.get_lock("db").await.unwrap().holders.is_empty());
-    assert!(check.get_lock("s").await.unwrap().holders.is_empty());
+    assert_eq!(shared.blocking_lost(Duration::from_millis(10)), None);
+    drop(shared);
+    wait_settled(&self::client(&cluster), "db", 0).await;
+}
+
+/// Regression test: the runtime of the program renewed its locks.
+#[tokio::test]
+async fn blocked_runtime_keeps_its_locks_and_loses_its_slots() {
+    let cluster = one_node().await;
+    let (client, ttl) = (client(&cluster), Duration::from_secs(5));
+    let ring = client.follow_ring("r").await.unwrap();
+    let _member = ring.member("m").ttl(ttl).join(()).await.unwrap();
+    let guard = client.lock("db").ttl(ttl).await.unwrap();
+    let sessions = async || {
+        let listed = client.list_sessions(&Default::default()).await.unwrap();
+        Vec::from_iter(listed.sessions.into_iter().map(|row| row.session))
+    };
+    let before = sessions().await;
+    std::thread::sleep(ttl + ttl / 2);
+    let mut survivors = sessions().await;
+    survivors.retain(|session| before.contains(session));
+    assert_eq!(
+        (before.len(), survivors),
+        (2, vec![guard.session().short()])
+    );
+    guard.release().await.unwrap();
+}
+
+/// Regression test: `close` waited for the sessions that were opened meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn closing_is_final_while_workers_acquire_again() {
+    let cluster = one_node().await;
+    let client = client(&cluster);
+    let ring = client.follow_ring("r").await.unwrap();
+    let member = ring.member("m").join(()).await.unwrap();
+    let workers = ["a", "a", "b", "c"].map(|name| {
+        let client = client.clone();
+        tokio::spawn(async move {
+            while let Ok(guard) = lock(&client, name).await {
+                assert_eq!(guard.lost().await, LostCause::Closed);
+            }
+        })
+    });
+    wait_settled(&client, "c", 1).await;
+    timeout(TIMEOUT, client.close()).await.unwrap();
+    let left = self::client(&cluster)
+        .list_sessions(&Default::default())
+        .await;
+    assert_eq!(left.unwrap().sessions, []);
+    futures_util::future::try_join_all(workers).await.unwrap();
+    assert_eq!(member.left().await, lockring_client::LeftCause::Closed);
+    assert!(matches!(client.lock("d").await, Err(Error::Closed)));
+    assert!(matches!(
+        client.observe("d").next().await,
+        Err(Error::Closed)
+    ));
+}
+
+/// Regression test: each session took a connection, and so did each call that might wait.
+#[tokio::test]
+async fn ten_thousand_locks_take_few_connections() {
+    let cluster = one_node().await;
+    let client = client(&cluster);
+    let acquire = |nth: u32| lock(&client, &nth.to_string()).into_future();
+    let guards = futures_util::future::try_join_all((0..10_000).map(acquire))
+        .await
+        .unwrap();
+    let port = lockring_client::Endpoint::parse(&cluster.endpoints()[0])
+        .unwrap()
+        .port();
+    let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    // The remote port, and the state "established".
+    let connections = sockets.matches(&format!(":{port:04X} 01 ")).count();
+    assert!((1..=20).contains(&connections), "{connections}");
+    assert!(guards.iter().all(lockring_client::LockGuard::is_valid));
+}
+
+#[tokio::test]
+async fn several_locks_are_acquired_and_given_back_together() {
+    let cluster = one_node().await;
+    let client = client(&cluster);
+    let all = || {
+        client
+            .lock_all(["c", "b", "a"].map(|it| (it, Mode::Exclusive)))
+            .ttl(LONG)
+    };
+    let one = lock(&client, "b").await.unwrap();
+    assert!(
+        all()
+            .wait(Duration::from_millis(200))
+            .await
+            .unwrap_err()
+            .is_held()
+    );
+    assert_eq!(client.get_lock("a").await.unwrap().holders, []);
+    let release = async {
+        wait_settled(&client, "a", 1).await;
+        assert_eq!(client.get_lock("c").await.unwrap().holders, []);
+        one.release().await.unwrap();
+    };
+    let guard = tokio::join!(all(), release).0.unwrap();
+    assert!(
+        ["d", "a", "b", "c"]
+            .map(|it| guard.fence(it))
+            .is_sorted_by(|a, b| a < b)
+    );
+    guard.release().await.unwrap();
+
+    let guard = all().wait(Duration::ZERO).await.unwrap();
+    client
+        .break_lock("b", Reason::parse("test").unwrap())
+        .await
+        .unwrap();
+    assert!(matches!(guard.release().await, Err(Error::Lost(_))));
+    wait_settled(&client, "c", 0).await;
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use jepsen_lite::link::{End, Flow};
 use jepsen_lite::{Cluster, Options, Wiring};
 use lockring_client::wire::{Addresses, JoinRing, OpenSession, Reason, Revoke};
-use lockring_client::{Client, LockGuard, Notice, Session};
+use lockring_client::{Client, LockGuard, Notice};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -36,10 +36,6 @@ async fn proxied_nodes() -> Cluster {
 
 fn urls(cluster: &Cluster, ids: &[u64]) -> Vec<String> {
     ids.iter().map(|id| cluster.url_for(0, *id)).collect()
-}
-
-async fn open(client: &Client) -> Session {
-    client.session().ttl(LONG).open().await.unwrap()
 }
 
 /// Starts a subcommand that writes to `file` when it has the lock.
@@ -74,15 +70,9 @@ impl Waiters {
         let files = tempfile::tempdir().unwrap();
         let client = Client::new(urls).unwrap();
         let mut waiting = JoinSet::new();
-        let session = open(&client).await;
         waiting.spawn(async move {
-            session
-                .acquire(LOCKS[0])
-                .await
-                .unwrap()
-                .release()
-                .await
-                .unwrap();
+            let guard = client.lock(LOCKS[0]).ttl(LONG).await.unwrap();
+            guard.release().await.unwrap();
             LOCKS[0]
         });
         let wait = ["--wait", "10m"];
@@ -132,10 +122,9 @@ impl Drop for Waiters {
 }
 
 async fn hold_all(client: &Client) -> Vec<LockGuard> {
-    let session = open(client).await;
     let mut held = Vec::new();
     for lock in LOCKS {
-        held.push(session.acquire(lock).await.unwrap());
+        held.push(client.lock(lock).ttl(LONG).await.unwrap());
     }
     held
 }
@@ -160,7 +149,12 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
 
     // A holder, and followers of a ring and of all events.
     let client = Client::new(&here).unwrap();
-    let revoked = open(&client).await.acquire("revoked").await.unwrap();
+    let revoked = client
+        .lock("revoked")
+        .ttl(LONG)
+        .follow_events()
+        .await
+        .unwrap();
     let ring = client.follow_ring("r").await.unwrap();
     let mut events = client.events().prefix("revoked").subscribe();
     events.connect().await.unwrap();

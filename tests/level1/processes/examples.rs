@@ -4,14 +4,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use lockring_client::MultiGuard;
 use lockring_client::testing::TestCluster;
-use tokio::net::TcpStream;
+use lockring_client::{Call, Client, Connection, Endpoint, MultiGuard};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::support::three_nodes;
 
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "only the example itself calls its main function"
+)]
+#[path = "../../../client/examples/axum_invoices.rs"]
+mod axum_invoices;
 #[expect(
     dead_code,
     unreachable_pub,
@@ -146,7 +153,7 @@ async fn batch_jobs_in_opposite_orders_lose_no_updates() {
         let accounts = accounts.clone();
         let apply = async move |guards: &MultiGuard, (from, to, amount): batch_job::Step| {
             // The locks of both accounts, and the shared lock of the books.
-            assert_eq!(guards.iter().len(), 3);
+            assert_eq!(guards.leases().len(), 3);
             // Read, wait and write without synchronization: only the locks prevent lost updates.
             let (from, to) = (&accounts[from], &accounts[to]);
             let from_before = from.load(Ordering::Relaxed);
@@ -175,8 +182,9 @@ async fn batch_job_counts_the_steps_that_were_finished_before_its_session_ended(
     let apply = async |guards: &MultiGuard, (.., amount): batch_job::Step| {
         // Only the second step has the amount 0. The session ends during this step.
         if amount == 0 {
-            let session = guards.iter().next().unwrap().session();
-            client.end_session(&session.short(), "test").await.unwrap();
+            let lock = client.get_lock(guards.leases()[0].lock.as_str()).await;
+            let session = &lock.unwrap().holders[0].session;
+            client.end_session(session, "test").await.unwrap();
             std::future::pending::<()>().await;
         }
     };
@@ -192,4 +200,32 @@ async fn throw_away_cluster_serves_and_ends() {
     let address = cluster.endpoint().trim_start_matches("http://").to_owned();
     drop(cluster);
     assert!(TcpStream::connect(address).await.is_err());
+}
+
+/// Regression test: handlers that shared a session shared its lease, and its fence.
+#[tokio::test]
+async fn handlers_that_share_a_client_lose_no_update_when_the_leader_is_killed() {
+    let mut cluster = three_nodes().await;
+    let leader = cluster.leader().await.unwrap();
+    let router = axum_invoices::router(Client::new(cluster.endpoints()).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let service = Endpoint::parse(&listener.local_addr().unwrap().to_string()).unwrap();
+    tokio::spawn(axum::serve(listener, router).into_future());
+    let (totals, mut progress) = tokio::sync::watch::channel(Vec::new());
+    let callers = (0..64).map(async |_| {
+        let mut connection = Connection::open(&service, None, TIMEOUT).await.unwrap();
+        for _ in 0..3 {
+            let answer = connection.call(Call::post("/invoices/7", "-", b"")).await;
+            let text = String::from_utf8_lossy(answer.unwrap().body);
+            totals.send_modify(|totals| totals.push(text.parse::<u64>().expect(&text)));
+        }
+    });
+    let kill = async {
+        progress.wait_for(|done| done.len() >= 64).await.unwrap();
+        cluster.kill(leader).unwrap();
+    };
+    tokio::join!(futures_util::future::join_all(callers), kill);
+    let mut totals = totals.borrow().clone();
+    totals.sort_unstable();
+    assert_eq!(totals, Vec::from_iter(1..=192));
 }

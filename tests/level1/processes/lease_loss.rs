@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, wait_for};
-use lockring_client::{Client, Session};
+use lockring_client::Client;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -52,14 +52,7 @@ async fn hold(arguments: &str) {
     let [endpoints, lock, report]: [&str; 3] =
         arguments.split(' ').collect::<Vec<_>>().try_into().unwrap();
     let client = Client::new(endpoints.split(',')).unwrap();
-    // On a busy machine, the session may expire before it has the lock.
-    let guard = loop {
-        if let Ok(session) = client.session().ttl(TTL).owner(lock).open().await
-            && let Ok(guard) = session.acquire(lock).await
-        {
-            break guard;
-        }
-    };
+    let guard = client.lock(lock).ttl(TTL).owner(lock).await.unwrap();
     let report = Path::new(report);
     std::fs::write(report.with_extension("held"), "").unwrap();
     let mut last_valid = 0;
@@ -141,21 +134,19 @@ impl Holder {
     }
 }
 
-/// Starts several holders with one lock each, and a session that will acquire these locks.
-async fn begin(cluster: &Cluster, directory: &Path, round: usize) -> (Vec<Holder>, Session) {
+/// Starts several holders with one lock each, and a client that will acquire these locks.
+async fn begin(cluster: &Cluster, directory: &Path, round: usize) -> (Vec<Holder>, Client) {
     let start = |at| Holder::start(cluster, directory, format!("job-{round}-{at}"));
     let holders: Vec<Holder> = (0..HOLDERS).map(start).collect();
     for holder in &holders {
         holder.wait_held().await;
     }
-    let client = Client::new(cluster.endpoints()).unwrap();
-    let next = client.session().ttl(LONG).owner("next").open().await;
-    (holders, next.unwrap())
+    (holders, Client::new(cluster.endpoints()).unwrap())
 }
 
 /// Acquires a holder's lock, and returns an upper bound for the time of the grant.
-async fn acquire_next(next: &Session, lock: &str) -> u64 {
-    let guard = next.acquire_for(lock, TIMEOUT).await.unwrap();
+async fn acquire_next(next: &Client, lock: &str) -> u64 {
+    let guard = next.lock(lock).ttl(LONG).wait(TIMEOUT).await.unwrap();
     let granted = boot_nanos();
     guard.release().await.unwrap();
     granted
@@ -180,7 +171,7 @@ async fn pause_holders(cluster: &Cluster, round: usize) {
         );
     });
     futures_util::future::join_all(runs).await;
-    next.close().await.unwrap();
+    next.close().await;
 }
 
 /// Kills all nodes. The guards must not be valid for longer than one TTL after that.
@@ -202,5 +193,5 @@ async fn kill_cluster(cluster: &mut Cluster, round: usize) {
     for holder in &holders {
         acquire_next(&next, &holder.lock).await;
     }
-    next.close().await.unwrap();
+    next.close().await;
 }

@@ -41,7 +41,7 @@ impl Authority {
     fn section(&self) -> String {
         let path = |name: &str| self.files.path().join(name);
         format!(
-            "[tls]\ncertificate = {:?}\nkey = {:?}\nauthority = {:?}\n",
+            "[tls]\ncertificate = {:?}\nkey = {:?}\nca = {:?}\n",
             path("127.0.0.1.pem"),
             path("127.0.0.1.key"),
             path("ca.pem"),
@@ -64,12 +64,12 @@ impl Authority {
         let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
         options.sections = [
             self.section(),
-            token(WATCHER, r#"["read"]"#),
+            token(WATCHER, r#"["read"]"#) + "certificate = 'watcher'\n",
             token(WORKER, r#"["read", "lock"]"#),
             token(READER, r#"["read"]"#),
         ]
         .concat();
-        options.authority = Some(trusted.to_owned());
+        options.ca = Some(trusted.to_owned());
         Cluster::start(options).await.unwrap()
     }
 }
@@ -162,6 +162,7 @@ fn lockring(cluster: &Cluster, dir: &Path, subcommand: &[&str], options: &[&str]
         .args(options)
         .current_dir(dir)
         .stdin(Stdio::null());
+    command.env("SSL_CERT_FILE", "system.pem");
     command.output().unwrap()
 }
 
@@ -172,7 +173,7 @@ async fn command_line_uses_the_given_ca_and_token() {
     let dir = ours.files.path();
     std::fs::write(dir.join("theirs.pem"), Authority::new().pem).unwrap();
     let run = |subcommand: &[&str], options: &[&str]| lockring(&cluster, dir, subcommand, options);
-    let trusting = |token| ["--authority", "ca.pem", "--token", token];
+    let trusting = |token| ["--cacert", "ca.pem", "--token", token];
 
     let granted = run(&["acquire", "demo", "--json"], &trusting(WORKER));
     assert!(granted.status.success(), "{granted:?}");
@@ -188,13 +189,23 @@ async fn command_line_uses_the_given_ca_and_token() {
     // The lock is already held.
     expect_code(3, run(&["acquire", "demo"], &trusting(WORKER)));
     // Without a token, or with one that lacks the permission.
-    expect_code(4, run(&["locks"], &["--authority", "ca.pem"]));
+    expect_code(4, run(&["locks"], &["--cacert", "ca.pem"]));
     expect_code(4, run(&["acquire", "demo"], &trusting(READER)));
     expect_code(4, run(&["cluster", "transfer"], &trusting(WORKER)));
-    // Without a CA, with a missing file, and with another CA.
-    expect_code(2, run(&["locks"], &["--token", WORKER]));
-    expect_code(2, run(&["locks"], &["--authority", "none.pem"]));
-    let other_ca = ["--authority", "theirs.pem", "--token", WORKER];
+    // The roots of the system count only if there is no CA.
+    std::fs::copy(dir.join("theirs.pem"), dir.join("system.pem")).unwrap();
+    expect_code(5, run(&["locks"], &["--token", WORKER]));
+    std::fs::copy(dir.join("ca.pem"), dir.join("system.pem")).unwrap();
+    expect_code(0, run(&["locks"], &["--token", WORKER]));
+    // A client certificate replaces the token.
+    let mut issue = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    issue.args(["cert", "watcher", "--dir"]).arg(dir);
+    expect_code(0, issue.output().unwrap());
+    let identity = ["--cert", "watcher.pem", "--key", "watcher.key"];
+    expect_code(0, run(&["locks"], &identity));
+    expect_code(2, run(&["locks"], &identity[..2]));
+    expect_code(2, run(&["locks"], &["--cacert", "none.pem"]));
+    let other_ca = ["--cacert", "theirs.pem", "--token", WORKER];
     expect_code(5, run(&["locks"], &other_ca));
 }
 
@@ -264,7 +275,7 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
         let client = lockring_client::Client::builder()
             .endpoint(api.url())
             .token(token)
-            .tls(lockring_client::Tls::trusting(ours.pem.as_bytes()).unwrap());
+            .tls(lockring_client::Tls::from_pem(Some(ours.pem.as_bytes()), None).unwrap());
         let client = client.build().unwrap();
         client.open_stream("/v1/events").await.unwrap().0
     };

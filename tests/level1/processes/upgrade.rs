@@ -47,9 +47,12 @@ async fn clients_do_not_notice_a_rolling_upgrade() {
     let load = (0..8).map(|worker| {
         let (client, stop, done) = (client.clone(), Arc::clone(&stop), Arc::clone(&done));
         tokio::spawn(async move {
-            let session = client.session().ttl(LONG).open().await.unwrap();
             while !stop.load(Ordering::Relaxed) {
-                let guard = session.acquire(&format!("lock-{worker}")).await.unwrap();
+                let guard = client
+                    .lock(format!("lock-{worker}"))
+                    .ttl(LONG)
+                    .await
+                    .unwrap();
                 guard.release().await.unwrap();
                 done.fetch_add(1, Ordering::Relaxed);
             }

@@ -20,7 +20,7 @@ async fn redis_cli_connects_with_tls() {
     let options = [
         format!("--tls-certificate={}", file("127.0.0.1.pem")),
         format!("--tls-key={}", file("127.0.0.1.key")),
-        format!("--tls-authority={ca}"),
+        format!("--tls-ca={ca}"),
     ];
     let options = options.each_ref().map(String::as_str);
     let start = |member| CacheNode::start(&cluster, dir.path(), member, &options);

@@ -78,8 +78,7 @@ pub(crate) async fn hold(account: &mut impl Account, writes: Writes) {
     let words = std::env::var(HOLDER).unwrap();
     let words: Vec<_> = words.split(' ').collect();
     let client = Client::new(words[0].split(',')).unwrap();
-    let session = client.session().ttl(TTL).open().await.unwrap();
-    let guard = session.acquire("account").await.unwrap();
+    let guard = client.lock("account").ttl(TTL).await.unwrap();
     let before = account.total().await;
     assert!(guard.is_valid(), "this machine is too slow for the test");
     kill_process(rustix::process::getpid(), Signal::STOP).unwrap();
@@ -132,8 +131,7 @@ pub(crate) async fn run(
     paused.await.unwrap();
 
     let next = Client::new(cluster.endpoints()).unwrap();
-    let next = next.session().open().await.unwrap();
-    let guard = next.acquire_for("account", TIMEOUT).await.unwrap();
+    let guard = next.lock("account").wait(TIMEOUT).await.unwrap();
     let total = account.total().await + NEXT_ADDS;
     match writes {
         Writes::Plain => account.write(total).await,

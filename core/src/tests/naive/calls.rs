@@ -243,7 +243,7 @@ impl Naive {
                 let cause = match cause {
                     crate::CloseCause::Done => SessionEndCause::Closed,
                     crate::CloseCause::Died => SessionEndCause::Died,
-                    crate::CloseCause::Expired => SessionEndCause::Expired,
+                    crate::CloseCause::GaveUp => SessionEndCause::GaveUp,
                 };
                 self.end(*session, cause, None);
                 Outcome::Closed { released }

@@ -178,7 +178,7 @@ impl Log {
                 session: self.session(),
                 cause: match self.rng.random::<u64>() % 5 {
                     0 => CloseCause::Died,
-                    1 => CloseCause::Expired,
+                    1 => CloseCause::GaveUp,
                     _ => CloseCause::Done,
                 },
             }),

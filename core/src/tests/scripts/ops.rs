@@ -21,7 +21,7 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
             session: words.session(1),
             cause: match words.plain[0] {
                 "died" => CloseCause::Died,
-                "expire" => CloseCause::Expired,
+                "expire" => CloseCause::GaveUp,
                 _ => CloseCause::Done,
             },
         }),

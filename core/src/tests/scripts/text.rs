@@ -207,6 +207,7 @@ fn gone_text(gone: SessionEndCause) -> &'static str {
         SessionEndCause::NeverExisted => "never",
         SessionEndCause::Closed => "closed",
         SessionEndCause::Expired => "expired",
+        SessionEndCause::GaveUp => "gave_up",
         SessionEndCause::Died => "died",
         SessionEndCause::EndedByOperator => "operator",
     }

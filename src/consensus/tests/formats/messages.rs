@@ -239,6 +239,7 @@ fn refusals() -> Vec<Refusal> {
         SessionEndCause::Closed,
         SessionEndCause::Expired,
         SessionEndCause::Died,
+        SessionEndCause::GaveUp,
         SessionEndCause::EndedByOperator,
     ];
     refusals.extend(causes.map(|cause| Refusal::SessionGone { session, cause }));

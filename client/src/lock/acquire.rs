@@ -1,0 +1,230 @@
+//! Waits for locks, through outages and lost sessions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockring_core::SessionId;
+use tokio::time::sleep;
+
+use super::validity::Validity;
+use crate::countdown::{BootTime, countdown_end, millis};
+use crate::error::Error;
+use crate::log::log;
+use crate::session::{LockSession, SessionPool, Settings};
+use crate::transport::Transport;
+use crate::transport::acquire::Grant;
+use crate::transport::answer::from_json;
+use crate::transport::connection::Method;
+use crate::transport::request::to_json;
+use crate::transport::retry::Backoff;
+use crate::wire::{
+    Acquire, AcquireAll, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode, Wants, route,
+};
+
+/// The longest wait that the server accepts.
+const WAIT_MAX: Duration = Duration::from_millis(lockring_core::limits::WAIT_MS_MAX);
+/// When a wait has lasted this long, the client logs who holds the lock. This shows tasks that
+/// wait for each other or for themselves, and holders that have forgotten their lock.
+const LONG_WAIT: Duration = Duration::from_secs(30);
+/// Pauses before an acquisition begins again.
+const PAUSE_FIRST: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The options of a [`super::LockRequest`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct Options {
+    pub(super) session: Settings,
+    /// `None`: no limit.
+    pub(super) wait: Option<Duration>,
+    pub(super) value: Option<String>,
+    pub(super) max_hold: Option<Duration>,
+    pub(super) follows_events: bool,
+}
+
+/// What the program has asked for.
+pub(super) struct Acquisition {
+    pub(super) pool: Arc<SessionPool>,
+    pub(super) wants: Wants,
+    pub(super) options: Options,
+}
+
+/// What an acquisition has got in one session.
+pub(super) struct Acquired {
+    pub(super) session: SessionId,
+    pub(super) leases: Vec<LeaseRow>,
+    pub(super) validity: Arc<Validity>,
+    /// A revision before the first grant.
+    pub(super) revision: Option<u64>,
+    /// Whether a copy of a request may still arrive, so that the session cannot be reused.
+    pub(super) is_in_doubt: bool,
+}
+
+impl Acquisition {
+    pub(super) fn transport(&self) -> &Arc<Transport> {
+        &self.pool.sessions.transport
+    }
+
+    /// The name of the first lock, for the log.
+    pub(super) fn name(&self) -> String {
+        self.wants[0].lock.to_string()
+    }
+
+    pub(super) async fn acquire(&self) -> Result<(LockSession, Acquired), Error> {
+        let begun = BootTime::now();
+        let end = begun.plus(self.options.wait.unwrap_or(Duration::MAX));
+        let mut had_idle = self.pool.has_idle();
+        let mut idle = self.pool.take(&self.options.session);
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        loop {
+            let error = match self.attempt(idle.take(), end).await {
+                Ok(acquired) => return Ok(acquired),
+                Err(error) => error,
+            };
+            let retries_until = match (&error, error.code()) {
+                // Idle sessions count for the quota, and may belong to an earlier token.
+                (_, Some(ErrorCode::Limit | ErrorCode::Forbidden)) if had_idle => {
+                    had_idle = false;
+                    self.pool.close_idle().await;
+                    continue;
+                }
+                // These say nothing about the lock, so even a call that does not wait goes on.
+                (Error::Lost(_), _)
+                | (
+                    _,
+                    Some(ErrorCode::SessionGone | ErrorCode::LeaseEnded | ErrorCode::StaleRequest),
+                ) => end.max(begun.plus(self.transport().timeouts.call)),
+                // The wait can be longer than the server accepts.
+                (_, Some(ErrorCode::WaitTimeout)) => end,
+                // The endpoints are probably wrong.
+                _ if end == BootTime::NEVER && self.transport().revision().is_none() => begun,
+                _ if error.is_temporary() => end,
+                _ => return Err(error),
+            };
+            let pause = backoff.next();
+            if BootTime::now().plus(pause) >= retries_until {
+                return Err(error);
+            }
+            let lock = self.name();
+            log!(WARN, lock, %error, "not acquired, still waiting");
+            sleep(pause).await;
+        }
+    }
+
+    /// Acquires the locks in one session.
+    async fn attempt(
+        &self,
+        idle: Option<LockSession>,
+        end: BootTime,
+    ) -> Result<(LockSession, Acquired), Error> {
+        let mut session = match idle {
+            Some(idle) => idle,
+            None => self.pool.open(&self.options.session).await?,
+        };
+        let validity = Arc::new(Validity::new(session.session.end));
+        let mut acquired = Acquired {
+            session: session.session.id,
+            leases: Vec::new(),
+            validity: validity.clone(),
+            revision: self.transport().revision(),
+            is_in_doubt: false,
+        };
+        let requested = tokio::select! {
+            biased;
+            requested = self.request_all(&mut acquired, end) => requested,
+            cause = validity.renew(&mut session) => Err(Error::Lost(cause)),
+        };
+        let error = match (requested, validity.loss()) {
+            (Ok(()), None) => return Ok((session, acquired)),
+            (Ok(()), Some(cause)) => Error::Lost(cause),
+            (Err(error), _) => error,
+        };
+        let is_clean = acquired.leases.is_empty() && !acquired.is_in_doubt;
+        match error.code() {
+            Some(ErrorCode::Held | ErrorCode::Delayed) if is_clean => {
+                self.pool.keep(self.options.session.clone(), session);
+            }
+            // The cluster answers, so free the other locks before the program goes on.
+            _ if error.is_held() => _ = Box::pin(session.session.close()).await,
+            _ => {}
+        }
+        Err(error)
+    }
+
+    /// Requests several locks together if they are free. Otherwise waits for them in the order of
+    /// their names, so that two acquisitions never wait for each other.
+    async fn request_all(&self, acquired: &mut Acquired, end: BootTime) -> Result<(), Error> {
+        let max_hold_ms = self.options.max_hold.map(millis);
+        if self.wants.len() > 1 {
+            let body = to_json(&AcquireAll {
+                session: acquired.session,
+                locks: self.wants.clone(),
+                max_hold_ms,
+            });
+            let path = route::ACQUIRE.to_owned();
+            match self
+                .request::<GrantedAll>(acquired, path, body, Duration::ZERO)
+                .await
+            {
+                Err(error) if error.is_held() && BootTime::now() < end => {}
+                requested => return requested,
+            }
+        }
+        for want in self.wants.iter() {
+            let wait = BootTime::now().until(end).min(WAIT_MAX);
+            let body = to_json(&Acquire {
+                session: Some(acquired.session),
+                mode: (want.mode != Mode::Exclusive).then_some(want.mode),
+                wait_ms: Some(millis(wait)),
+                max_hold_ms,
+                value: self.options.value.clone(),
+                ..Acquire::default()
+            });
+            let path = route::acquire(want.lock.as_str());
+            let log_holder = async {
+                sleep(LONG_WAIT).await;
+                Box::pin(self.log_holder(want.lock.to_string())).await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                requested = self.request::<Granted>(acquired, path, body, wait) => requested?,
+                () = log_holder, if wait > LONG_WAIT => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn request<G: Grant>(
+        &self,
+        acquired: &mut Acquired,
+        path: String,
+        body: Vec<u8>,
+        wait: Duration,
+    ) -> Result<(), Error> {
+        let mut request = self.transport().request(Method::Post, path, body);
+        let granted = self.transport().acquire::<G>(&mut request, wait).await;
+        acquired.is_in_doubt |= request.is_in_doubt;
+        let (sent, grant) = granted?;
+        let hold = grant.hold_ends_in_ms().map(Duration::from_millis);
+        let end = hold.map_or(BootTime::NEVER, |hold| countdown_end(sent, hold));
+        let leases = grant.into_leases();
+        acquired.validity.grant(leases.len(), end);
+        acquired.leases.extend(leases);
+        Ok(())
+    }
+
+    async fn log_holder(&self, lock: String) {
+        let mut request = self
+            .transport()
+            .request(Method::Get, route::lock(&lock), Vec::new());
+        match self.transport().call(&mut request, from_json::<Lock>).await {
+            Ok(seen) => {
+                let holder = seen.body.holders.into_iter().next();
+                let (owner, session) = holder.map(|it| (it.owner.to_string(), it.session)).unzip();
+                log!(INFO, lock, owner, session, "still waiting for this holder");
+            }
+            // The token may lack the permission `read`.
+            Err(error) => log!(INFO, lock, %error, "still waiting for an unknown holder"),
+        }
+    }
+}

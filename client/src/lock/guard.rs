@@ -1,0 +1,231 @@
+//! Guards of leases.
+
+use std::fmt;
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+
+use lockring_core::{Fence, SessionId};
+use tokio::sync::oneshot;
+
+use super::keep::{Held, ReleaseRequest, as_loss};
+use super::validity::Revocation;
+use crate::client::Client;
+use crate::error::{Error, LostCause};
+use crate::wire::{LeaseRow, Mode, SetValue};
+
+/// A lease of a lock. The client renews it until the guard is released or dropped. Dropping it
+/// releases the lock in the background; [`Self::release`] waits until that is done.
+///
+/// Send [`Self::fence`] with each write to the protected resource, which must reject a lower fence
+/// than the highest it has seen. Without that, the lock is not safe: the process can be paused
+/// between a check of the lease and the write, for longer than the lease lasts.
+///
+/// ```no_run
+/// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
+/// let guard = client.lock("reports/nightly").await?;
+/// guard.run(write_report(guard.fence())).await?;
+/// guard.release().await?;
+/// # Ok(())
+/// # }
+/// # async fn write_report(_: lockring_client::Fence) {}
+/// ```
+#[must_use = "dropping the guard releases the lock"]
+pub struct LockGuard {
+    pub(super) held: Held,
+    /// It is dropped after `held`, because that may close it.
+    pub(super) client: Client,
+}
+
+/// Does not show the id of the session, which is a credential.
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard")
+            .field("leases", &self.held.leases)
+            .field("remaining", &self.remaining())
+            .finish_non_exhaustive()
+    }
+}
+
+impl LockGuard {
+    /// The name of the lock.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.held.leases[0].lock.as_str()
+    }
+
+    /// The fencing token. It is higher than that of every earlier grant in the cluster, and never
+    /// changes. For SQL, `i64::from` converts it.
+    #[must_use]
+    pub fn fence(&self) -> Fence {
+        self.held.leases[0].fence
+    }
+
+    /// The mode.
+    #[must_use]
+    pub fn mode(&self) -> Mode {
+        self.held.leases[0].mode
+    }
+
+    /// The session that holds the lock. A later acquisition may use it again.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn session(&self) -> SessionId {
+        self.held.session
+    }
+
+    /// A file that is locked for as long as this process and all others that inherit this
+    /// descriptor are alive. `None` if that is not possible here.
+    ///
+    /// When they are dead, a [witness](Client::witness) frees the locks of the client. Pass the
+    /// descriptor to child processes that use the locks. Otherwise, only this process counts.
+    #[must_use]
+    pub fn life_file(&self) -> Option<BorrowedFd<'_>> {
+        self.held.life.as_ref().map(|life| life.descriptor())
+    }
+
+    /// How long the lease is valid unless it is renewed, by the clock of this machine. Zero if it
+    /// is lost. This makes no request.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.held.validity.remaining()
+    }
+
+    /// Whether the lease is valid now. Once it is not, it never is again. This makes no request.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        !self.remaining().is_zero()
+    }
+
+    /// Runs `work` while the lock is held, and drops it when the lock is lost. The lease is checked
+    /// before each step of the work, and after the last one. Tasks that it has spawned go on.
+    ///
+    /// # Errors
+    /// [`Error::Lost`] if the lock was not held for the whole time.
+    pub async fn run<W: Future>(&self, work: W) -> Result<W::Output, Error> {
+        let output = tokio::select! {
+            biased;
+            cause = self.lost() => return Err(Error::Lost(cause)),
+            output = work => output,
+        };
+        let loss = self.held.validity.loss();
+        loss.map_or(Ok(output), |cause| Err(Error::Lost(cause)))
+    }
+
+    /// Waits until the lease is lost, and returns the cause. To stop work then, use [`Self::run`].
+    ///
+    /// Expiry, the maximum hold time and the end of a revocation are detected by the clock of this
+    /// machine, before the lock can be granted again, even if the cluster is unreachable. If an
+    /// operator breaks the lock or ends its session, this returns after the next renewal. After the
+    /// machine was suspended, this can return up to 5 s late.
+    pub async fn lost(&self) -> LostCause {
+        self.held.validity.lost().await
+    }
+
+    /// Waits until an operator asks the holders to release the lock. The lease ends at the deadline
+    /// of the [`Revocation`], even if the work is not done.
+    pub async fn revoke_requested(&self) -> Revocation {
+        self.held.validity.revoked().await
+    }
+
+    /// Changes the text shown with the lease, at most 1 KiB. This needs a tokio runtime.
+    ///
+    /// # Errors
+    /// [`Error::Lost`] if the lease has ended.
+    pub async fn set_value(&self, value: impl Into<String>) -> Result<(), Error> {
+        let body = SetValue {
+            session: self.held.session,
+            fence: self.fence(),
+            value: value.into(),
+        };
+        let set = self.run(self.client.set_value(self.name(), &body)).await?;
+        set.map(drop).map_err(as_loss)
+    }
+
+    /// Releases the lock, and waits for the response. If the future is dropped, the release
+    /// continues in the background.
+    ///
+    /// # Errors
+    /// [`Error::Lost`] if the lease had ended before, so that another client may have held the
+    /// lock. After another error, the client goes on trying until the TTL has passed.
+    pub async fn release(self) -> Result<(), Error> {
+        self.end(None).await
+    }
+
+    /// Releases the lock after a job that must run only once per `period`. The lock cannot be
+    /// acquired again until `period` has passed since this lease was granted. If the job has
+    /// failed, use [`Self::release`]: then it can be repeated at once.
+    ///
+    /// # Errors
+    /// As [`Self::release`]. After an error, the job may run again.
+    pub async fn complete(self, period: Duration) -> Result<(), Error> {
+        self.end(Some(period)).await
+    }
+
+    async fn end(self, once_per: Option<Duration>) -> Result<(), Error> {
+        self.client.sessions().check_process()?;
+        let (result, released) = oneshot::channel();
+        // After a loss, the task drops the request.
+        drop(self.held.release.send(ReleaseRequest { once_per, result }));
+        let lost = |_| Err(self.held.validity.loss().map_or(Error::Closed, Error::Lost));
+        released.await.unwrap_or_else(lost)
+    }
+}
+
+/// The leases of locks that were acquired together, see [`Client::lock_all`]. If one of them is
+/// lost, all are. Otherwise, it behaves like a [`LockGuard`].
+#[derive(Debug)]
+#[must_use = "dropping the guard releases the locks"]
+pub struct MultiGuard(pub(super) LockGuard);
+
+impl MultiGuard {
+    /// The leases, ordered by lock name.
+    #[must_use]
+    pub fn leases(&self) -> &[LeaseRow] {
+        &self.0.held.leases
+    }
+
+    /// The fence of one of the locks.
+    #[must_use]
+    pub fn fence(&self, lock: &str) -> Option<Fence> {
+        let lease = self.leases().iter().find(|it| it.lock.as_str() == lock)?;
+        Some(lease.fence)
+    }
+
+    /// As [`LockGuard::remaining`].
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.0.remaining()
+    }
+
+    /// As [`LockGuard::is_valid`].
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.0.is_valid()
+    }
+
+    /// Runs `work` while all locks are held.
+    ///
+    /// # Errors
+    /// As [`LockGuard::run`].
+    pub async fn run<W: Future>(&self, work: W) -> Result<W::Output, Error> {
+        self.0.run(work).await
+    }
+
+    /// As [`LockGuard::lost`].
+    pub async fn lost(&self) -> LostCause {
+        self.0.lost().await
+    }
+
+    /// As [`LockGuard::revoke_requested`].
+    pub async fn revoke_requested(&self) -> Revocation {
+        self.0.revoke_requested().await
+    }
+
+    /// Releases all locks in one step.
+    ///
+    /// # Errors
+    /// As [`LockGuard::release`].
+    pub async fn release(self) -> Result<(), Error> {
+        self.0.release().await
+    }
+}

@@ -1,0 +1,150 @@
+//! The task of an acquisition: acquires the locks, keeps them, and releases them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockring_core::SessionId;
+use lockring_core::limits::LISTED_MAX;
+use tokio::sync::oneshot;
+
+use super::acquire::{Acquired, Acquisition};
+use super::events;
+use super::validity::Validity;
+use crate::countdown::{DRIFT_DIVISOR, millis, sleep_until};
+use crate::error::{Error, LostCause};
+use crate::log::log;
+use crate::session::life::Life;
+use crate::session::{LockSession, Work};
+use crate::transport::answer::from_json;
+use crate::transport::connection::Method;
+use crate::transport::request::to_json;
+use crate::wire::{ErrorCode, LeaseRow, Release, Released, route};
+
+/// What the task gives to a guard. Dropping it releases the locks.
+pub(super) struct Held {
+    pub(super) session: SessionId,
+    /// Ordered by lock name.
+    pub(super) leases: Vec<LeaseRow>,
+    pub(super) validity: Arc<Validity>,
+    pub(super) life: Option<Arc<Life>>,
+    pub(super) release: oneshot::Sender<ReleaseRequest>,
+}
+
+/// A release for which the holder waits.
+pub(super) struct ReleaseRequest {
+    pub(super) once_per: Option<Duration>,
+    pub(super) result: oneshot::Sender<Result<(), Error>>,
+}
+
+impl Acquisition {
+    pub(super) async fn run(
+        self,
+        mut caller: oneshot::Sender<Result<Held, Error>>,
+        mut work: Work,
+    ) {
+        // Requests are large futures. In boxes, they take no memory while the lock is held.
+        let acquired = tokio::select! {
+            biased;
+            () = work.stopped() => Err(Error::Closed),
+            () = caller.closed() => return,
+            acquired = Box::pin(self.acquire()) => acquired,
+        };
+        let (mut session, acquired) = match acquired {
+            Ok(acquired) => acquired,
+            Err(error) => return drop(caller.send(Err(error))),
+        };
+        let (validity, (release, mut released)) = (&acquired.validity, oneshot::channel());
+        drop(caller.send(Ok(Held {
+            session: acquired.session,
+            leases: acquired.leases.clone(),
+            validity: validity.clone(),
+            life: session.session.life.clone(),
+            release,
+        })));
+        let follow_events = async { Box::pin(events::follow(self.transport(), &acquired)).await };
+        let request = tokio::select! {
+            biased;
+            request = &mut released => request.ok(),
+            () = work.stopped() => {
+                validity.lose(LostCause::Closed);
+                None
+            }
+            _ = validity.renew(&mut session) => None,
+            never = follow_events, if self.options.follows_events => match never {},
+        };
+        match validity.loss() {
+            None => {
+                let once_per = request.as_ref().and_then(|request| request.once_per);
+                let result = Box::pin(self.release(session, &acquired, once_per)).await;
+                // The holder may have dropped its future.
+                let _ = request.map(|request| request.result.send(result));
+            }
+            Some(LostCause::Closed) => drop(session),
+            Some(cause) => {
+                let (lock, fence) = (self.name(), acquired.leases[0].fence);
+                log!(WARN, lock, %fence, %cause, "lock lost");
+                // The cluster may still have leases. Others must not get them before the holder has
+                // stopped, or the whole TTL has passed.
+                let session = session.stop_renewing();
+                if !released.is_terminated() {
+                    tokio::select! {
+                        biased;
+                        _ = released => {}
+                        () = work.stopped() => {}
+                        () = sleep_until(session.end.plus(session.ttl / DRIFT_DIVISOR)) => {}
+                    }
+                }
+                session.give_up();
+            }
+        }
+    }
+
+    /// After an error, the session is dropped, and closing it releases the locks.
+    async fn release(
+        &self,
+        mut session: LockSession,
+        acquired: &Acquired,
+        once_per: Option<Duration>,
+    ) -> Result<(), Error> {
+        let [lease] = &*acquired.leases else {
+            let closed = session.session.close().await.map_err(as_loss)?;
+            let had_all = closed.released.len() >= acquired.leases.len().min(LISTED_MAX);
+            return match had_all || closed.replayed {
+                true => Ok(()),
+                false => Err(Error::Lost(LostCause::Broken { reason: None })),
+            };
+        };
+        let body = to_json(&Release {
+            session: acquired.session,
+            fence: lease.fence,
+            once_per_ms: once_per.map(millis),
+        });
+        let (transport, path) = (self.transport(), route::release(lease.lock.as_str()));
+        let mut request = transport.request(Method::Post, path, body);
+        // The release can wait for its turn among thousands of others.
+        let renew = async {
+            while session.renewed().await.is_ok() {}
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            released = transport.call(&mut request, from_json::<Released>) => {
+                released.map_err(as_loss)?;
+            }
+            () = renew => {}
+        }
+        if !acquired.is_in_doubt && !request.is_in_doubt {
+            session.released = Some(lease.fence);
+            self.pool.keep(self.options.session.clone(), session);
+        }
+        Ok(())
+    }
+}
+
+/// A holder gets the same error for a loss, whether the client or the cluster has noticed it.
+pub(super) fn as_loss(error: Error) -> Error {
+    match error.code() {
+        Some(ErrorCode::FenceStale) => Error::Lost(LostCause::Broken { reason: None }),
+        _ => error.session_lost().map_or(error, Error::Lost),
+    }
+}

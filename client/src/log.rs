@@ -1,0 +1,37 @@
+//! Logs from the thread that renews, which must never wait for a subscriber: that may write to a
+//! full pipe, or to an output that the program has locked.
+
+use std::sync::LazyLock;
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+use tracing::{Dispatch, dispatcher};
+
+/// Further events are dropped.
+const QUEUED_MAX: usize = 1024;
+
+type Event = Box<dyn FnOnce() + Send>;
+
+static QUEUE: LazyLock<SyncSender<Event>> = LazyLock::new(|| {
+    let (queue, events) = sync_channel::<Event>(QUEUED_MAX);
+    let thread = std::thread::Builder::new().name("lockring-log".to_owned());
+    // Without the thread, all events are dropped.
+    let _ = thread.spawn(|| events.into_iter().for_each(|event| event()));
+    queue
+});
+
+/// As [`tracing::event!`], but the fields are moved to another thread, which logs them.
+macro_rules! log {
+    ($level:ident, $($fields:tt)+) => {
+        if tracing::enabled!(tracing::Level::$level) {
+            $crate::log::enqueue(move || tracing::event!(tracing::Level::$level, $($fields)+));
+        }
+    };
+}
+pub(crate) use log;
+
+pub(crate) fn enqueue(event: impl FnOnce() + Send + 'static) {
+    let subscriber = dispatcher::get_default(Dispatch::clone);
+    let _ = QUEUE.try_send(Box::new(move || {
+        dispatcher::with_default(&subscriber, event)
+    }));
+}

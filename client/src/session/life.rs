@@ -1,0 +1,403 @@
+//! Life files: with them, other processes on the same machine learn that a process has died.
+//!
+//! A connection that closes does not prove that. A proxy can close it, too, and the process behind
+//! it works on. So each client that renews sessions also has a *life file* with their ids, and
+//! keeps the file locked. The kernel frees this lock when the process and all its
+//! forked copies are gone, in whatever way. A *witness* then reports the death to the cluster, and
+//! the next clients get the locks at once, instead of after the TTL.
+//!
+//! Each client looks for dead processes once, before it uses its first session. So a program that
+//! starts again after a crash gets its own old locks. A witness does it all the time.
+//!
+//! The files are in memory, in `/dev/shm/lockring-UID`, where only the user has access. Each name
+//! begins with the number of the cluster. If anything is unusual there, the client works without a
+//! life file, and the TTL decides.
+//!
+//! A copy of a life file is not locked, although its process is alive. So the first line of a file
+//! has its own device and inode, and the file proves nothing if they are wrong. Each further line
+//! has a session, or as many spaces after its end.
+
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder, File, Metadata};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use lockring_core::SessionId;
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+use rustix::process::geteuid;
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::error::Error;
+use crate::locked;
+use crate::log::log;
+use crate::transport::Transport;
+use crate::transport::answer::from_json;
+use crate::transport::connection::Method;
+use crate::transport::retry::Backoff;
+use crate::wire::{Closed, route};
+
+/// Changes the directory, which must be on a tmpfs. If this variable is empty, there are no life
+/// files.
+const DIRECTORY: &str = "LOCKRING_LIFE_DIR";
+/// The extension of a life file that is not complete.
+const NEW: &str = "new";
+/// Maximum number of simultaneous reports.
+pub(crate) const REPORTS_MAX: usize = 32;
+/// How long the first session of a client waits until the deaths of others are reported.
+const LOOKS_WITHIN: Duration = Duration::from_secs(1);
+/// Pauses between two reports of the same death.
+const PAUSE_FIRST: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The length of a line with a session.
+const LINE_BYTES: usize = 33;
+/// No more of a file is read. This is enough for 500,000 sessions.
+const READ_BYTES_MAX: u64 = 16 << 20;
+
+/// What a client knows about life files.
+#[derive(Debug, Default)]
+pub(crate) struct Lives {
+    /// Set when the client has looked for dead processes.
+    has_looked: OnceCell<()>,
+    file: Mutex<Weak<LifeFile>>,
+}
+
+/// The line of a session in a life file. When those of all sessions are dropped without
+/// [`Self::end`], the file is unlocked: nothing renews them any more, so a witness may end them.
+#[derive(Debug)]
+pub(crate) struct Life {
+    file: Arc<LifeFile>,
+    /// Where the line begins. `None` after the end of the session.
+    offset: Mutex<Option<u64>>,
+}
+
+/// A locked life file. It is deleted when its last session has ended.
+#[derive(Debug)]
+struct LifeFile {
+    path: PathBuf,
+    locked: File,
+    lines: Mutex<Lines>,
+}
+
+#[derive(Debug)]
+struct Lines {
+    used: usize,
+    /// The offsets of those that can be used again.
+    free: Vec<u64>,
+    end: u64,
+    is_deleted: bool,
+}
+
+impl Lives {
+    /// Adds a session to the life file. For the first one of this client, also reports the
+    /// deaths of others, and waits for that for at most a quarter of the session's `lifetime`.
+    pub(crate) async fn enter(
+        &self,
+        transport: &Arc<Transport>,
+        session: SessionId,
+        lifetime: Duration,
+    ) -> Option<Life> {
+        #[cfg(test)]
+        if crate::tests::simulated_nanos().is_some() {
+            return None;
+        }
+        let cluster = transport.endpoints.cluster_number()?;
+        let created = async {
+            let directory = directory()?;
+            let look = async || {
+                let files = files(&directory, cluster).unwrap_or_default();
+                let within = LOOKS_WITHIN.min(lifetime / 4);
+                let _ = timeout(within, report_deaths(transport, files)).await;
+            };
+            self.has_looked.get_or_init(look).await;
+            self.begin(&directory, cluster, session)
+        };
+        let created = created.await;
+        created
+            .map_err(|error| log!(DEBUG, %error, "no life file"))
+            .ok()
+    }
+
+    fn begin(&self, directory: &Path, cluster: u64, session: SessionId) -> io::Result<Life> {
+        let mut current = locked(&self.file);
+        if let Some(file) = current.upgrade()
+            && let Some(life) = file.add(session)?
+        {
+            return Ok(life);
+        }
+        let file = Arc::new(LifeFile::create(directory, cluster, session)?);
+        *current = Arc::downgrade(&file);
+        Ok(file.add(session)?.expect("a new file is not deleted"))
+    }
+}
+
+impl Life {
+    /// Removes the session from the file, after it has ended.
+    pub(crate) fn end(&self) {
+        let Some(offset) = locked(&self.offset).take() else {
+            return;
+        };
+        // After an error, a witness reports a session that has ended, which does no harm.
+        let _ = (self.file.locked).write_all_at(&[b' '; LINE_BYTES - 1], offset);
+        let mut lines = locked(&self.file.lines);
+        lines.free.push(offset);
+        lines.used -= 1;
+        if lines.used == 0 {
+            lines.is_deleted = true;
+            let _ = fs::remove_file(&self.file.path);
+        }
+    }
+
+    pub(crate) fn descriptor(&self) -> BorrowedFd<'_> {
+        self.file.locked.as_fd()
+    }
+}
+
+impl Drop for Life {
+    fn drop(&mut self) {
+        // Other sessions keep the file locked, so the TTL decides about this one.
+        if Arc::strong_count(&self.file) > 1 {
+            self.end();
+        }
+    }
+}
+
+impl LifeFile {
+    /// Creates a file without sessions. `first` only gives it its name.
+    fn create(directory: &Path, cluster: u64, first: SessionId) -> io::Result<Self> {
+        let path = directory.join(format!("{}{}", prefix(cluster), first.short()));
+        let new = path.with_extension(NEW);
+        let mut options = File::options();
+        let mut file = options
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&new)?;
+        let mut complete = || {
+            flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+            let line = first_line(&file.metadata()?);
+            file.write_all(line.as_bytes())?;
+            // From now on, witnesses see the file.
+            fs::rename(&new, &path).map(|()| line.len() as u64)
+        };
+        // The file system may be full.
+        let end = complete().inspect_err(|_| _ = fs::remove_file(&new))?;
+        let lines = Lines {
+            used: 0,
+            free: Vec::new(),
+            end,
+            is_deleted: false,
+        };
+        Ok(Self {
+            path,
+            locked: file,
+            lines: Mutex::new(lines),
+        })
+    }
+
+    /// Adds a session. `None` if the file is deleted.
+    fn add(self: &Arc<Self>, session: SessionId) -> io::Result<Option<Life>> {
+        let mut lines = locked(&self.lines);
+        if lines.is_deleted {
+            return Ok(None);
+        }
+        let offset = lines.free.pop().unwrap_or(lines.end);
+        (self.locked).write_all_at(format!("{session}\n").as_bytes(), offset)?;
+        lines.end = lines.end.max(offset + LINE_BYTES as u64);
+        lines.used += 1;
+        Ok(Some(Life {
+            file: Arc::clone(self),
+            offset: Mutex::new(Some(offset)),
+        }))
+    }
+}
+
+/// The sessions of a dead process, and its life file, which stays locked so that no other witness
+/// reports the same death. `None` if the process is alive.
+fn dead(path: &Path) -> Option<(Vec<SessionId>, File)> {
+    // Opening a FIFO would wait for a writer.
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
+    let metadata = file.metadata().ok().filter(Metadata::is_file)?;
+    flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
+    let mut text = String::new();
+    (&file)
+        .take(READ_BYTES_MAX)
+        .read_to_string(&mut text)
+        .ok()?;
+    let lines = text.strip_prefix(&first_line(&metadata))?.lines();
+    let sessions = lines.filter_map(|line| SessionId::parse(line).ok());
+    Some((sessions.collect(), file))
+}
+
+fn first_line(file: &Metadata) -> String {
+    format!("{} {}\n", file.dev(), file.ino())
+}
+
+/// The beginning of the names of a cluster's life files.
+fn prefix(cluster: u64) -> String {
+    format!("{cluster:016x}-")
+}
+
+/// Whether this is the name of a complete life file of this cluster.
+pub(crate) fn is_life_file(name: &OsStr, cluster: u64) -> bool {
+    let name = name.as_encoded_bytes();
+    name.starts_with(prefix(cluster).as_bytes()) && !name.ends_with(NEW.as_bytes())
+}
+
+/// The life files of this cluster.
+pub(crate) fn files(directory: &Path, cluster: u64) -> io::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(directory)?.flatten();
+    let ours = entries.filter(|entry| is_life_file(&entry.file_name(), cluster));
+    Ok(ours.map(|entry| entry.path()).collect())
+}
+
+/// Creates the directory of the life files.
+///
+/// # Errors
+/// If other users have access to it, or on systems without `/dev/shm`.
+pub(crate) fn directory() -> io::Result<PathBuf> {
+    let directory = match std::env::var_os(DIRECTORY) {
+        None => format!("/dev/shm/lockring-{}", geteuid().as_raw()).into(),
+        Some(path) if path.is_empty() => return Err(io::Error::other("life files are turned off")),
+        Some(path) => PathBuf::from(path),
+    };
+    create_private(&directory)?;
+    Ok(directory)
+}
+
+fn create_private(directory: &Path) -> io::Result<()> {
+    let mut builder = DirBuilder::new();
+    builder.recursive(true).mode(0o700).create(directory)?;
+    // Everyone can create files in `/dev/shm`, also with the name of our directory.
+    let found = fs::symlink_metadata(directory)?;
+    let is_ours = found.is_dir() && found.uid() == geteuid().as_raw();
+    if !is_ours || found.mode() & 0o077 != 0 {
+        let why = format!("other users have access to {}", directory.display());
+        return Err(io::Error::other(why));
+    }
+    Ok(())
+}
+
+/// Ends the session of a process that is dead, so that its locks are free at once, or after
+/// their lock delay. Repeats this until the cluster has confirmed it, so use a timeout.
+///
+/// Only report what the kernel knows, for example from `waitpid`. A process that does not
+/// respond may continue later.
+///
+/// # Errors
+/// [`Error`]: `forbidden` if the session belongs to another access token.
+pub(crate) async fn report_death(
+    transport: Arc<Transport>,
+    session: SessionId,
+) -> Result<(), Error> {
+    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    loop {
+        let path = route::report_death(session);
+        let mut request = transport.request_without_key(Method::Delete, path);
+        match transport.call(&mut request, from_json::<Closed>).await {
+            Err(error) if error.session_lost().is_some() => return Ok(()),
+            Err(error) if error.is_temporary() => sleep(backoff.next()).await,
+            ended => return ended.map(drop),
+        }
+    }
+}
+
+async fn report_deaths(transport: &Arc<Transport>, files: Vec<PathBuf>) {
+    let turns = Arc::new(Semaphore::new(REPORTS_MAX));
+    let reports = files.into_iter().map(|path| {
+        let (transport, turns) = (transport.clone(), turns.clone());
+        async move {
+            let _turn = turns.acquire().await;
+            report_if_dead(&transport, &path).await
+        }
+    });
+    reports.collect::<JoinSet<_>>().join_all().await;
+}
+
+/// Reports the death of the process with this life file, and deletes the file. Returns `false`
+/// if the process is alive, or if another witness reports its death.
+pub(crate) async fn report_if_dead(transport: &Arc<Transport>, path: &Path) -> Result<bool, Error> {
+    let Some((sessions, _locked)) = dead(path) else {
+        return Ok(false);
+    };
+    for sessions in sessions.chunks(REPORTS_MAX) {
+        let reports = sessions
+            .iter()
+            .map(|id| report_death(transport.clone(), *id));
+        let reported = reports.collect::<JoinSet<_>>().join_all().await;
+        reported.into_iter().collect::<Result<(), _>>()?;
+    }
+    if let Some(first) = sessions.first() {
+        let (session, sessions) = (first.short(), sessions.len());
+        log!(INFO, session, sessions, "reported the death of a process");
+    }
+    let _ = fs::remove_file(path);
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_is_dead_when_its_life_file_is_unlocked() {
+        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let session = SessionId::from_bits;
+        let begin = |bits| lives.begin(directory.path(), 1, session(bits)).unwrap();
+        let (ended, alive) = (begin(7), begin(8));
+        ended.end();
+        let paths = files(directory.path(), 1).unwrap();
+        assert_eq!(paths, std::slice::from_ref(&alive.file.path));
+        assert!(files(directory.path(), 2).unwrap().is_empty());
+        assert!(dead(&paths[0]).is_none());
+        drop((ended, alive));
+        let (found, _locked) = dead(&paths[0]).unwrap();
+        assert_eq!(found, [session(8)]);
+        assert!(dead(&paths[0]).is_none(), "reported twice");
+    }
+
+    #[test]
+    fn life_file_is_deleted_with_its_last_session() {
+        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let begin = || lives.begin(directory.path(), 1, SessionId::from_bits(7));
+        let count = || files(directory.path(), 1).unwrap().len();
+        let first = begin().unwrap();
+        first.end();
+        assert_eq!(count(), 0);
+        let _second = begin().unwrap();
+        assert_eq!(count(), 1);
+    }
+
+    #[test]
+    fn copies_links_and_fifos_prove_no_death() {
+        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let life = lives.begin(directory.path(), 1, SessionId::from_bits(7));
+        let life = life.unwrap();
+        let [copy, link, fifo] = ["copy", "link", "fifo"].map(|name| directory.path().join(name));
+        fs::copy(&life.file.path, &copy).unwrap();
+        std::os::unix::fs::symlink(&life.file.path, &link).unwrap();
+        rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
+        drop(life);
+        for path in [copy, link, fifo] {
+            assert!(dead(&path).is_none(), "{path:?}");
+        }
+    }
+
+    #[test]
+    fn directory_to_which_others_have_access_is_not_used() {
+        let directory = tempfile::tempdir().unwrap();
+        create_private(&directory.path().join("new")).unwrap();
+        let open = directory.path().join("open");
+        DirBuilder::new().mode(0o755).create(&open).unwrap();
+        assert!(create_private(&open).is_err());
+        let link = directory.path().join("link");
+        std::os::unix::fs::symlink("new", &link).unwrap();
+        assert!(create_private(&link).is_err());
+    }
+}

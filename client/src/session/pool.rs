@@ -1,0 +1,128 @@
+//! Keeps the session of one acquisition for the next one, which then needs one commit less.
+//! `docs/clients` has the rules.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lockring_core::Fence;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::renewals::{Renewal, Renewals};
+use super::{Session, Sessions, Settings, Work};
+use crate::countdown::{BootTime, countdown_end, lifetime};
+use crate::error::{Error, LostCause};
+use crate::locked;
+use crate::transport::answer::Answer;
+use crate::wire::Renewed;
+
+const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Less than half of the shortest TTL, so that no idle session expires.
+const SWEEP_EVERY: Duration = Duration::from_millis(100);
+
+/// A session for locks.
+#[derive(Debug)]
+pub(crate) struct LockSession {
+    pub(crate) session: Session,
+    renewal: Renewal,
+    /// The last lease that it has released. All higher fences belong to its present acquisition.
+    pub(crate) released: Option<Fence>,
+}
+
+impl LockSession {
+    pub(crate) fn stop_renewing(self) -> Session {
+        self.session
+    }
+
+    /// Waits for the next renewal that succeeds. Fails if the cluster has ended the session.
+    pub(crate) async fn renewed(&mut self) -> Result<Answer<Renewed>, LostCause> {
+        loop {
+            match self.renewal.next().await {
+                Ok(answer) => {
+                    let end = countdown_end(answer.sent, lifetime(answer.body.expires_in_ms));
+                    self.session.end = self.session.end.max(end);
+                    return Ok(answer);
+                }
+                Err(error) => error.session_lost().map_or(Ok(()), Err)?,
+            }
+        }
+    }
+}
+
+/// The sessions for the locks of a client.
+#[derive(Debug)]
+pub(crate) struct SessionPool {
+    pub(crate) sessions: Arc<Sessions>,
+    renewals: Arc<Renewals>,
+    /// Idle sessions, and until when they can be used. While this has an entry, even an empty one,
+    /// a task sweeps it.
+    idle: Mutex<BTreeMap<Settings, Vec<(LockSession, BootTime)>>>,
+}
+
+impl SessionPool {
+    pub(crate) fn new(sessions: Arc<Sessions>) -> Arc<Self> {
+        Arc::new(Self {
+            renewals: Renewals::new(&sessions.transport),
+            sessions,
+            idle: Mutex::default(),
+        })
+    }
+
+    /// Opens a new session.
+    pub(crate) async fn open(&self, settings: &Settings) -> Result<LockSession, Error> {
+        let session = self.sessions.open(settings).await?;
+        Ok(LockSession {
+            renewal: self.renewals.add(session.id, session.ttl, session.end),
+            session,
+            released: None,
+        })
+    }
+
+    /// Takes the idle session that was used last, so that those that are not needed are closed.
+    pub(crate) fn take(&self, settings: &Settings) -> Option<LockSession> {
+        let (session, until) = locked(&self.idle).get_mut(settings)?.pop()?;
+        (BootTime::now() < until).then_some(session)
+    }
+
+    /// Keeps a session that has no lease and no wait, and for which no request can still arrive.
+    pub(crate) fn keep(self: &Arc<Self>, settings: Settings, idle: LockSession) {
+        let (now, session) = (BootTime::now(), &idle.session);
+        let spare = now.until(session.end).saturating_sub(session.ttl / 2);
+        let until = now.plus(spare.min(IDLE_TIME_MAX));
+        let mut all = locked(&self.idle);
+        if all.is_empty() {
+            self.sessions
+                .spawn(self.clone().sweep(self.sessions.begin_work()));
+        }
+        all.entry(settings).or_default().push((idle, until));
+    }
+
+    /// Whether sessions are idle, or were so a moment ago.
+    pub(crate) fn has_idle(&self) -> bool {
+        !locked(&self.idle).is_empty()
+    }
+
+    pub(crate) async fn close_idle(&self) {
+        let mut closing = JoinSet::new();
+        for (idle, _) in locked(&self.idle).values_mut().flat_map(std::mem::take) {
+            closing.spawn(idle.session.close());
+        }
+        closing.join_all().await;
+    }
+
+    /// Closes sessions that were idle for too long, until none is left.
+    async fn sweep(self: Arc<Self>, mut work: Work) {
+        loop {
+            let is_closed = timeout(SWEEP_EVERY, work.stopped()).await.is_ok();
+            let (now, mut all) = (BootTime::now(), locked(&self.idle));
+            all.retain(|_, sessions| {
+                sessions.retain(|(_, until)| now < *until && !is_closed);
+                !sessions.is_empty()
+            });
+            if all.is_empty() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! Renews a group of sessions, so that nothing else that the client does can delay that.
+//!
+//! - When a session is due, one request renews it and all others that are due soon.
+//! - The request has a connection that no other request uses.
+//! - If the answer is late, the next attempt begins on a new connection, at the next server. The
+//!   first attempt continues, because its answer still counts from the time of its request.
+//!
+//! The first session that notices that it is due sends the request, on its runtime. The sessions
+//! for locks are one group, on the thread of the client. Each ring member is a group of its own, on
+//! the runtime of the program, so that it loses its slots if that hangs.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lockring_core::SessionId;
+use lockring_core::limits::SESSIONS_PER_REQUEST_MAX;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use crate::countdown::{BootTime, countdown_start, sleep_until};
+use crate::error::{Error, LostCause};
+use crate::locked;
+use crate::log::log;
+use crate::transport::Transport;
+use crate::transport::answer::{Answer, from_json, no_answer};
+use crate::transport::connection::Method;
+use crate::transport::endpoints::Server;
+use crate::transport::request::{Pool, to_json};
+use crate::wire::{Certainty, Problem, RenewSessions, Renewed, SessionsRenewed, route};
+
+/// The longest pause after a failure. A new leader is elected within a second.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// For how long an attempt continues after the next one has begun.
+const LATE_MAX: Duration = Duration::from_secs(30);
+/// Results that a session has not read. If there are more, it learns the same from later ones.
+const UNREAD_MAX: usize = 8;
+
+/// The result of an attempt for one session.
+pub(crate) type Attempted = Result<Answer<Renewed>, Error>;
+
+/// The sessions that are renewed together.
+#[derive(Debug)]
+pub(crate) struct Renewals {
+    transport: Arc<Transport>,
+    schedules: Mutex<BTreeMap<SessionId, Schedule>>,
+    /// When the last round has begun, as [`BootTime::nanos`].
+    last_round: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Schedule {
+    ttl: Duration,
+    /// From then on, the session is renewed together with another one that is due.
+    joins_at: BootTime,
+    due: BootTime,
+    /// When the last successful renewal was sent.
+    renewed: BootTime,
+    has_failed: bool,
+    results: mpsc::Sender<Box<Attempted>>,
+}
+
+/// A session is renewed as long as this exists.
+#[derive(Debug)]
+pub(crate) struct Renewal {
+    group: Arc<Renewals>,
+    session: SessionId,
+    results: mpsc::Receiver<Box<Attempted>>,
+}
+
+impl Renewal {
+    /// Waits for the result of the next attempt. [`Error::session_lost`] shows whether the session
+    /// has ended.
+    pub(crate) async fn next(&mut self) -> Attempted {
+        loop {
+            let due = || self.group.due(self.session);
+            tokio::select! {
+                biased;
+                Some(result) = self.results.recv() => return *result,
+                // Another session may have taken this one along.
+                () = sleep_until(due()) => if due() <= BootTime::now() {
+                    self.group.begin_round();
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Renewal {
+    fn drop(&mut self) {
+        locked(&self.group.schedules).remove(&self.session);
+    }
+}
+
+impl Renewals {
+    pub(crate) fn new(transport: &Arc<Transport>) -> Arc<Self> {
+        Arc::new(Self {
+            transport: transport.clone(),
+            schedules: Mutex::default(),
+            last_round: AtomicU64::new(0),
+        })
+    }
+
+    /// Renews a session whose countdown lasts until `end`.
+    pub(crate) fn add(
+        self: &Arc<Self>,
+        session: SessionId,
+        ttl: Duration,
+        end: BootTime,
+    ) -> Renewal {
+        let sent = countdown_start(end, ttl);
+        let (sender, results) = mpsc::channel(UNREAD_MAX);
+        let mut schedule = Schedule {
+            ttl,
+            joins_at: sent,
+            due: sent,
+            renewed: sent,
+            has_failed: false,
+            results: sender,
+        };
+        schedule.succeeded(sent);
+        locked(&self.schedules).insert(session, schedule);
+        Renewal {
+            group: self.clone(),
+            session,
+            results,
+        }
+    }
+
+    fn begin_round(self: &Arc<Self>) {
+        let (now, mut sessions) = (BootTime::now(), Vec::new());
+        let mut schedules = locked(&self.schedules);
+        self.last_round.store(now.nanos(), Relaxed);
+        let joins = |schedule: &Schedule| schedule.joins_at <= now;
+        let ttls = schedules.values().filter(|it| joins(it)).map(|it| it.ttl);
+        let shortest = ttls.min().unwrap_or_default();
+        let patience = (shortest / 6).min(self.transport.timeouts.attempt);
+        for (session, schedule) in schedules.iter_mut().filter(|(_, it)| joins(it)) {
+            schedule.retry_after(now.plus(patience));
+            sessions.push(*session);
+        }
+        for sessions in sessions.chunks(SESSIONS_PER_REQUEST_MAX) {
+            // The task ends after `patience` and `LATE_MAX` at the latest.
+            tokio::spawn(self.clone().attempt_renewal(sessions.to_vec(), patience));
+        }
+    }
+
+    async fn attempt_renewal(self: Arc<Self>, sessions: Vec<SessionId>, patience: Duration) {
+        let (endpoints, begun) = (&self.transport.endpoints, BootTime::now());
+        let server = endpoints.pick();
+        let mut request = pin!(self.renew_at(&server, &sessions));
+        let error = match timeout(patience, &mut request).await {
+            Ok(Ok(results)) => return self.answered(&sessions, begun, results),
+            Ok(Err(error)) => error,
+            Err(_) => {
+                endpoints.failed(&server);
+                let error = no_answer(&server, patience, "timed out", Certainty::Unknown);
+                self.failed(&sessions, begun, &error);
+                if let Ok(Ok(results)) = timeout(LATE_MAX, request).await {
+                    self.answered(&sessions, begun, results);
+                }
+                return;
+            }
+        };
+        match error {
+            Error::Refused { .. } | Error::Foreign { .. } => endpoints.skip(&server),
+            _ => endpoints.failed(&server),
+        }
+        self.failed(&sessions, begun, &error);
+    }
+
+    /// Sends one request. Each session has its own result.
+    async fn renew_at(
+        &self,
+        server: &Server,
+        sessions: &[SessionId],
+    ) -> Result<Vec<Attempted>, Error> {
+        let mut request = self
+            .transport
+            .request_without_key(Method::Post, route::SESSIONS_RENEW.to_owned());
+        request.pool = Pool::Renewals;
+        let certainty = &mut Certainty::Unknown;
+        if let [session] = sessions {
+            request.path = route::renew(*session);
+            return match self
+                .transport
+                .send(server, &request, from_json, certainty)
+                .await
+            {
+                Err(error) if error.session_lost().is_none() => Err(error),
+                result => Ok(vec![result]),
+            };
+        }
+        let sessions = sessions.to_vec();
+        request.body = to_json(&RenewSessions { sessions });
+        let answer = self
+            .transport
+            .send::<SessionsRenewed>(server, &request, from_json, certainty);
+        let Answer { sent, body } = answer.await?;
+        let results = body.sessions.into_iter().map(|row| {
+            if let Some(cause) = row.cause {
+                let reason = None;
+                return Err(Error::Lost(LostCause::Gone { cause, reason }));
+            }
+            if let Some(code) = row.error {
+                let (problem, certainty) =
+                    (Problem::new(code, code.title()).into(), code.certainty());
+                return Err(Error::Refused { problem, certainty });
+            }
+            let body = Renewed {
+                expires_in_ms: row.expires_in_ms,
+                leases: row.leases,
+                revoked: row.revoked,
+            };
+            Ok(Answer { sent, body })
+        });
+        Ok(results.collect())
+    }
+
+    /// When a session begins a round. In a busy program, thousands can be overdue as soon as they
+    /// are open. The pause collects them in one request.
+    fn due(&self, session: SessionId) -> BootTime {
+        let schedule = &locked(&self.schedules)[&session];
+        let last_round = BootTime::from_nanos(self.last_round.load(Relaxed));
+        schedule.due.max(last_round.plus(schedule.pause()))
+    }
+
+    fn answered(&self, sessions: &[SessionId], begun: BootTime, results: Vec<Attempted>) {
+        for (session, result) in sessions.iter().zip(results) {
+            if let Err(error) = &result
+                && error.session_lost().is_none()
+            {
+                self.failed(&[*session], begun, error);
+            } else if let Some(schedule) = locked(&self.schedules).get_mut(session) {
+                if let Ok(answer) = &result {
+                    schedule.succeeded(answer.sent);
+                }
+                let _ = schedule.results.try_send(Box::new(result));
+            }
+        }
+    }
+
+    /// An attempt that has `begun` at this time has failed.
+    fn failed(&self, sessions: &[SessionId], begun: BootTime, error: &Error) {
+        let (now, mut schedules, mut is_new) = (BootTime::now(), locked(&self.schedules), false);
+        for session in sessions {
+            if let Some(schedule) = schedules.get_mut(session).filter(|it| it.renewed <= begun) {
+                is_new |= !std::mem::replace(&mut schedule.has_failed, true);
+                schedule.retry_after(now);
+                let _ = schedule.results.try_send(Box::new(Err(error.clone())));
+            }
+        }
+        drop(schedules);
+        if is_new {
+            let (sessions, error) = (sessions.len(), error.clone());
+            log!(WARN, sessions, %error, "not renewed, trying again");
+        }
+    }
+}
+
+impl Schedule {
+    fn succeeded(&mut self, sent: BootTime) {
+        self.renewed = self.renewed.max(sent);
+        self.joins_at = self.renewed.plus(self.ttl / 6);
+        self.due = self.renewed.plus(self.ttl / 3);
+        self.has_failed = false;
+    }
+
+    /// Some errors come back immediately, so the next attempt follows after a pause.
+    fn retry_after(&mut self, failure: BootTime) {
+        self.joins_at = failure;
+        self.due = failure.plus(self.pause());
+    }
+
+    fn pause(&self) -> Duration {
+        (self.ttl / 24).min(PAUSE_MAX)
+    }
+}

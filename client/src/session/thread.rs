@@ -1,0 +1,64 @@
+//! The thread of a client, and waiting for it without a runtime.
+
+use std::io;
+use std::pin::pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+
+/// A runtime on which no code of the program runs. Its thread ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct Background {
+    pub(super) runtime: Handle,
+    _stop: oneshot::Sender<()>,
+}
+
+impl Background {
+    pub(super) fn start() -> io::Result<Self> {
+        let (_stop, stopped) = oneshot::channel();
+        #[cfg(test)]
+        if crate::tests::simulated_nanos().is_some() {
+            let runtime = Handle::current();
+            return Ok(Self { runtime, _stop });
+        }
+        // The thread creates its runtime itself, because async code must not drop one.
+        let (report, started) = mpsc::sync_channel(1);
+        let run = move || match Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                let _ = report.send(Ok(runtime.handle().clone()));
+                let _ = runtime.block_on(stopped);
+            }
+            Err(error) => _ = report.send(Err(error)),
+        };
+        let thread = thread::Builder::new().name("lockring-client".to_owned());
+        thread.spawn(run)?;
+        let runtime = started.recv().map_err(io::Error::other)??;
+        Ok(Self { runtime, _stop })
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Blocks until a future that needs no runtime is done. `None` after `time`.
+pub(crate) fn block_for<F: Future>(time: Duration, future: F) -> Option<F::Output> {
+    // In a task that has used up its budget, tokio's channels would wait until it has yielded.
+    let mut future = pin!(tokio::task::unconstrained(future));
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let begun = Instant::now();
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Some(output);
+        }
+        thread::park_timeout(time.checked_sub(begun.elapsed())?);
+    }
+}

@@ -1,0 +1,244 @@
+//! Guards: renewal, loss, cancellation and release. The default TTL is 10 s.
+
+use std::future::pending;
+use std::io::Write;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use lockring_core::{Close, Op};
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::scripted::Fault::{Answer, Cut, Delay, Refuse};
+use super::scripted::*;
+use crate::wire::{Acquire, ErrorCode};
+use crate::{Error, LostCause};
+
+const SECOND: Duration = Duration::from_secs(1);
+const GIVE_UP: &str = "?expired=true";
+
+#[tokio::test(start_paused = true)]
+async fn guard_is_renewed_through_failures_until_it_is_dropped() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    drop(client);
+    inject(20, "/renew", Refuse(ErrorCode::Unready));
+    guard.run(pass(60_000)).await.unwrap();
+    let shown = format!("{guard:?}");
+    assert!(
+        shown.len() < 200 && !shown.contains(&guard.session().short()),
+        "{shown}"
+    );
+    drop(guard);
+    pass(10).await;
+    assert_eq!(sessions(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_without_renewals_is_lost_early_and_for_good() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    inject(ALWAYS, "/renew", Delay(1, 6_600));
+    let stopped = guard.run(pending::<()>()).await;
+    assert!(matches!(stopped, Err(Error::Lost(LostCause::Unreachable))));
+    assert_eq!(now_ms(), 9_900);
+    // A renewal is confirmed meanwhile. The holder may still be stopping.
+    pass(99).await;
+    assert!(!guard.is_valid() && sent(GIVE_UP).is_empty());
+    pass(10).await;
+    assert_eq!((sent(GIVE_UP).len(), sessions()), (1, 0));
+    let step = guard.run(async { unreachable!("the lock is lost") });
+    assert!(step.await.is_err());
+    assert!(matches!(guard.release().await, Err(Error::Lost(_))));
+    assert!(
+        sent("/release").is_empty(),
+        "that would skip the lock delay"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewal_shows_what_an_operator_has_done() {
+    let client = start();
+    let broken = client.lock("db").await.unwrap();
+    break_lock();
+    assert_eq!(broken.lost().await, LostCause::Broken { reason: None });
+    let ended = client.lock("db").await.unwrap();
+    apply(Op::Close(Close::done(ended.session())));
+    assert!(matches!(ended.lost().await, LostCause::Gone { .. }));
+    assert!(now_ms() < 7_000);
+
+    let (begun, revoked) = (now_ms(), client.lock("db").await.unwrap());
+    revoke();
+    let reason = revoked.revoke_requested().await.reason;
+    assert!(revoked.is_valid() && reason == "why");
+    assert_eq!(revoked.lost().await, LostCause::Revoked { reason });
+    assert!((9_900..10_000).contains(&(now_ms() - begun)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_reports_a_loss_that_no_renewal_has_shown() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    break_lock();
+    assert!(matches!(guard.release().await, Err(Error::Lost(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_ends_just_before_its_maximum_hold_time() {
+    let client = start();
+    let guard = client.lock("db").max_hold(SECOND).await.unwrap();
+    assert_eq!(guard.lost().await, LostCause::MaxHold);
+    assert!((990..1_000).contains(&now_ms()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn acquisition_that_is_dropped_at_any_moment_leaves_nothing() {
+    let client = start();
+    for ms in 0..6 {
+        drop(timeout(Duration::from_millis(ms), client.lock("db")).await);
+        pass(1_500).await;
+        assert_eq!(sessions(), 0, "after {ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_that_is_dropped_or_fails_goes_on() {
+    let client = start();
+    for is_dropped in [true, false] {
+        let guard = client.try_lock("db").ttl(600 * SECOND).await.unwrap();
+        inject(ALWAYS, "", Refuse(ErrorCode::Unready));
+        match is_dropped {
+            true => assert!(timeout(SECOND, guard.release()).await.is_err()),
+            false => assert!(guard.release().await.is_err()),
+        }
+        pass(60_000).await;
+        heal();
+        pass(2_000).await;
+        assert_eq!(sessions(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn candidate_and_observer_survive_lost_sessions_and_outages() {
+    let client = start();
+    let _first = client.lock("db").await.unwrap();
+    let mut observer = client.observe("db");
+    inject(ALWAYS, "prefix=db", Refuse(ErrorCode::Unready));
+    let outage = async {
+        pass(1_000).await;
+        inject(ALWAYS, "", Refuse(ErrorCode::Unready));
+        assert!(timeout(60 * SECOND, observer.next()).await.is_err());
+        heal();
+    };
+    let (elected, ()) = tokio::join!(client.campaign("db", "here"), outage);
+    assert!(elected.unwrap().is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn acquisition_begins_again_only_if_that_can_help() {
+    let client = start();
+    for code in [ErrorCode::SessionGone, ErrorCode::LeaseEnded] {
+        inject(1, "/acquire", Refuse(code));
+        let guard = client.try_lock("db").await.unwrap();
+        guard.release().await.unwrap();
+    }
+    for code in [
+        ErrorCode::Forbidden,
+        ErrorCode::Unauthenticated,
+        ErrorCode::Limit,
+    ] {
+        inject(ALWAYS, "", Refuse(code));
+        assert_eq!(client.try_lock("db").await.unwrap_err().code(), Some(code));
+        heal();
+    }
+    assert!(now_ms() < 1_000);
+}
+
+/// Regression test: after a long wait, the call failed if its connection broke.
+#[tokio::test(start_paused = true)]
+async fn acquisition_continues_if_the_cluster_has_forgotten_its_wait() {
+    let client = start();
+    let first = client.lock("db").await.unwrap();
+    let forget = async {
+        pass(20_000).await;
+        inject(1, "/acquire", Refuse(ErrorCode::StaleRequest));
+        pass(1_000).await;
+        drop(first);
+    };
+    assert!(tokio::join!(client.lock("db"), forget).0.is_ok());
+}
+
+/// Regression test: the server rejected the wait as too long.
+#[tokio::test(start_paused = true)]
+async fn wait_can_be_longer_than_the_server_accepts() {
+    let client = start();
+    inject(1, "/acquire", Refuse(ErrorCode::WaitTimeout));
+    let _guard = client.lock("db").wait(30 * 3_600 * SECOND).await.unwrap();
+    let first: Acquire = serde_json::from_str(&sent("/acquire")[0]).unwrap();
+    assert_eq!(first.wait_ms, Some(24 * 3_600_000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_that_is_not_renewed_does_not_affect_the_others() {
+    let client = start();
+    let mut guards = [
+        client.lock("db").await.unwrap(),
+        client.lock("b").await.unwrap(),
+    ];
+    guards.sort_by_key(crate::LockGuard::session);
+    let [forbidden, kept] = guards;
+    let rows = json!({"sessions": [
+        {"session": forbidden.session(), "expires_in_ms": 0, "error": "forbidden"},
+        {"session": kept.session(), "expires_in_ms": 10_000, "leases": 1},
+    ]});
+    inject(ALWAYS, "/sessions/renew", Answer(rows));
+    inject(ALWAYS, "/renew", Refuse(ErrorCode::Forbidden));
+    assert_eq!(forbidden.lost().await, LostCause::Unreachable);
+    assert!(kept.remaining() > 6 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_that_has_never_answered_is_an_error_with_its_source() {
+    let client = start();
+    inject(ALWAYS, "", Cut);
+    let error = client.lock("db").await.unwrap_err();
+    assert!(
+        std::error::Error::source(&error)
+            .unwrap()
+            .is::<std::io::Error>()
+    );
+}
+
+/// Each write waits until the test reads it.
+struct Log(mpsc::SyncSender<String>);
+
+impl Write for Log {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        let _ = self.0.send(String::from_utf8_lossy(bytes).into_owned());
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_wait_is_logged_and_a_blocked_log_costs_no_lock() {
+    let client = start();
+    let (log, lines) = mpsc::sync_channel(0);
+    let subscriber = tracing_subscriber::fmt().with_writer(move || Log(log.clone()));
+    let _default = tracing::subscriber::set_default(subscriber.finish());
+    let holder = client.lock("db").await.unwrap();
+    assert!(
+        client
+            .lock("db")
+            .wait(45 * SECOND)
+            .await
+            .unwrap_err()
+            .is_held()
+    );
+    assert!(holder.is_valid());
+    let line = lines.recv_timeout(30 * SECOND).unwrap();
+    assert!(line.contains(&holder.session().short()), "{line}");
+}

@@ -1,0 +1,174 @@
+//! The simulated cluster on the paused runtime of a test, with faults that the test chooses.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use lockring_core::{Break, LockName, Op, Reason, Revoke};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::time::{Instant, sleep};
+
+use super::cluster::Cluster;
+use super::http::{self, Request, Wanted};
+use super::{DIALLED, Rng};
+use crate::Client;
+use crate::wire::{ErrorCode, Queued};
+
+pub(super) const OPEN: &str = "POST /v1/sessions";
+pub(super) const ALWAYS: usize = usize::MAX;
+
+/// What happens to a request.
+#[derive(Clone)]
+pub(super) enum Fault {
+    /// It takes so many milliseconds to arrive, and its answer so many.
+    Delay(u64, u64),
+    /// It is applied, but the connection breaks before the answer.
+    Cut,
+    /// It is not applied.
+    Refuse(ErrorCode),
+    Answer(serde_json::Value),
+}
+
+struct Script {
+    begun: Instant,
+    cluster: Cluster,
+    rng: Rng,
+    /// For how many further requests whose line ends like this.
+    faults: Vec<(usize, &'static str, Fault)>,
+    requests: Vec<Request>,
+}
+
+thread_local! {
+    static SCRIPT: RefCell<Option<Script>> = const { RefCell::new(None) };
+}
+
+fn with<T>(look: impl FnOnce(&mut Script) -> T) -> T {
+    SCRIPT.with_borrow_mut(|script| look(script.as_mut().unwrap()))
+}
+
+pub(super) fn nanos() -> Option<u64> {
+    SCRIPT.with_borrow(|script| Some(script.as_ref()?.begun.elapsed().as_nanos() as u64))
+}
+
+pub(super) fn now_ms() -> u64 {
+    nanos().unwrap() / 1_000_000
+}
+
+pub(super) async fn pass(ms: u64) {
+    sleep(Duration::from_millis(ms)).await;
+}
+
+/// Starts a new cluster.
+pub(super) fn start() -> Client {
+    let mut cluster = Cluster::new(100);
+    cluster.start_leader(0);
+    SCRIPT.set(Some(Script {
+        begun: Instant::now(),
+        cluster,
+        rng: Rng(0),
+        faults: Vec::new(),
+        requests: Vec::new(),
+    }));
+    Client::new(["http://simulated:1"]).unwrap()
+}
+
+pub(super) fn inject(times: usize, end: &'static str, fault: Fault) {
+    with(|script| script.faults.push((times, end, fault)));
+}
+
+pub(super) fn heal() {
+    with(|script| script.faults.clear());
+}
+
+/// The bodies of the requests whose line ends like this.
+pub(super) fn sent(end: &str) -> Vec<String> {
+    let requests = with(|script| script.requests.clone()).into_iter();
+    requests
+        .filter(|it| it.line.ends_with(end))
+        .map(|it| it.body)
+        .collect()
+}
+
+/// The sessions in the cluster. They expire only with the next request.
+pub(super) fn sessions() -> usize {
+    with(|script| script.cluster.machine.sessions(None, None, 100).len())
+}
+
+pub(super) fn apply(op: Op) {
+    let now = now_ms();
+    with(|script| script.cluster.apply(now, None, op));
+}
+
+pub(super) fn revoke() {
+    let (lock, reason) = (
+        LockName::parse("db").unwrap(),
+        Reason::parse("why").unwrap(),
+    );
+    apply(Op::Revoke(Revoke {
+        lock,
+        reason,
+        deadline_ms: 0,
+    }));
+}
+
+pub(super) fn break_lock() {
+    let (lock, reason) = (
+        LockName::parse("db").unwrap(),
+        Reason::parse("why").unwrap(),
+    );
+    apply(Op::Break(Break { lock, reason }));
+}
+
+/// Serves the new connections, if this thread has a script.
+pub(super) fn accept() {
+    if nanos().is_some() {
+        DIALLED
+            .take()
+            .into_iter()
+            .for_each(|stream| drop(tokio::spawn(serve(stream))));
+    }
+}
+
+async fn serve(mut stream: DuplexStream) {
+    let mut bytes = Vec::new();
+    while stream.read_buf(&mut bytes).await.is_ok_and(|read| read > 0) {
+        let (request, _) = Request::parse(&std::mem::take(&mut bytes)).unwrap();
+        let fault = with(|script| {
+            script.requests.push(request.clone());
+            let mut faults = script.faults.iter_mut();
+            let found = faults.find(|(left, end, _)| *left > 0 && request.line.ends_with(end))?;
+            found.0 -= 1;
+            Some(found.2.clone())
+        });
+        let answer = match fault.unwrap_or(Fault::Delay(1, 1)) {
+            Fault::Delay(there, back) => {
+                pass(there).await;
+                let answer = answer(&request);
+                pass(back).await;
+                answer
+            }
+            Fault::Cut => return drop(answer(&request)),
+            Fault::Refuse(code) => http::problem(code),
+            Fault::Answer(body) => http::response(200, &body),
+        };
+        let _ = stream.write_all(answer.as_bytes()).await;
+    }
+}
+
+fn answer(request: &Request) -> String {
+    let now = now_ms();
+    with(|Script { cluster, rng, .. }| match request.wanted(rng) {
+        Wanted::Health => http::health(),
+        Wanted::GetLock => cluster.get_lock(),
+        Wanted::Op(op) => {
+            let (reply, _) = cluster.apply(now, request.id(), op);
+            // The client asks again soon.
+            let queued = Queued {
+                ticket: 0,
+                position: 0,
+                retry_after_ms: 0,
+            };
+            let answer = cluster.answer(&reply.outcome, reply.replayed);
+            answer.unwrap_or_else(|| http::response(202, &queued))
+        }
+    })
+}

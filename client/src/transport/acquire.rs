@@ -1,0 +1,134 @@
+//! Acquire requests. They may wait in the queue for longer than one HTTP request can last.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+use super::Transport;
+use super::answer::Answer;
+use super::request::{Request, Wait};
+use crate::countdown::BootTime;
+use crate::error::Error;
+use crate::wire::{ErrorCode, Granted, GrantedAll, LeaseRow, POLL_WINDOW_MS, Queued};
+
+/// Maximum pause before a queued request is repeated, even if the server asks for a longer one.
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// A lease can have a maximum hold time. If the grant took longer than this time divided by
+/// `HOLD_DIVISOR`, the request is repeated, see [`Transport::acquire`].
+const HOLD_DIVISOR: u32 = 50;
+
+/// A permit for each connection on which a request may wait for a lock. Waits may take half of the
+/// descriptors of the process. The others are for renewals, and for the program.
+static WAITS: LazyLock<Semaphore> = LazyLock::new(|| {
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    Semaphore::new((descriptors / 2).min(1 << 20) as usize)
+});
+
+/// The grant of one lock, or of several.
+pub(crate) trait Grant: DeserializeOwned {
+    fn hold_ends_in_ms(&self) -> Option<u64>;
+    fn into_leases(self) -> Vec<LeaseRow>;
+}
+
+impl Grant for Granted {
+    fn hold_ends_in_ms(&self) -> Option<u64> {
+        self.hold_ends_in_ms
+    }
+
+    fn into_leases(self) -> Vec<LeaseRow> {
+        let Self {
+            lock, mode, fence, ..
+        } = self;
+        vec![LeaseRow { lock, mode, fence }]
+    }
+}
+
+impl Grant for GrantedAll {
+    fn hold_ends_in_ms(&self) -> Option<u64> {
+        self.hold_ends_in_ms
+    }
+
+    fn into_leases(self) -> Vec<LeaseRow> {
+        self.leases
+    }
+}
+
+enum Acquired<G> {
+    Granted(G),
+    Queued(Queued),
+}
+
+fn from_json<G: Grant>(status: u16, body: &[u8]) -> serde_json::Result<Acquired<G>> {
+    match status {
+        202 => serde_json::from_slice(body).map(Acquired::Queued),
+        _ => serde_json::from_slice(body).map(Acquired::Granted),
+    }
+}
+
+impl Transport {
+    /// Sends an acquire request, and repeats it with the same key while it is queued. Returns the
+    /// grant, and the time from which its maximum hold time counts.
+    pub(crate) async fn acquire<G: Grant>(
+        self: &Arc<Self>,
+        request: &mut Request,
+        wait: Duration,
+    ) -> Result<(BootTime, G), Error> {
+        if !wait.is_zero() {
+            request.wait = Wait::IfHeld;
+        }
+        let poll = wait.min(Duration::from_millis(POLL_WINDOW_MS));
+        request.attempt_timeout = request.attempt_timeout.saturating_add(poll);
+        let deadline = Instant::now() + request.timeout.saturating_add(wait);
+        let wait_ends = Instant::now() + wait;
+        loop {
+            let _turn = match request.wait {
+                // After the end of the wait, the response comes at once.
+                Wait::Queued => {
+                    (timeout_at(wait_ends, WAITS.acquire()).await.ok()).and_then(Result::ok)
+                }
+                // All but a few of these are sent in batches.
+                Wait::No | Wait::IfHeld => None,
+            };
+            let polled = Instant::now();
+            request.timeout = deadline.saturating_duration_since(polled);
+            let Answer { sent, body, .. } = self.call(request, from_json::<G>).await?;
+            let grant = match body {
+                Acquired::Granted(grant) => grant,
+                Acquired::Queued(queued) => {
+                    // The server responds to a repeated request when there is news. If it responds
+                    // at once, the pause prevents a busy loop.
+                    let pause = match request.wait {
+                        Wait::Queued => POLL_PAUSE_MAX,
+                        _ => POLL_PAUSE_MAX.min(Duration::from_millis(queued.retry_after_ms)),
+                    };
+                    request.wait = Wait::Queued;
+                    tokio::time::sleep_until(polled + pause).await;
+                    continue;
+                }
+            };
+            let hold = grant.hold_ends_in_ms().map(Duration::from_millis);
+            if hold.is_none_or(|hold| sent.until(BootTime::now()) < hold / HOLD_DIVISOR) {
+                return Ok((sent, grant));
+            }
+            // The holder counts this time from when it sent the request, so after a long wait
+            // little of it would be left. Repeating the request returns the same grant at once,
+            // with the remaining time and a later start. It must keep its key, so it is repeated as
+            // one that may already have had an effect.
+            request.timeout = self.timeouts.call;
+            request.wait = Wait::Queued;
+            return match self.call(request, from_json::<G>).await {
+                Ok(Answer {
+                    sent,
+                    body: Acquired::Granted(grant),
+                    ..
+                }) => Ok((sent, grant)),
+                Err(error) if error.code() == Some(ErrorCode::LeaseEnded) => Err(error),
+                _ => Ok((sent, grant)),
+            };
+        }
+    }
+}

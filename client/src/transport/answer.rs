@@ -1,0 +1,67 @@
+//! What an attempt of a request leads to: an answer, or an error.
+
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+
+use super::endpoints::Server;
+use crate::countdown::BootTime;
+use crate::error::{Error, Source};
+use crate::wire::{Certainty, Problem};
+
+/// The response to a successful request.
+#[derive(Clone, Debug)]
+pub(crate) struct Answer<T> {
+    /// A timestamp from just before the request was sent. The expiry of a session counts from then.
+    pub(crate) sent: BootTime,
+    pub(crate) body: T,
+}
+
+/// Parses the body of a successful response, given its status.
+pub(crate) type Decode<T> = fn(u16, &[u8]) -> serde_json::Result<T>;
+
+pub(crate) fn from_json<T: DeserializeOwned>(_status: u16, body: &[u8]) -> serde_json::Result<T> {
+    serde_json::from_slice(body)
+}
+
+pub(crate) fn no_answer(
+    server: &Server,
+    within: Duration,
+    why: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    certainty: Certainty,
+) -> Error {
+    Error::NoAnswer {
+        within,
+        server: server.endpoint.url().to_owned(),
+        source: Source::new(why),
+        certainty,
+    }
+}
+
+/// The error for a body that does not come from lockring, but for example from a proxy.
+fn foreign(status: u16, error: serde_json::Error) -> Error {
+    Error::Foreign {
+        status,
+        source: Source::new(error),
+        certainty: Certainty::Unknown,
+    }
+}
+
+/// Parses the body of a response.
+pub(crate) fn read<T>(status: u16, body: &[u8], decode: Decode<T>) -> Result<T, Error> {
+    match status {
+        200..300 => decode(status, body).map_err(|error| foreign(status, error)),
+        _ => Err(rejection(status, body)),
+    }
+}
+
+/// The error for a response whose status is not a success.
+pub(crate) fn rejection(status: u16, body: &[u8]) -> Error {
+    match serde_json::from_slice::<Box<Problem>>(body) {
+        Ok(problem) => Error::Refused {
+            certainty: problem.certainty,
+            problem,
+        },
+        Err(error) => foreign(status, error),
+    }
+}

@@ -1,0 +1,132 @@
+//! A call: the attempts of one request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use super::Transport;
+use super::answer::{Answer, Decode, no_answer};
+use super::endpoints::Server;
+use super::request::{Request, Wait};
+use super::retry::{Backoff, certainty_after};
+use crate::error::Error;
+use crate::log::log;
+use crate::wire::{Certainty, ErrorCode, Problem, Retry};
+
+/// The pause after the first failed attempt.
+const PAUSE_FIRST: Duration = Duration::from_millis(10);
+/// A new leader is elected within a second, so longer pauses would waste time.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+impl Transport {
+    /// Sends a request until it succeeds, is rejected for good, or times out.
+    ///
+    /// Dropping the future closes the connection of the current attempt, unless the request was
+    /// sent in a batch.
+    pub(crate) async fn call<T>(
+        self: &Arc<Self>,
+        request: &mut Request,
+        decode: Decode<T>,
+    ) -> Result<Answer<T>, Error> {
+        let deadline = Instant::now() + request.timeout;
+        let mut certainty = match request.wait {
+            Wait::No | Wait::IfHeld => Certainty::NoEffect,
+            // The request is in the queue of the lock, and may be granted even if this call fails.
+            Wait::Queued => Certainty::Unknown,
+        };
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let mut untrusted = 0;
+        let endpoints = &self.endpoints;
+        let mut attempts = 0;
+        let mut earlier = None;
+        loop {
+            attempts += 1;
+            let server = endpoints.pick();
+            let until = deadline.min(Instant::now() + request.attempt_timeout);
+            let mut first_copy = Certainty::NoEffect;
+            let attempt = self.attempt_while_alive(&server, request, decode, &mut first_copy);
+            let attempt = timeout_at(until, attempt).await;
+            if first_copy == Certainty::Unknown {
+                (certainty, request.is_in_doubt) = (first_copy, true);
+            }
+            // If the end of the call has cut the attempt short, the one before says what is wrong.
+            let cause = earlier.filter(|_| attempt.is_err() && until == deadline);
+            let error = match attempt {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(error)) => error,
+                Err(_) => no_answer(&server, request.timeout, "timed out", Certainty::Unknown),
+            };
+            request.is_in_doubt |= !error.is_held();
+            certainty = certainty_after(certainty, &error);
+            let may_retry = match &error {
+                Error::Refused { problem, .. } => {
+                    self.prepare_retry(&server, problem, request, certainty)
+                }
+                Error::Foreign { status, .. } => {
+                    endpoints.skip(&server);
+                    matches!(status, 502..=504)
+                }
+                // Another server may have a certificate that is trusted.
+                Error::Distrusted { .. } => {
+                    endpoints.failed(&server);
+                    untrusted += 1;
+                    untrusted < endpoints.len()
+                }
+                Error::NoAnswer { .. } => {
+                    endpoints.failed(&server);
+                    true
+                }
+                Error::Lost(_) | Error::Closed | Error::Invalid { .. } => false,
+            };
+            let requested = error.problem().and_then(|problem| match problem.retry() {
+                // A server that has lost contact to the others asks for a pause, but the next one
+                // can be ready.
+                Retry::SameKey if attempts < endpoints.len() => None,
+                _ => problem.retry_after_ms,
+            });
+            let requested = Duration::from_millis(requested.unwrap_or(0));
+            let pause = self.keys.jittered(backoff.next()).max(requested);
+            if !may_retry || Instant::now() + pause >= deadline {
+                return Err(cause.unwrap_or(error).with_certainty(certainty));
+            }
+            earlier = Some(error.clone());
+            log!(DEBUG, server = server.endpoint.url(), %error, ?pause, "retrying");
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Whether a rejected request may be sent again. If so, prepares it for the next attempt.
+    fn prepare_retry(
+        &self,
+        server: &Server,
+        problem: &Problem,
+        request: &mut Request,
+        certainty: Certainty,
+    ) -> bool {
+        let had_no_effect = certainty == Certainty::NoEffect;
+        let needs_new_key = match problem.retry() {
+            // The client was idle for so long that its revision is too old. This response has
+            // brought the current one.
+            Retry::Never if problem.code == ErrorCode::StaleRequest && had_no_effect => true,
+            Retry::Never => return false,
+            // Without `retry_after_ms`, the server does not expect a later attempt to succeed.
+            Retry::NewKey if problem.retry_after_ms.is_none() => return false,
+            // If an earlier attempt may have taken effect, keep the key, so that the cluster
+            // returns the outcome of that attempt.
+            Retry::NewKey => had_no_effect,
+            Retry::SameKey => {
+                self.endpoints.skip(server);
+                if let Some(leader) = &problem.leader {
+                    self.endpoints.set_leader(leader, server);
+                }
+                false
+            }
+        };
+        if needs_new_key {
+            request.key = request.key.as_ref().map(|_| self.keys.key());
+            request.seen = request.key.as_ref().and(self.revision());
+        }
+        true
+    }
+}

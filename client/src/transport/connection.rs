@@ -1,0 +1,383 @@
+//! An HTTP/1.1 connection that carries one request at a time.
+//!
+//! Why not a general HTTP client? It would add dozens of crates to each service that uses lockring.
+//! And it would need more CPU time, because it has a task with two channels for each connection.
+//! Benchmarks run on the same machine as the servers, so the client would take that time from them.
+//! Here, a request is one write, and the calling task parses the response.
+//!
+//! A connection cannot be used again if the future of a request is dropped. [`crate::Client`] then
+//! closes it. If the request was waiting for a lock, the server removes it from the queue.
+//!
+//! Pipelining, redirects, compression and HTTP/2 are not supported.
+
+use std::fmt;
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use rustix::net::sockopt;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::endpoint::Endpoint;
+use super::resolver;
+use super::response::{Response, ResponseReader};
+
+/// HTTP method.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    /// GET
+    Get,
+    /// POST
+    Post,
+    /// PUT
+    Put,
+    /// DELETE
+    Delete,
+}
+
+impl Method {
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Get => "GET",
+            Self::Post => "POST",
+            Self::Put => "PUT",
+            Self::Delete => "DELETE",
+        }
+    }
+}
+
+/// A request.
+#[derive(Clone, Copy, Debug)]
+pub struct Call<'a> {
+    /// The method.
+    pub method: Method,
+    /// The path and query, percent-encoded. [`crate::wire::route`] builds them.
+    pub path: &'a str,
+    /// The `Idempotency-Key` header, for requests that change something.
+    pub key: Option<&'a str>,
+    /// The `Lockring-Seen` header: the highest `Lockring-Revision` that the client had received
+    /// before the first attempt of this request.
+    pub seen: Option<u64>,
+    /// The body, as JSON. Empty: no body.
+    pub body: &'a [u8],
+}
+
+impl<'a> Call<'a> {
+    /// A GET request.
+    #[must_use]
+    pub const fn get(path: &'a str) -> Self {
+        Self {
+            method: Method::Get,
+            path,
+            key: None,
+            seen: None,
+            body: &[],
+        }
+    }
+
+    /// A POST request with a key.
+    #[must_use]
+    pub const fn post(path: &'a str, key: &'a str, body: &'a [u8]) -> Self {
+        Self {
+            method: Method::Post,
+            key: Some(key),
+            body,
+            ..Self::get(path)
+        }
+    }
+}
+
+/// What a connection runs over: TCP, TLS, or the simulated network of the tests.
+trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin> Stream for T {}
+
+/// A connection to one server. It can be used for many requests, one after the other.
+pub struct Connection {
+    stream: Box<dyn Stream>,
+    /// The path of the endpoint.
+    prefix: String,
+    /// Header lines that are the same in every request.
+    headers: Vec<u8>,
+    request: Vec<u8>,
+    reader: ResponseReader,
+    /// Whether another request can be sent. `false` while a request is in flight. It remains
+    /// `false` if that request fails, if its future is dropped, or if the server closes the
+    /// connection after the response.
+    reusable: bool,
+}
+
+/// Does not show the access token, which is in the headers.
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut shown = f.debug_struct("Connection");
+        shown.field("stream", &self.stream).finish_non_exhaustive()
+    }
+}
+
+/// Bytes reserved for one read. Most responses are shorter.
+const READ_BYTES: usize = 4096;
+
+impl Connection {
+    /// Connects to a server. `token` is sent with every request, as a bearer token. `timeout`
+    /// begins when the name of the server is resolved.
+    ///
+    /// # Errors
+    /// The error of the operating system, `TimedOut` after `timeout`, or `InvalidInput` if the
+    /// token is not visible ASCII.
+    pub async fn open(
+        endpoint: &Endpoint,
+        token: Option<&str>,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        if token.is_some_and(|token| !is_visible_ascii(token)) {
+            let why = "the access token must be visible ASCII";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
+        Ok(Self {
+            stream: Self::connect(endpoint, timeout).await?,
+            prefix: endpoint.path.clone(),
+            headers: header_lines(endpoint, token),
+            request: Vec::with_capacity(512),
+            reader: ResponseReader::default(),
+            reusable: true,
+        })
+    }
+
+    /// Sends another token from now on, which must be visible ASCII.
+    pub(crate) fn set_token(&mut self, endpoint: &Endpoint, token: &str) {
+        self.headers = header_lines(endpoint, Some(token));
+    }
+
+    async fn connect(endpoint: &Endpoint, timeout: Duration) -> io::Result<Box<dyn Stream>> {
+        #[cfg(test)]
+        if let Some(stream) = crate::tests::simulated_dial() {
+            return Ok(Box::new(stream));
+        }
+        let addresses = endpoint.resolve().await?;
+        tokio::time::timeout(timeout, Self::connect_to(endpoint, &addresses))
+            .await
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))?
+    }
+
+    async fn connect_to(
+        endpoint: &Endpoint,
+        addresses: &[SocketAddr],
+    ) -> io::Result<Box<dyn Stream>> {
+        let tcp = connect_tcp(addresses).await?;
+        match endpoint.tls() {
+            None => Ok(Box::new(tcp)),
+            #[cfg(feature = "tls")]
+            Some(tls) => Ok(Box::new(tls.connect(endpoint.host(), tcp).await?)),
+            #[cfg(not(feature = "tls"))]
+            Some(never) => match *never {},
+        }
+    }
+
+    /// Sends a request and reads the whole response.
+    ///
+    /// # Errors
+    /// The error of the operating system, `UnexpectedEof` if the server closed the connection
+    /// before the end of the response, `InvalidData` if the response is not valid HTTP, or
+    /// `InvalidInput` for an invalid request. The connection cannot be used after an error.
+    pub async fn call(&mut self, call: Call<'_>) -> io::Result<Response<'_>> {
+        self.send(call).await?;
+        while !self.reader.collect_body()? {
+            self.receive().await?;
+        }
+        self.reusable = self.reader.keeps_alive();
+        Ok(self.reader.response())
+    }
+
+    /// Sends a request and reads only the head of the response. [`Self::read_stream`] reads its
+    /// body, which may be endless. The connection cannot be used for another request.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub async fn open_stream(&mut self, call: Call<'_>) -> io::Result<Response<'_>> {
+        self.send(call).await?;
+        Ok(self.reader.response())
+    }
+
+    /// Waits for more bytes of a stream, and appends them to `body`. Returns `true` at its end.
+    /// Dropping the future loses no bytes.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub async fn read_stream(&mut self, body: &mut Vec<u8>) -> io::Result<bool> {
+        let length_before = body.len();
+        loop {
+            let ended = self.reader.read_body(body)?;
+            if ended || body.len() > length_before {
+                return Ok(ended);
+            }
+            self.receive().await?;
+        }
+    }
+
+    /// Sends a request and reads the head of its response.
+    async fn send(&mut self, call: Call<'_>) -> io::Result<()> {
+        if !std::mem::replace(&mut self.reusable, false) {
+            let why = "connection cannot be used again";
+            return Err(io::Error::new(io::ErrorKind::NotConnected, why));
+        }
+        write_request(&mut self.request, &self.prefix, &self.headers, call)?;
+        self.stream.write_all(&self.request).await?;
+        self.stream.flush().await?;
+        self.reader.reset();
+        while !self.reader.read_head()? {
+            self.receive().await?;
+        }
+        Ok(())
+    }
+
+    /// Receives some bytes, or notices that the server has closed the connection.
+    async fn receive(&mut self) -> io::Result<()> {
+        let buffer = &mut self.reader.buffer;
+        buffer.reserve(READ_BYTES);
+        self.reader.closed = self.stream.read_buf(buffer).await? == 0;
+        Ok(())
+    }
+
+    /// Whether another request can be sent, as far as is known: the server may just have closed the
+    /// connection.
+    #[must_use]
+    pub fn is_usable(&mut self) -> bool {
+        // Between requests, the server sends nothing unless it closes the connection.
+        let mut byte = [0];
+        let mut read = pin!(self.stream.read(&mut byte));
+        let mut context = Context::from_waker(Waker::noop());
+        self.reusable && read.as_mut().poll(&mut context).is_pending()
+    }
+}
+
+/// Connects, and makes the kernel close the connection about 10 s after the machine of the server
+/// has stopped responding. A client that waits for a lock can then repeat its request at another
+/// server. Without this, it would not notice that the cluster has granted it the lock meanwhile.
+async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let tcp = resolver::connect(addresses).await?;
+    tcp.set_nodelay(true)?;
+    sockopt::set_tcp_keepidle(&tcp, Duration::from_secs(5))?;
+    sockopt::set_tcp_keepintvl(&tcp, Duration::from_secs(1))?;
+    sockopt::set_socket_keepalive(&tcp, true)?;
+    // Keepalive alone does not detect that a request was not delivered.
+    #[cfg(target_os = "linux")]
+    sockopt::set_tcp_user_timeout(&tcp, 10_000)?;
+    Ok(tcp)
+}
+
+fn header_lines(endpoint: &Endpoint, token: Option<&str>) -> Vec<u8> {
+    let mut lines = format!(
+        "host: {}\r\nuser-agent: lockring/{}\r\n",
+        endpoint.authority(),
+        env!("CARGO_PKG_VERSION")
+    );
+    if let Some(token) = token {
+        lines.push_str("authorization: Bearer ");
+        lines.push_str(token);
+        lines.push_str("\r\n");
+    }
+    lines.into_bytes()
+}
+
+/// Whether the text is not empty and all visible ASCII, so that it cannot end its header line.
+pub(crate) fn is_visible_ascii(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic())
+}
+
+fn write_request(
+    out: &mut Vec<u8>,
+    prefix: &str,
+    headers: &[u8],
+    call: Call<'_>,
+) -> io::Result<()> {
+    let (path, body) = (call.path, call.body);
+    if !is_visible_ascii(path)
+        || !path.starts_with('/')
+        || call.key.is_some_and(|key| !is_visible_ascii(key))
+    {
+        let why = "path and key must be visible ASCII, and the path must start with /";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+    }
+    out.clear();
+    write!(out, "{} {prefix}{path} HTTP/1.1\r\n", call.method.as_str())?;
+    out.extend_from_slice(headers);
+    if let Some(key) = call.key {
+        write!(out, "idempotency-key: {key}\r\n")?;
+    }
+    if let Some(seen) = call.seen {
+        write!(out, "lockring-seen: {seen}\r\n")?;
+    }
+    if !body.is_empty() {
+        out.extend_from_slice(b"content-type: application/json\r\n");
+    }
+    if call.method != Method::Get {
+        write!(out, "content-length: {}\r\n", body.len())?;
+    }
+    out.extend_from_slice(b"\r\n");
+    out.extend_from_slice(body);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn written(call: Call<'_>) -> String {
+        let mut out = Vec::new();
+        write_request(&mut out, "", b"host: a\r\n", call).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn request_consists_of_headers_and_body() {
+        assert_eq!(
+            written(Call::get("/v1/locks")),
+            "GET /v1/locks HTTP/1.1\r\nhost: a\r\n\r\n"
+        );
+        assert_eq!(
+            written(Call::post("/x", "k-1", b"{}")),
+            "POST /x HTTP/1.1\r\nhost: a\r\nidempotency-key: k-1\r\n\
+             content-type: application/json\r\ncontent-length: 2\r\n\r\n{}"
+        );
+        let close = Call {
+            method: Method::Delete,
+            path: "/x",
+            key: Some("k"),
+            seen: Some(42),
+            body: b"",
+        };
+        assert!(
+            written(close)
+                .ends_with("idempotency-key: k\r\nlockring-seen: 42\r\ncontent-length: 0\r\n\r\n")
+        );
+    }
+
+    #[test]
+    fn injected_headers_are_rejected() {
+        let mut out = Vec::new();
+        for call in [
+            Call::get("/a\r\nx: y"),
+            Call::get("/a b"),
+            Call::get("a"),
+            Call::get(""),
+            Call::post("/a", "k\r\nx: y", b""),
+            Call::post("/a", "", b""),
+        ] {
+            let error = write_request(&mut out, "", b"", call).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{call:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn tcp_keepalive_is_enabled() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tcp = connect_tcp(&[listener.local_addr().unwrap()]).await;
+        let tcp = tcp.unwrap();
+        assert!(sockopt::socket_keepalive(&tcp).unwrap());
+        assert_eq!(sockopt::tcp_keepidle(&tcp).unwrap().as_secs(), 5);
+    }
+}

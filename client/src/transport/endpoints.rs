@@ -1,0 +1,443 @@
+//! Chooses the server for each attempt of a request: the leader if it is known, otherwise one of
+//! the configured servers. If a server fails, the next one is chosen.
+//!
+//! Every node accepts every request. But followers forward writes to the leader, so it is faster to
+//! ask the leader. Responses have its address in a header. The leader may have stopped since, or
+//! the address may not be reachable from this client. So a server that failed is not used as the
+//! leader for a while, even if others still name it, and for longer if it fails again. The
+//! configured servers are always kept.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::runtime::{Handle, Id};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::batch::Batcher;
+use super::connection::Connection;
+use super::endpoint::Endpoint;
+use super::request::Pool;
+use super::response::ClusterId;
+use super::retry::Backoff;
+use super::tls::Tls;
+use crate::countdown::BootTime;
+use crate::locked;
+
+/// How long a server that failed is not used as the leader, even if others name it. If it fails
+/// again within a minute after that, without a response in between, it is avoided for twice as
+/// long, up to a minute.
+const AVOIDED_FIRST: Duration = Duration::from_secs(1);
+const AVOIDED_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of idle connections to one server.
+const IDLE_MAX: usize = 256;
+/// How long a connection can be idle and still be used. Servers close it after 75 s, and a firewall
+/// may drop it earlier without notice. A request on a broken connection has an unknown outcome.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+/// How often a server is asked for a sign of life, by all waiting requests together.
+pub(crate) const ASKED_EVERY: Duration = Duration::from_secs(1);
+
+/// A server and the idle connections to it.
+#[derive(Debug)]
+pub(crate) struct Server {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) is_configured: bool,
+    /// Whether its last response came from another cluster.
+    is_foreign: AtomicBool,
+    idle: Mutex<Vec<Idle>>,
+    /// The queues of the runtimes. The tasks that send the requests of a queue make progress only
+    /// while their runtime is running.
+    batchers: Mutex<HashMap<Id, Arc<Batcher>>>,
+    /// Changes when the server was found silent.
+    pub(crate) silences: watch::Sender<()>,
+    /// When a waiting request has last asked for a sign of life.
+    asked: Mutex<Option<Instant>>,
+}
+
+/// An idle connection.
+#[derive(Debug)]
+struct Idle {
+    connection: Connection,
+    pool: Pool,
+    since: BootTime,
+    /// The runtime that opened it. The connection can only be used while this runtime is running.
+    runtime: Id,
+}
+
+impl Server {
+    fn new(endpoint: Endpoint, is_configured: bool) -> Arc<Self> {
+        Arc::new(Self {
+            endpoint,
+            is_configured,
+            is_foreign: AtomicBool::new(false),
+            idle: Mutex::new(Vec::new()),
+            batchers: Mutex::default(),
+            silences: watch::Sender::new(()),
+            asked: Mutex::default(),
+        })
+    }
+
+    /// Whether a waiting request may ask for a sign of life now, or another one has just done so.
+    pub(crate) fn may_be_asked(&self, now: Instant) -> bool {
+        let mut asked = locked(&self.asked);
+        // Timers are not exact, so requests ask a little more often than the interval says.
+        let may = asked.is_none_or(|last| now >= last + ASKED_EVERY / 2);
+        if may {
+            *asked = Some(now);
+        }
+        may
+    }
+
+    /// The queue of the current runtime.
+    pub(crate) fn batcher(&self) -> Arc<Batcher> {
+        let runtime = Handle::current().id();
+        let mut batchers = locked(&self.batchers);
+        if !batchers.contains_key(&runtime) {
+            // Remove the queues that no request uses. Their runtimes may have ended.
+            batchers.retain(|_, batcher| Arc::strong_count(batcher) > 1);
+        }
+        batchers.entry(runtime).or_default().clone()
+    }
+
+    /// Takes the idle connection of the current runtime that was used last. Closes those that were
+    /// idle for too long.
+    pub(crate) fn take_idle(&self, pool: Pool) -> Option<Connection> {
+        let (now, runtime) = (BootTime::now(), Handle::current().id());
+        let mut idle = locked(&self.idle);
+        let expired = idle.partition_point(|one| one.since.until(now) >= IDLE_TIME_MAX);
+        idle.drain(..expired);
+        let fits = |one: &Idle| (one.runtime, one.pool) == (runtime, pool);
+        while let Some(last) = idle.iter().rposition(fits) {
+            let mut connection = idle.remove(last).connection;
+            if connection.is_usable() {
+                return Some(connection);
+            }
+        }
+        None
+    }
+
+    /// Keeps a connection for the next request.
+    pub(crate) fn keep(&self, pool: Pool, mut connection: Connection) {
+        let mut idle = locked(&self.idle);
+        let has_room = idle.len() < IDLE_MAX || pool == Pool::Renewals;
+        if has_room && connection.is_usable() {
+            idle.push(Idle {
+                connection,
+                pool,
+                since: BootTime::now(),
+                runtime: Handle::current().id(),
+            });
+        }
+    }
+
+    /// Closes the idle connections: if one of them was broken, the others probably are too.
+    pub(crate) fn close_idle(&self) {
+        locked(&self.idle).clear();
+    }
+}
+
+/// The configured servers, and the leader if it is not one of them.
+#[derive(Debug)]
+pub(crate) struct Endpoints {
+    configured_count: usize,
+    tls: Option<Tls>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The first server is used next.
+    servers: VecDeque<Arc<Server>>,
+    /// The servers that failed, by their URLs.
+    avoided: BTreeMap<String, Avoided>,
+    /// The cluster to which all servers must belong. `None` until one of them has named it.
+    cluster: Option<ClusterId>,
+}
+
+#[derive(Debug)]
+struct Avoided {
+    /// Until when the server is not used as the leader.
+    until: Instant,
+    backoff: Backoff,
+}
+
+impl Endpoints {
+    /// `configured` must not be empty.
+    pub(crate) fn new(configured: Vec<Endpoint>, tls: Option<Tls>) -> Self {
+        assert!(!configured.is_empty(), "the builder checks this");
+        let servers = configured.into_iter().map(|url| Server::new(url, true));
+        Self {
+            configured_count: servers.len(),
+            tls,
+            state: Mutex::new(State {
+                servers: servers.collect(),
+                avoided: BTreeMap::new(),
+                cluster: None,
+            }),
+        }
+    }
+
+    /// The number of configured servers.
+    pub(crate) const fn len(&self) -> usize {
+        self.configured_count
+    }
+
+    /// The server for the next attempt.
+    pub(crate) fn pick(&self) -> Arc<Server> {
+        locked(&self.state).servers[0].clone()
+    }
+
+    /// Uses this server next, because the server `by` has named it as the leader. Does nothing if
+    /// the address is invalid, or if the server has just failed. A server cannot recommend itself:
+    /// it may have lost its leadership without noticing it.
+    pub(crate) fn set_leader(&self, url: &str, by: &Server) {
+        let mut state = locked(&self.state);
+        if state.servers[0].endpoint.url() == url {
+            return;
+        }
+        let Ok(endpoint) = Endpoint::parse_with(url, self.tls.as_ref()) else {
+            return;
+        };
+        if endpoint.url() == by.endpoint.url() {
+            return;
+        }
+        let avoided = state.avoided.get(endpoint.url());
+        if avoided.is_some_and(|avoided| Instant::now() < avoided.until) {
+            return;
+        }
+        let mut servers = state.servers.iter();
+        let known = servers.position(|server| server.endpoint.url() == endpoint.url());
+        let leader = known.and_then(|at| state.servers.remove(at));
+        state.servers.retain(|server| server.is_configured);
+        let leader = leader.unwrap_or_else(|| Server::new(endpoint, false));
+        state.servers.push_front(leader);
+    }
+
+    /// Records that a server did not respond. Closes its idle connections, because they may be
+    /// broken, too. Otherwise each of them could cost the next requests a timeout.
+    pub(crate) fn failed(&self, server: &Server) {
+        server.close_idle();
+        self.skip(server);
+        let now = Instant::now();
+        let mut state = locked(&self.state);
+        (state.avoided).retain(|_, avoided| now < avoided.until + AVOIDED_MAX);
+        let url = server.endpoint.url().to_owned();
+        let avoided = state.avoided.entry(url).or_insert_with(|| Avoided {
+            until: now,
+            backoff: Backoff::new(AVOIDED_FIRST, AVOIDED_MAX),
+        });
+        // Requests that were in flight together count as one failure.
+        if avoided.until <= now {
+            avoided.until = now + avoided.backoff.next();
+        }
+    }
+
+    /// Records that a server has gone silent, and lets all requests that wait there continue at
+    /// another one.
+    pub(crate) fn silent(&self, server: &Server) {
+        self.failed(server);
+        server.silences.send_replace(());
+    }
+
+    /// Records that a server has responded, so its earlier failures no longer count.
+    ///
+    /// # Errors
+    /// If it belongs to another cluster than the server that responded first, or to one from before
+    /// a recovery. Such a cluster grants the same locks again.
+    pub(crate) fn responded(
+        &self,
+        server: &Server,
+        cluster: Option<ClusterId>,
+    ) -> Result<(), &'static str> {
+        let mut state = locked(&self.state);
+        if let Some(cluster) = cluster {
+            let met = *state.cluster.get_or_insert(cluster);
+            let is_foreign = met.number != cluster.number || met.generation > cluster.generation;
+            server.is_foreign.store(is_foreign, Ordering::Relaxed);
+            if is_foreign {
+                return Err("this server belongs to another cluster than the one before");
+            }
+            state.cluster = Some(cluster);
+        }
+        state.avoided.remove(server.endpoint.url());
+        Ok(())
+    }
+
+    /// Whether no configured server belongs to the cluster that responded first.
+    pub(crate) fn are_all_foreign(&self) -> bool {
+        let state = locked(&self.state);
+        let mut configured = state.servers.iter().filter(|server| server.is_configured);
+        configured.all(|server| server.is_foreign.load(Ordering::Relaxed))
+    }
+
+    /// Begins to resolve the names of all servers, so that their delays do not add up.
+    pub(crate) fn prefetch(&self) {
+        let state = locked(&self.state);
+        (state.servers.iter()).for_each(|server| server.endpoint.prefetch());
+    }
+
+    pub(crate) fn cluster_number(&self) -> Option<u64> {
+        let cluster = locked(&self.state).cluster;
+        cluster.map(|cluster| cluster.number)
+    }
+
+    /// Uses another server next, because this one cannot serve requests at the moment.
+    pub(crate) fn skip(&self, server: &Server) {
+        let mut state = locked(&self.state);
+        if state.servers[0].endpoint.url() == server.endpoint.url()
+            && let Some(first) = state.servers.pop_front()
+            && first.is_configured
+        {
+            state.servers.push_back(first);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Builder;
+
+    use super::*;
+
+    fn three() -> Endpoints {
+        let known = ["http://a:1", "http://b:1", "http://c:1"];
+        Endpoints::new(known.map(|url| Endpoint::parse(url).unwrap()).into(), None)
+    }
+
+    fn picked(endpoints: &Endpoints) -> String {
+        endpoints.pick().endpoint.url().to_owned()
+    }
+
+    /// A server that the client does not use names a leader.
+    fn name_leader(endpoints: &Endpoints, url: &str) {
+        let by = Server::new(Endpoint::parse("http://e:1").unwrap(), false);
+        endpoints.set_leader(url, &by);
+    }
+
+    #[test]
+    fn leader_is_used_until_it_fails() {
+        let endpoints = three();
+        assert_eq!(picked(&endpoints), "http://a:1");
+        name_leader(&endpoints, "http://b:1");
+        assert_eq!(picked(&endpoints), "http://b:1");
+        endpoints.failed(&endpoints.pick());
+        assert_eq!(picked(&endpoints), "http://a:1");
+        endpoints.failed(&endpoints.pick());
+        assert_eq!(picked(&endpoints), "http://c:1");
+    }
+
+    #[test]
+    fn client_stays_with_the_cluster_that_it_met_first() {
+        let endpoints = three();
+        let responds = |number, generation| {
+            let cluster = ClusterId { number, generation };
+            endpoints
+                .responded(&endpoints.pick(), Some(cluster))
+                .is_ok()
+        };
+        assert!(responds(7, 1));
+        assert!(!responds(8, 1));
+        // After a recovery, nodes with the old data can still respond.
+        assert!(responds(7, 2));
+        assert!(!responds(7, 1));
+        assert!(responds(7, 2));
+    }
+
+    #[test]
+    fn failed_servers_are_avoided_although_they_are_named_as_leader() {
+        let endpoints = three();
+        // Without a scheme, this is the same server.
+        name_leader(&endpoints, "b:1");
+        endpoints.failed(&endpoints.pick());
+        name_leader(&endpoints, "http://b:1");
+        assert_eq!(picked(&endpoints), "http://a:1");
+        name_leader(&endpoints, "http://c:1");
+        assert_eq!(picked(&endpoints), "http://c:1");
+        endpoints.failed(&endpoints.pick());
+        name_leader(&endpoints, "http://b:1");
+        assert_eq!(picked(&endpoints), "http://a:1");
+    }
+
+    /// Regression test: a leader that was cut off from the other nodes named itself, and the client
+    /// went back to it.
+    #[test]
+    fn server_that_names_itself_as_the_leader_is_ignored() {
+        let endpoints = three();
+        let cut_off = endpoints.pick();
+        endpoints.skip(&cut_off);
+        endpoints.set_leader("a:1", &cut_off);
+        assert_eq!(picked(&endpoints), "http://b:1");
+        name_leader(&endpoints, "http://a:1");
+        assert_eq!(picked(&endpoints), "http://a:1");
+    }
+
+    /// Regression test: if the address of the leader was unreachable, the client tried it every
+    /// second.
+    #[tokio::test(start_paused = true)]
+    async fn server_that_fails_again_is_avoided_for_longer() {
+        let endpoints = three();
+        for seconds in [1, 2, 4] {
+            name_leader(&endpoints, "http://d:9");
+            let leader = endpoints.pick();
+            assert_eq!(leader.endpoint.url(), "http://d:9");
+            endpoints.failed(&leader);
+            endpoints.failed(&leader);
+            tokio::time::advance(Duration::from_secs(seconds) - Duration::from_millis(1)).await;
+            name_leader(&endpoints, "http://d:9");
+            assert_ne!(picked(&endpoints), "http://d:9");
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Regression test: a leader with one slow response a minute was avoided half of the time.
+    #[tokio::test(start_paused = true)]
+    async fn failures_before_a_response_do_not_count() {
+        let endpoints = three();
+        let leader = endpoints.pick();
+        for _ in 0..3 {
+            endpoints.failed(&leader);
+            tokio::time::advance(AVOIDED_FIRST).await;
+            name_leader(&endpoints, "http://a:1");
+            assert_eq!(picked(&endpoints), "http://a:1");
+            endpoints.responded(&leader, None).unwrap();
+        }
+    }
+
+    /// Regression test: while one runtime sent batches, the others sent each request alone.
+    #[test]
+    fn each_runtime_has_its_own_queue() {
+        let server = three().pick();
+        let runtimes = [(); 3].map(|()| Builder::new_current_thread().build().unwrap());
+        let queue = |nth: usize| {
+            let _entered = runtimes[nth].enter();
+            server.batcher()
+        };
+        let (first, second) = (queue(0), queue(1));
+        assert!(!Arc::ptr_eq(&first, &second));
+        assert!(Arc::ptr_eq(&first, &queue(0)));
+
+        // A queue that no request uses is removed.
+        drop(second);
+        queue(2);
+        assert_eq!(locked(&server.batchers).len(), 2);
+    }
+
+    #[test]
+    fn unconfigured_leader_is_used_unless_its_address_is_invalid() {
+        let endpoints = three();
+        name_leader(&endpoints, "http://d:9");
+        assert_eq!(picked(&endpoints), "http://d:9");
+        let server = endpoints.pick();
+        name_leader(&endpoints, "d:9");
+        assert!(
+            Arc::ptr_eq(&server, &endpoints.pick()),
+            "its idle connections are kept"
+        );
+        for nonsense in ["", "nowhere", "https://d:9", "http://d:9/a?b"] {
+            name_leader(&endpoints, nonsense);
+            assert_eq!(picked(&endpoints), "http://d:9");
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! One request and its response, on an idle connection or a new one.
+
+use std::sync::atomic::Ordering;
+
+use super::Transport;
+use super::answer::{Answer, Decode, no_answer, read};
+use super::connection::{Call, Connection};
+use super::endpoints::Server;
+use super::request::Request;
+use super::token::Token;
+use crate::countdown::BootTime;
+use crate::error::{Error, Source};
+use crate::wire::Certainty;
+
+impl Transport {
+    /// Sends a request or a batch. It first uses an idle connection, if there is one. The server
+    /// may have closed that in the meantime, so if the request fails, it is sent again over a new
+    /// connection. `certainty` is then set to `Unknown`, because the first attempt may have had an
+    /// effect.
+    pub(crate) async fn send<T>(
+        &self,
+        server: &Server,
+        request: &Request,
+        decode: Decode<T>,
+        certainty: &mut Certainty,
+    ) -> Result<Answer<T>, Error> {
+        if let Some(idle) = server.take_idle(request.pool) {
+            match self.exchange(server, idle, request, decode).await {
+                Err(Error::NoAnswer { .. }) => {
+                    *certainty = Certainty::Unknown;
+                    server.close_idle();
+                }
+                answered => return answered,
+            }
+        }
+        let connection = self.connect(server).await?;
+        self.exchange(server, connection, request, decode).await
+    }
+
+    pub(crate) async fn connect(&self, server: &Server) -> Result<Connection, Error> {
+        self.endpoints.prefetch();
+        let token = self.token.as_ref().map(Token::get);
+        let opened = Connection::open(&server.endpoint, token.as_deref(), self.timeouts.connect);
+        let opened = opened.await;
+        opened.map_err(|error| match error.kind() {
+            // A leader with an internal certificate counts as unreachable: use a configured server.
+            std::io::ErrorKind::InvalidData if server.is_configured => Error::Distrusted {
+                server: server.endpoint.url().to_owned(),
+                certainty: Certainty::NoEffect,
+                source: Source::new(error),
+            },
+            _ => no_answer(server, self.timeouts.call, error, Certainty::NoEffect),
+        })
+    }
+
+    async fn exchange<T>(
+        &self,
+        server: &Server,
+        mut connection: Connection,
+        request: &Request,
+        decode: Decode<T>,
+    ) -> Result<Answer<T>, Error> {
+        let call = Call {
+            method: request.method,
+            path: &request.path,
+            key: request.key.as_deref(),
+            seen: request.seen,
+            body: &request.body,
+        };
+        let token = self.token.as_ref();
+        if let Some(token) = token.filter(|token| token.file.is_some()) {
+            connection.set_token(&server.endpoint, &token.get());
+        }
+        let sent = BootTime::now();
+        let response = connection.call(call).await;
+        let response = response
+            .map_err(|error| no_answer(server, request.timeout, error, Certainty::Unknown))?;
+        let (status, revision) = (response.status, response.revision);
+        let known = self.endpoints.responded(server, response.cluster);
+        known.map_err(|why| match self.endpoints.are_all_foreign() {
+            // The cluster was created again, so no later attempt can succeed.
+            true => Error::Distrusted {
+                server: server.endpoint.url().to_owned(),
+                certainty: Certainty::Unknown,
+                source: Source::new(why),
+            },
+            false => no_answer(server, request.timeout, why, Certainty::Unknown),
+        })?;
+        if let Some(leader) = response.leader {
+            self.endpoints.set_leader(leader, server);
+        }
+        if let Some(revision) = revision {
+            self.revision.fetch_max(revision, Ordering::Relaxed);
+        }
+        let body = read(status, response.body, decode);
+        // Nothing would use or close a connection to a server that the client has left.
+        if std::ptr::eq(server, &*self.endpoints.pick()) {
+            server.keep(request.pool, connection);
+        }
+        Ok(Answer { sent, body: body? })
+    }
+}

@@ -1,0 +1,177 @@
+//! Follows a stream of server-sent events. If its connection breaks or its server is silent, it
+//! continues after the last event, at any server.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Transport;
+use super::answer::{no_answer, rejection};
+use super::connection::{Call, Connection};
+use super::endpoints::Server;
+use super::retry::Backoff;
+use super::sse::{Parser, ServerEvent};
+use crate::error::Error;
+use crate::log::log;
+use crate::wire::{Certainty, route};
+
+/// How long a stream can be without data before its server counts as unreachable or paused. Servers
+/// send a comment every second.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+/// Pauses between attempts to open a stream. The first one is also the pause after an open stream
+/// was interrupted.
+const PAUSE_FIRST: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(crate) struct EventStream {
+    transport: Arc<Transport>,
+    pub(crate) path: String,
+    /// The id of the last event, or the revision at which the stream has begun.
+    pub(crate) after: Option<String>,
+    open: Option<Open>,
+}
+
+#[derive(Debug)]
+struct Open {
+    server: Arc<Server>,
+    connection: Connection,
+    parser: Parser,
+    /// Whether the server has ended the response. The parser may still have events.
+    ended: bool,
+}
+
+impl EventStream {
+    /// The stream at `path`, after the event with the id `after`. It connects when it is used.
+    pub(crate) fn new(transport: &Arc<Transport>, path: String, after: Option<String>) -> Self {
+        Self {
+            transport: transport.clone(),
+            path,
+            after,
+            open: None,
+        }
+    }
+
+    /// Continues after the event with the id `after`, over a new connection.
+    pub(crate) fn restart(&mut self, after: String) {
+        (self.after, self.open) = (Some(after), None);
+    }
+
+    /// Connects, unless there is a connection. Retries after temporary errors, until the client's
+    /// timeout.
+    pub(crate) async fn connect(&mut self) -> Result<(), Error> {
+        if self.open.is_some() {
+            return Ok(());
+        }
+        let mut path = self.path.clone();
+        if let Some(after) = &self.after {
+            path.push(if path.contains('?') { '&' } else { '?' });
+            path += &format!("after={}", route::segment(after));
+        }
+        let deadline = Instant::now() + self.transport.timeouts.call;
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let (server, connection, revision) = loop {
+            let server = self.transport.endpoints.pick();
+            let error = match self.transport.open_stream_at(&server, &path).await {
+                Ok((connection, revision)) => break (server, connection, revision),
+                Err(error) => error,
+            };
+            let pause = backoff.next();
+            if !error.is_temporary() || Instant::now() + pause >= deadline {
+                return Err(error);
+            }
+            sleep(pause).await;
+        };
+        let start = revision.map(|revision| revision.to_string());
+        self.after = self.after.take().or(start);
+        self.open = Some(Open {
+            server,
+            connection,
+            parser: Parser::default(),
+            ended: false,
+        });
+        Ok(())
+    }
+
+    /// Waits for the next event. Dropping the future loses no event.
+    ///
+    /// Fails if the request was rejected, or if no server accepted it within the client's timeout.
+    /// The next call tries again.
+    pub(crate) async fn next(&mut self) -> Result<ServerEvent, Error> {
+        loop {
+            self.connect().await?;
+            let open = self.open.as_mut().expect("it is connected");
+            let next = open.next().await;
+            if let Some(id) = open.parser.last_id() {
+                self.after = Some(id.to_owned());
+            }
+            match next {
+                Ok(event) => return Ok(event),
+                Err(error) => {
+                    if error.kind() == io::ErrorKind::TimedOut {
+                        self.transport.endpoints.silent(&open.server);
+                    }
+                    log!(DEBUG, %error, "event stream interrupted");
+                }
+            }
+            self.open = None;
+            sleep(PAUSE_FIRST).await;
+        }
+    }
+}
+
+impl Transport {
+    /// Sends a GET request without retries. Returns the connection, from which the response is read
+    /// as a stream, and the revision at which the stream starts.
+    pub(crate) async fn open_stream_at(
+        &self,
+        server: &Server,
+        path: &str,
+    ) -> Result<(Connection, Option<u64>), Error> {
+        let within = self.timeouts.attempt;
+        let failed = |why: io::Error| no_answer(server, within, why, Certainty::NoEffect);
+        let open = async {
+            let mut connection = self.connect(server).await?;
+            let head = connection.open_stream(Call::get(path)).await;
+            let head = head.map_err(failed)?;
+            let known = self.endpoints.responded(server, head.cluster);
+            known.map_err(|why| failed(io::Error::other(why)))?;
+            let (status, revision) = (head.status, head.revision);
+            if status == 200 {
+                return Ok((connection, revision));
+            }
+            // Read the whole body, which has the error.
+            let mut body = Vec::new();
+            while !(connection.read_stream(&mut body).await).map_err(failed)? {}
+            Err(rejection(status, &body).with_certainty(Certainty::NoEffect))
+        };
+        let opened = timeout(within, open).await;
+        let opened = opened.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())));
+        match &opened {
+            Ok(_) => {}
+            Err(Error::NoAnswer { .. }) => self.endpoints.failed(server),
+            Err(_) => self.endpoints.skip(server),
+        }
+        opened
+    }
+}
+
+impl Open {
+    async fn next(&mut self) -> io::Result<ServerEvent> {
+        loop {
+            if let Some(event) = self.parser.next()? {
+                return Ok(event);
+            }
+            if self.ended {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            let read = self.connection.read_stream(self.parser.buffer());
+            self.ended = timeout(SILENCE_MAX, read).await.map_err(|_| {
+                let why = format!("received nothing for {SILENCE_MAX:?}");
+                io::Error::new(io::ErrorKind::TimedOut, why)
+            })??;
+        }
+    }
+}
