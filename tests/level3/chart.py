@@ -73,7 +73,7 @@ def step(text):
 
 def client(token="operator"):
     token = secret("lockring-tokens", token)
-    return lockring.Client(f"https://{HOST}:7420", token=token, authority=CA)
+    return lockring.Client(f"https://{HOST}:7420", token=token, cafile=CA)
 
 
 def take(name):

@@ -18,8 +18,8 @@ from lockring import Client, Lock, LockLost, LockTimeout
 
 Fields = dict[str, Any]
 
-FILES = ("token_file", "authority", "certificate", "key")
-files = {name: os.environ.get(f"LOCKRING_{name.upper()}") for name in FILES}
+FILES = {"token_file": "TOKEN_FILE", "cafile": "CACERT", "certfile": "CERT", "keyfile": "KEY"}
+files = {name: os.environ.get(f"LOCKRING_{variable}") for name, variable in FILES.items()}
 client = Client(os.environ["LOCKRING_ENDPOINTS"], **files)
 #: Waits for the notices of all locks.
 notices = asyncio.new_event_loop()

@@ -393,7 +393,7 @@ class ClientTest(unittest.TestCase):
             self.client.lock("x", ttl=0.001).acquire()
         self.assertEqual(refused.exception.code, "invalid")
 
-    def test_client_trusts_only_its_authority(self) -> None:
+    def test_client_trusts_its_cafile_or_else_the_roots_of_the_system(self) -> None:
         names = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1"]
         with tempfile.TemporaryDirectory() as directory:
             key, certificate = f"{directory}/key", f"{directory}/certificate"
@@ -402,8 +402,10 @@ class ClientTest(unittest.TestCase):
             tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
             tls.load_cert_chain(certificate, key)
             proxy = FaultyProxy(ENDPOINTS[0], tls=tls)
-            with Client(proxy.url, authority=certificate).lock("encrypted") as lock:
+            with Client(proxy.url, cafile=certificate).lock("encrypted") as lock:
                 self.assertTrue(lock.is_valid())
+            with mock.patch.dict(os.environ, SSL_CERT_FILE=certificate):
+                self.assertEqual(Client(proxy.url).holders("encrypted"), [])
         with self.assertRaisesRegex(Unavailable, "CERTIFICATE_VERIFY_FAILED"):
             Client(proxy.url, timeout=1).holders("encrypted")
 

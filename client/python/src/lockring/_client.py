@@ -21,8 +21,9 @@ class Client:
     proxy, they can have a path. `timeout` limits each request with its retries, in seconds.
 
     White space around the `token` is ignored. A `token_file` is read again for each request, so
-    that it can be replaced. For https:// addresses, `authority` is a file with the CA certificate
-    of the nodes, and `certificate` and `key` are those of this client, all in PEM format.
+    that it can be replaced. For https:// addresses, `cafile` has the CA certificate of the nodes.
+    Without it, they are verified with the system's roots. `certfile` and `keyfile` have the
+    certificate and the key of this client. All are in PEM format.
     """
 
     def __init__(
@@ -31,12 +32,12 @@ class Client:
         *,
         token: Optional[str] = None,
         token_file: Optional[File] = None,
-        authority: Optional[File] = None,
-        certificate: Optional[File] = None,
-        key: Optional[File] = None,
+        cafile: Optional[File] = None,
+        certfile: Optional[File] = None,
+        keyfile: Optional[File] = None,
         timeout: float = 10.0,
     ) -> None:
-        files = (token_file, authority, certificate, key)
+        files = (token_file, cafile, certfile, keyfile)
         self._settings = Settings(endpoints, token, *files, timeout)
         self._by_process: dict[int, Sessions] = {}
 

@@ -18,9 +18,9 @@ class Settings:
         endpoints: Union[str, list[str]],
         token: Optional[str],
         token_file: Optional[File],
-        authority: Optional[File],
-        certificate: Optional[File],
-        key: Optional[File],
+        cafile: Optional[File],
+        certfile: Optional[File],
+        keyfile: Optional[File],
         timeout: float,
     ) -> None:
         urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
@@ -33,9 +33,9 @@ class Settings:
         self.cluster, self.generation = "", 0
         self.tls: Optional[ssl.SSLContext] = None
         if any(url.startswith("https") for url in self.urls):
-            self.tls = ssl.create_default_context(cafile=authority)
-            if certificate is not None:
-                self.tls.load_cert_chain(certificate, key)
+            self.tls = ssl.create_default_context(cafile=cafile)
+            if certfile is not None:
+                self.tls.load_cert_chain(certfile, keyfile)
         if token is not None and token_file is not None:
             raise ValueError("give either token or token_file")
         self.headers = {"content-type": "application/json"}
