@@ -4,6 +4,7 @@ import asyncio
 import multiprocessing
 import os
 import pathlib
+import pickle
 import re
 import signal
 import socket
@@ -22,7 +23,7 @@ from unittest import mock
 from cluster import ENDPOINTS, LONG, call, in_thread, wait_until
 from faults import CUT, NEW_ERROR, QUEUED, FaultyProxy, after_responses
 
-from lockring import Client, LockLost, LockTimeout, Refused, Unavailable
+from lockring import Client, LockLost, LockTimeout, NotServed, Refused, Unavailable
 from lockring._background import run, soon
 
 FORK = multiprocessing.get_context("fork")
@@ -392,6 +393,11 @@ class ClientTest(unittest.TestCase):
         with self.assertRaises(Refused) as refused:
             self.client.lock("x", ttl=0.001).acquire()
         self.assertEqual(refused.exception.code, "invalid")
+
+    def test_errors_can_be_sent_to_another_process(self) -> None:
+        for error in (Refused({"code": "invalid"}), NotServed("a", {"http": "b"}), LockLost("c")):
+            copy = pickle.loads(pickle.dumps(error))
+            self.assertEqual((repr(copy), vars(copy)), (repr(error), vars(error)))
 
     def test_client_trusts_its_cafile_or_else_the_roots_of_the_system(self) -> None:
         names = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1"]

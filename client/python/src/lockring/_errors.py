@@ -40,6 +40,9 @@ class NotServed(Error):
         self.addresses = addresses
         super().__init__(f"ask member {member!r}" if member else "try again in a moment")
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.member, self.addresses), vars(self)
+
 
 class Stalled(Error):
     """A ring member has left its ring, because it made no progress for its `stall_timeout`."""
@@ -60,3 +63,6 @@ class Refused(Error):
         self.code: str = str(problem.get("code", "unknown"))
         self.problem = problem
         super().__init__(f"{self.code}: {problem.get('detail', 'no details')}")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.problem,), vars(self)
