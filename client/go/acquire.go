@@ -131,6 +131,17 @@ func (c *Client) lock(
 // acquire returns a session that has the locks. It replaces a session that ends before that, for
 // example in an outage, because a late answer could grant it a lease that has ended, too.
 func (c *Client) acquire(ctx context.Context, names []string, settings settings) (*session, error) {
+	if ctx.Err() != nil {
+		return nil, context.Cause(ctx)
+	}
+	if s := c.takeIdle(settings); s != nil {
+		err := s.acquireOrClose(ctx, names)
+		if _, isRefusal := err.(*Error); isRefusal && !errors.Is(err, ErrHeld) {
+			c.closeIdle() // They may belong to an earlier token.
+		} else if !errors.Is(err, ErrLost) {
+			return s, err
+		}
+	}
 	var pause backoff
 	for count := 1; ; count++ {
 		s, err := c.open(ctx, settings)
@@ -142,24 +153,30 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 			return nil, err
 		}
 		c.awaitReports(ctx, min(time.Second, s.ttl/4))
-		if err = s.acquireAll(ctx, names); err == nil {
-			return s, nil
-		}
-		// The cluster may have granted a lock in the meantime. Wait for its release, because the
-		// program may end soon, but not for long.
-		s.close(ErrUnlocked, 0)
-		select {
-		case <-s.closed:
-		case <-time.After(time.Second):
-		}
-		if !errors.Is(err, ErrLost) {
-			return nil, err
+		if err = s.acquireOrClose(ctx, names); !errors.Is(err, ErrLost) {
+			return s, err
 		}
 		if !settings.waits && count == sessionsPerTryMax {
 			return nil, fmt.Errorf("%w; %v", ErrUnavailable, err)
 		}
 		pause.sleep(ctx)
 	}
+}
+
+func (s *session) acquireOrClose(ctx context.Context, names []string) error {
+	s.isReusable.Store(len(names) == 1)
+	err := s.acquireAll(ctx, names)
+	if err == nil {
+		return nil
+	}
+	// The cluster may have granted a lock in the meantime. Wait for its release, because the
+	// program may end soon, but not for long.
+	s.close(ErrUnlocked, 0)
+	select {
+	case <-s.closed:
+	case <-time.After(time.Second):
+	}
+	return err
 }
 
 type lease struct {
@@ -257,11 +274,11 @@ func (s *session) send(ctx context.Context, kind kind, name string, body map[str
 	if r.patience = patience; s.waits {
 		r.patience = forever
 	}
-	err := s.client.cluster.call(ctx, &r)
+	err := s.call(ctx, &r)
 	if err == nil && s.maxHold != 0 && now()-r.sent > s.maxHold/100 {
 		// The hold time counts from the request, so the wait would shorten it. A repetition with
 		// the same key is answered at once, with the time that is left.
-		err = s.client.cluster.call(ctx, &r)
+		err = s.call(ctx, &r)
 	}
 	if err != nil {
 		return err

@@ -51,8 +51,8 @@ type Config struct {
 	// TokenFile names a file with the token instead. It is read for each request, so the token can
 	// be replaced while the program runs.
 	TokenFile string
-	// TLS is for https endpoints. Its RootCAs must have the CA of the cluster. If the nodes require
-	// a client certificate, set Certificates or GetClientCertificate.
+	// TLS is for https endpoints. Without RootCAs, the nodes are verified with the system's roots.
+	// If they require a client certificate, set Certificates or GetClientCertificate.
 	TLS *tls.Config
 	// Logger gets a warning when renewals begin to fail, and when a lock is lost. Default:
 	// [slog.Default].
@@ -76,6 +76,7 @@ type Client struct {
 
 	mu       sync.Mutex
 	sessions map[*session]struct{}
+	idle     map[poolKey][]*session // those of them that no call uses, oldest first
 }
 
 // New returns a client. It connects when it takes its first lock.
@@ -89,6 +90,7 @@ func New(config Config) (*Client, error) {
 	c := &Client{
 		config: config, cluster: cluster, renewer: newRenewer(cluster),
 		searched: make(chan struct{}), sessions: make(map[*session]struct{}),
+		idle: make(map[poolKey][]*session),
 	}
 	c.active, c.deactivate = context.WithCancelCause(context.Background())
 	c.releasing, c.stopReleasing = context.WithCancelCause(context.Background())
@@ -119,7 +121,7 @@ func (c *Client) Close() error {
 			c.stopReleasing(ErrUnavailable)
 			<-s.closed
 		}
-		if !errors.Is(s.closeResult, ErrLost) {
+		if !s.isIdle && !errors.Is(s.closeResult, ErrLost) {
 			err = cmp.Or(err, s.closeResult)
 		}
 	}

@@ -77,7 +77,7 @@ func (c *cluster) log() *slog.Logger { return cmp.Or(c.logger, slog.Default()) }
 // call sends a request until a node has answered, its patience is over, or ctx is done. All
 // attempts have the same key, so they take effect once, and a wait keeps its place in the queue.
 func (c *cluster) call(ctx context.Context, r *request) error {
-	r.key = cmp.Or(r.key, rand.Text())
+	r.key, r.copies = cmp.Or(r.key, rand.Text()), 0
 	turns, left := c.turns[r.kind], r.patience
 	failures := failures{}
 	var pause backoff
@@ -95,6 +95,8 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 			if err == errQueued {
 				// A node that is stopping answers so at once, so this needs a short pause, too.
 				pause = 0
+			} else if r.onLimit != nil && hasCode(err, "limit") {
+				r.onLimit()
 			}
 			// Keep the turn, so that thousands of calls do not flood a cluster that has trouble.
 			pause.sleep(limited)

@@ -3,6 +3,7 @@ package lockring
 import (
 	"errors"
 	"fmt"
+	"slices"
 )
 
 // The errors of this package wrap these, so use [errors.Is].
@@ -49,6 +50,12 @@ func (e *Error) Is(target error) bool {
 		return target == ErrLost
 	}
 	return false
+}
+
+// hasCode reports whether this result of a request is a refusal with one of these codes.
+func hasCode(err error, codes ...string) bool {
+	refusal, isRefusal := err.(*Error)
+	return isRefusal && slices.Contains(codes, refusal.Code)
 }
 
 // isFinal reports whether this result of a request would be the same later and at other nodes.

@@ -4,6 +4,7 @@ package lockring_test
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -59,6 +60,30 @@ func TestLapsedWaitingSessionIsReplaced(t *testing.T) {
 	}
 	unlock(t, lock)
 	unlock(t, next())
+}
+
+func TestRefusedRenewalIsRepeated(t *testing.T) {
+	t.Parallel()
+	var renewals atomic.Int32
+	endpoint := intercept(t, shared.nodes[0].API,
+		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
+			if !isRenewal(r) || renewals.Add(1) > 2 {
+				forward.ServeHTTP(w, r)
+				return
+			}
+			answer := httptest.NewRecorder()
+			forward.ServeHTTP(answer, r)
+			var body struct{ Sessions []map[string]any }
+			json.Unmarshal(answer.Body.Bytes(), &body)
+			for _, row := range body.Sessions {
+				row["error"], row["expires_in_ms"], row["leases"] = "forbidden", 0, 0
+			}
+			w.Header().Set("Lockring-Cluster", answer.Header().Get("Lockring-Cluster"))
+			json.NewEncoder(w).Encode(body)
+		})
+	lock := take(t, newClient(t, endpoint, 4*short), unique(t))
+	until(t, "the third renewal", func() bool { return renewals.Load() > 2 || lock.Err() != nil })
+	unlock(t, lock)
 }
 
 func TestLockFailsIfTheClusterWasCreatedAnew(t *testing.T) {

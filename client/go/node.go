@@ -108,8 +108,11 @@ type request struct {
 	body, answer any
 	onLine       func(line []byte) // for a stream; gets nil when it begins
 	patience     time.Duration     // for all attempts together
+	onLimit      func()            // called when a limit or a quota refuses an attempt
 
 	sent time.Duration // when the last attempt was sent
+	// How often the last call has sent it. This includes the repetitions by net/http.
+	copies int
 }
 
 // attempt sends a request to one node.
@@ -123,6 +126,7 @@ func (c *cluster) attempt(ctx context.Context, n *node, r *request) error {
 	defer timeout.Stop()
 	trace := httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) {
 		r.sent = now()
+		r.copies++
 		timeout.Reset(r.kind.timeout())
 	}}
 	response, err := c.send(httptrace.WithClientTrace(ctx, &trace), n, r)

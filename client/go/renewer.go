@@ -2,6 +2,7 @@ package lockring
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -119,6 +120,7 @@ type renewal struct {
 	Session     string
 	ExpiresInMS int64  `json:"expires_in_ms"`
 	Cause       string // why the session has ended
+	Error       string // why it was not renewed, although it may still exist
 	Leases      *int   // older nodes do not send it
 	Revoked     []struct {
 		Reason   string
@@ -152,23 +154,36 @@ func (r *renewer) attempt(n *node, sessions []*session, within time.Duration) {
 		}
 		return
 	}
+	var refused []*session
 	r.mu.Lock()
-	defer r.mu.Unlock()
 	for i, s := range sessions[:min(len(sessions), len(answer.Sessions))] {
-		if plan := r.schedules[s]; plan != nil && answer.Sessions[i].Session == s.id {
-			s.renewed(request.sent, leases[i], answer.Sessions[i])
-			plan.succeeded(request.sent)
+		if row := answer.Sessions[i]; row.Error != "" {
+			refused, err = append(refused, s), errors.New(row.Error)
+		} else if row.Session == s.id {
+			s.renewed(request.sent, leases[i], row)
+			if plan := r.schedules[s]; plan != nil {
+				plan.succeeded(request.sent)
+			}
 		}
 	}
+	r.mu.Unlock()
+	r.retry(n, refused, begun, err)
 }
 
-// failed schedules the next attempt after one that had begun at this time.
+// failed lets the next attempt use another node.
 func (r *renewer) failed(n *node, sessions []*session, begun time.Duration, err error) {
 	r.cluster.skip(n)
 	r.mu.Lock()
 	if r.node == n {
 		r.node = nil
 	}
+	r.mu.Unlock()
+	r.retry(n, sessions, begun, err)
+}
+
+// retry schedules the next attempt after one that had begun at this time.
+func (r *renewer) retry(n *node, sessions []*session, begun time.Duration, err error) {
+	r.mu.Lock()
 	failure, isNew := now(), false
 	for _, s := range sessions {
 		if plan := r.schedules[s]; plan != nil && plan.renewed <= begun {

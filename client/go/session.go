@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -18,6 +19,7 @@ const listedMax = 100
 // A session could hold the locks of many calls. But with one for each, goroutines exclude each
 // other. And to undo all that a cancelled call has done, or will do when a delayed request arrives,
 // it is enough to end the session. So it does no harm if the cluster runs a request twice.
+// If no request can still arrive, the next call can have the same id: see [Client.keepIdle].
 type session struct {
 	client *Client
 	id     string
@@ -32,6 +34,8 @@ type session struct {
 	closeResult error
 	closing     sync.Once
 	endLife     func() // removes the session from the life file
+	// Whether the session is for one lock, and each request was answered at its first attempt.
+	isReusable atomic.Bool
 
 	mu     sync.Mutex
 	fences map[string]uint64
@@ -43,6 +47,7 @@ type session struct {
 	revocation Revocation
 	timer      *time.Timer // reports the loss
 	isUsed     bool        // whether the program has got the locks
+	isIdle     bool        // whether no call has taken the session from the pool
 }
 
 // open opens a session, and begins to renew it.
@@ -57,6 +62,7 @@ func (c *Client) open(ctx context.Context, settings settings) (*session, error) 
 		"ttl_ms":        milliseconds(settings.ttl),
 		"lock_delay_ms": milliseconds(settings.lockDelay),
 	}
+	r.onLimit = c.closeIdle // They count for the quota of the token.
 	if settings.waits {
 		r.patience = c.cluster.longPatience()
 	}
@@ -88,6 +94,15 @@ func newSession(c *Client, id string, settings settings, expires time.Duration) 
 		s.watch()
 	}
 	return s
+}
+
+// call sends a request that acquires or releases locks.
+func (s *session) call(ctx context.Context, r *request) error {
+	err := s.client.cluster.call(ctx, r)
+	if r.copies != 1 || err != nil && !hasCode(err, "held", "delayed") {
+		s.isReusable.Store(false)
+	}
+	return err
 }
 
 // check returns nil while the session and its leases certainly exist, and then the reason why not.
@@ -164,7 +179,12 @@ func (s *session) renewed(sent time.Duration, leases int, answer renewal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// If this ends the session, the answer is too late: the holder may have stopped its work.
-	s.expire()
+	if s.expire(); s.held.Err() != nil {
+		// During a release, the time still counts for the next call. Otherwise a session whose
+		// locks are held only briefly would never be renewed.
+		s.expires = max(s.expires, deadline(sent, answer.ExpiresInMS))
+		return
+	}
 	// The answer to the acquire may still be on its way, so this also concerns unknown leases.
 	for _, lease := range answer.Revoked {
 		cause := fmt.Errorf("%w: an operator has revoked it: %s", ErrLost, lease.Reason)
@@ -203,9 +223,16 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 			// Without this, the loss would count as a release, and skip the lock delay.
 			query = "?expired=true"
 		}
+		mayKeep := cause == ErrUnlocked && !isLost && s.isReusable.Load()
 		go func() {
-			s.closeResult = s.release(fences, period, query)
-			s.endLife()
+			if !mayKeep && period <= 0 {
+				s.closeResult = s.delete(len(fences), query)
+			} else {
+				s.closeResult = s.release(fences, period)
+				if !mayKeep || !s.isReusable.Load() || !s.client.keepIdle(s) {
+					_ = s.delete(0, query) // The release has decided the result.
+				}
+			}
 			s.client.mu.Lock()
 			delete(s.client.sessions, s)
 			s.client.mu.Unlock()
@@ -215,35 +242,48 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 	return isFirst
 }
 
-// release closes the session at the cluster. It fails if one of these leases had ended before.
-func (s *session) release(fences map[string]uint64, period time.Duration, query string) error {
-	var result error
-	call := func(method, path string, body, answer any) error {
-		return s.client.cluster.call(s.client.releasing, &request{
-			kind: kindRelease, method: method, path: path, body: body, answer: answer,
-			patience: s.ttl + patience,
-		})
-	}
-	if periodMS := milliseconds(period); periodMS > 0 {
-		for name, fence := range fences {
-			body := map[string]any{"session": s.id, "fence": fence, "once_per_ms": periodMS}
-			result = cmp.Or(result, call("POST", lockPath(name)+"/release", body, nil))
+// release ends these leases, but not the session. It fails if one of them had ended before.
+func (s *session) release(fences map[string]uint64, period time.Duration) (result error) {
+	for name, fence := range fences {
+		body := map[string]any{"session": s.id, "fence": fence}
+		if period > 0 {
+			body["once_per_ms"] = milliseconds(period)
+		}
+		err := s.free("POST", lockPath(name)+"/release", body, nil)
+		if period > 0 || !hasEndedMeanwhile(err) {
+			result = cmp.Or(result, err)
 		}
 	}
+	return result
+}
+
+// delete closes the session at the cluster. It fails if the session had fewer leases than this.
+func (s *session) delete(leases int, query string) error {
+	defer s.endLife()
 	var ended struct {
 		Released []any
 		Replayed bool
 	}
-	err := call("DELETE", "/v1/sessions/"+s.id+query, nil, &ended)
-	var refusal *Error
+	err := s.free("DELETE", "/v1/sessions/"+s.id+query, nil, &ended)
 	switch {
-	case period > 0:
-		return result
-	case errors.As(err, &refusal) && (refusal.Cause == "expired" || refusal.Cause == "closed"):
-		// This has happened while the request was on its way, after the end of the work.
+	case hasEndedMeanwhile(err):
 		return nil
-	case err == nil && len(ended.Released) < min(len(fences), listedMax) && !ended.Replayed:
+	case err == nil && len(ended.Released) < min(leases, listedMax) && !ended.Replayed:
 		return errBroken
 	}
 	return err
+}
+
+func (s *session) free(method, path string, body, answer any) error {
+	return s.call(s.client.releasing, &request{
+		kind: kindRelease, method: method, path: path, body: body, answer: answer,
+		patience: s.ttl + patience,
+	})
+}
+
+// hasEndedMeanwhile reports whether a session has ended while a release was on its way, and so
+// after the end of the work.
+func hasEndedMeanwhile(err error) bool {
+	var refusal *Error
+	return errors.As(err, &refusal) && (refusal.Cause == "expired" || refusal.Cause == "closed")
 }

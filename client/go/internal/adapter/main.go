@@ -81,15 +81,15 @@ func main() {
 
 func tlsConfig() *tls.Config {
 	config := new(tls.Config)
-	if path := os.Getenv("LOCKRING_AUTHORITY"); path != "" {
-		authority, err := os.ReadFile(path)
+	if path := os.Getenv("LOCKRING_CACERT"); path != "" {
+		ca, err := os.ReadFile(path)
 		if err != nil {
 			log.Fatal(err)
 		}
 		config.RootCAs = x509.NewCertPool()
-		config.RootCAs.AppendCertsFromPEM(authority)
+		config.RootCAs.AppendCertsFromPEM(ca)
 	}
-	if path := os.Getenv("LOCKRING_CERTIFICATE"); path != "" {
+	if path := os.Getenv("LOCKRING_CERT"); path != "" {
 		certificate, err := tls.LoadX509KeyPair(path, os.Getenv("LOCKRING_KEY"))
 		if err != nil {
 			log.Fatal(err)
@@ -108,7 +108,7 @@ func (c command) run(ctx context.Context) {
 			a["fence"] = fence
 		}
 	case "state":
-		a["valid"] = held(c.Of).Err() == nil
+		a["valid"], a["fence"] = held(c.Of).Err() == nil, held(c.Of).Fence()
 	case "release":
 		err = held(c.Of).Unlock()
 	case "complete":
@@ -124,9 +124,7 @@ func (c command) run(ctx context.Context) {
 	case "observe":
 		err = c.observe(ctx)
 	case "block":
-		// Go interrupts a busy goroutine, so this is the worst that it allows.
-		for begun := time.Now(); time.Since(begun) < c.MS.duration()*time.Duration(c.Steps); {
-		}
+		c.block()
 	case "count":
 		a["overlaps"], err = c.count(ctx)
 	case "close":
@@ -209,6 +207,20 @@ func (c command) observe(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// block keeps the only processor busy, and lets others queue for it. Go interrupts busy goroutines,
+// so this is the worst that it allows. More processors would only slow down other scenarios.
+func (c command) block() {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	end := time.Now().Add(c.MS.duration() * time.Duration(c.Steps))
+	for range 8 {
+		go func() {
+			for time.Now().Before(end) {
+			}
+		}()
+	}
+	time.Sleep(time.Until(end))
 }
 
 func (c command) count(ctx context.Context) (int32, error) {
