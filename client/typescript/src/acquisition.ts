@@ -7,9 +7,10 @@ import { bootTime, keepAlive } from "./clock.js";
 import { type Answer, isRefused, lockPath, TIMEOUT_MS } from "./cluster.js";
 import { reserveDescriptor } from "./descriptors.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
-import type { RefusedError } from "./errors.js";
+import { RefusedError } from "./errors.js";
 import { readHolders } from "./observer.js";
 import type { LockOptions } from "./options.js";
+import type { Unused } from "./pool.js";
 import { type Context, endOf, type Opened, Session } from "./session.js";
 import { abortable, pause, type Signals, throwIfAborted } from "./waiting.js";
 
@@ -46,6 +47,8 @@ export class Acquisition {
   /** In the order of their bytes. If all clients wait in this order, none waits for ever. */
   readonly #names: string[];
   readonly #options: LockOptions;
+  /** What the cluster stores with a session. */
+  readonly #settings: object;
   /** The end of the wait, by `performance.now()`. */
   readonly #endsAt: number;
 
@@ -54,6 +57,8 @@ export class Acquisition {
     this.#context = context;
     this.#names = [...new Set(names)].sort(compareBytes);
     this.#options = options;
+    const { ttlMs = 10_000, lockDelayMs = 0, owner = OWNER } = options;
+    this.#settings = { ttl_ms: ttlMs, lock_delay_ms: lockDelayMs, owner };
     this.#endsAt = performance.now() + (options.waitMs ?? Infinity);
   }
 
@@ -63,8 +68,12 @@ export class Acquisition {
 
   /** Returns a session with all locks. `timeoutMs` is how long to search for a node at first. */
   async run(timeoutMs: number): Promise<Session> {
-    for (let replacements = LATE_REPLACEMENTS_MAX; ; ) {
-      const session = await this.#open(timeoutMs);
+    const { cluster, pool } = this.#context;
+    throwIfAborted([this.#options.signal, cluster.closed]);
+    const key = JSON.stringify(this.#settings);
+    for (let replacements = LATE_REPLACEMENTS_MAX, idle = pool.take(key); ; idle = undefined) {
+      const unused = idle ?? (await this.#open(key, timeoutMs));
+      const session = new Session(this.#context, this.#names, unused);
       try {
         await this.#acquireIn(session);
         throwIfAborted(this.#signals(session));
@@ -73,8 +82,13 @@ export class Acquisition {
       } catch (failure) {
         const error = explain(failure, session);
         // The cluster may have granted a lock nevertheless.
-        const closed = session.abandon(error);
+        const closed = isHeld(failure) ? session.release().catch(() => {}) : session.abandon(error);
         if (session.leases > 0) await pause(UNDO_MS_MAX, [], closed);
+        if (idle && failure instanceof RefusedError && !isHeld(failure)) {
+          // The idle sessions may belong to an earlier token.
+          pool.clear();
+          continue;
+        }
         const isLost = error instanceof LockLostError;
         const isLate = error instanceof LockTimeoutError || error instanceof UnavailableError;
         const canContinue = this.#leftMs > 0 ? isLost || isLate : isLost && replacements-- > 0;
@@ -85,22 +99,25 @@ export class Acquisition {
     }
   }
 
-  async #open(timeoutMs: number): Promise<Session> {
-    const { ttlMs = 10_000, lockDelayMs = 0, owner = OWNER, signal } = this.#options;
+  async #open(key: string, timeoutMs: number): Promise<Unused> {
+    const { cluster, pool } = this.#context;
     try {
-      const opened = await this.#context.cluster.call<Opened>({
+      const { body, sentAt } = await cluster.call<Opened>({
         method: "POST",
         path: "/v1/sessions",
-        body: () => ({ ttl_ms: ttlMs, lock_delay_ms: lockDelayMs, owner }),
+        body: () => this.#settings,
         once: true,
         timeoutMs,
-        signals: [signal],
+        signals: [this.#options.signal],
+        // Idle sessions count for the quota of the token.
+        onFailure: (error) => isRefused(error, "limit") && pool.clear(),
       });
-      return new Session(this.#context, this.#names, opened);
+      const expiresAt = endOf(sentAt, body.expires_in_ms);
+      return { id: body.session, key, ttlMs: body.ttl_ms, expiresAt };
     } catch (error) {
       if (!isRefused(error, "session_gone")) throw error;
       // The answer to an earlier attempt was lost, and its session has expired since.
-      return this.#open(timeoutMs);
+      return this.#open(key, timeoutMs);
     }
   }
 
@@ -123,11 +140,10 @@ export class Acquisition {
     const { mode, maxHoldMs } = this.#options;
     const locks = this.#names.map((lock) => ({ lock, mode }));
     const begunAt = bootTime();
-    const { body, sentAt } = await this.#context.cluster.call<GrantedAll>({
+    const { body, sentAt } = await session.call<GrantedAll>({
       method: "POST",
       path: "/v1/acquire",
       body: () => ({ session: session.id, locks, max_hold_ms: maxHoldMs }),
-      once: true,
       signals: this.#signals(session),
     });
     for (const { lock, fence } of body.leases) session.fences.set(lock, fence);
@@ -173,11 +189,10 @@ export class Acquisition {
     const { mode, value, maxHoldMs } = this.#options;
     const settings = { session: session.id, mode, value, max_hold_ms: maxHoldMs };
     const waitMs = (): number => Math.ceil(Math.min(this.#leftMs, waitMsMax));
-    return this.#context.cluster.call<Granted>({
+    return session.call<Granted>({
       method: "POST",
       path: `${lockPath(name)}/acquire`,
       body: () => ({ ...settings, wait_ms: waitMs() }),
-      once: true,
       waitMs: waitMs(),
       signals: this.#signals(session),
     });

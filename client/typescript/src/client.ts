@@ -7,6 +7,7 @@ import { Life } from "./life.js";
 import { Lock } from "./lock.js";
 import { type Holder, observe, readHolders } from "./observer.js";
 import type { ClientOptions, LockOptions } from "./options.js";
+import { SessionPool } from "./pool.js";
 import { Renewer } from "./renewer.js";
 import { Ring } from "./ring/ring.js";
 import type { Context } from "./session.js";
@@ -31,7 +32,9 @@ export class Client {
     // An exception of the program's function must not interrupt a renewal.
     const warn = (message: string): void => queueMicrotask(() => onWarning(message));
     const renewer = new Renewer(cluster, warn);
-    this.#context = { cluster, renewer, life: new Life(cluster), sessions: new Set(), warn };
+    const life = new Life(cluster);
+    const pool = new SessionPool(cluster, life);
+    this.#context = { cluster, renewer, life, pool, sessions: new Set(), warn };
   }
 
   /**
@@ -92,10 +95,11 @@ export class Client {
    * leave without a hand-over. Call this before `process.exit()`.
    */
   async close(): Promise<void> {
-    const { cluster, life, sessions } = this.#context;
+    const { cluster, life, pool, sessions } = this.#context;
     const reason = new ClientClosedError("the client is closed");
     this.#closed.abort(reason);
     await Promise.all([...sessions].map((session) => session.abandon(reason)));
+    await pool.drain();
     await life.deleteIfUnused();
     for (const node of cluster.nodes) node.closeIdle();
   }

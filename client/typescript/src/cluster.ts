@@ -38,6 +38,8 @@ export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "sign
   background?: boolean;
   /** Requests that free locks have their own turns, and continue after the client is closed. */
   frees?: boolean;
+  /** Called after each attempt that has not succeeded. It has no error if it still waits. */
+  onFailure?: (error?: unknown) => void;
 }
 
 export interface Answer<Body> {
@@ -122,7 +124,9 @@ export class Cluster {
         throwIfAborted(signals);
         // 202: the request still waits. Repeating it unchanged keeps its position in the queue.
         if (answer.status !== 202) return answer;
+        call.onFailure?.();
       } catch (error) {
+        call.onFailure?.(error);
         throwIfAborted(signals);
         if (error instanceof RefusedError) {
           // The cluster stores such a refusal with the key. All calls of this package can be sent

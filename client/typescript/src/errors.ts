@@ -28,6 +28,11 @@ export class LockRevokedError extends LockLostError {
   }
 }
 
+/** The program has released the lock. */
+export class LockReleasedError extends LockringError {
+  override readonly name = "LockReleasedError";
+}
+
 /** No node has answered in time. The request may have had an effect. */
 export class UnavailableError extends LockringError {
   override readonly name = "UnavailableError";

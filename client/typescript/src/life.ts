@@ -46,6 +46,7 @@ export class Life {
    * program that starts again after a crash gets its own old locks. This never fails.
    */
   async add(session: string): Promise<void> {
+    if (this.#sessions.has(session)) return;
     this.#sessions.add(session);
     clearTimeout(this.#timer);
     const cluster = this.#cluster;

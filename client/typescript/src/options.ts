@@ -5,7 +5,7 @@ export interface ClientOptions {
   token?: string;
   /** The path of a file with the access token. The file can change while the client runs. */
   tokenFile?: string;
-  /** The CA certificate of the nodes (PEM), for https:// endpoints. */
+  /** The CA certificate of the nodes (PEM), for https://. Default: the roots of Node.js. */
   ca?: string | Buffer;
   /** The certificate of this client (PEM), if the nodes or a proxy require one. */
   cert?: string | Buffer;

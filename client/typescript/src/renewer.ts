@@ -27,6 +27,8 @@ export interface Renewal {
   revoked?: { lock: string; ends_in_ms: number; reason: string }[];
   /** Why the session has ended, if it has. Then the other fields mean nothing. */
   cause?: string;
+  /** Why it was not renewed, although it may still exist. Then the other fields mean nothing. */
+  error?: string;
 }
 
 export interface Renewable {
@@ -34,7 +36,7 @@ export interface Renewable {
   readonly ttlMs: number;
   /** The number of leases that the session is known to have. */
   readonly leases: number;
-  /** `leases` is what was known before the request was sent. */
+  /** `leases` is what was known before the request was sent. An answer can follow `remove`. */
   onRenewal(renewal: Renewal, sentAt: number, leases: number): void;
 }
 
@@ -123,19 +125,25 @@ export class Renewer {
   async #attempt(node: Node, schedules: Schedule[]): Promise<void> {
     const begunAt = bootTime();
     const ttlMs = Math.min(...schedules.map(({ session }) => session.ttlMs));
-    const failure = await new Promise<string | undefined>((resolve) => {
+    const result = await new Promise<string | boolean>((resolve) => {
       const expire = (): void => {
         node.closeIdle();
         resolve("no answer in time");
       };
       this.#send(node, schedules)
         .finally(startTimeout(Math.min(ttlMs / 6, ATTEMPT_MS), expire, 1))
-        .then(() => resolve(undefined))
+        .then(resolve)
         .catch((error: Error) => resolve(error.message));
     });
-    if (failure === undefined) return void (this.#isFailing = false);
+    if (result === true) this.#isFailing = false;
+    if (typeof result === "boolean") return;
     this.#cluster.avoid(node);
     for (const { renewals } of this.#cluster.nodes) renewals.closeIdle();
+    this.#retry(schedules, begunAt, `${node.url}: ${result}`);
+  }
+
+  /** Plans the next attempt after one that has failed. */
+  #retry(schedules: Schedule[], begunAt: number, why: string): void {
     const now = bootTime();
     for (const schedule of schedules) {
       if (!this.#schedules.has(schedule.session) || schedule.renewedAt > begunAt) continue;
@@ -143,12 +151,13 @@ export class Renewer {
       schedule.joinsAt = now;
       schedule.dueAt = now + Math.min(schedule.session.ttlMs / 24, PAUSE_MS_MAX);
       this.#wakeAt(schedule.dueAt);
-      if (!this.#isFailing) this.#warn(`a renewal failed, trying again: ${node.url}: ${failure}`);
+      if (!this.#isFailing) this.#warn(`a renewal failed, trying again: ${why}`);
       this.#isFailing = true;
     }
   }
 
-  async #send(node: Node, schedules: Schedule[]): Promise<void> {
+  /** Returns whether no session was refused. */
+  async #send(node: Node, schedules: Schedule[]): Promise<boolean> {
     const leases = schedules.map(({ session }) => session.leases);
     const ttlMs = Math.max(...schedules.map(({ session }) => session.ttlMs));
     const content = JSON.stringify({ sessions: schedules.map(({ session }) => session.id) });
@@ -159,10 +168,15 @@ export class Renewer {
       Math.min(ttlMs, LATE_MS_MAX),
     );
     for (const [index, schedule] of schedules.entries()) {
-      if (!this.#schedules.has(schedule.session)) continue;
-      schedule.session.onRenewal(body.sessions[index], sentAt, leases[index]);
-      this.#succeeded(schedule, sentAt);
+      const renewal = body.sessions[index];
+      if (renewal.error) {
+        this.#retry([schedule], sentAt, renewal.error);
+      } else {
+        schedule.session.onRenewal(renewal, sentAt, leases[index]);
+        this.#succeeded(schedule, sentAt);
+      }
     }
+    return body.sessions.every(({ error }) => !error);
   }
 
   #succeeded(schedule: Schedule, sentAt: number): void {

@@ -2,7 +2,8 @@
  * A session, which waits for locks and then holds them.
  *
  * Each acquisition has its own session. So two tasks of a program exclude each other, and closing
- * the session undoes everything that a request without a response may have done.
+ * the session undoes everything that a request without a response may have done. If no request can
+ * still arrive, the next acquisition can have the same id: see `pool.ts`.
  *
  * The client counts how long the session certainly exists. This time always ends before the cluster
  * ends the session: it starts before a renewal is sent, and is 1 % shorter, because clocks drift.
@@ -11,8 +12,9 @@
 
 import { bootTime, checkAt } from "./clock.js";
 import { type Answer, type Call, type Cluster, isRefused, lockPath } from "./cluster.js";
-import { LockLostError, LockRevokedError, UnavailableError } from "./errors.js";
+import { LockLostError, LockReleasedError, LockRevokedError, UnavailableError } from "./errors.js";
 import type { Life } from "./life.js";
+import type { SessionPool, Unused } from "./pool.js";
 import type { Renewable, Renewal, Renewer } from "./renewer.js";
 
 const DRIFT = 0.01;
@@ -27,7 +29,8 @@ export interface Context {
   cluster: Cluster;
   renewer: Renewer;
   life: Life;
-  /** The sessions that are not closed. */
+  pool: SessionPool;
+  /** The sessions that are neither closed nor idle. */
   sessions: Set<Pick<Session, "abandon">>;
   warn: (message: string) => void;
 }
@@ -54,7 +57,8 @@ export class Session implements Renewable {
   /** Whether the program has got the locks. Before that, the session has nothing to lose. */
   isHeld = false;
   readonly #context: Context;
-  readonly #lost = new AbortController();
+  readonly #key: string;
+  readonly #ended = new AbortController();
   readonly #revoked = new AbortController();
   /** When the session ends if it is not renewed, by `bootTime`. */
   #expiresAt: number;
@@ -62,18 +66,20 @@ export class Session implements Renewable {
   #limit?: { endsAt: number; error: LockLostError };
   #timer?: NodeJS.Timeout;
   #isLost = false;
+  /** Whether the session is for one lock, and each request was answered at its first attempt. */
+  #isReusable: boolean;
   #closed?: Promise<void>;
 
-  constructor(context: Context, names: string[], opened: Answer<Opened>) {
-    const { body, sentAt } = opened;
-    this.id = body.session;
-    this.ttlMs = body.ttl_ms;
+  constructor(context: Context, names: string[], { id, key, ttlMs, expiresAt }: Unused) {
+    this.id = id;
+    this.ttlMs = ttlMs;
     this.label = `the lock "${names.join('" + "')}"`;
     this.#context = context;
-    this.#expiresAt = endOf(sentAt, body.expires_in_ms);
+    this.#key = key;
+    this.#expiresAt = expiresAt;
+    this.#isReusable = names.length === 1;
     context.sessions.add(this);
-    // The answer to a repeated request has only the rest of the TTL.
-    context.renewer.add(this, sentAt + Math.min(0, body.expires_in_ms - body.ttl_ms));
+    context.renewer.add(this, expiresAt - ttlMs * (1 - DRIFT));
     this.#watchClock();
   }
 
@@ -81,13 +87,13 @@ export class Session implements Renewable {
     return this.fences.size;
   }
 
-  /** Aborts when the session is lost. Reading this property checks the clock. */
+  /** Aborts when the session is lost or released. Reading this property checks the clock. */
   get signal(): AbortSignal {
     if (bootTime() >= this.#endsAt) {
       const limit = this.#limit?.endsAt === this.#endsAt ? this.#limit : undefined;
       this.#lose(limit?.error ?? this.#loss("it was not renewed in time"));
     }
-    return this.#lost.signal;
+    return this.#ended.signal;
   }
 
   /** Aborts when an operator asks for a lock. */
@@ -99,12 +105,24 @@ export class Session implements Renewable {
     return Math.min(this.#expiresAt, this.#limit?.endsAt ?? Infinity);
   }
 
+  /** Sends a request that acquires or releases locks. */
+  call<Body>(call: Call): Promise<Answer<Body>> {
+    const onFailure = (error: unknown): void => {
+      this.#isReusable &&= isRefused(error, "held", "delayed");
+    };
+    return this.#context.cluster.call<Body>({ ...call, once: true, onFailure });
+  }
+
   onRenewal(renewal: Renewal, sentAt: number, leases: number): void {
+    const expiresAt = Math.max(this.#expiresAt, endOf(sentAt, renewal.expires_in_ms));
+    // During a release, the time still counts for the next acquisition. Otherwise, a session whose
+    // locks are held only briefly would never be renewed.
+    if (this.#closed && !renewal.cause) this.#expiresAt = expiresAt;
     // If the time is over, the holder may have stopped its work already.
     if (this.signal.aborted) return;
     if (renewal.cause) return this.#lose(this.#loss(`its session has ended: ${renewal.cause}`));
     if (renewal.leases < leases) return this.#lose(this.#loss("an operator has broken it"));
-    this.#expiresAt = Math.max(this.#expiresAt, endOf(sentAt, renewal.expires_in_ms));
+    this.#expiresAt = expiresAt;
     for (const { lock, reason, ends_in_ms } of renewal.revoked ?? []) {
       const endsAt = endOf(sentAt, ends_in_ms);
       const deadline = new Date(Date.now() + endsAt - bootTime());
@@ -122,14 +140,20 @@ export class Session implements Renewable {
   /** Releases the locks. Throws a `LockLostError` if they were lost before. */
   async release(oncePerMs?: number): Promise<void> {
     const { signal } = this;
-    if (signal.aborted) void this.abandon(signal.reason);
-    signal.throwIfAborted();
-    await this.#close(oncePerMs);
+    if (signal.aborted && !(signal.reason instanceof LockReleasedError)) {
+      void this.abandon(signal.reason);
+      throw signal.reason;
+    }
+    const closed = this.#close(oncePerMs);
+    // The request is not sent yet. A listener that calls `release` again gets the same result.
+    this.#ended.abort(new LockReleasedError(`${this.label} was released`));
+    await closed;
   }
 
-  /** Closes the session, and aborts `signal` unless the locks were released. This never fails. */
+  /** Closes the session, and aborts `signal`. This never fails. */
   async abandon(reason: unknown): Promise<void> {
-    if (!this.#closed && !this.signal.aborted) this.#lost.abort(reason);
+    this.#isReusable = false;
+    if (!this.signal.aborted) this.#ended.abort(reason);
     await this.#close().catch(() => undefined);
   }
 
@@ -157,11 +181,11 @@ export class Session implements Renewable {
   }
 
   #lose(error: LockLostError): void {
-    if (this.#closed || this.#lost.signal.aborted) return;
+    if (this.#closed || this.#ended.signal.aborted) return;
     this.#isLost = true;
     this.#stopRenewing();
     if (this.isHeld) this.#context.warn(error.message);
-    this.#lost.abort(error);
+    this.#ended.abort(error);
   }
 
   #stopRenewing(): void {
@@ -171,24 +195,25 @@ export class Session implements Renewable {
 
   #close(oncePerMs?: number): Promise<void> {
     this.#stopRenewing();
-    return (this.#closed ??= this.#end(oncePerMs).finally(() => {
-      this.#context.sessions.delete(this);
-      this.#context.life.remove(this.id);
-    }));
+    this.#closed ??= this.#end(oncePerMs).finally(() => this.#context.sessions.delete(this));
+    return this.#closed;
   }
 
   async #end(oncePerMs?: number): Promise<void> {
-    if (oncePerMs === undefined) return this.#delete();
+    if (oncePerMs === undefined && !this.#isReusable) return this.#delete();
     try {
       for (const [name, fence] of this.fences) {
         const body = (): object => ({ session: this.id, fence, once_per_ms: oncePerMs });
         await this.#free({ method: "POST", path: `${lockPath(name)}/release`, body });
       }
     } catch (error) {
+      if (oncePerMs === undefined && hasEndedMeanwhile(error)) return;
       if (!isRefused(error, "fence_stale", "session_gone")) throw error;
       throw new LockLostError(`${this.label} was lost before its release`, { cause: error });
     } finally {
-      await this.#delete().catch(() => undefined);
+      const unused = { id: this.id, key: this.#key, ttlMs: this.ttlMs, expiresAt: this.#expiresAt };
+      if (this.#isReusable) this.#context.pool.keep(unused);
+      else await this.#delete().catch(() => undefined);
     }
   }
 
@@ -206,8 +231,9 @@ export class Session implements Renewable {
         this.#free({ ...call, timeoutMs: CLOSE_MS_MAX, background: true }).catch(() => undefined);
       }
       if (!isRefused(error, "session_gone")) throw error;
-      // `closed`: by an earlier attempt that the cluster has forgotten.
-      if (["closed", "expired"].includes(`${error.problem.cause}`)) return;
+      if (hasEndedMeanwhile(error)) return;
+    } finally {
+      this.#context.life.remove(this.id);
     }
     throw new LockLostError(`${this.label} was lost before its release`);
   }
@@ -215,8 +241,15 @@ export class Session implements Renewable {
   /** Sends a request that frees locks, and repeats it until the time of the session is over. */
   #free<Body>(call: Call): Promise<Answer<Body>> {
     const timeoutMs = Math.max(this.#endsAt - bootTime(), CLOSE_MS_MIN);
-    return this.#context.cluster.call<Body>({ timeoutMs, once: true, frees: true, ...call });
+    return this.call<Body>({ timeoutMs, frees: true, ...call });
   }
+}
+
+/** Whether a session has ended while a release was on its way, after the end of the work. */
+function hasEndedMeanwhile(error: unknown): boolean {
+  // `closed`: by an earlier attempt that the cluster has forgotten.
+  const causes: unknown[] = ["closed", "expired"];
+  return isRefused(error, "session_gone") && causes.includes(error.problem.cause);
 }
 
 /** The end of a time that the cluster has reported in its answer to a request. */

@@ -8,14 +8,14 @@ import v8 from "node:v8";
 import vm from "node:vm";
 import { isMainThread, Worker, workerData } from "node:worker_threads";
 
-import { Client, LockTimeoutError } from "lockring";
+import { Client, LockLostError, LockTimeoutError } from "lockring";
 
 const { env } = process;
 const read = (path) => (path ? readFileSync(path) : undefined);
 const client = new Client(env.LOCKRING_ENDPOINTS, {
   tokenFile: env.LOCKRING_TOKEN_FILE || undefined,
-  ca: read(env.LOCKRING_AUTHORITY),
-  cert: read(env.LOCKRING_CERTIFICATE),
+  ca: read(env.LOCKRING_CACERT),
+  cert: read(env.LOCKRING_CERT),
   key: read(env.LOCKRING_KEY),
 });
 const waits = new Map();
@@ -25,7 +25,9 @@ const write = (answer) => process.stdout.write(`${JSON.stringify(answer)}\n`);
 
 // A function of its own: a listener that refers to the lock would keep it from being collected.
 function report(id, signal, describe) {
-  const listener = () => locks.has(id) && write(describe(id, signal.reason));
+  const listener = () => {
+    if (locks.has(id) && signal.reason instanceof LockLostError) write(describe(id, signal.reason));
+  };
   if (signal.aborted) listener();
   else signal.addEventListener("abort", listener);
 }
@@ -68,11 +70,7 @@ async function acquire(command, signal) {
   return { fence: lock.fence };
 }
 
-async function release({ of, period_ms: oncePerMs }) {
-  const lock = locks.get(of);
-  locks.delete(of);
-  await lock.release({ oncePerMs });
-}
+const release = ({ of, period_ms: oncePerMs }) => locks.get(of).release({ oncePerMs });
 
 async function observe({ name, value }, signal) {
   for await (const leader of client.observe(name, { signal })) {
@@ -120,7 +118,7 @@ const commands = {
     // The engine keeps an object until the end of the task that has used it.
     setImmediate(vm.runInNewContext("gc"));
   },
-  state: ({ of }) => ({ valid: locks.get(of)?.signal.aborted === false }),
+  state: ({ of }) => ({ valid: !locks.get(of).signal.aborted, fence: locks.get(of).fence }),
   close: () => client.close(),
 };
 

@@ -147,6 +147,7 @@ describe("features", { concurrency: true }, () => {
         parentPort.postMessage("locked");
         await once(parentPort, "message");
         await lock.release();
+        await client.close();
       } else {
         const thread = new Worker(new URL(import.meta.url));
         await once(thread, "message");
@@ -170,7 +171,8 @@ describe("features", { concurrency: true }, () => {
     await line();
     const [name, ...others] = fs.readdirSync(folder);
     assert.deepEqual(others, []);
-    assert.equal(fs.readFileSync(`${folder}/${name}`, "utf8").match(/^\w{32}$/gm).length, 2);
+    const listed = () => fs.readFileSync(`${folder}/${name}`, "utf8").match(/^\w{32}$/gm);
+    await until(() => listed().length === 2);
     child.stdin.end();
     await exit;
     assert.deepEqual(fs.readdirSync(folder), []);

@@ -131,6 +131,21 @@ describe("renewal", { concurrency: true }, () => {
     await busy.release();
   });
 
+  it("repeats a renewal that was refused for its session", async () => {
+    let refusals = 0;
+    const client = await behindProxy(async (request, forward) => {
+      if (!isRenewal(request) || refusals === 0) return forward();
+      refusals--;
+      const [session] = JSON.parse(request.content).sessions;
+      const row = { session, error: "forbidden", expires_in_ms: 0, leases: 0 };
+      return { status: 200, body: JSON.stringify({ sessions: [row] }) };
+    });
+    const lock = await client.lock("refused", { ttlMs: 2 * TTL_MS });
+    refusals = 3;
+    await until(() => refusals === 0 || lock.signal.aborted);
+    await lock.release();
+  });
+
   it("reports a revocation that has arrived before the grant", async () => {
     let renewals = -Infinity;
     const client = await behindProxy(async (request, forward) => {

@@ -71,6 +71,7 @@ export class MemberSession implements Renewable {
   }
 
   onRenewal({ cause, expires_in_ms }: Renewal, sentAt: number): void {
+    if (this.ended.aborted) return;
     if (cause) return void this.abandon(new LockLostError(`the session has ended: ${cause}`));
     const wasValid = this.isValid;
     this.#expiresAt = Math.max(this.#expiresAt, endOf(sentAt, expires_in_ms));

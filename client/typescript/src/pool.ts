@@ -1,0 +1,85 @@
+/**
+ * Idle sessions. An acquisition that finds one saves the commit that opens a session.
+ *
+ * The pool keeps only the id and the times, and the next acquisition gets a new `Session` object.
+ * The old `Lock` and the renewals that are on their way only know the old object, so they cannot
+ * affect it. An idle session is not renewed.
+ */
+
+import { bootTime, keepAlive } from "./clock.js";
+import type { Cluster } from "./cluster.js";
+import type { Life } from "./life.js";
+
+const IDLE_MS_MAX = 1_000;
+
+/** A session that exists in the cluster, and has no leases. */
+export interface Unused {
+  id: string;
+  /** Equal for sessions with the same TTL, lock delay and owner. */
+  key: string;
+  ttlMs: number;
+  /** By `bootTime`. */
+  expiresAt: number;
+}
+
+type Idle = Unused & { timer: NodeJS.Timeout };
+
+export class SessionPool {
+  readonly #cluster: Cluster;
+  readonly #life: Life;
+  /** For each key, oldest first. */
+  readonly #idle = new Map<string, Idle[]>();
+  readonly #closing = new Set<Promise<unknown>>();
+
+  constructor(cluster: Cluster, life: Life) {
+    this.#cluster = cluster;
+    this.#life = life;
+  }
+
+  keep(session: Unused): void {
+    const timer = setTimeout(() => this.#close(idle), IDLE_MS_MAX).unref();
+    const idle: Idle = { ...session, timer };
+    if (!this.#idle.has(idle.key)) this.#idle.set(idle.key, []);
+    this.#idle.get(idle.key)!.push(idle);
+  }
+
+  /** Takes the newest session, so that the others are closed after a burst. */
+  take(key: string): Unused | undefined {
+    for (let idle; (idle = this.#idle.get(key)?.at(-1)); this.#close(idle)) {
+      if (idle.expiresAt - bootTime() >= idle.ttlMs / 2) return this.#remove(idle);
+    }
+    return undefined;
+  }
+
+  /** Closes all idle sessions in the background. */
+  clear(): void {
+    for (const idle of [...this.#idle.values()].flat()) this.#close(idle);
+  }
+
+  /** Closes all idle sessions, and waits for that. This never fails. */
+  async drain(): Promise<void> {
+    this.clear();
+    await Promise.all(this.#closing).finally(keepAlive());
+  }
+
+  #remove(idle: Idle): Idle {
+    clearTimeout(idle.timer);
+    const all = this.#idle.get(idle.key)!;
+    all.splice(all.indexOf(idle), 1);
+    if (all.length === 0) this.#idle.delete(idle.key);
+    return idle;
+  }
+
+  #close(idle: Idle): void {
+    const { id } = this.#remove(idle);
+    const closed = this.#cluster
+      .call({ method: "DELETE", path: `/v1/sessions/${id}`, frees: true, background: true })
+      // The session then expires, and nobody waits for that.
+      .catch(() => undefined)
+      .finally(() => {
+        this.#closing.delete(closed);
+        this.#life.remove(id);
+      });
+    this.#closing.add(closed);
+  }
+}
