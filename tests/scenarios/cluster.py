@@ -13,7 +13,7 @@ import urllib.request
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
-from program import Program, until
+from program import SOON, Program, until
 
 ROOT = Path(__file__).absolute().parents[2]
 LOCKRING = Path(os.environ.get("LOCKRING", ROOT / "target/debug/lockring")).absolute()
@@ -30,6 +30,7 @@ class Cluster:
         self.locks = []  # all that were granted
         self.states = []  # requests for the states of locks that others have now
         self.cut_off_nodes = set()
+        self.headers = {"content-type": "application/json"}
         self.start_nodes(base_port=0)
 
     def start_nodes(self, base_port):
@@ -90,7 +91,7 @@ class Cluster:
 
     def get(self, path, content=None):
         """Sends a request to one node after the other, until one of them answers."""
-        nodes, headers = itertools.cycle(self.nodes), {"content-type": "application/json"}
+        nodes, headers = itertools.cycle(self.nodes), self.headers
 
         def answer():
             request = urllib.request.Request(next(nodes)["api"] + path, content, headers)
@@ -122,6 +123,30 @@ class Cluster:
     def waiting(self, lock):
         """The number of requests in the queue."""
         return self.get(f"/v1/locks/{lock}")["queue_total"]
+
+    def sessions(self):
+        """The first digits of the ids of all sessions."""
+        return [row["session"] for row in self.get("/v1/sessions")["sessions"]]
+
+    def revision(self):
+        """A number that rises with each commit."""
+        request = urllib.request.Request(self.leader()["api"] + "/v1/locks", None, self.headers)
+        with urllib.request.urlopen(request, timeout=SOON) as response:
+            return int(response.headers["lockring-revision"])
+
+    def add_tokens(self, *names, quota=""):
+        """Restarts the nodes with access tokens, and returns a file with each of them."""
+        self.stop_nodes()
+        files = [self.directory / f"{name}.token" for name in names]
+        for name, file in zip(names, files):
+            file.write_text(os.urandom(32).hex())
+            for node in self.nodes:
+                with (self.directory / f"node-{node['id']}.toml").open("a") as settings:
+                    settings.write(f'[[tokens]]\nname = "{name}"\nfile = "{file}"\n{quota}\n')
+                    settings.write('permissions = ["read", "lock"]\n')
+        self.headers["authorization"] = f"Bearer {files[0].read_text()}"
+        self.start_nodes(base_port=self.nodes[0]["api"].split(":")[-1])
+        return files
 
     def kill(self, node):
         os.kill(node["pid"], signal.SIGKILL)

@@ -52,7 +52,7 @@ def lock_has_a_delay(cluster):
     assert all("error" in holder.answer(release) for release in releases)
     until(lambda: not cluster.fences("a") and not cluster.fences("b"))
     # Also without a delay, the history does not show a loss as a release.
-    assert cluster.get("/v1/locks/b/history")["events"][-1]["event"] == "expired"
+    assert cluster.get("/v1/locks/b/history")["events"][-1]["cause"] in ("expired", "gave_up")
     assert "held" in other.request("a", wait_ms=0).answer()
 
 
@@ -116,13 +116,14 @@ def each_lock_has_its_ttl(cluster):
 
 
 def client_is_closed(cluster):
-    """Closing a client releases its locks, tells their holders, and ends its waits."""
+    """Closing a client releases its locks, tells their holders, and ends its waits, for good."""
     holder, program = cluster.start_program(), cluster.start_program()
     other = holder.lock("a", ttl_ms=LONG_TTL)
     wait, lock = program.wait_for("a", ttl_ms=LONG_TTL), program.lock("b", ttl_ms=LONG_TTL)
     program.run("close")
     assert not cluster.waiting("a") and not cluster.fences("b")
     assert "error" in wait.answer() and not lock.is_valid()
+    assert "error" in program.request("c").answer()
     other.release()
 
 
@@ -176,20 +177,34 @@ def token_is_replaced(cluster):
 
 def client_has_a_certificate(cluster):
     """A client proves who it is with a certificate."""
-    files = {name: cluster.directory / name for name in ("AUTHORITY", "CERTIFICATE", "KEY")}
-    authority, certificate, key = files.values()
+    endpoint, files = _start_tls(cluster, ssl.CERT_REQUIRED)
+    cluster.start_program([endpoint], **files).lock("a").release()
+
+
+def system_roots_are_used(cluster):
+    """A client without a CA trusts the roots of the system, and nothing else."""
+    endpoint, files = _start_tls(cluster, ssl.CERT_NONE)
+    refused = cluster.start_program([endpoint]).request("b", wait_ms=0)
+    # Without this option, Node.js has its own list of roots.
+    roots = {"SSL_CERT_FILE": files["LOCKRING_CACERT"], "NODE_OPTIONS": "--use-openssl-ca"}
+    cluster.start_program([endpoint], **roots).lock("a").release()
+    assert "error" in refused.answer()
+
+
+def _start_tls(cluster, verify_mode):
+    """Starts a proxy with TLS. Returns its endpoint, and the variables that name its files."""
+    files = {f"LOCKRING_{name}": cluster.directory / name for name in ("CACERT", "CERT", "KEY")}
+    ca, certificate, key = files.values()
     create = ["openssl", "req", "-x509", "-nodes", "-newkey", "rsa:2048"]
     for options in (
-        ["-subj", "/CN=authority", "-keyout", f"{authority}.key", "-out", authority]
+        ["-subj", "/CN=ca", "-keyout", f"{ca}.key", "-out", ca]
         + ["-addext", "keyUsage=keyCertSign"],
         ["-subj", "/CN=test", "-keyout", key, "-out", certificate]
-        + ["-CA", authority, "-CAkey", f"{authority}.key"]
+        + ["-CA", ca, "-CAkey", f"{ca}.key"]
         + ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"],
     ):
         subprocess.run([*create, *options], check=True, capture_output=True)
-    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority)
-    tls.verify_mode = ssl.CERT_REQUIRED
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca)
+    tls.verify_mode = verify_mode
     tls.load_cert_chain(certificate, key)
-    variables = {f"LOCKRING_{name}": path for name, path in files.items()}
-    balancer = cluster.start_balancer(tls=tls)
-    cluster.start_program([f"https://{balancer.address}"], **variables).lock("a").release()
+    return f"https://{cluster.start_balancer(tls=tls).address}", files

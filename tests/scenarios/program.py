@@ -144,7 +144,9 @@ class Lock:
         assert "error" not in answer, answer
 
     def is_valid(self):
-        return self.run("state")["valid"]
+        state = self.run("state")
+        assert state["fence"] == self.answer()["fence"], "the fence of a handle has changed"
+        return state["valid"]
 
     def wait_for_loss(self):
         """Waits until the client reports that the lock is lost."""

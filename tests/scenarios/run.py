@@ -15,6 +15,7 @@ from pathlib import Path
 
 import features
 import scenarios
+import sessions
 import surroundings
 from cluster import LOCKRING, ROOT, Cluster
 
@@ -43,7 +44,7 @@ BUILDS = {
 }
 SCENARIOS = {
     name: scenario
-    for module in (scenarios, surroundings, features)
+    for module in (scenarios, surroundings, features, sessions)
     for name, scenario in inspect.getmembers(module, inspect.isfunction)
     if scenario.__module__ == module.__name__ and name[0] != "_"
 }

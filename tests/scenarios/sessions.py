@@ -1,0 +1,158 @@
+"""Clients reuse sessions, and no acquisition affects the next one. See `docs/clients`."""
+
+import re
+import threading
+import time
+
+from program import LONG_TTL, SOON, until
+
+
+def ended_handle_stays_invalid(cluster):
+    """A handle that was released or lost keeps its fence, and cannot affect the next holder."""
+    program = cluster.start_program()
+    lost = program.lock("a", ttl_ms=3_000)
+    cluster.take_away("a", "break")
+    lost.wait_for_loss()
+    lost.run("release")
+    released = program.lock("a", ttl_ms=LONG_TTL)
+    released.release()
+    lock = program.lock("a", ttl_ms=LONG_TTL)
+    for old in (lost, released):
+        assert not old.is_valid()
+        old.run("release")
+    time.sleep(2)  # longer than a session stays idle
+    assert lock.is_valid() and cluster.fences("a") == [lock.fence]
+    lock.release()
+
+
+def steady_use_costs_two_commits(cluster):
+    """A free lock costs one commit to take, and one to release. Idle sessions are closed."""
+    program = cluster.start_program()
+
+    def costs_two_commits():
+        before = cluster.revision()
+        for _ in range(3):
+            program.lock("a", ttl_ms=LONG_TTL).release()
+        return cluster.revision() - before == 3 * 2
+
+    # On a busy machine, a session can be idle for too long.
+    until(costs_two_commits)
+    until(lambda: not cluster.sessions())
+    program.lock("a", ttl_ms=LONG_TTL).release()
+    program.run("close")
+    assert not cluster.sessions()
+
+
+def other_settings_get_another_session(cluster):
+    """A lock does not get the TTL or the lock delay of the lock before it."""
+    program = cluster.start_program()
+    settings = [{}, {"ttl_ms": LONG_TTL}, {"ttl_ms": LONG_TTL, "lock_delay_ms": 1}]
+    assert len({_use(program, **each) for each in settings}) == len(settings)
+
+
+def repeated_request_ends_its_session(cluster):
+    """A session is not reused if a copy of its acquire or its release could still arrive."""
+    to_drop = []
+
+    def change(data):
+        # The connection was used before, so an HTTP library may repeat the request by itself.
+        return b"" if to_drop and to_drop[0] in data and to_drop.pop() else data
+
+    program = cluster.start_program([cluster.start_balancer(change).url])
+    for request in (b"/acquire", b"/release"):
+        to_drop.append(request)
+        assert _use(program, ttl_ms=LONG_TTL) != _use(program, ttl_ms=LONG_TTL), request
+        assert not to_drop
+
+
+def renewal_is_answered_after_release(cluster):
+    """A late answer that reports a revocation, or no lease, does not affect the next holder."""
+    is_late, may_arrive = threading.Event(), threading.Event()
+
+    def delay(data):
+        if b'"maintenance"' in data:
+            is_late.set()
+            may_arrive.wait(SOON)
+            # As if the release had overtaken the renewal, too.
+            return data.replace(b'"leases":1', b'"leases":0')
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(delay).url])
+    old = program.lock("a", ttl_ms=15_000)
+    cluster.take_away("a", "revoke")
+    assert is_late.wait(SOON)
+    old.release()
+    lock = program.lock("a", ttl_ms=15_000)
+    may_arrive.set()
+    time.sleep(1)
+    assert lock.is_valid() and ("revoked", lock.id) not in program.answers
+    lock.release()
+
+
+def reused_session_is_renewed(cluster):
+    """A holder in a reused session keeps its lock for longer than the TTL."""
+    program = cluster.start_program()
+    program.lock("a", ttl_ms=6_000).release()
+    lock = program.lock("a", ttl_ms=6_000)
+    time.sleep(7)
+    assert lock.is_valid()
+    lock.release()
+
+
+def idle_session_has_another_token(cluster):
+    """After the token file gets a token with another name, idle sessions cost no new lock."""
+    file, other = cluster.add_tokens("first", "second")
+    program = cluster.start_program(LOCKRING_TOKEN_FILE=file)
+    for lock in [program.lock(name, ttl_ms=LONG_TTL) for name in "abcde"]:
+        lock.release()
+    file.write_text(other.read_text())
+    program.lock("a", ttl_ms=LONG_TTL, wait_ms=0).release()
+    program.run("close")
+
+
+def held_session_has_another_token(cluster):
+    """A session that the new token may not renew is lost, and costs no other lock."""
+    file, other = cluster.add_tokens("first", "second")
+    program = cluster.start_program(LOCKRING_TOKEN_FILE=file)
+    old = program.lock("a", ttl_ms=15_000)
+    file.write_text(other.read_text())
+    # The renewals of the old session fail for longer than this TTL.
+    lock = program.lock("b", ttl_ms=6_000)
+    old.wait_for_loss()
+    assert lock.is_valid()
+    lock.release()
+
+
+def idle_sessions_fill_the_quota(cluster):
+    """A program gets a lock although its idle sessions use the whole quota of its token."""
+    (file,) = cluster.add_tokens("small", quota="sessions_max = 1")
+    program = cluster.start_program(LOCKRING_TOKEN_FILE=file)
+    for more in range(3):
+        program.lock("a", ttl_ms=LONG_TTL + more, wait_ms=0).release()
+
+
+def holder_gives_up(cluster):
+    """The history shows that a holder has given up a session that had not expired."""
+
+    def change(data):
+        # The session gets a longer TTL than its client knows of, and no renewal.
+        if b"/renew " in data:
+            return b""
+        if b'"expires_in_ms"' in data:
+            return re.sub(rb'("ttl_ms"|"expires_in_ms"):\d{5}\b', rb"\1:10000", data)
+        return re.sub(rb'("ttl_ms": ?)10000\b', rb"\g<1>99999", data)
+
+    lock = cluster.start_program([cluster.start_balancer(change).url]).lock("a", ttl_ms=10_000)
+    lock.wait_for_loss()
+    lock.run("release")
+    until(lambda: not cluster.fences("a"))
+    cause = cluster.get("/v1/locks/a/history")["events"][-1]["cause"]
+    assert cause == "gave_up", cause
+
+
+def _use(program, **settings):
+    """Acquires and releases a lock, and returns its session."""
+    lock = program.lock("a", **settings)
+    (holder,) = program.cluster.get("/v1/locks/a")["holders"]
+    lock.release()
+    return holder["session"]
