@@ -318,8 +318,7 @@ def main():
     rendering()
     step("install")
     install()
-    held = client().lock("held")
-    held.acquire()
+    held = client().lock("held").acquire()
     for part in (
         redis_clients,
         witness_in_another_namespace,

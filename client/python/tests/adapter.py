@@ -11,10 +11,12 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
-from lockring import Client, Lock, LockLost, LockTimeout
+from lockring import Client, Lease, Lock, LockLost, LockTimeout
 
 Fields = dict[str, Any]
 
@@ -24,7 +26,11 @@ client = Client(os.environ["LOCKRING_ENDPOINTS"], **files)
 #: Waits for the notices of all locks.
 notices = asyncio.new_event_loop()
 threading.Thread(target=notices.run_forever, daemon=True).start()
-locks: dict[int, Lock] = {}
+#: The lock objects, by their names and settings.
+objects: dict[str, Lock] = {}
+#: By the number of their command: the objects of threads that wait, and the handles.
+waits: dict[int, Lock] = {}
+leases: dict[int, Lease] = {}
 #: The tasks that have locks, and what lets them release these.
 tasks: dict[int, tuple["asyncio.Task[None]", "asyncio.Future[Fields]"]] = {}
 
@@ -55,13 +61,26 @@ def create(command: Fields) -> Lock:
             permits=command.get("permits"),
             **times,
         )
-    locks[command["id"]] = lock
     return lock
 
 
-def report(number: int, lock: Lock, kind: str, field: str) -> None:
-    # This must not refer to the lock. Otherwise, `drop` would have no effect.
-    notice = getattr(lock, kind)
+@contextmanager
+def borrow(command: Fields) -> Iterator[Lock]:
+    """The object that the last such command has used, unless that one still needs it.
+
+    `cancel` would end all waits of an object, and only one of its blocks is in the cluster's queue.
+    """
+    key = json.dumps({**command, "id": None}, sort_keys=True)
+    lock = objects.pop(key, None) or create(command)
+    try:
+        yield lock
+    finally:
+        objects[key] = lock
+
+
+def report(number: int, lease: Lease, kind: str, field: str) -> None:
+    # This must not refer to the lease. Otherwise, `drop` would have no effect.
+    notice = getattr(lease, kind)
 
     async def wait() -> None:
         await notice
@@ -70,29 +89,41 @@ def report(number: int, lock: Lock, kind: str, field: str) -> None:
     asyncio.run_coroutine_threadsafe(wait(), notices)
 
 
+def overlaps_of(lease: Lease, earlier: list[Lease]) -> int:
+    """Works with a lock. An earlier handle that is valid or has this fence counts as inside."""
+    others = list(earlier)
+    earlier.append(lease)
+    overlaps = sum(other.is_valid() or other.fence >= lease.fence for other in others)
+    time.sleep(0.005)
+    return overlaps + (earlier[-1] is not lease)
+
+
 def count(command: Fields) -> Fields:
-    lock, inside = client.lock(command["name"]), []
+    lock, earlier = client.lock(command["name"]), []
 
-    def work(_: int) -> int:
-        with lock:
-            inside.append(lock.fence)
-            time.sleep(0.005)
-            return len(inside) - 1 + (inside.pop() != lock.fence)
+    def work(number: int) -> int:
+        if number % 2:
+            with lock as lease:
+                return overlaps_of(lease, earlier)
+        # One thread acquires for all, as with `run_in_executor`.
+        lease = pool.submit(lock.acquire).result()
+        try:
+            return overlaps_of(lease, earlier)
+        finally:
+            lease.release()
 
-    with ThreadPoolExecutor(command["tasks"]) as threads:
+    with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(command["tasks"]) as threads:
         return {"overlaps": sum(threads.map(work, range(command["tasks"] * command["rounds"])))}
 
 
 async def count_async(command: Fields) -> Fields:
-    lock, inside = client.lock(command["name"]), []
+    lock, earlier = client.lock(command["name"]), []
 
     async def work() -> int:
         overlaps = 0
         for _ in range(command["rounds"]):
-            async with lock:
-                inside.append(lock.fence)
-                await asyncio.sleep(0.005)
-                overlaps += len(inside) - 1 + (inside.pop() != lock.fence)
+            async with lock as lease:
+                overlaps += await asyncio.to_thread(overlaps_of, lease, earlier)
         return overlaps
 
     return {"overlaps": sum(await asyncio.gather(*(work() for _ in range(command["tasks"]))))}
@@ -121,24 +152,30 @@ def run(do: str, of: int, command: Fields) -> Fields:
     if do == "worker":
         return work_in_fork(command["name"])
     if do in ("lock", "campaign"):
-        if not (lock := create(command)).acquire():
-            return {"held": True}
-        report(command["id"], lock, "lost", "why")
-        report(command["id"], lock, "revoked", "reason")
-        return {"fence": lock.fence}
+        number = command["id"]
+        with borrow(command) as lock:
+            waits[number] = lock
+            try:
+                lease = leases[number] = lock.acquire()
+            finally:
+                del waits[number]
+        report(number, lease, "lost", "why")
+        report(number, lease, "revoked", "reason")
+        return {"fence": lease.fence}
     if do == "count":
         return count(command)
     if do == "state":
-        return {"valid": locks[of].is_valid()}
+        return {"valid": leases[of].is_valid(), "fence": leases[of].fence}
     if do == "cancel":
-        locks[of].cancel()
+        if waiting := waits.get(of):
+            waiting.cancel()
     elif do == "release":
-        locks[of].release()
+        leases[of].release()
     elif do == "drop":
-        del locks[of]
+        del leases[of]
         gc.collect()
     elif do == "complete":
-        locks[of].complete(command["period_ms"] / 1000)
+        leases[of].complete(command["period_ms"] / 1000)
     elif do == "observe":
         for leader in client.observe(command["name"]):
             if (leader.value if leader else "") == command["value"]:
@@ -163,13 +200,18 @@ def run_threads() -> None:
     client.close()
 
 
-async def hold(number: int, granted: "asyncio.Future[int]", end: "asyncio.Future[Fields]") -> None:
+async def hold(
+    command: Fields, granted: "asyncio.Future[int]", end: "asyncio.Future[Fields]"
+) -> None:
+    number = command["id"]
     try:
-        async with locks[number] as lock:
-            granted.set_result(lock.fence)
-            report(number, lock, "revoked", "reason")
-            if period_ms := (await asyncio.shield(end)).get("period_ms"):
-                await asyncio.to_thread(lock.complete, period_ms / 1000)
+        with borrow(command) as lock:
+            async with lock as lease:
+                leases[number] = lease
+                granted.set_result(lease.fence)
+                report(number, lease, "revoked", "reason")
+                if period_ms := (await asyncio.shield(end)).get("period_ms"):
+                    await asyncio.to_thread(lease.complete, period_ms / 1000)
     except LockLost as error:
         write(lost=number, why=str(error))
         raise
@@ -179,9 +221,8 @@ async def run_async(do: str, of: int, command: Fields) -> Fields:
     if do == "worker":
         return await asyncio.to_thread(work_in_fork, command["name"])
     if do in ("lock", "campaign"):
-        create(command)
         granted, end = (asyncio.get_running_loop().create_future() for _ in range(2))
-        task = asyncio.create_task(hold(command["id"], granted, end))
+        task = asyncio.create_task(hold(command, granted, end))
         tasks[command["id"]] = task, end
         await asyncio.wait({task, granted}, return_when=asyncio.FIRST_COMPLETED)
         if not granted.done():
@@ -197,11 +238,15 @@ async def run_async(do: str, of: int, command: Fields) -> Fields:
         return run(do, of, command)
     task, end = tasks[of]
     if do in ("release", "complete"):
+        if end.done() or task.done():
+            return await asyncio.to_thread(run, do, of, command)
         end.set_result(command)
         await task
     else:
         # `cancel`, or `drop`: a task that is no longer needed is cancelled, too.
         task.cancel()
+        if do == "drop":
+            del leases[of]
     return {}
 
 

@@ -28,7 +28,7 @@ def call(method: str, path: str, body: Optional[dict[str, Any]] = None) -> dict[
 
 
 def in_thread(function: Callable[[], Any]) -> Any:
-    """Calls a function in another thread, which does not have the locks of this one."""
+    """Calls a function in another thread."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(function).result()
 

@@ -58,6 +58,8 @@ class FaultyProxy:
         host, port = url.split("//")[1].split(":")
         self.node = (host, int(port))
         self.faults = list(faults)
+        #: The requests whose responses `faults` replace.
+        self.faulty = b"/acquire "
         self.tls = tls
         self.is_silent = self.is_down = False
         self.connections = 0
@@ -85,7 +87,7 @@ class FaultyProxy:
             self.requests.append(request)
             node.sendall(request)
             response = node.recv(65536)
-            if b"/acquire " in request and self.faults:
+            if self.faulty in request and self.faults:
                 response = self.faults.pop(0)
                 if response == CUT:
                     return

@@ -103,7 +103,8 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_release_continues_if_it_is_cancelled(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0])
-        lock = await Client(proxy.url).lock("abandoned", ttl=LONG).__aenter__()
+        lock = Client(proxy.url).lock("abandoned", ttl=LONG)
+        await lock.__aenter__()
         proxy.is_down = True
         release = asyncio.ensure_future(lock.__aexit__(None, None, None))
         await asyncio.sleep(0.5)

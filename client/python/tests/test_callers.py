@@ -5,6 +5,7 @@ import gc
 import subprocess
 import sys
 import tempfile
+import textwrap
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -14,12 +15,11 @@ from pathlib import Path
 from typing import Any, Iterator
 from unittest import mock
 
-from asgiref.sync import sync_to_async
 from cluster import ENDPOINTS, LONG, call, in_thread, wait_until
 
-from lockring import Client, Closed, Deadlock, Error, Lock, LockLost
+from lockring import Client, Closed, Error, LockLost, LockTimeout, testing
 from lockring._background import LOGGER, run, soon
-from lockring._renewals import renew_all
+from lockring._sessions import renew_all
 from lockring._turns import Turns
 
 GREENLETS = """
@@ -27,10 +27,10 @@ from gevent import monkey; monkey.patch_all()
 import asyncio, sys, time, gevent, lockring
 lock, inside = lockring.Client(sys.argv[1]).lock("greenlets", ttl=3600), []
 def work():
-    with lock:
-        inside.append(lock.fence)
+    with lock as lease:
+        inside.append(lease.fence)
         time.sleep(0.01)
-        assert inside == [lock.fence]
+        assert inside == [lease.fence]
         inside.clear()
 gevent.joinall([gevent.spawn(work) for _ in range(10)], raise_error=True)
 # Django refuses queries in a thread that runs an event loop.
@@ -79,39 +79,63 @@ class CallersTest(unittest.TestCase):
         lock, inside = self.client.lock("object", ttl=LONG), threading.Lock()
 
         def work(_: int) -> int:
-            with lock:
+            with lock as lease:
                 self.assertTrue(inside.acquire(blocking=False))
-                self.assertTrue(self.client.is_current("object", lock.fence))
+                self.assertTrue(self.client.is_current("object", lease.fence))
                 inside.release()
-                return lock.fence
+                return lease.fence
 
         with ThreadPoolExecutor(8) as threads:
             self.assertEqual(len(set(threads.map(work, range(40)))), 40)
         self.assertEqual(self.client.holders("object"), [])
 
     def test_holder_does_not_get_the_fence_of_its_successor(self) -> None:
-        lock = self.client.lock("succeeded", ttl=LONG, timeout=0)
-        # As with `asyncio.to_thread`, the client cannot tell the callers apart.
-        in_thread(lock.acquire)
-        call("POST", "/v1/locks/succeeded/break", {"reason": "test"})
+        lock = self.client.lock("succeeded", ttl=LONG)
+        with lock as old:
+            fence = old.fence
+        with lock as new:
+            # As the thread of `asyncio.to_thread`, which goes on after its task was cancelled.
+            self.assertEqual(in_thread(lambda: (old.fence, old.is_valid())), (fence, False))
+            self.assertRaises(LockLost, old.release)
+            self.assertRaises(LockLost, old.complete, 60)
+            old = None
+            self.assertTrue(self.client.is_current("succeeded", new.fence) and new.is_valid())
+
+    def test_next_block_waits_also_after_a_loss_or_a_release(self) -> None:
+        lock = self.client.lock("gate", ttl=LONG, timeout=0)
+        with lock as lease:
+            lease.release()
+            self.assertRaises(LockTimeout, in_thread, lock.__enter__)
+        lock.__enter__()
+        call("POST", "/v1/locks/gate/break", {"reason": "test"})
         run(renew_all())
-        self.assertFalse(in_thread(lock.acquire))
-        self.assertRaises(LockLost, in_thread, lock.release)
-        self.assertTrue(in_thread(lock.acquire))
+        self.assertRaises(LockTimeout, in_thread, lock.__enter__)
+        self.assertRaises(LockLost, in_thread, lambda: lock.__exit__(None, None, None))
+        self.assertTrue(lock.__enter__().is_valid())
+
+    def test_second_block_of_a_shared_object_is_an_error(self) -> None:
+        for mode in ({"shared": True}, {"permits": (1, 3)}):
+            lock = self.client.lock("readers", ttl=LONG, **mode)
+            with lock as lease:
+                self.assertRaisesRegex(Error, "for each block", in_thread, lock.__enter__)
+                lock.acquire().release()
+                self.assertTrue(self.client.is_current("readers", lease.fence))
 
     def test_thread_can_acquire_again_after_a_loss(self) -> None:
         lock = self.client.lock("returning", ttl=LONG)
-        lock.acquire()
+        lost = lock.acquire()
         call("POST", "/v1/locks/returning/break", {"reason": "test"})
         run(renew_all())
-        lock.acquire()
-        in_thread(lock.release)
+        lease = lock.acquire()
+        self.assertRaises(LockLost, lost.release)
+        in_thread(lease.release)
         self.assertEqual(self.client.holders("returning"), [])
 
     def test_exception_at_any_line_of_an_acquire_leaves_no_lock(self) -> None:
         # Collections take too long otherwise.
         gc.freeze()
         self.addCleanup(gc.unfreeze)
+        lock = self.client.lock("interrupted", ttl=LONG)
         for lines in count():
             left = iter(range(lines))
 
@@ -122,17 +146,15 @@ class CallersTest(unittest.TestCase):
                     raise KeyboardInterrupt
                 return interrupt
 
-            lock = self.client.lock("interrupted", ttl=LONG)
             with suppress(KeyboardInterrupt):
                 sys.settrace(interrupt)
                 try:
-                    lock.acquire()
+                    lock.__enter__()
                 finally:
                     sys.settrace(None)
                 break
-            del lock
             gc.collect()
-        self.assertGreater(lines, 50)
+        self.assertGreater(lines, 30)
 
     def test_log_handler_that_blocks_does_not_stop_the_client(self) -> None:
         blocks, is_over = threading.Event(), threading.Event()
@@ -155,88 +177,54 @@ class CallersTest(unittest.TestCase):
         self.assertEqual(self.client.holders("collected"), [])
 
     def test_wait_without_a_connection_tries_again_until_its_timeout(self) -> None:
-        lock = self.client.lock("polled", ttl=LONG)
-        in_thread(lock.acquire)
+        lock = self.client.lock("polled", ttl=LONG).acquire()
         with mock.patch("lockring._hold._turns_of_waits", return_value=Turns(0)):
-            self.assertFalse(self.client.lock("polled", timeout=0.2).acquire())
+            self.assertRaises(LockTimeout, self.client.lock("polled", timeout=0.2).acquire)
             threading.Timer(0.2, lock.release).start()
             self.assertTrue(self.client.lock("polled").acquire())
 
-    def test_tasks_that_share_a_thread_do_not_reenter_each_other(self) -> None:
-        async def acquire() -> Lock:
-            lock = self.client.lock("asgi", ttl=LONG, timeout=0, reentrant=True)
-            await sync_to_async(lock.acquire)()
-            return lock
-
-        async def main() -> list[Lock]:
-            await sync_to_async(self.client.lock("earlier").acquire)()
-            return list(await asyncio.gather(acquire(), acquire()))
-
-        self.assertEqual(sorted(lock.is_valid() for lock in asyncio.run(main())), [False, True])
-
-    def test_other_thread_cannot_end_a_block(self) -> None:
-        with self.client.lock("block", ttl=LONG) as lock:
-            self.assertRaisesRegex(Error, "another thread", in_thread, lock.release)
-            self.assertTrue(in_thread(lock.is_valid))
-
     def test_cancelled_task_does_not_release_the_lock_of_another(self) -> None:
         async def main() -> None:
-            async with self.client.lock("two-tasks", ttl=LONG) as lock:
+            lock = self.client.lock("two-tasks", ttl=LONG)
+            async with lock as lease:
                 other = asyncio.create_task(lock.__aenter__())
                 await asyncio.sleep(0)
                 other.cancel()
                 await asyncio.wait({other})
-                self.assertTrue(self.client.is_current("two-tasks", lock.fence))
+                self.assertTrue(self.client.is_current("two-tasks", lease.fence))
 
         asyncio.run(main())
 
-    def test_wait_for_the_own_thread_or_task_is_an_error(self) -> None:
-        def lock(*names: str, **options: object) -> object:
-            return self.client.lock(*names, ttl=LONG, **options).acquire()
+    def test_only_a_wait_for_the_own_thread_or_task_gets_a_warning(self) -> None:
+        lock = self.client.lock("nested", ttl=LONG, timeout=0.1)
 
-        async def nested() -> None:
-            async with self.client.lock("nested"):
-                pass
+        async def wait() -> None:
+            with self.assertRaises(LockTimeout):
+                await lock.__aenter__()
 
-        async def in_task() -> None:
-            async with self.client.lock("nested", ttl=LONG):
-                with self.assertRaises(Deadlock):
-                    await nested()
-                self.assertRaises(Deadlock, lock, "nested")
-
-        with self.client.lock("nested", ttl=LONG) as outer:
-            self.assertRaises(Deadlock, outer.acquire)
-            self.assertRaises(Deadlock, lock, "free", "nested", timeout=5)
-            self.assertRaises(Deadlock, lock, "nested", shared=True)
-            self.assertRaises(Deadlock, asyncio.run, nested())
-            self.assertFalse(lock("nested", timeout=0))
-            self.assertTrue(self.client.is_current("nested", outer.fence))
-        asyncio.run(in_task())
-        with self.client.lock("halves", permits=(2, 3), ttl=LONG):
-            self.assertRaises(Deadlock, lock, "halves", permits=(2, 3))
-
-    def test_tasks_can_acquire_in_the_same_thread_of_a_pool(self) -> None:
         async def main() -> None:
-            asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-            first, second = (self.client.lock("pooled", ttl=LONG, timeout=0.1) for _ in range(2))
-            self.assertTrue(await asyncio.to_thread(first.acquire))
-            self.assertFalse(await asyncio.to_thread(second.acquire))
+            async with lock:
+                await asyncio.create_task(wait())
+                self.assertRaises(LockTimeout, in_thread, lock.acquire)
+                self.assertNotIn("deadlock", str(log.mock_calls))
+                await wait()
+                self.assertRaises(LockTimeout, self.client.lock("nested", timeout=0.1).acquire)
+                self.assertEqual(str(log.mock_calls).count("deadlock"), 2)
 
-        asyncio.run(main())
+        with mock.patch.multiple("lockring._hold", _SUSPICIOUS_WAIT=0, log=(log := mock.Mock())):
+            asyncio.run(main())
 
-    def test_reentrant_lock_is_released_by_its_outermost_use(self) -> None:
-        lock, same = (self.client.lock("again", ttl=LONG, reentrant=True) for _ in range(2))
-        with lock:
-            with lock, same:
-                self.assertEqual(same.fence, lock.fence)
-            self.assertTrue(self.client.is_current("again", lock.fence))
-            other = self.client.lock("again", timeout=0, reentrant=True)
-            self.assertFalse(in_thread(other.acquire))
-        self.assertEqual(self.client.holders("again"), [])
+    def test_callers_take_turns_in_the_same_thread_of_a_pool(self) -> None:
+        lock = self.client.lock("pooled", ttl=LONG)
+        with ThreadPoolExecutor(1) as pool:
+            first, second = pool.submit(lock.acquire).result(), pool.submit(lock.acquire)
+            wait_until(lambda: second.done() or call("GET", "/v1/locks/pooled")["queue"])
+            self.assertFalse(second.done(), second)
+            first.release()
+            second.result().release()
 
     def test_closed_client_has_no_locks(self) -> None:
-        lock = self.client.lock("one", "other", ttl=LONG)
-        lock.acquire()
+        lock = self.client.lock("one", "other", ttl=LONG).acquire()
         self.assertEqual(list(lock.fences), ["one", "other"])
         leaders = self.client.observe("one")
         self.assertEqual([leader and leader.fence for leader in islice(leaders, 1)], [lock.fence])
@@ -249,6 +237,9 @@ class CallersTest(unittest.TestCase):
         with_threads = GREENLETS.replace("patch_all()", "patch_all(thread=False)")
         for program in (GREENLETS, with_threads, FORK_FROM_C, RELEASE_AT_EXIT):
             subprocess.run([sys.executable, "-c", program, ENDPOINTS[0]], check=True, timeout=120)
+
+    def test_example_of_the_testing_module_runs(self) -> None:
+        exec(textwrap.dedent(testing.__doc__.split("\n\n")[1]), {"Node": testing.Node})
 
     def test_fixture_starts_a_node_and_takes_a_lock_away(self) -> None:
         with tempfile.TemporaryDirectory() as directory:

@@ -20,7 +20,7 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import closing
 from unittest import mock
 
-from cluster import ENDPOINTS, LONG, call, in_thread, wait_until
+from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import CUT, NEW_ERROR, QUEUED, FaultyProxy, after_responses
 
 from lockring import Client, LockLost, LockTimeout, NotServed, Refused, Unavailable
@@ -31,8 +31,7 @@ FORK = multiprocessing.get_context("fork")
 HOLDER = """
 import sys, time
 from lockring import Client
-lock = Client(sys.argv[1]).lock("paused", ttl=3)
-lock.acquire()
+lock = Client(sys.argv[1]).lock("paused", ttl=3).acquire()
 print(lock.fence, flush=True)
 sys.stdin.readline()
 print(lock.is_valid(), flush=True)
@@ -59,34 +58,30 @@ class ClientTest(unittest.TestCase):
             self.assertTrue(self.client.is_current("a/b c", lock.fence))
             with self.assertRaises(LockTimeout):
                 self.client.lock("a/b c", timeout=0).__enter__()
-            self.assertFalse(in_thread(self.client.lock("a/b c", timeout=0.2).acquire))
+            self.assertRaises(LockTimeout, self.client.lock("a/b c", timeout=0.2).acquire)
             first = lock.fence
         self.assertFalse(lock.is_valid())
         self.assertEqual(self.client.holders("a/b c"), [])
-        with lock:
+        with self.client.lock("a/b c") as lock:
             self.assertGreater(lock.fence, first)
 
     def test_waiting_client_gets_the_lock_after_its_release(self) -> None:
-        lock, next_lock = self.client.lock("queue"), self.client.lock("queue", ttl=3)
-        lock.acquire()
-        waiting = threading.Thread(target=next_lock.acquire)
-        waiting.start()
+        lock = self.client.lock("queue").acquire()
+        next_lock = self.client.lock("queue", ttl=3)
+        waiting = ThreadPoolExecutor().submit(next_lock.acquire)
         # Longer than the TTL of the waiting client.
         time.sleep(4)
-        self.assertFalse(next_lock.is_valid())
+        self.assertFalse(waiting.done())
         lock.release()
-        waiting.join(30)
-        self.assertTrue(next_lock.is_valid())
-        next_lock.release()
+        waiting.result(30).release()
 
     def test_wait_can_be_longer_than_the_server_allows(self) -> None:
-        lock, next_lock = self.client.lock("long"), self.client.lock("long")
-        lock.acquire()
+        lock = self.client.lock("long").acquire()
+        next_lock = self.client.lock("long")
         with mock.patch("lockring._hold._WAIT_MAX", 0.2):
-            self.assertFalse(in_thread(self.client.lock("long", timeout=0.5).acquire))
+            self.assertRaises(LockTimeout, self.client.lock("long", timeout=0.5).acquire)
             threading.Timer(1, lock.release).start()
-            self.assertTrue(in_thread(next_lock.acquire))
-        next_lock.release()
+            next_lock.acquire().release()
 
     def test_holder_is_logged_when_a_wait_lasts_long(self) -> None:
         with (
@@ -94,7 +89,7 @@ class ClientTest(unittest.TestCase):
             mock.patch("lockring._hold._LONG_WAIT", 0.1),
         ):
             with self.assertLogs("lockring", "INFO") as logs:
-                self.assertFalse(in_thread(self.client.lock("slow", timeout=2).acquire))
+                self.assertRaises(LockTimeout, self.client.lock("slow", timeout=2).acquire)
                 wait_until(lambda: "'slow', held by: billing" in str(logs.output))
 
     def test_shared_locks_have_several_holders(self) -> None:
@@ -104,7 +99,7 @@ class ClientTest(unittest.TestCase):
     def test_lock_has_as_many_holders_as_permits(self) -> None:
         first, second, third = (self.client.lock("p", timeout=0, permits=(1, 2)) for _ in range(3))
         with first, second:
-            self.assertFalse(third.acquire())
+            self.assertRaises(LockTimeout, third.acquire)
 
     def test_wait_can_be_cancelled_by_another_thread(self) -> None:
         with self.client.lock("stopped"):
@@ -117,8 +112,7 @@ class ClientTest(unittest.TestCase):
             wait_until(lambda: not call("GET", "/v1/locks/stopped")["queue"])
 
     def test_lease_is_renewed_until_its_session_is_ended(self) -> None:
-        lock = self.client.lock("renewed", ttl=3)
-        lock.acquire()
+        lock = self.client.lock("renewed", ttl=3).acquire()
         time.sleep(4)
         self.assertTrue(lock.is_valid())
         session = self.client.holders("renewed")[0]["session"]
@@ -134,8 +128,7 @@ class ClientTest(unittest.TestCase):
             self.assertFalse(lock.is_valid())
 
     def test_revoked_lock_is_lost_before_the_next_holder_gets_it(self) -> None:
-        lock = self.client.lock("revoked", ttl=3)
-        in_thread(lock.acquire)
+        lock = self.client.lock("revoked", ttl=3).acquire()
         revoke = {"reason": "maintenance", "deadline_ms": 0}
         call("POST", "/v1/locks/revoked/revoke", revoke)
         with self.client.lock("revoked", timeout=30) as next_lock:
@@ -169,27 +162,24 @@ class ClientTest(unittest.TestCase):
                 # The renewal was sent after 0.7 s. So the lease of 2 s ends during this pause.
                 time.sleep(1.5)
 
-        lock = self.client.lock("overdue", ttl=2)
-        lock.acquire()
+        lock = self.client.lock("overdue", ttl=2).acquire()
         with after_responses(self.client, pause):
             self.assertTrue(lock.lost.wait(30))
         with self.assertRaises(LockLost):
             lock.release()
 
     def test_wait_goes_on_with_another_session_if_the_first_is_lost(self) -> None:
-        lock, next_lock = self.client.lock("unsure"), Client(ENDPOINTS).lock("unsure")
-        lock.acquire()
-        waiting = threading.Thread(target=next_lock.acquire)
-        waiting.start()
+        lock = self.client.lock("unsure").acquire()
+        next_lock = Client(ENDPOINTS).lock("unsure")
+        waiting = ThreadPoolExecutor().submit(next_lock.acquire)
         self.wait_until_queued("unsure")
         (session,) = next_lock._sessions()._open
         # As after a pause of the process. The cluster still has the session.
         soon(lambda: session.lose("test"))
         lock.release()
-        waiting.join(30)
-        self.assertTrue(next_lock.is_valid())
+        lease = waiting.result(30)
         self.assertNotEqual(self.client.holders("unsure")[0]["session"], session.id[:8])
-        next_lock.release()
+        lease.release()
 
     def test_clock_continues_while_a_mac_sleeps(self) -> None:
         printed = subprocess.check_output([sys.executable, "-c", CLOCK_OF_MACOS], text=True)
@@ -211,23 +201,19 @@ class ClientTest(unittest.TestCase):
 
     def test_waiting_client_leaves_a_silent_node(self) -> None:
         first, second = FaultyProxy(ENDPOINTS[0]), FaultyProxy(ENDPOINTS[1])
-        lock, next_lock = self.client.lock("left"), Client([first.url, second.url]).lock("left")
-        lock.acquire()
-        waiting = threading.Thread(target=next_lock.acquire)
-        waiting.start()
+        lock = self.client.lock("left").acquire()
+        next_lock = Client([first.url, second.url]).lock("left")
+        waiting = ThreadPoolExecutor().submit(next_lock.acquire)
         self.wait_until_queued("left")
         first.is_silent = True
         lock.release()
         # A client that does not notice the silence waits for at least 25 s.
-        waiting.join(20)
-        self.assertTrue(next_lock.is_valid())
-        next_lock.release()
+        waiting.result(20).release()
 
     def test_client_still_waits_after_a_long_outage(self) -> None:
-        lock, next_lock = (self.client.lock("outage", ttl=ttl) for ttl in (LONG, 3))
-        lock.acquire()
-        waiting = threading.Thread(target=next_lock.acquire)
-        waiting.start()
+        lock = self.client.lock("outage", ttl=LONG).acquire()
+        next_lock = self.client.lock("outage", ttl=3)
+        waiting = ThreadPoolExecutor().submit(next_lock.acquire)
         self.wait_until_queued("outage")
         nodes = [int(pid) for pid in os.environ["LOCKRING_PIDS"].split(",")]
         for node in nodes:
@@ -237,9 +223,7 @@ class ClientTest(unittest.TestCase):
             os.kill(node, signal.SIGCONT)
         self.wait_until_queued("outage")
         lock.release()
-        waiting.join(30)
-        self.assertTrue(next_lock.is_valid())
-        next_lock.release()
+        waiting.result(30).release()
 
     def wait_until_queued(self, name: str) -> None:
         wait_until(lambda: call("GET", f"/v1/locks/{name}")["queue"])
@@ -259,8 +243,7 @@ class ClientTest(unittest.TestCase):
 
     def test_lock_is_released_after_an_outage_that_is_longer_than_its_ttl(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0])
-        lock = Client(proxy.url).lock("unconfirmed", ttl=2)
-        lock.acquire()
+        lock = Client(proxy.url).lock("unconfirmed", ttl=2).acquire()
         proxy.is_down = True
         with self.assertRaises(Unavailable):
             lock.release()
@@ -280,10 +263,10 @@ class ClientTest(unittest.TestCase):
         proxy.is_silent = True
         lock = Client([proxy.url, ENDPOINTS[0]]).lock("late", ttl=LONG)
         with mock.patch("lockring._renewals.Renewals.connect"):
-            lock.acquire()
+            lease = lock.acquire()
         # The first attempt opened the session, and the client waited 3 s for the response.
-        self.assertLess(lock.remaining(), LONG * 0.99 - 2.5)
-        lock.release()
+        self.assertLess(lease.remaining(), LONG * 0.99 - 2.5)
+        lease.release()
 
     def test_waiting_request_is_repeated_unchanged(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0], [QUEUED])
@@ -331,8 +314,7 @@ class ClientTest(unittest.TestCase):
             self.assertTrue(self.client.is_current("parent", lock.fence))
 
     def test_lock_without_references_is_released(self) -> None:
-        lock = self.client.lock("forgotten", ttl=LONG)
-        lock.acquire()
+        lock = self.client.lock("forgotten", ttl=LONG).acquire()
         with self.assertLogs("lockring", "WARNING") as logs:
             del lock
             self.assertTrue(self.client.lock("forgotten", timeout=30).acquire())
@@ -344,27 +326,25 @@ class ClientTest(unittest.TestCase):
         holder = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         with closing(holder.stdout), closing(holder.stdin):
             holder.stdout.readline()
-            self.assertFalse(Client(ENDPOINTS).lock("paused", timeout=0).acquire())
+            self.assertRaises(LockTimeout, Client(ENDPOINTS).lock("paused", timeout=0).acquire)
             holder.kill()
             holder.wait()
         with self.client.lock("paused", timeout=0) as lock:
             self.assertTrue(lock.is_valid())
 
     def test_completed_job_is_not_repeated_in_its_period(self) -> None:
-        job = self.client.lock("job", timeout=0)
-        job.acquire()
+        job = self.client.lock("job", timeout=0).acquire()
         job.complete(period=3600)
-        self.assertFalse(job.acquire())
+        self.assertRaises(LockTimeout, self.client.lock("job", timeout=0).acquire)
 
-    def test_broken_lock_is_noticed_after_complete_has_failed(self) -> None:
-        job = self.client.lock("unfinished", ttl=6)
-        job.acquire()
-        with self.assertRaises(Refused):
-            job.complete(period=0)
-        call("POST", "/v1/locks/unfinished/break", {"reason": "test"})
-        self.assertTrue(job.lost.wait(30))
-        with self.assertRaises(LockLost):
-            job.complete(period=3600)
+    def test_job_can_be_repeated_after_complete_has_failed(self) -> None:
+        lock = self.client.lock("unfinished", ttl=LONG)
+        with lock as job:
+            self.assertRaises(Refused, job.complete, period=0)
+            self.assertFalse(job.is_valid())
+        with lock as job:
+            call("POST", "/v1/locks/unfinished/break", {"reason": "test"})
+            self.assertRaises(LockLost, job.complete, period=3600)
 
     def test_examples_of_the_readme_run(self) -> None:
         readme = pathlib.Path(__file__).parent.parent / "README.md"

@@ -22,7 +22,7 @@ from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
 from websockets import ConnectionClosed
 
-from lockring import Client, Closed, Lock
+from lockring import Client, Closed, Lease
 from lockring.asgi import App, Sharded
 
 
@@ -121,7 +121,7 @@ class FewKeysTest(unittest.TestCase):
         observer = Client(ENDPOINTS)
         ends: list[Any] = []
 
-        def serve(_: str, lock: Lock) -> None:
+        def serve(_: str, lock: Lease) -> None:
             lock.lost.wait()
 
         def shares() -> "Counter[str]":

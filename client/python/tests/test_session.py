@@ -10,7 +10,7 @@ from unittest import mock
 from lockring._background import Call, within
 from lockring._clock import boot_time
 from lockring._cluster import Answer, Request
-from lockring._session import Session
+from lockring._session import Session, SessionTerms
 from lockring._sessions import Sessions
 from lockring._settings import Settings
 
@@ -43,7 +43,7 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         return Answer(200, {"sessions": rows}, sent)
 
     async def open(self, ttl: float) -> Session:
-        return await Call(self.sessions.open(ttl, ""))
+        return await Call(self.sessions.open(SessionTerms(ttl, "")))
 
     async def until(self, is_true: Callable[[], object]) -> None:
         async def wait() -> None:
@@ -62,6 +62,28 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         # The clients of earlier tests can log, too.
         own = [call for call in log.call_args_list if "127.0.0.1:1:" in str(call)]
         self.assertEqual((session.renewed, len(own)), (renewed, 1))
+
+    async def test_forbidden_session_fails_alone_and_is_tried_again(self) -> None:
+        forbidden, other = await self.open(LONG), await self.open(LONG)
+        opened, row = other.renewed, self.row()
+        rows = iter([{"error": "forbidden", "expires_in_ms": 0, "leases": 0}])
+        self.row = lambda: next(rows, row)
+        await Call(self.sessions.renewals._attempt([forbidden, other]))
+        self.assertGreater(forbidden.remaining(), 0.0)
+        await self.until(lambda: forbidden.renewed > other.renewed > opened)
+        self.assertEqual(self.renewals[:2], [["1", "2"], ["1"]])
+
+    async def test_late_answer_does_not_affect_the_next_holder(self) -> None:
+        session = await self.open(LONG)
+        revoked = [{"lock": "a", "fence": 1, "ends_in_ms": 0, "reason": "why"}]
+
+        async def renew() -> None:
+            session.apply(boot_time(), {"a": 1}, {**self.row(), "revoked": revoked})
+            session.add({"a": 2})
+            session.apply(boot_time(), {"a": 1}, {**self.row(), "revoked": revoked})
+
+        await Call(renew())
+        self.assertTrue(session.remaining() > 0.0 and not session.revoked.is_set())
 
     async def test_session_that_expires_before_its_response_is_replaced(self) -> None:
         gone = Answer(410, {"code": "session_gone", "cause": "expired"}, 0.0)
@@ -89,9 +111,11 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         row = self.row()
 
         async def renew() -> None:
-            lease = {"ends_in_ms": 100, "reason": "why"}
-            session.apply(boot_time(), 0, {**row, "revoked": [lease]})
-            session.apply(boot_time(), 0, row)
+            lease = {"lock": "a", "fence": 1, "ends_in_ms": 100, "reason": "why"}
+            session.apply(boot_time(), {}, {**row, "revoked": [lease]})
+            session.apply(boot_time(), {}, row)
+            # The grant arrives last.
+            session.add({"a": 1})
 
         await Call(renew())
         self.assertLessEqual(session.remaining(), 0.1)
@@ -102,14 +126,14 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
     async def test_only_leases_that_were_known_before_and_after_a_renewal_are_missed(self) -> None:
         session = await self.open(LONG)
 
-        async def is_kept(before: int, after: int) -> bool:
-            session.leases = after
+        async def is_kept(before: dict[str, int], after: dict[str, int]) -> bool:
+            session.fences = after
             session.apply(boot_time(), before, self.row())
             return not session.lost.is_set()
 
-        self.assertTrue(await Call(is_kept(0, 1)))
-        self.assertTrue(await Call(is_kept(1, 0)))
-        self.assertFalse(await Call(is_kept(1, 1)))
+        self.assertTrue(await Call(is_kept({}, {"a": 1})))
+        self.assertTrue(await Call(is_kept({"a": 1}, {})))
+        self.assertFalse(await Call(is_kept({"a": 1}, {"a": 1})))
 
 
 if __name__ == "__main__":

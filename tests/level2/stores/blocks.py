@@ -43,7 +43,7 @@ class Blocks:
             self.add(7)
 
     def test_lock_that_is_not_held_cannot_begin(self):
-        with self.assertRaises(LockLost), self.fenced(SimpleNamespace(fences={})):
+        with self.assertRaises(LockLost), self.fenced(SimpleNamespace(is_valid=lambda: False)):
             self.fail("the block has begun")
 
     def test_later_holder_stops_the_block(self):

@@ -62,7 +62,8 @@ def protect(table):
 
 def lock(fence, *names):
     """What the modules use of a lock."""
-    return SimpleNamespace(fences=dict.fromkeys(names or ["invoices/7"], fence))
+    fences = dict.fromkeys(names or ["invoices/7"], fence)
+    return SimpleNamespace(fences=fences, is_valid=lambda: True)
 
 
 def example(module, **names):

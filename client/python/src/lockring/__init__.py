@@ -13,7 +13,6 @@ from ._election import Leader, Observer
 from ._errors import (
     Closed,
     ClusterChanged,
-    Deadlock,
     Error,
     LockLost,
     LockTimeout,
@@ -22,7 +21,7 @@ from ._errors import (
     Stalled,
     Unavailable,
 )
-from ._lock import Lock
+from ._lock import Lease, Lock
 from ._ring import Member
 from ._slots import Slot, Slots
 
@@ -30,9 +29,9 @@ __all__ = [
     "Client",
     "Closed",
     "ClusterChanged",
-    "Deadlock",
     "Error",
     "Leader",
+    "Lease",
     "Lock",
     "LockLost",
     "LockTimeout",

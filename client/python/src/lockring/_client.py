@@ -51,7 +51,6 @@ class Client:
         permits: Optional[tuple[int, int]] = None,
         lock_delay: float = 0.0,
         max_hold: Optional[float] = None,
-        reentrant: bool = False,
         owner: Optional[str] = None,
         value: str = "",
     ) -> Lock:
@@ -65,14 +64,13 @@ class Client:
         - `permits`: with `(1, 3)`, each holder takes 1 of 3 permits.
         - `lock_delay`: if the lock is lost instead of released, nobody gets it for this time.
         - `max_hold`: the lock is lost after this time, even though it is renewed.
-        - `reentrant`: a thread or task that has acquired the lock with this may acquire it again.
         - `owner` and `value` are shown to others. The default owner is `HOST/PID`.
         """
         mode: object = "shared" if shared else "exclusive"
         if permits is not None:
             mode = {"permits": permits[0], "of": permits[1]}
         names = tuple(dict.fromkeys((name, *others)))
-        terms = Terms(names, mode, ttl, timeout, lock_delay, max_hold, reentrant, owner, value)
+        terms = Terms(names, mode, ttl, timeout, lock_delay, max_hold, owner, value)
         return Lock(self._sessions, terms)
 
     def campaign(
@@ -82,7 +80,7 @@ class Client:
 
         Unlike `lock`, it waits also if no node answers at the start.
         """
-        terms = Terms((name,), "exclusive", ttl, None, 0.0, None, False, owner, value, True)
+        terms = Terms((name,), "exclusive", ttl, None, 0.0, None, owner, value, True)
         return Lock(self._sessions, terms)
 
     def observe(self, name: str) -> Observer:

@@ -7,7 +7,7 @@ import time
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import Any, NamedTuple, Optional
+from typing import Any, Callable, NamedTuple, Optional
 
 from ._background import create, within
 from ._clock import boot_time
@@ -83,26 +83,30 @@ class Cluster:
         once: bool = False,
         wait: float = 0.0,
         timeout: Optional[float] = None,
+        on_repeat: Callable[[], None] = lambda: None,
     ) -> Answer:
         """Sends a request, and repeats it at other nodes until one answers.
 
         With `once`, a change takes effect only once, even if its request is repeated. `wait` is how
         long the request waits for a lock, in addition to the `timeout`.
         """
-        # Each acquisition has its own session. So it would do no harm if the cluster had forgotten
-        # this key and ran a repeated request again.
+        # A session with a repeated request serves no other acquisition. So it would do no harm if
+        # the cluster had forgotten this key and ran the request again.
         key = {"idempotency-key": uuid.uuid4().hex} if once else {}
         request = Request(method, path, key, "" if body is None else json.dumps(body))
         self.waits += wait > 0.0
         try:
             timeout = self.settings.timeout if timeout is None else timeout
-            return await self._repeat(request, wait, timeout)
+            return await self._repeat(request, wait, timeout, on_repeat)
         finally:
             self.waits -= wait > 0.0
 
-    async def _repeat(self, request: Request, wait: float, timeout: float) -> Answer:
+    async def _repeat(
+        self, request: Request, wait: float, timeout: float, on_repeat: Callable[[], None]
+    ) -> Answer:
         end, pause = time.monotonic() + wait + timeout, _PAUSE_MIN
-        turns = self._release_turns if request.method == "DELETE" else self._turns
+        is_release = request.method == "DELETE" or request.path.endswith("/release")
+        turns = self._release_turns if is_release else self._turns
         # The last failure of each node.
         failures: dict[Node, str] = {}
 
@@ -129,6 +133,7 @@ class Cluster:
                         turns.end()
                 if answer.status == 202:
                     # The request still waits. The same key keeps its position in the queue.
+                    on_repeat()
                     await asyncio.sleep(_PAUSE_QUEUED)
                     continue
                 if answer.status not in _RETRIED:
@@ -143,6 +148,7 @@ class Cluster:
                 if node not in failures or not isinstance(error, TimeoutError):
                     failures[node] = describe(node, error)
                 self.give_up_on(node)
+            on_repeat()
             await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), end - time.monotonic()))
             pause = min(pause * 2, _PAUSE_MAX)
         why = "; ".join(failures.values()) or "no time was left for an attempt"

@@ -15,10 +15,6 @@ class LockLost(Error):
     """The lease has ended, or may have ended: another client can hold the lock."""
 
 
-class Deadlock(Error):
-    """The caller would wait for a lock that only its own thread or task can release."""
-
-
 class Closed(Error):
     """The client was closed."""
 

@@ -4,16 +4,18 @@ import asyncio
 import logging
 import math
 import os
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, Optional
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
-from ._background import LOGGER, Call, can_wait, create, ends_within, log, soon, unless
+from ._background import LOGGER, Call, can_wait, create, ends_within, keep, log, soon, unless
 from ._clock import boot_time
-from ._errors import Deadlock, Error, LockLost, LockTimeout, Refused, Unavailable
-from ._session import Session
+from ._errors import Error, LockLost, LockTimeout, Refused, Unavailable
+from ._session import Session, SessionTerms
 from ._sessions import Sessions
 from ._turns import Turns
 
@@ -21,6 +23,8 @@ from ._turns import Turns
 _WAIT_MAX = 24 * 3600.0
 # When a wait has lasted this long, the client logs who holds the lock.
 _LONG_WAIT = 30.0
+# When a wait has lasted this long, the client warns if it looks like a deadlock.
+_SUSPICIOUS_WAIT = 1.0
 # Each wait takes a connection. With more of them, the client first tries without waiting.
 _WAITS_MANY = 64
 # If a grant comes later, the client asks again how much of the maximum hold time is left.
@@ -31,6 +35,8 @@ _NOT_FREE = ("held", "wait_timeout", "delayed")
 _POLL_PAUSE = 0.01
 # The turns of waits, by process id.
 _wait_turns: dict[int, Turns] = {}
+# The last grant by process id, thread and name. Only the warning of a deadlock uses this.
+_granted: "WeakValueDictionary[tuple[int, int, str], Hold]" = WeakValueDictionary()
 
 
 class Terms(NamedTuple):
@@ -42,7 +48,6 @@ class Terms(NamedTuple):
     timeout: Optional[float]
     lock_delay: float
     max_hold: Optional[float]
-    reentrant: bool
     owner: Optional[str]
     value: str
     #: Whether it waits also if no node answers at the start.
@@ -77,111 +82,119 @@ def _or_wait(end: float) -> Iterator[None]:
 
 
 class Hold:
-    """An acquisition, which has a session of its own. It runs in the thread of `_background`."""
+    """An acquisition, which has a session to itself. It runs in the thread of `_background`."""
 
-    def __init__(self, sessions: Sessions, terms: Terms, gate: Optional[Turns]) -> None:
+    def __init__(
+        self, sessions: Sessions, terms: Terms, gate: Optional[Turns], task: object
+    ) -> None:
         self.sessions = sessions
         self.terms = terms
-        #: The acquisitions with the same one exclude each other also after one of them is lost.
-        self.gate = gate
-        self.process = os.getpid()
-        #: The session and the fences, from the grant on.
-        self.session: Optional[Session] = None
-        self.fences: dict[str, int] = {}
-        self.is_abandoned = False
+        #: Whether the program has given it up. Its session may then serve another acquisition.
+        self.has_ended = False
+        # The acquisitions with the same one exclude each other until `abandon`.
+        self._gate = gate
         self._is_past_gate = False
+        self._thread, self._task = (os.getpid(), threading.get_ident()), task and id(task)
+        # From the grant on.
+        self._session: Optional[Session] = None
         self._acquiring: Optional[asyncio.Task[Any]] = None
-        self._call = sessions.cluster.call
+        self._releasing: Optional[asyncio.Task[bool]] = None
 
     def remaining(self) -> float:
-        return 0.0 if self.session is None else self.session.remaining()
+        left = 0.0 if self._session is None else self._session.remaining()
+        # In this order, because another thread can release the lock in between.
+        return 0.0 if self.has_ended else left
 
-    async def acquire(self, own: list["Hold"]) -> None:
-        """Waits for the lock. It must not wait for `own`: the caller could not release those."""
-        if self.is_abandoned:
+    async def acquire(self) -> None:
+        """Waits for the lock, and sets `fences`, `lost` and `revoked`."""
+        if self.has_ended:
             raise asyncio.CancelledError
         self._acquiring = asyncio.current_task()
         end = math.inf if self.terms.timeout is None else time.monotonic() + self.terms.timeout
         loop = asyncio.get_running_loop()
+        warning = loop.call_later(_SUSPICIOUS_WAIT, self._warn_of_deadlock)
         timer = loop.call_later(_LONG_WAIT, lambda: create(self._log_holder()))
         try:
-            await unless(self.sessions.closed, self._pass_gate(own, end))
-            await self._acquire(own, end)
+            await unless(self.sessions.closed, self._pass_gate(end))
+            await self._acquire(end)
+            _granted.update({(*self._thread, name): self for name in self.terms.names})
         finally:
             self._acquiring = None
+            warning.cancel()
             timer.cancel()
-            if self.session is None:
+            if self._session is None:
                 self.abandon()
 
-    async def _pass_gate(self, own: list["Hold"], end: float) -> None:
-        if self.gate is not None:
-            until = 0.0 if any(hold.gate is self.gate for hold in own) else end
-            self._is_past_gate = await self.gate.begin(lambda: until - time.monotonic())
-            if not self._is_past_gate:
-                raise self._not_free(end)
+    async def _pass_gate(self, end: float) -> None:
+        if self._gate is None:
+            return
+        if self.terms.mode != "exclusive" and not self._gate.free:
+            raise Error(f"{self.terms} is in a `with` block already: call lock() for each block")
+        self._is_past_gate = await self._gate.begin(lambda: end - time.monotonic())
+        if not self._is_past_gate:
+            raise self._not_free()
 
-    async def _acquire(self, own: list["Hold"], end: float) -> None:
-        terms, settings = self.terms, self.sessions.cluster.settings
-        is_patient = terms.is_patient
+    async def _acquire(self, end: float) -> None:
+        wanted = SessionTerms(self.terms.ttl, self.terms.owner, self.terms.lock_delay)
+        is_patient, idle = self.terms.is_patient, self.sessions.take_idle(wanted)
         while True:
             extra = max(0.0, end - time.monotonic()) if is_patient else 0.0
-            timeout, delay = settings.timeout + extra, terms.lock_delay
-            session = await self.sessions.open(
-                terms.ttl, terms.owner, lock_delay=delay, timeout=timeout
-            )
-            clusters = [it.sessions.cluster.settings.cluster for it in own if it.remaining() > 0.0]
-            may_wait = settings.cluster not in clusters
-            refusal = await self._attempt(session, end if may_wait else 0.0)
-            if refusal is None:
-                return
+            timeout = self.sessions.cluster.settings.timeout + extra
+            session = idle or await self.sessions.open(wanted, timeout=timeout)
+            refusal = None
+            try:
+                if await self._attempt(session, end):
+                    return
+            except Refused as refused:
+                refusal = refused.code
+                if idle and refusal not in _NOT_FREE:
+                    # For example, the token has changed.
+                    self.sessions.close_idle()
+                elif refusal not in (*_NOT_FREE, "session_gone", "lease_ended"):
+                    raise
             self.sessions.check_open()
-            is_over = end <= time.monotonic()
-            if (is_over or not may_wait) if refusal in _NOT_FREE else (is_over and is_patient):
-                raise self._not_free(end)
+            if end <= time.monotonic() and (refusal in _NOT_FREE or is_patient):
+                raise self._not_free()
             # The session was lost, for example in an outage. Another one can continue to wait.
-            is_patient = True
+            is_patient, idle = True, None
 
-    def _not_free(self, end: float) -> Error:
-        if end <= time.monotonic():
-            return LockTimeout(f"{self.terms} was not free within {self.terms.timeout} s")
-        advice = "release it first, or use reentrant=True"
-        return Deadlock(f"{self.terms} would wait for its own thread or task: {advice}")
+    def _not_free(self) -> LockTimeout:
+        return LockTimeout(f"{self.terms} was not free within {self.terms.timeout} s")
 
-    async def _attempt(self, session: Session, end: float) -> Optional[str]:
-        """Acquires all locks in this session, or closes it and returns the reason."""
+    async def _attempt(self, session: Session, end: float) -> bool:
+        """Acquires all locks in this session, or gives it back. Returns `False` if it is lost."""
+        session.is_reusable = len(self.terms.names) == 1
+        is_busy = False
         try:
-            fences = await unless(session.lost, self._take(session, end))
-            if fences is None or not session.check():
-                return "session_gone"
-            self.session, self.fences = session, fences
+            await unless(session.lost, self._take(session, end))
+            if not session.check():
+                return False
+            self._session, self.fences = session, session.fences
+            self.lost, self.revoked = session.lost, session.revoked
             lost, terms = session.lost, self.terms
             lost._add(lambda: log(logging.WARNING, "%s is lost: %s", terms, lost.reason))
-            return None
+            return True
         except Refused as refused:
-            if refused.code not in (*_NOT_FREE, "session_gone", "lease_ended"):
-                raise
-            return refused.code
+            is_busy = refused.code in ("held", "delayed")
+            raise
         finally:
-            if self.session is None:
+            if self._session is None:
                 # No work was done with these leases, so they need no lock delay.
-                session.leases = 0
-                session.close()
+                session.detach()
+                session.is_reusable &= is_busy
+                self.sessions.give_back(session)
 
-    async def _take(self, session: Session, end: float) -> dict[str, int]:
+    async def _take(self, session: Session, end: float) -> None:
         names, mode = self.terms.names, self.terms.mode
         # This request cannot set a value.
         if len(names) > 1 and not self.terms.value:
             rows = [{"lock": name, "mode": mode} for name in names]
             with _or_wait(end):
                 granted = await self._request(session, "/v1/acquire", {"locks": rows})
-                session.leases = len(names)
-                return {lease["lock"]: lease["fence"] for lease in granted["leases"]}
-        fences = {}
+                return session.add({lease["lock"]: lease["fence"] for lease in granted["leases"]})
         # If all clients wait in the same order, no two of them wait for each other.
         for name in sorted(names):
-            fences[name] = (await self._take_one(session, name, end))["fence"]
-            session.leases += 1
-        return fences
+            session.add({name: (await self._take_one(session, name, end))["fence"]})
 
     async def _take_one(self, session: Session, name: str, end: float) -> dict[str, Any]:
         path = f"{path_of(name)}/acquire"
@@ -206,12 +219,12 @@ class Hold:
         self, session: Session, path: str, body: dict[str, Any], wait: float = 0.0
     ) -> dict[str, Any]:
         """Sends an acquire request, and limits the session to the maximum hold time."""
-        fields = {**body, "session": session.id}
+        fields = dict(body)
         if self.terms.max_hold is not None:
             fields["max_hold_ms"] = round(self.terms.max_hold * 1000)
         if wait > 0.0:
             fields["wait_ms"] = math.ceil(wait * 1000)
-        answer = await self._call("POST", path, fields, once=True, wait=wait)
+        answer = await session.post(path, fields, wait=wait)
         if (left_ms := answer.body.get("hold_ends_in_ms")) is not None:
             if wait > 0.0 and boot_time() > answer.sent + _FRESH_WITHIN:
                 # The time counts from the request, so the wait would be a part of it.
@@ -219,11 +232,21 @@ class Hold:
             session.limit(answer.sent, left_ms, "its maximum hold time is over")
         return answer.body
 
+    def _warn_of_deadlock(self) -> None:
+        """This is no error, because a thread of a pool acquires locks for many callers."""
+        for name in self.terms.names:
+            other = _granted.get((*self._thread, name))
+            if other is None or (self._task and other._task and self._task != other._task):
+                continue
+            if other.remaining() > 0.0 or (other._is_past_gate and other._gate is self._gate):
+                text = "possible deadlock: a thread or task waits for %r, which it has acquired"
+                log(logging.WARNING, f"{text}; pass its lease on instead", name)
+
     async def _log_holder(self) -> None:
         """Logs who holds the lock. This shows clients that wait for each other."""
         for name in self.terms.names if LOGGER.isEnabledFor(logging.INFO) else ():
             try:
-                lock = (await self._call("GET", path_of(name))).body
+                lock = (await self.sessions.cluster.call("GET", path_of(name))).body
                 holders = [holder["owner"] or "?" for holder in lock["holders"]]
             except Error as error:
                 holders = [f"unknown: {error}"]
@@ -232,48 +255,64 @@ class Hold:
             )
 
     def abandon(self) -> None:
-        """Ends the wait, or releases the lock in the background."""
-        self.is_abandoned = True
+        """Ends the wait, or releases the lock in the background, and opens the gate."""
+        self.has_ended = True
         if self._acquiring is not None:
             self._acquiring.cancel()
-        if self.session is not None:
-            self.session.check()
-            self.session.close()
-        if self.gate is not None and self._is_past_gate:
+        if self._session is not None and self._releasing is None:
+            self._releasing = self._session.close()
+        if self._gate is not None and self._is_past_gate:
             self._is_past_gate = False
-            self.gate.end()
+            self._gate.end()
 
-    def release(self) -> Optional[Call[None]]:
+    def release(self, once_per_ms: Optional[int] = None) -> Optional[Call[None]]:
         """Any thread can call this. The release continues if the result is cancelled."""
-        left = self.remaining()
-        soon(self.abandon)
+        if self.sessions.process != os.getpid():
+            raise LockLost(f"{self.terms} is held by the process that has forked this one")
+        if self.has_ended:
+            raise self.loss() if self.lost.is_set() else LockLost(f"{self.terms} was released")
+        left, self.has_ended = self.remaining(), True
+        soon(lambda: self._begin_release(left, once_per_ms))
         return Call(self._confirm_release(left)) if can_wait() else None
 
-    async def _confirm_release(self, left: float) -> None:
-        assert self.session is not None, "only granted locks are released"
-        closing = self.session.close()
-        if left == 0.0 or (await ends_within(left, closing) and not closing.result()):
-            raise self.loss()
-        if not closing.done():
-            raise Unavailable(f"no node has confirmed the release of {self.terms}")
-
-    async def complete(self, period: float) -> None:
-        session = self.session
-        assert session is not None, "only granted locks are completed"
-        for name, fence in self.fences.items():
-            body = {"session": session.id, "fence": fence, "once_per_ms": round(period * 1000)}
+    def _begin_release(self, left: float, once_per_ms: Optional[int]) -> None:
+        session = self._session
+        if session is None or self._releasing is not None:
+            return
+        if session.check() and (session.is_reusable or once_per_ms is not None):
             # Otherwise, a renewal could find the lease released, and report the lock as lost.
-            session.leases -= 1
-            try:
-                await self._call("POST", f"{path_of(name)}/release", body, once=True)
-            except BaseException as error:
-                session.leases += 1
-                if isinstance(error, Refused) and error.code in ("fence_stale", "session_gone"):
-                    session.lose("its lease ended before the job was done")
-                    raise self.loss() from error
-                raise
-        self.abandon()
+            session.detach()
+            self._releasing = keep(self._release(session, left, once_per_ms))
+        elif once_per_ms is None:
+            self._releasing = session.close()
+        else:
+            # The job is not recorded, so there is nothing to confirm.
+            session.close()
+
+    async def _release(self, session: Session, left: float, once_per_ms: Optional[int]) -> bool:
+        """Releases the leases without their session. Returns `False` if one had ended before."""
+        try:
+            for name, fence in self.fences.items():
+                body = {"fence": fence, "once_per_ms": once_per_ms}
+                await session.post(f"{path_of(name)}/release", body, timeout=left)
+        except Error as error:
+            closing = session.close()
+            code = error.code if isinstance(error, Refused) else None
+            if once_per_ms is None and code != "fence_stale":
+                return await closing
+            if code in ("fence_stale", "session_gone"):
+                return False
+            raise
+        self.sessions.give_back(session)
+        return True
+
+    async def _confirm_release(self, left: float) -> None:
+        if left == 0.0 or self._releasing is None:
+            raise self.loss()
+        if not await ends_within(left, self._releasing):
+            raise Unavailable(f"no node has confirmed the release of {self.terms}")
+        if not self._releasing.result():
+            raise self.loss()
 
     def loss(self) -> LockLost:
-        reason = self.session and self.session.lost.reason
-        return LockLost(f"{self.terms} was lost: {reason or 'its lease has ended'}")
+        return LockLost(f"{self.terms} was lost: {self.lost.reason or 'its lease has ended'}")

@@ -10,8 +10,6 @@ import asyncio
 import json
 import logging
 import math
-import os
-import weakref
 from contextlib import suppress
 from typing import Optional
 
@@ -43,8 +41,6 @@ class Renewals:
         self._timer: Optional[asyncio.TimerHandle] = None
         self._planned = math.inf
         self._is_failing = False
-        self._process = os.getpid()
-        _all.add(self)
 
     def add(self, session: Session) -> None:
         self._sessions.add(session)
@@ -72,6 +68,10 @@ class Renewals:
             with suppress(*_FAILURES):
                 await within(seconds, self._renew(node, list(self._sessions)))
 
+    async def renew_now(self) -> None:
+        if self._sessions:
+            await self._attempt(list(self._sessions))
+
     def _tick(self) -> None:
         self._planned, now = math.inf, boot_time()
         sessions = [session for session in list(self._sessions) if session.check()]
@@ -90,7 +90,7 @@ class Renewals:
 
     async def _attempt(self, sessions: list[Session]) -> None:
         node, begun = self._cluster.preferred, boot_time()
-        patience = min(ANSWER_WITHIN, *(session.ttl / 6 for session in sessions))
+        patience = min(ANSWER_WITHIN, *(session.terms.ttl / 6 for session in sessions))
         request = create(self._renew(node, sessions))
         try:
             if await ends_within(patience, request):
@@ -103,34 +103,32 @@ class Renewals:
             await within(_LATE_MAX, request)
 
     async def _renew(self, node: Node, sessions: list[Session]) -> None:
-        leases = [session.leases for session in sessions]
+        fences = [dict(session.fences) for session in sessions]
         content = json.dumps({"sessions": [session.id for session in sessions]})
         request = Request("POST", "/v1/sessions/renew", {}, content)
         answer = await self._cluster.send(node, request, pool="renewals")
         if answer.status != 200:
             raise Refused(answer.body)
         rows = {row["session"]: row for row in answer.body["sessions"]}
-        for session, known in zip(sessions, leases):
-            session.apply(answer.sent, known, rows[session.id])
-        self._is_failing = False
+        failed = []
+        for session, known in zip(sessions, fences):
+            if "error" in rows[session.id]:
+                failed.append(session)
+            else:
+                session.apply(answer.sent, known, rows[session.id])
+        if failed:
+            self._retry(failed, f"{node.url}: {rows[failed[0].id]['error']}")
+        else:
+            self._is_failing = False
         self._plan_for(sessions)
 
     def _retry(self, sessions: list[Session], why: str) -> None:
         now, sessions = boot_time(), [session for session in sessions if not session.has_ended()]
         for session in sessions:
             # Some errors come back at once, so the next attempt follows after a pause.
-            session.joins, session.due = now, now + min(session.ttl / 24, _PAUSE_MAX)
+            session.joins, session.due = now, now + min(session.terms.ttl / 24, _PAUSE_MAX)
         self._plan_for(sessions)
         self._cluster.settings.refresh_token()
         if sessions and not self._is_failing:
             self._is_failing = True
             log(logging.WARNING, "a renewal has failed, trying again: %s", why)
-
-
-_all: "weakref.WeakSet[Renewals]" = weakref.WeakSet()
-
-
-async def renew_all() -> None:
-    """Lets all clients of this process learn now what has happened to their sessions."""
-    clients = [it for it in list(_all) if it._process == os.getpid() and it._sessions]
-    await asyncio.gather(*(it._attempt(list(it._sessions)) for it in clients))

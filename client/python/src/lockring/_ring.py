@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 from ._background import Notice, ends_within, run
 from ._errors import Closed, Error, NotServed, Refused, Stalled
-from ._session import Session
+from ._session import Session, SessionTerms
 from ._slots import Key, Slot, Slots, Table, slot_of
 
 if TYPE_CHECKING:
@@ -218,7 +218,7 @@ class Member:
 
     def _join(self) -> Session:
         """Joins with a new session. Waits while another session has the name of this member."""
-        session = run(self._sessions.open(self._ttl, self.name, returns=True))
+        session = run(self._sessions.open(SessionTerms(self._ttl, self.name), returns=True))
         body = {**self._settings, "session": session.id}
         try:
             while True:

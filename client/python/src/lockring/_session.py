@@ -3,7 +3,7 @@
 import asyncio
 import math
 import os
-from typing import TYPE_CHECKING, Any, Optional
+from typing import TYPE_CHECKING, Any, NamedTuple, Optional
 
 from ._background import Notice, keep
 from ._clock import boot_time
@@ -28,23 +28,26 @@ def _end(sent: float, left_ms: float) -> float:
     return sent + left_ms / 1000 * (1 - _DRIFT)
 
 
+class SessionTerms(NamedTuple):
+    ttl: float
+    owner: Optional[str]
+    lock_delay: float = 0.0
+
+
 class Session:
     """A session of the cluster. It is renewed until it is closed or lost.
 
-    It belongs to one holder. So if one of its leases ends, the whole session counts as lost. Other
-    threads than that of `_background` only read how long it exists.
+    It has one holder at a time. So if one of its leases ends, the whole session counts as lost.
+    Other threads than that of `_background` only read how long it exists.
     """
 
-    def __init__(self, sessions: "Sessions", opened: "Answer", ttl: float, returns: bool) -> None:
+    def __init__(
+        self, sessions: "Sessions", opened: "Answer", terms: SessionTerms, returns: bool
+    ) -> None:
         self.id = str(opened.body["session"])
-        self.ttl = ttl
-        #: Set when the session has ended without `close`, or can no longer be renewed in time.
-        self.lost = Notice()
-        self.revoked = Notice()
-        #: The number of its leases that the client knows.
-        self.leases = 0
-        #: The process that renews the session. Its children do not have it.
-        self.process = os.getpid()
+        self.terms = terms
+        #: Whether it may serve another holder after this one.
+        self.is_reusable = False
         #: When the last successful renewal was sent, when the next is due, and from when on it is
         #: renewed together with another session.
         self.renewed = self.due = self.joins = -math.inf
@@ -54,21 +57,47 @@ class Session:
         self._has_lapsed = False
         self._closing: Optional[asyncio.Task[bool]] = None
         self._expires = -math.inf
-        # An end that renewals do not move, and its reason.
-        self._limit = (math.inf, "")
+        self.detach()
         # This can be less than the TTL: if the request was repeated, the session may have existed
         # since the first attempt.
         self._extend(opened.sent, opened.body["expires_in_ms"])
 
+    def detach(self) -> None:
+        """Forgets the holder, which keeps its notices and fences."""
+        #: Set when the session has ended without `close`, or can no longer be renewed in time.
+        self.lost = Notice()
+        self.revoked = Notice()
+        #: The leases that the client knows, by the names of their locks.
+        self.fences: dict[str, int] = {}
+        # Those without a known lease: its grant has not arrived yet, or it had an earlier holder.
+        self._revocations: list[tuple[float, dict[str, Any]]] = []
+        # An end that renewals do not move, and its reason.
+        self._limit = (math.inf, "")
+
+    async def post(self, path: str, body: dict[str, Any], **times: Any) -> "Answer":
+        """Sends a change in this session."""
+
+        def on_repeat() -> None:
+            # The earlier attempt could still arrive, during the next acquisition.
+            self.is_reusable = False
+
+        call, fields = self._sessions.cluster.call, {**body, "session": self.id}
+        return await call("POST", path, fields, once=True, on_repeat=on_repeat, **times)
+
+    def add(self, fences: dict[str, int]) -> None:
+        """Adds leases that were granted."""
+        self.fences.update(fences)
+        self._apply_revocations()
+
     def remaining(self) -> float:
         """Seconds for which the session certainly exists, even without another renewal."""
-        left = min(self._expires, self._limit[0]) - boot_time()
+        expires, now = self._expires, boot_time()
         # Once anyone has seen the end, no answer that is being read right now may undo it.
-        if left <= 0.0 and not self._returns:
+        if expires <= now and not self._returns:
             self._has_lapsed = True
-        if self._has_lapsed or self.has_ended() or self.process != os.getpid():
+        if self._has_lapsed or self.has_ended() or self._sessions.process != os.getpid():
             return 0.0
-        return max(0.0, left)
+        return max(0.0, min(expires, self._limit[0]) - now)
 
     def has_ended(self) -> bool:
         """Whether the session is closed or lost. Otherwise it may be renewed again."""
@@ -88,6 +117,7 @@ class Session:
     def lose(self, reason: str) -> None:
         if not self.has_ended():
             self._sessions.renewals.remove(self)
+            self.is_reusable = False
             self.lost._set(reason)
 
     def limit(self, sent: float, left_ms: float, reason: str) -> None:
@@ -95,19 +125,25 @@ class Session:
         self._limit = min(self._limit, (_end(sent, left_ms), reason))
         self._sessions.renewals.plan(self.next_check())
 
-    def apply(self, sent: float, leases: int, row: dict[str, Any]) -> None:
-        """Applies the result of a renewal. `leases` were known when its request was sent."""
+    def apply(self, sent: float, known: dict[str, int], row: dict[str, Any]) -> None:
+        """Applies the result of a renewal. `known` were the fences when its request was sent."""
         if not self.check():
             return
         if "cause" in row:
             return self.lose(f"its session has ended: {row['cause']}")
-        if row["leases"] < min(leases, self.leases):
+        if row["leases"] < len(known.items() & self.fences.items()):
             return self.lose("its lease was ended, for example by an operator")
-        for lease in row.get("revoked", []):
-            self.limit(sent, lease["ends_in_ms"], f"it was revoked: {lease['reason']}")
-            self.revoked._set(lease["reason"])
+        self._revocations += [(sent, lease) for lease in row.get("revoked", [])]
+        self._apply_revocations()
         if sent > self.renewed:
             self._extend(sent, row["expires_in_ms"])
+
+    def _apply_revocations(self) -> None:
+        for sent, lease in list(self._revocations):
+            if self.fences.get(lease["lock"]) == lease["fence"]:
+                self._revocations.remove((sent, lease))
+                self.limit(sent, lease["ends_in_ms"], f"it was revoked: {lease['reason']}")
+                self.revoked._set(lease["reason"])
 
     def close(self) -> "asyncio.Task[bool]":
         """Ends the session, and with it everything that it holds or waits for.
@@ -117,7 +153,7 @@ class Session:
         """
         if self._closing is None:
             # Without this, a loss would count as a release, and skip the lock delay.
-            query = "?expired=true" if self.leases > 0 and not self.check() else ""
+            query = "?expired=true" if self.fences and not self.check() else ""
             self._closing = keep(self._delete(query))
             self._sessions.renewals.remove(self)
         return self._closing
@@ -126,12 +162,12 @@ class Session:
         try:
             path, call = f"/v1/sessions/{self.id}{query}", self._sessions.cluster.call
             body = (await call("DELETE", path, once=True, timeout=_CLOSE_WITHIN)).body
-            return bool(len(body["released"]) >= min(self.leases, _LISTED_MAX) or body["replayed"])
+            return body["replayed"] or len(body["released"]) >= min(len(self.fences), _LISTED_MAX)
         except Refused as refused:
             if refused.code != "session_gone":
                 raise
             # By an earlier attempt, or because it was not renewed any more.
-            return refused.problem.get("cause") in ("closed", "died", "expired")
+            return refused.problem.get("cause") in ("closed", "died", "expired", "gave_up")
         finally:
             self._sessions.forget(self)
 

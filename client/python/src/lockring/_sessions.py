@@ -1,16 +1,18 @@
 """The sessions of a client in one process."""
 
 import asyncio
+import atexit
 import os
+import weakref
 from contextlib import suppress
 from typing import Optional
 
-from ._background import Notice, create, ends_within
+from ._background import Notice, create, ends_within, soon
 from ._cluster import Cluster
 from ._errors import Closed, Error, Refused
 from ._life import LifeFile, dead
 from ._renewals import Renewals
-from ._session import Session
+from ._session import Session, SessionTerms
 from ._settings import Settings
 
 # How long the first session waits at most until the deaths of other processes are reported, and
@@ -18,18 +20,24 @@ from ._settings import Settings
 _PREPARES_WITHIN = 1.0
 # Simultaneous reports, so that other requests get their turns in between.
 _REPORTS_MAX = 16
+# How long a session is kept for another acquisition.
+_IDLE_WITHIN = 1.0
 _CLOSED = "the client was closed"
+_all: "weakref.WeakSet[Sessions]" = weakref.WeakSet()
 
 
 class Sessions:
     """All that a client has in one process. A forked process begins with another one."""
 
     def __init__(self, settings: Settings) -> None:
+        self.process = os.getpid()
         self.cluster = Cluster(settings)
         self.renewals = Renewals(self.cluster)
         self.closed = Notice()
         # Those that the cluster may still have.
         self._open: set[Session] = set()
+        # Those without a holder, and the timers that close them.
+        self._idle: dict[SessionTerms, dict[Session, asyncio.TimerHandle]] = {}
         self._life = LifeFile()
         self._look: Optional[asyncio.Task[None]] = None
 
@@ -38,28 +46,30 @@ class Sessions:
             raise Closed(_CLOSED)
 
     async def open(
-        self,
-        ttl: float,
-        owner: Optional[str],
-        *,
-        lock_delay: float = 0.0,
-        returns: bool = False,
-        timeout: Optional[float] = None,
+        self, terms: SessionTerms, *, returns: bool = False, timeout: Optional[float] = None
     ) -> Session:
         """Opens a session."""
+        _all.add(self)
+        ttl, owner, lock_delay = terms
         owner = _default_owner() if owner is None else owner
         times = {"ttl_ms": round(ttl * 1000), "lock_delay_ms": round(lock_delay * 1000)}
         body = {**times, "owner": owner}
-        call, opened = self.cluster.call, None
+        call, opened, may_make_room = self.cluster.call, None, bool(self._open)
         while opened is None:
             self.check_open()
             try:
                 opened = await call("POST", "/v1/sessions", body, once=True, timeout=timeout)
             except Refused as refused:
                 # The response to an earlier attempt was lost, and its session has already expired.
-                if refused.code != "session_gone":
+                if refused.code == "session_gone":
+                    continue
+                if not may_make_room:
                     raise
-        session = Session(self, opened, ttl, returns)
+                # Sessions that are idle, or are being closed, count for the quota of the token.
+                may_make_room = False
+                self.close_idle()
+                await self._wait_for([it._closing for it in self._open if it._closing])
+        session = Session(self, opened, terms, returns)
         self._open.add(session)
         self.renewals.add(session)
         self._life.add(self.cluster.settings.cluster, session.id)
@@ -74,6 +84,34 @@ class Sessions:
             raise
         return session
 
+    def give_back(self, session: Session) -> None:
+        """Keeps a session for the next acquisition, or closes it. See `docs/clients`."""
+        if session.is_reusable and session.check():
+            loop = asyncio.get_running_loop()
+            timer = loop.call_later(_IDLE_WITHIN, lambda: self._remove_idle(session).close())
+            self._idle.setdefault(session.terms, {})[session] = timer
+        else:
+            session.close()
+
+    def take_idle(self, terms: SessionTerms) -> Optional[Session]:
+        while terms in self._idle:
+            # The newest one, so that those that are not needed are closed.
+            session = self._remove_idle(next(reversed(self._idle[terms])))
+            if session.remaining() >= terms.ttl / 2:
+                return session
+            session.close()
+        return None
+
+    def close_idle(self) -> None:
+        for session in [session for idle in self._idle.values() for session in idle]:
+            self._remove_idle(session).close()
+
+    def _remove_idle(self, session: Session) -> Session:
+        self._idle[session.terms].pop(session).cancel()
+        if not self._idle[session.terms]:
+            del self._idle[session.terms]
+        return session
+
     def forget(self, session: Session) -> None:
         """Removes a session that has ended."""
         self._open.discard(session)
@@ -86,11 +124,14 @@ class Sessions:
         closing = [session.close() for session in self._open]
         for session in in_use:
             session.lost._set(_CLOSED)
+        await self._wait_for(closing)
+        for node in self.cluster.nodes:
+            node.close_idle()
+
+    async def _wait_for(self, closing: "list[asyncio.Task[bool]]") -> None:
         while closing:
             done, left = await asyncio.wait(closing, timeout=self.cluster.settings.timeout)
             closing = list(left) if done else []
-        for node in self.cluster.nodes:
-            node.close_idle()
 
     async def _report_deaths(self) -> None:
         with suppress(OSError):
@@ -107,6 +148,22 @@ class Sessions:
         except Refused as refused:
             if refused.code != "session_gone":
                 raise
+
+
+def _of_this_process() -> list[Sessions]:
+    return [sessions for sessions in _all if sessions.process == os.getpid()]
+
+
+async def renew_all() -> None:
+    """Lets all clients of this process learn now what has happened to their sessions."""
+    await asyncio.gather(*(sessions.renewals.renew_now() for sessions in _of_this_process()))
+
+
+@atexit.register
+def _close_idle() -> None:
+    # This runs before the handler of `_background`, which waits for the requests.
+    for sessions in _of_this_process():
+        soon(sessions.close_idle)
 
 
 def _default_owner() -> str:

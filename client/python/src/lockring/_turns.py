@@ -11,13 +11,13 @@ class Turns:
     """Like a semaphore, but the time for which a caller waits can grow while it waits."""
 
     def __init__(self, count: int) -> None:
-        self._free = count
+        self.free = count
         self._line: OrderedDict[asyncio.Future[None], None] = OrderedDict()
 
     async def begin(self, left: Callable[[], float]) -> bool:
         """Waits for a turn while `left` returns a time. After a success, call `end`."""
-        if self._free > 0:
-            self._free -= 1
+        if self.free > 0:
+            self.free -= 1
             return True
         turn = asyncio.get_running_loop().create_future()
         self._line[turn] = None
@@ -42,4 +42,4 @@ class Turns:
             turn, _ = self._line.popitem(last=False)
             turn.set_result(None)
         else:
-            self._free += 1
+            self.free += 1

@@ -69,9 +69,9 @@ class fenced:
     def _open(self) -> None:
         if self._fences:
             raise RuntimeError("this block is open already: call fenced() for each block")
-        self._fences = dict(self._lock.fences)
-        if not self._fences:
+        if not self._lock.is_valid():
             raise LockLost("the lock is not held: acquire it before the block begins")
+        self._fences = dict(self._lock.fences)
         _blocks.set((*_blocks.get(), self))
 
     def _close(self) -> None:

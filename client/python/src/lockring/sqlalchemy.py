@@ -78,9 +78,9 @@ class fenced:
         """
         if self._fences:
             raise RuntimeError("this block is open already: call fenced() for each block")
-        fences = set(self._lock.fences.items())
-        if not fences:
+        if not self._lock.is_valid():
             raise LockLost("the lock is not held: acquire it before the block begins")
+        fences = set(self._lock.fences.items())
         outer = _blocks.get()
         self._fences = fences - _current_fences(self._engine.dialect)
         _blocks.set((self,))

@@ -1,8 +1,9 @@
 """A real node for the tests of your program.
 
-    with Node() as node, node.client.lock("job") as lock:
+    with Node() as node:
+        lease = node.client.lock("job").acquire()
         node.take_away("job")
-        assert not lock.is_valid()
+        assert not lease.is_valid()
 
 With pytest, use the fixture `lockring_node`.
 """
@@ -16,7 +17,7 @@ from ._background import run
 from ._client import Client
 from ._errors import Error
 from ._hold import path_of
-from ._renewals import renew_all
+from ._sessions import renew_all
 
 __all__ = ["Node"]
 
