@@ -10,6 +10,10 @@ pub(super) fn parse(text: &str) -> Result<Duration, String> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
+    // jiff would read `3,600s` as 3.6 s.
+    if text.contains(',') {
+        return Err("expected a duration without a comma".into());
+    }
     let exact = |span: Span| span.to_duration(SpanRelativeTo::days_are_24_hours());
     let parsed = text.parse().and_then(exact).and_then(Duration::try_from);
     parsed.map_err(|_| "expected a duration with units, such as 500ms, 10s, 1m30s, 2h or 7d".into())
@@ -60,6 +64,7 @@ mod tests {
             "s",
             "-1s",
             "1mo",
+            "3,600s",
             "99999999999999999999s",
             "9999999999999999999m",
         ] {

@@ -221,7 +221,7 @@ impl Client {
     }
 
     /// Closes this client and its clones for good, and waits until the cluster has confirmed that,
-    /// or the requests have timed out.
+    /// for at most its [timeout](ClientBuilder::timeout).
     ///
     /// Its guards are lost, and their locks are released. Its ring members leave without a drain.
     /// Acquisitions that wait, and all later calls, fail with [`Error::Closed`].

@@ -18,7 +18,7 @@ pub enum Notice {
 /// Settings of a subscription, see [`Client::events`].
 #[derive(Debug)]
 #[must_use = "call `subscribe` to create the subscription"]
-pub struct EventsBuilder(EventStream);
+pub struct EventsBuilder(EventStream, Client);
 
 impl Client {
     /// Prepares a subscription to the events of locks and sessions.
@@ -38,7 +38,7 @@ impl Client {
     /// ```
     pub fn events(&self) -> EventsBuilder {
         let path = route::EVENTS.to_owned();
-        EventsBuilder(EventStream::new(self.transport(), path, None))
+        EventsBuilder(EventStream::new(self.transport(), path, None), self.clone())
     }
 }
 
@@ -59,7 +59,10 @@ impl EventsBuilder {
     /// Creates the subscription. It connects with the first call of [`Events::next`].
     #[must_use]
     pub fn subscribe(self) -> Events {
-        Events { stream: self.0 }
+        Events {
+            stream: self.0,
+            client: self.1,
+        }
     }
 }
 
@@ -68,6 +71,7 @@ impl EventsBuilder {
 #[derive(Debug)]
 pub struct Events {
     stream: EventStream,
+    client: Client,
 }
 
 impl Events {
@@ -77,8 +81,13 @@ impl Events {
     /// [`Error`] if the subscription was rejected, or if no server accepted it within the client's
     /// timeout. The next call tries again, and continues after the last event.
     pub async fn next(&mut self) -> Result<Notice, Error> {
+        let mut work = self.client.sessions().begin_work();
         loop {
-            let event = self.stream.next().await?;
+            let event = tokio::select! {
+                biased;
+                () = work.stopped() => return Err(Error::Closed),
+                event = self.stream.next() => event?,
+            };
             let parsed = match event.kind.as_str() {
                 "gap" => serde_json::from_str(&event.data).map(Notice::Gap),
                 _ => serde_json::from_str(&event.data).map(Notice::Event),

@@ -173,6 +173,7 @@ def run(do: str, of: int, command: Fields) -> Fields:
         leases[of].release()
     elif do == "drop":
         del leases[of]
+        objects.clear()
         gc.collect()
     elif do == "complete":
         leases[of].complete(command["period_ms"] / 1000)

@@ -166,6 +166,14 @@ class CallersTest(unittest.TestCase):
             blocks.wait()
             self.assertEqual(self.client.holders("logged"), [])
 
+    def test_lock_object_keeps_a_lease_that_was_discarded(self) -> None:
+        lock = self.client.lock("discarded", ttl=LONG)
+        lost = lock.acquire().lost
+        gc.collect()
+        self.assertTrue(self.client.holders("discarded") and not lost.is_set())
+        del lock
+        wait_until(lambda: lost.is_set() and not self.client.holders("discarded"))
+
     def test_garbage_collector_can_release_in_the_thread_of_the_client(self) -> None:
         def steps() -> Iterator[None]:
             with self.client.lock("collected", ttl=LONG):

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::validity::Validity;
 use crate::countdown::{BootTime, countdown_end, millis};
-use crate::error::Error;
+use crate::error::{Error, LostCause};
 use crate::log::log;
 use crate::session::{LockSession, SessionPool, Settings};
 use crate::transport::Transport;
@@ -72,6 +72,9 @@ impl Acquisition {
     pub(super) async fn acquire(&self) -> Result<(LockSession, Acquired), Error> {
         let begun = BootTime::now();
         let end = begun.plus(self.options.wait.unwrap_or(Duration::MAX));
+        if end == begun {
+            self.wait_for_dropped_guards().await;
+        }
         let mut had_idle = self.pool.has_idle();
         let mut idle = self.pool.take(&self.options.session);
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
@@ -87,6 +90,8 @@ impl Acquisition {
                     self.pool.close_idle().await;
                     continue;
                 }
+                // This time is too short for the answer to arrive.
+                (Error::Lost(LostCause::MaxHold), _) if self.wants.len() == 1 => begun,
                 // These say nothing about the lock, so even a call that does not wait goes on.
                 (Error::Lost(_), _)
                 | (
@@ -110,6 +115,18 @@ impl Acquisition {
         }
     }
 
+    /// A call that does not wait must not fail because of a guard that was dropped before it.
+    async fn wait_for_dropped_guards(&self) {
+        let mut dropped = self.pool.dropped.subscribe();
+        let fences: Vec<_> = (dropped.borrow().iter())
+            .filter(|(_, lock)| self.wants.iter().any(|want| want.lock == **lock))
+            .map(|(fence, _)| *fence)
+            .collect();
+        let _ = dropped
+            .wait_for(|all| !fences.iter().any(|fence| all.contains_key(fence)))
+            .await;
+    }
+
     /// Acquires the locks in one session.
     async fn attempt(
         &self,
@@ -131,7 +148,7 @@ impl Acquisition {
         let requested = tokio::select! {
             biased;
             requested = self.request_all(&mut acquired, end) => requested,
-            cause = validity.renew(&mut session) => Err(Error::Lost(cause)),
+            cause = validity.renew(&mut session, &self.wants) => Err(Error::Lost(cause)),
         };
         let error = match (requested, validity.loss()) {
             (Ok(()), None) => return Ok((session, acquired)),

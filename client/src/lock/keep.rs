@@ -69,16 +69,17 @@ impl Acquisition {
                 validity.lose(LostCause::Closed);
                 None
             }
-            _ = validity.renew(&mut session) => None,
+            _ = validity.renew(&mut session, &self.wants) => None,
             never = follow_events, if self.options.follows_events => match never {},
         };
         match validity.loss() {
-            None => {
-                let once_per = request.as_ref().and_then(|request| request.once_per);
-                let result = Box::pin(self.release(session, &acquired, once_per)).await;
-                // The holder may have dropped its future.
-                let _ = request.map(|request| request.result.send(result));
-            }
+            None => match request {
+                Some(ReleaseRequest { once_per, result }) => {
+                    // The holder may have dropped its future.
+                    let _ = result.send(Box::pin(self.release(session, &acquired, once_per)).await);
+                }
+                None => Box::pin(self.release_dropped(session, &acquired)).await,
+            },
             Some(LostCause::Closed) => drop(session),
             Some(cause) => {
                 let (lock, fence) = (self.name(), acquired.leases[0].fence);
@@ -97,6 +98,13 @@ impl Acquisition {
                 session.give_up();
             }
         }
+    }
+
+    async fn release_dropped(&self, session: LockSession, acquired: &Acquired) {
+        let (dropped, leases) = (&self.pool.dropped, || acquired.leases.iter());
+        dropped.send_modify(|all| all.extend(leases().map(|it| (it.fence, it.lock.clone()))));
+        let _ = self.release(session, acquired, None).await;
+        dropped.send_modify(|all| leases().for_each(|it| drop(all.remove(&it.fence))));
     }
 
     /// After an error, the session is dropped, and closing it releases the locks.

@@ -22,6 +22,7 @@ use crate::countdown::{BootTime, countdown_end, sleep_until};
 use crate::error::LostCause;
 use crate::locked;
 use crate::session::LockSession;
+use crate::wire::Wants;
 
 /// An operator's request to release a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,7 +131,7 @@ impl Validity {
     }
 
     /// Renews the session until the acquisition is lost, and then wakes those who wait for that.
-    pub(super) async fn renew(&self, session: &mut LockSession) -> LostCause {
+    pub(super) async fn renew(&self, session: &mut LockSession, wants: &Wants) -> LostCause {
         loop {
             let changed = self.changed.notified();
             if let Some(cause) = self.loss() {
@@ -142,19 +143,21 @@ impl Validity {
                 biased;
                 () = changed => {}
                 () = sleep_until(end) => {}
-                () = self.note_renewal(session) => {}
+                () = self.note_renewal(session, wants) => {}
             }
         }
     }
 
     /// Waits for the answer to a renewal, which an earlier acquisition may have sent.
-    async fn note_renewal(&self, session: &mut LockSession) {
+    async fn note_renewal(&self, session: &mut LockSession, wants: &Wants) {
         let (sent, renewed) = match session.renewed().await {
             Ok(answer) => (answer.sent, answer.body),
             Err(cause) => return self.lose(cause),
         };
         for lease in &renewed.revoked {
-            if Some(lease.fence) > session.released {
+            // The command of `lockring exec` can take other locks in the same session.
+            let is_wanted = wants.iter().any(|want| want.lock == lease.lock);
+            if is_wanted && Some(lease.fence) > session.released {
                 self.revoke(lease.reason.as_str(), sent, lease.ends_in_ms);
             }
         }

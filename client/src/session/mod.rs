@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use lockring_core::{Owner, SessionId};
 use tokio::sync::{oneshot, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::countdown::{BootTime, countdown_end, lifetime, millis};
 use crate::error::Error;
@@ -100,10 +100,14 @@ impl Sessions {
     }
 
     pub(crate) async fn close(&self) {
-        if self.check_process().is_ok() {
-            self.is_closed.send_replace(true);
-            self.is_closed.closed().await;
+        if self.check_process().is_err() {
+            return;
         }
+        self.is_closed.send_replace(true);
+        // The work of a ring member does not end while its runtime hangs.
+        let (work, within) = (self.is_closed.clone(), self.transport.timeouts.call);
+        let ended = async move { timeout(within, work.closed()).await };
+        let _ = self.background.runtime.spawn(ended).await;
     }
 
     /// Blocks for at most `time`. Closing then continues in the background.

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lockring_core::Fence;
+use lockring_core::{Fence, LockName};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -55,6 +56,8 @@ impl LockSession {
 pub(crate) struct SessionPool {
     pub(crate) sessions: Arc<Sessions>,
     renewals: Arc<Renewals>,
+    /// The locks of dropped guards, until their release is done.
+    pub(crate) dropped: watch::Sender<BTreeMap<Fence, LockName>>,
     /// Idle sessions, and until when they can be used. While this has an entry, even an empty one,
     /// a task sweeps it.
     idle: Mutex<BTreeMap<Settings, Vec<(LockSession, BootTime)>>>,
@@ -65,6 +68,7 @@ impl SessionPool {
         Arc::new(Self {
             renewals: Renewals::new(&sessions.transport),
             sessions,
+            dropped: watch::Sender::default(),
             idle: Mutex::default(),
         })
     }

@@ -209,6 +209,28 @@ async fn cluster_that_has_never_answered_is_an_error_with_its_source() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn dropped_guard_is_released_before_the_next_try() {
+    let client = start();
+    inject(ALWAYS, "/release", Delay(100, 1));
+    for _ in 0..3 {
+        drop(client.try_lock("db").await.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_that_cannot_succeed_end() {
+    let client = start();
+    let too_short = client.lock("db").max_hold(SECOND / 1_000);
+    assert!(timeout(SECOND, too_short).await.unwrap().is_err());
+    let _hanging_member = client.sessions().begin_work();
+    timeout(11 * SECOND, client.close()).await.unwrap();
+    assert!(matches!(
+        client.events().subscribe().next().await,
+        Err(Error::Closed)
+    ));
+}
+
 /// Each write waits until the test reads it.
 struct Log(mpsc::SyncSender<String>);
 

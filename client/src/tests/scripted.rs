@@ -131,7 +131,10 @@ pub(super) fn accept() {
 async fn serve(mut stream: DuplexStream) {
     let mut bytes = Vec::new();
     while stream.read_buf(&mut bytes).await.is_ok_and(|read| read > 0) {
-        let (request, _) = Request::parse(&std::mem::take(&mut bytes)).unwrap();
+        let Some((request, _)) = Request::parse(&bytes) else {
+            continue;
+        };
+        bytes.clear();
         let fault = with(|script| {
             script.requests.push(request.clone());
             let mut faults = script.faults.iter_mut();

@@ -271,7 +271,8 @@ mod tests {
 
     #[test]
     fn client_crate_may_give_up_a_lease_as_soon_as_it_is_granted() {
-        log(&[event("granted", 3, 2), event("expired", 3, 2)]).satisfies(&RULE);
+        let gave_up = with(event("expired", 3, 2), "cause", json!("gave_up"));
+        log(&[event("granted", 3, 2), gave_up]).satisfies(&RULE);
     }
 
     #[test]

@@ -90,16 +90,6 @@ async fn token_gives_no_access_to_what_belongs_to_another() {
         let refused = call("b", method, path, body).await;
         refused.problem(403, "forbidden");
     }
-    let renewed = call(
-        "b",
-        "POST",
-        "/v1/sessions/renew",
-        json!({"sessions": [a, b]}),
-    )
-    .await;
-    let rows = &renewed.success(200)["sessions"];
-    let refused = json!({"session": a, "error": "forbidden", "expires_in_ms": 0, "leases": 0});
-    assert!(rows[0] == refused && rows[1]["expires_in_ms"].as_u64() > Some(0));
     let release = json!({"session": a, "fence": fence});
     let refused = call("b", "POST", "/v1/locks/a%2F1/release", release).await;
     refused.problem(403, "forbidden");
@@ -166,8 +156,10 @@ async fn renewal_accepts_unknown_sessions_but_not_those_of_other_tokens() {
     let renewed = renew(json!([unknown, own])).await.success(200);
     assert_eq!(renewed["sessions"][0]["cause"], "never_existed");
     assert!(renewed["sessions"][1]["expires_in_ms"].is_u64());
-    let refused = renew(json!([unknown, own, foreign])).await;
-    refused.problem(403, "forbidden");
+    let rows = &renew(json!([foreign, own])).await.success(200)["sessions"];
+    let refused =
+        json!({"session": foreign, "error": "forbidden", "expires_in_ms": 0, "leases": 0});
+    assert!(rows[0] == refused && rows[1]["expires_in_ms"].as_u64() > Some(0));
     node.stop().await;
 }
 

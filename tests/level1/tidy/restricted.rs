@@ -68,7 +68,8 @@ const CRATES: &[(&str, &[&str])] = &[
         &[
             "src/server/",
             "client/examples/",
-            "client/tests/",
+            "client/src/tests/",
+            "src/cli/print.rs",
             "tests/sim/",
         ],
     ),

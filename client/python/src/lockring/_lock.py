@@ -1,7 +1,6 @@
 """A lock, and the handle of one acquisition."""
 
 import asyncio
-import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -9,7 +8,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from types import TracebackType
 from typing import Any, Callable, Optional
 
-from ._background import Call, Notice, log, soon
+from ._background import Call, Notice, soon
 from ._errors import Error, LockLost
 from ._hold import Hold, Terms
 from ._sessions import Sessions
@@ -22,7 +21,7 @@ class Lease:
     Check `is_valid()` before each step of your work, or pass `fence` to the resource that you
     change: it can then reject a client that has lost the lock without noticing it.
 
-    Any thread or task can use this object. When nothing refers to it, the lock is released.
+    Any thread or task can use it. When nothing refers to it or its `Lock`, the lock is released.
     """
 
     def __init__(self, hold: Hold) -> None:
@@ -65,14 +64,16 @@ class Lease:
         if call := self._hold.release(round(period * 1000)):
             call.result()
 
+    def __copy__(self) -> "Lease":
+        return self
+
     def __del__(self) -> None:
         # The exception of a signal handler can interrupt `__init__`.
         hold = getattr(self, "_hold", None)
         if hold is None or sys.is_finalizing() or hold.sessions.process != os.getpid():
             return
         if hold.remaining() > 0.0:
-            text = "%s is released, because nothing refers to the result of acquire()"
-            soon(lambda: log(logging.WARNING, text, hold.terms))
+            soon(lambda: hold.lost._set("it is released, because nothing refers to its lease"))
         soon(hold.abandon)
 
 
@@ -90,19 +91,24 @@ class Lock:
         self._sessions = sessions
         self._terms = terms
         self._waits: dict[Hold, Call[None]] = {}
+        # After `lock.acquire()` alone, as with `threading.Lock`, the program relies on the lock.
+        self._acquired: set[Lease] = set()
         # By process id: what admits one block at a time, and the lease of that block.
         self._gates: dict[int, Turns] = {}
         self._blocks: dict[int, Lease] = {}
 
     def acquire(self) -> Lease:
-        """Waits for the lock, or raises `LockTimeout`. Keep the result while you need the lock.
+        """Waits for the lock, or raises `LockTimeout`. Only the result can release it.
 
         If the cluster is unavailable for a while, this continues to wait. Only if no node answers
         at the start, it raises `Unavailable`.
         """
         with self._attempt() as (hold, wait):
             wait.result()
-            return Lease(hold)
+            lease = Lease(hold)
+            self._acquired -= {it for it in self._acquired.copy() if not it.is_valid()}
+            self._acquired.add(lease)
+            return lease
 
     def cancel(self) -> None:
         """Lets `acquire` in other threads raise a `concurrent.futures.CancelledError`.
