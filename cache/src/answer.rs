@@ -44,7 +44,10 @@ pub(crate) async fn serve(node: &Node, mut stream: Stream, nonce: &[u8]) -> io::
 
 async fn respond(node: &Node, until: u64, request: Request) -> Response {
     match request {
-        Request::Run { .. } if node.state() == Some(MembershipState::Lost) => Response::Lost,
+        // Before this node has joined, the request is meant for a dead one with its name.
+        Request::Run { .. } if matches!(node.state(), None | Some(MembershipState::Lost)) => {
+            Response::Lost
+        }
         Request::Run { epoch, parts } => Response::Ran(node.execute(epoch, until, &parts)),
         Request::Keep(slots) => {
             node.keep(slots);

@@ -57,6 +57,7 @@ impl SlotHandler for Handler {
 async fn respond(head: Parts, body: Bytes) -> impl IntoResponse {
     println!("{}", json!({ "begin": head.uri.to_string() }));
     let header = |name| head.headers.get(name).and_then(|it| it.to_str().ok());
+    assert_ne!(header("fail"), Some("handler"));
     let ms = header("sleep-ms").and_then(|ms| ms.parse().ok());
     sleep(Duration::from_millis(ms.unwrap_or_default())).await;
     let guard = head.extensions.get::<Arc<SlotGuard>>().cloned();
@@ -115,7 +116,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .member(name);
     let member = member.ttl(time("TTL_MS")).stall_timeout(time("STALL_MS"));
     let member = Arc::new(member.address("http", &address).join(Handler).await?);
-    let key_of = |head: &Parts| Some(head.headers.get("key")?.as_bytes().to_vec());
+    let key_of = |head: &Parts| {
+        assert!(head.headers.get("fail").is_none_or(|it| it != "key"));
+        Some(head.headers.get("key")?.as_bytes().to_vec())
+    };
     let sharded = ShardLayer::new(member.clone(), key_of).limits(ShardLimits {
         body_bytes_max: usize::try_from(number("BODY_BYTES"))?,
         hold_timeout: time("HOLD_MS"),

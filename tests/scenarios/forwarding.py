@@ -6,7 +6,7 @@ import select
 from contextlib import contextmanager, suppress
 
 from program import SOON, until
-from ring import SLOTS, Peer, Ring
+from ring import BATCH, SLOTS, Peer, Ring
 
 # Its slot is 0, so it is in the first batch that `_take_away` moves.
 FIRST = "key-17368"
@@ -273,6 +273,26 @@ def slot_is_released_after_its_last_request(ring):
     peer.take()
     peer.receive().answer()
     assert request.answer().body == b"peer"
+
+
+def slow_request_delays_only_its_own_slot(ring):
+    """Further batches move meanwhile. Otherwise a drain would wait for each request in turn."""
+    member = ring.first_member()
+    stream = member.send(FIRST, body=b"x", Do="repeat")
+    response = stream.getresponse()
+    _take_away(ring).cooperate(lambda: sum(member.said("give_up")) > 3 * BATCH)
+    assert ring.table().place(FIRST) == ("a", "peer") and response.read(1) == b"x"
+
+
+def error_in_the_service_fails_one_request(ring):
+    """The member goes on, and the slot of the request can move."""
+    member = ring.first_member()
+    for key, place in ((FIRST, "key"), (FIRST, "handler"), (None, "handler")):
+        with suppress(ConnectionError):
+            assert member.ask(key, Fail=place).status == 500
+        assert member.ask(key).status == 200
+    _take_away(ring)
+    until(lambda: _is_released(ring))
 
 
 def long_requests_do_not_block_a_move(ring):

@@ -39,6 +39,7 @@ def callback(name: str) -> Callable[[Slots], None]:
 
 def key_of(scope: Scope) -> Optional[bytes]:
     headers: dict[bytes, bytes] = dict(scope["headers"])
+    assert headers.get(b"fail") != b"key"
     return headers.get(b"key")
 
 
@@ -48,6 +49,7 @@ async def handle(scope: Scope, receive: Receive, send: Send) -> None:
     body = (message := await receive()).get("body", b"")
     while message.get("more_body"):
         body += (message := await receive())["body"]
+    assert headers.get(b"fail") != b"handler"
     await asyncio.sleep(int(headers.get(b"sleep-ms", 0)) / 1000)
     own = {
         b"member": NAME.encode(),

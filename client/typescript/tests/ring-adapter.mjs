@@ -26,6 +26,7 @@ async function handle(request, response) {
   const { signal } = cancelled;
   const pause = (ms) => sleep(ms, true, { signal }).catch(() => false);
   const body = await buffer(request).catch(() => "");
+  if (request.headers.fail === "handler") throw new Error("the handler fails");
   if (request.headers["sleep-ms"]) await pause(Number(request.headers["sleep-ms"]));
   const guard = guardOf(request);
   response.writeHead(200, {
@@ -60,7 +61,7 @@ const member = await ring.join(name, {
   lose: callback("lose"),
 });
 const options = {
-  key: (request) => request.headers.key,
+  key: ({ headers }) => (headers.fail === "key" ? decodeURIComponent("%zz") : headers.key),
   bodyBytesMax: Number(env.BODY_BYTES),
   holdMs: Number(env.HOLD_MS),
   forwardMs: Number(env.FORWARD_MS),

@@ -20,7 +20,8 @@
 //! count.
 //!
 //! *Planned moves* are done in batches: a member hands over at most 128 slots at a time, so that
-//! the handover of each slot is short. A member gets further slots only after it has *confirmed*
+//! the handover of each slot is short. Each slot that it releases makes room for another one, so a
+//! slow request delays only its own slot. A member gets further slots only after it has *confirmed*
 //! that it serves the last ones, so a broken one does little harm. If the ring waits for a member
 //! for too long, that is *stalled*, and others get the slots that it does not have yet.
 
@@ -138,10 +139,15 @@ impl Ring {
         loading.map(|(number, _)| *number).collect()
     }
 
-    /// The members that serve slots that are moving away from them.
-    fn releasing(&self, servers: &[Option<MemberNumber>]) -> BTreeSet<MemberNumber> {
-        let slots = self.slots.owner.iter().zip(servers);
-        numbers(slots.map(|(owner, server)| server.filter(|server| server != owner)))
+    /// For each member, how many of the slots that it serves are moving away from it.
+    fn releasing(&self, servers: &[Option<MemberNumber>]) -> [usize; MEMBERS_PER_RING_MAX] {
+        let mut counts = [0; MEMBERS_PER_RING_MAX];
+        for (owner, server) in self.slots.owner.iter().zip(servers) {
+            if let Some(server) = server.filter(|server| server != owner) {
+                counts[usize::from(server)] += 1;
+            }
+        }
+        counts
     }
 
     /// Gives slots to the owners that they should have.
@@ -174,8 +180,9 @@ impl Ring {
             }
         }
         let releasing = self.releasing(servers);
-        for (_, slots) in pending.iter().filter(|(it, _)| !releasing.contains(it)) {
-            for &slot in slots.iter().take(SLOTS_PER_BATCH) {
+        for (server, slots) in pending {
+            let room = SLOTS_PER_BATCH.saturating_sub(releasing[usize::from(server)]);
+            for &slot in slots.iter().take(room) {
                 self.slots.owner[slot] = plan[slot];
             }
         }
@@ -183,10 +190,11 @@ impl Ring {
 
     /// Notes for which members the ring waits. Returns whether one is no longer stalled.
     fn watch_progress(&mut self, servers: &[Option<MemberNumber>], clock: ClusterTime) -> bool {
-        let awaited = &self.loading(servers) | &self.releasing(servers);
+        let (loading, releasing) = (self.loading(servers), self.releasing(servers));
         let mut has_recovered = false;
         for (number, member) in &mut self.members {
-            if !(member.is_alive() && awaited.contains(number)) {
+            let is_awaited = loading.contains(number) || releasing[usize::from(*number)] > 0;
+            if !(member.is_alive() && is_awaited) {
                 has_recovered |= member.is_stalled();
                 member.progress = Progress::Idle;
             } else if member.progress == Progress::Idle {

@@ -1,6 +1,6 @@
 //! Values while nodes join, leave, pause and die, and while the lock cluster is silent.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -204,4 +204,44 @@ async fn node_reports_that_another_one_has_its_name() {
     assert!(lines.any(|line| line.contains("member name in use")));
     second.kill().unwrap();
     second.wait().unwrap();
+}
+
+/// Regression test: the new process answered that the slots were on their way, so each read was
+/// repeated for 2 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_do_not_wait_for_a_node_that_was_started_again() {
+    let setup = Setup::new().await;
+    let ports = [(); 2].map(|()| ReservedPort::new().unwrap());
+    let [address, metrics] = ports.each_ref().map(|port| port.address().to_string());
+    let dead = setup.start_one("a", &["--listen", &address]);
+    settled(&setup.cluster.api(1), &["a"]).await;
+    let other = setup.start_one("b", &["--metrics", &metrics]);
+    drop(dead);
+    // As in a new container, it cannot report the death.
+    let mut again = Command::from(command_at(&setup.cluster, "a", &address));
+    let _again = again
+        .env("LOCKRING_LIFE_DIR", "")
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let listens = async || connect(&address).await.ok();
+    jepsen_lite::wait_for("the restart", TIMEOUT, listens)
+        .await
+        .unwrap();
+
+    let mut connection = connect(&other.address).await.unwrap();
+    for key in 0..10 {
+        assert_eq!(connection.get(key).await, Ok(None::<String>));
+    }
+    let mut page = String::new();
+    let mut stream = std::net::TcpStream::connect(metrics).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    stream.read_to_string(&mut page).unwrap();
+    let attempts = page
+        .lines()
+        .find_map(|line| line.strip_prefix("lockring_cache_forwarded_total "));
+    assert!(
+        (1..=10).contains(&attempts.unwrap().parse().unwrap()),
+        "{page}"
+    );
 }

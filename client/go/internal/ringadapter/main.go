@@ -51,6 +51,9 @@ func main() {
 	}()
 	log.Fatal(http.Serve(listener, member.Handler(http.HandlerFunc(handle), lockring.HandlerConfig{
 		Key: func(r *http.Request) (string, bool) {
+			if r.Header.Get("Fail") == "key" {
+				panic("the key function fails")
+			}
 			return r.Header.Get("Key"), r.Header["Key"] != nil
 		},
 		BodyBytesMax:   must(strconv.ParseInt(os.Getenv("BODY_BYTES"), 10, 64)),
@@ -82,6 +85,9 @@ func handle(w http.ResponseWriter, r *http.Request) {
 		case <-r.Context().Done():
 		}
 		return r.Context().Err() == nil
+	}
+	if r.Header.Get("Fail") == "handler" {
+		panic("the handler fails")
 	}
 	if ms := r.Header.Get("Sleep-Ms"); ms != "" {
 		sleep(milliseconds(ms))

@@ -4,6 +4,7 @@ import { type IncomingMessage, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import type { SecureContextOptions } from "node:tls";
+import { inspect } from "node:util";
 
 import { Forwarder } from "./forward.js";
 import type { Guard } from "./guard.js";
@@ -169,11 +170,27 @@ class Router {
     this.#forwarder = new Forwarder(options.forwardMs ?? 30_000, options.tls);
   }
 
-  /** Calls `serve`, or answers the request in another way. */
+  /** An error in `key` or in the handler would otherwise end the process, with all its slots. */
   async route(
     response: ServerResponse,
     serve: (guard?: Guard) => Promise<void>,
     event: "request" | "upgrade" = "request",
+  ): Promise<void> {
+    try {
+      await this.#route(response, serve, event);
+    } catch (error) {
+      this.#keeper.view.context.warn(`a request has failed: ${inspect(error)}`);
+      if (response.writableEnded) return;
+      if (response.headersSent || !response.socket) response.req.socket.destroy();
+      else answer(response, 500, "the request has failed", { connection: "close" });
+    }
+  }
+
+  /** Calls `serve`, or answers the request in another way. */
+  async #route(
+    response: ServerResponse,
+    serve: (guard?: Guard) => Promise<void>,
+    event: "request" | "upgrade",
   ): Promise<void> {
     const { req: request } = response;
     // Such a request could only be forwarded without its body, or with a part of its path.
