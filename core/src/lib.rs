@@ -149,8 +149,8 @@ pub use name::{
     SessionId, TokenId, Weight,
 };
 pub use outcome::{
-    Abandoned, Grant, GrantedAll, Holder, LeaseRow, Limit, Outcome, Queued, Refusal, Renewal,
-    Reply, RingOutcome, RingRefusal, SessionEndCause,
+    Abandoned, DelayCause, Grant, GrantedAll, Holder, LeaseRow, Limit, Outcome, Queued, Refusal,
+    Renewal, Reply, RingOutcome, RingRefusal, SessionEndCause,
 };
 pub use ring::{
     MemberState, MemberView, Moving, RingState, RingTable, RingView, SlotsOf, TableParts,

@@ -198,13 +198,14 @@ pub enum Refusal {
         /// The mode of the lease or the wait.
         mode: Mode,
     },
-    /// The lock is in a delay, and the call does not wait. A delay begins after an abnormal loss,
-    /// or after a job that runs once per period has released the lock.
+    /// The lock is in a delay, and the call does not wait.
     Delayed {
         /// The lock.
         lock: LockName,
         /// When the delay ends.
         until: Deadline,
+        /// Why it has begun.
+        cause: DelayCause,
     },
     /// The session has ended.
     SessionGone {
@@ -374,6 +375,34 @@ impl fmt::Display for Limit {
             false => "limit",
         };
         write!(f, "the {kind} of {max} `{name}` is reached")
+    }
+}
+
+/// Why a lock is closed for a while.
+///
+/// - `lock_delay`: a holder with a `lock_delay_ms` has lost it.
+/// - `once_per`: its job has run in this period.
+/// - `broken`: an operator has ended that period, but a lock delay may still be running.
+/// - `many_grants`: it is being granted to many waiters, which takes several steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[allow(missing_docs, reason = "the values are explained above")]
+pub enum DelayCause {
+    LockDelay,
+    OncePer,
+    Broken,
+    ManyGrants,
+}
+
+impl fmt::Display for DelayCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::LockDelay => "a holder with a lock delay has lost it",
+            Self::OncePer => "its job has run in this period",
+            Self::Broken => "an operator has broken it",
+            Self::ManyGrants => "it is being granted to many waiters",
+        })
     }
 }
 

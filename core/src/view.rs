@@ -4,6 +4,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::DelayCause;
 use crate::fence::Fence;
 use crate::mode::Mode;
 use crate::name::{LockName, Owner, Reason, SessionId};
@@ -26,8 +27,8 @@ pub struct LockView {
     pub queue_total: u32,
     /// The fence of its newest lease; `None` if it is not held.
     pub highest_fence: Option<Fence>,
-    /// When its delay ends; see [`crate::Refusal::Delayed`].
-    pub delayed_until: Option<Deadline>,
+    /// When its delay ends, and why it has begun.
+    pub delay: Option<(Deadline, DelayCause)>,
 }
 
 impl LockView {
@@ -41,7 +42,7 @@ impl LockView {
             queue: Vec::new(),
             queue_total: 0,
             highest_fence: None,
-            delayed_until: None,
+            delay: None,
         }
     }
 }

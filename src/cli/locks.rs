@@ -89,7 +89,8 @@ impl List {
             ]
         });
         let titles = "LOCK  MODE  FENCE  OWNER  SESSION  HELD  EXPIRES IN  WAITING";
-        print::table(titles, rows)
+        print::table(titles, rows)?;
+        locks.iter().filter_map(closed).try_for_each(print::line)
     }
 
     async fn fetch(&self, client: &Client) -> anyhow::Result<Vec<wire::Lock>> {
@@ -122,9 +123,8 @@ impl Show {
         if self.options.json {
             return print::json(&lock);
         }
-        if let Some(ms) = lock.delayed_for_ms {
-            let time = duration::format(ms);
-            print::line(format_args!("{} is closed for {time}", lock.lock))?;
+        if let Some(closed) = closed(&lock) {
+            print::line(closed)?;
         } else if lock.holders.is_empty() {
             print::line(format_args!("{} is free", lock.lock))?;
         }
@@ -138,6 +138,15 @@ impl Show {
         }
         Ok(())
     }
+}
+
+/// Says until when a lock is closed, and why.
+fn closed(lock: &wire::Lock) -> Option<String> {
+    let (time, cause) = (
+        crate::timestamp::lasting(lock.delayed_for_ms?),
+        lock.delay_cause?,
+    );
+    Some(format!("{} is closed {time}: {cause}", lock.lock))
 }
 
 fn print_holders(holders: &[wire::Holder]) -> anyhow::Result<()> {

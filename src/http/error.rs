@@ -16,8 +16,8 @@ use super::success::{PROBLEM, REVISION, Success, to_json};
 use super::views::holder;
 use crate::access::AccessError;
 use crate::config::Permission;
-use crate::duration;
 use crate::service::{Service, ServiceError};
+use crate::timestamp;
 
 /// When to retry if a limit was reached or there is no leader. An election takes about as long.
 const RETRY_AFTER_MS: u64 = 1000;
@@ -230,12 +230,11 @@ fn refused(refusal: Refusal, now: ClusterTime) -> ErrorReply {
             let detail = format!("the session already holds or waits for `{lock}` (mode: {mode})");
             plain(ErrorCode::ModeConflict, detail).set(|p| p.mode = Some(mode))
         }
-        Refusal::Delayed { lock, until } => {
+        Refusal::Delayed { lock, until, cause } => {
             let ms = until.ms_since(now);
-            let why = "its last holder was lost, or its job has run in this period";
-            let time = duration::format(ms);
-            let detail = format!("`{lock}` is closed for {time}: {why}");
-            plain(ErrorCode::Delayed, detail).set(|problem| problem.retry_after_ms = Some(ms))
+            let detail = format!("`{lock}` is closed {}: {cause}", timestamp::lasting(ms));
+            plain(ErrorCode::Delayed, detail)
+                .set(|p| (p.retry_after_ms, p.delay_cause) = (Some(ms), Some(cause)))
         }
         Refusal::SessionGone { session, cause } => {
             let detail = format!("session {} is gone: {cause}", session.short());

@@ -43,6 +43,7 @@ pub(super) fn lock_view(view: LockView, now: ClusterTime) -> wire::Lock {
         queue_total: view.queue_total,
         holders_total: view.holders_total,
         highest_fence: view.highest_fence,
-        delayed_for_ms: view.delayed_until.map(|until| until.ms_since(now)),
+        delayed_for_ms: view.delay.map(|(until, _)| until.ms_since(now)),
+        delay_cause: view.delay.map(|(_, cause)| cause),
     }
 }

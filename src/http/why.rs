@@ -40,7 +40,7 @@ pub(super) async fn explain_loss(
     Query(query): Query<wire::WhyQuery>,
 ) -> Result<Success, Failure> {
     let service = &caller.service;
-    let look = |machine: &Machine, _| machine.lock(&lock);
+    let look = |machine: &Machine, time| Some((machine.lock(&lock)?, time));
     let now = service.read(fresh(query.consistency, None), look).await?;
     let as_fresh = fresh(Some(Consistency::Stale), Some(now.revision));
     let history = service.history(as_fresh).await?;
@@ -127,7 +127,7 @@ impl Search {
         }
     }
 
-    fn explain(self, query: &wire::WhyQuery, now: Option<&LockView>) -> wire::Why {
+    fn explain(self, query: &wire::WhyQuery, now: Option<&(LockView, ClusterTime)>) -> wire::Why {
         let mut sentences = Vec::new();
         let wanted = match query.fence.is_some() || query.owner.is_some() {
             true => "such lease",
@@ -147,12 +147,8 @@ impl Search {
                 sentences.extend(lease.successor(&self.gaps));
             }
         }
-        let is_delayed = now.is_some_and(|lock| lock.delayed_until.is_some());
         sentences.push(
-            match now.and_then(|lock| Some((lock.holders.first()?, lock.holders_total))) {
-                None if is_delayed => {
-                    "The lock is not held now, but closed for a delay.".to_owned()
-                }
+            match now.and_then(|(lock, _)| Some((lock.holders.first()?, lock.holders_total))) {
                 None => "The lock is not held now.".to_owned(),
                 Some((holder, 1)) => {
                     let holder = who(Some(&holder.owner), Some(&holder.session.short()));
@@ -161,6 +157,12 @@ impl Search {
                 Some((_, holders)) => format!("Now {holders} sessions hold the lock."),
             },
         );
+        if let Some((lock, time)) = now
+            && let Some((until, cause)) = lock.delay
+        {
+            let time = timestamp::lasting(until.ms_since(*time));
+            sentences.push(format!("It is closed {time}: {cause}."));
+        }
         if self.gaps.iter().any(|gap| gap.up_to >= matters_from) {
             sentences.push(
                 "This node has forgotten or missed events that may belong to this answer, such as \

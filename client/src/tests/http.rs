@@ -270,6 +270,7 @@ impl Cluster {
             highest_fence: None,
             holders_total: view.as_ref().map_or(0, |view| view.holders_total),
             delayed_for_ms: None,
+            delay_cause: None,
         };
         response(200, &lock)
     }

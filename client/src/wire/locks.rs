@@ -1,6 +1,6 @@
 //! Reading locks: get, list, check a fence.
 
-use lockring_core::{Fence, LockName, Mode, Owner, Reason};
+use lockring_core::{DelayCause, Fence, LockName, Mode, Owner, Reason};
 use serde::{Deserialize, Serialize};
 
 /// How recent the data of a read must be.
@@ -68,6 +68,9 @@ pub struct Lock {
     /// lost the lock without releasing it, and after a job that runs once per period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delayed_for_ms: Option<u64>,
+    /// The reason for `delayed_for_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delay_cause: Option<DelayCause>,
 }
 
 /// A session that holds a lock.

@@ -42,9 +42,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
 pub use lockring_core::{
-    Addresses, Fence, Invalid, LeaseRow, LockName, MemberName, MemberState, Mode, Moving, Owner,
-    Reason, RingName, SessionEndCause, SessionId, SlotRange, TableParts, WaitRow, Want, Wants,
-    Weight,
+    Addresses, DelayCause, Fence, Invalid, LeaseRow, LockName, MemberName, MemberState, Mode,
+    Moving, Owner, Reason, RingName, SessionEndCause, SessionId, SlotRange, TableParts, WaitRow,
+    Want, Wants, Weight,
 };
 
 pub use acquire::*;

@@ -1,6 +1,6 @@
 //! The body of every error response, in the format of RFC 9457.
 
-use lockring_core::{Fence, Mode, SessionEndCause};
+use lockring_core::{DelayCause, Fence, Mode, SessionEndCause};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Certainty, ErrorCode, Holder, Retry};
@@ -83,6 +83,9 @@ pub struct Problem {
     /// `limit`, `delayed`, `unready`: milliseconds to wait before trying again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
+    /// `delayed`: why the lock is closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delay_cause: Option<DelayCause>,
     /// `unready`: API address of the leader, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,

@@ -45,7 +45,14 @@ impl Operation for Release {
         }
         if next_at > machine.clock {
             let (until, token_id) = (next_at, machine.token_of(holder));
-            machine.delay(&self.lock, Delay { until, token_id });
+            machine.delay(
+                &self.lock,
+                Delay {
+                    until,
+                    cause: crate::DelayCause::OncePer,
+                    token_id,
+                },
+            );
         }
         Ok(Outcome::Released)
     }

@@ -11,6 +11,7 @@ use core::slice;
 use serde::{Deserialize, Serialize};
 
 use super::{Lease, Queue, Waiter};
+use crate::DelayCause;
 use crate::fence::Fence;
 use crate::mode::Mode;
 use crate::name::TokenId;
@@ -40,6 +41,7 @@ pub(crate) struct FullLock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Delay {
     pub(crate) until: Deadline,
+    pub(crate) cause: DelayCause,
     /// The access token of the holder that has caused it, for which the lock counts meanwhile.
     pub(crate) token_id: TokenId,
 }

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use core::mem::replace;
 
 use super::Machine;
+use crate::DelayCause;
 use crate::deadlines::Due;
 use crate::event::{LeaseEnd, LeaseTimes, What};
 use crate::fence::{Fence, FenceCounter};
@@ -163,7 +164,14 @@ impl Machine {
         };
         if is_abnormal && delay_ms > 0 {
             let until = self.clock.plus_ms(delay_ms);
-            self.delay(lock, Delay { until, token_id });
+            self.delay(
+                lock,
+                Delay {
+                    until,
+                    cause: DelayCause::LockDelay,
+                    token_id,
+                },
+            );
         }
         if !was_alone {
             self.effects.freed.push_back(lock.clone());
@@ -201,7 +209,7 @@ impl Machine {
     }
 
     /// Delays the next grant of a lock, unless it is already delayed for longer. See
-    /// [`Refusal::Delayed`] for the reasons.
+    /// [`DelayCause`] for the reasons.
     pub(crate) fn delay(&mut self, lock: &LockName, delay: Delay) {
         let before = self.locks.get(lock).and_then(Lock::delayed_until);
         if before.is_none_or(|before| before < delay.until) {
@@ -301,7 +309,14 @@ impl Machine {
                 return;
             } else if !is_first && self.effects.grants_left == 0 {
                 let (until, token_id) = (self.clock, self.token_of(id));
-                return self.delay(lock, Delay { until, token_id });
+                return self.delay(
+                    lock,
+                    Delay {
+                        until,
+                        cause: DelayCause::ManyGrants,
+                        token_id,
+                    },
+                );
             } else {
                 self.effects.grants_left -= usize::from(!replace(&mut is_first, false));
                 let waiter = self.leave_queue(lock, ticket);

@@ -105,9 +105,9 @@ impl Machine {
     /// The refusal of a call that does not wait, if the lock cannot be granted at once.
     pub(crate) fn held(&self, lock: &LockName) -> Refusal {
         let row = self.locks.get(lock);
-        if let Some(until) = row.and_then(Lock::delayed_until) {
-            let lock = lock.clone();
-            return Refusal::Delayed { lock, until };
+        if let Some(delay) = row.and_then(Lock::delay) {
+            let (lock, until, cause) = (lock.clone(), delay.until, delay.cause);
+            return Refusal::Delayed { lock, until, cause };
         }
         Refusal::Held {
             lock: lock.clone(),

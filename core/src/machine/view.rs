@@ -178,7 +178,7 @@ impl Machine {
                 .collect(),
             queue_total: as_count(row.waiting()),
             highest_fence: row.highest_fence(),
-            delayed_until: row.delayed_until(),
+            delay: row.delay().map(|delay| (delay.until, delay.cause)),
         }
     }
 

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::vec;
 use std::vec::Vec;
 
+use crate::DelayCause;
 use crate::machine::Bounds;
 use crate::*;
 
@@ -107,7 +108,7 @@ pub(super) struct Naive {
     leases: Vec<Lease>,
     /// In the order of arrival.
     waits: Vec<Wait>,
-    delays: Vec<(LockName, Deadline)>,
+    delays: Vec<(LockName, (Deadline, DelayCause))>,
     ended: Vec<(SessionId, SessionEndCause)>,
     /// The newest outcomes.
     done: Vec<Done>,
@@ -247,7 +248,7 @@ impl Naive {
 
     fn delay(&self, lock: &LockName) -> Option<Deadline> {
         let delay = self.delays.iter().find(|(name, _)| name == lock);
-        delay.map(|(_, until)| *until)
+        delay.map(|(_, (until, _))| *until)
     }
 
     fn delayed(&self, lock: &LockName) -> bool {

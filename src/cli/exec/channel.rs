@@ -51,6 +51,8 @@ pub(super) enum ToGuardian {
 /// Messages from the guardian to `exec`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum FromGuardian {
+    /// The command runs, in the process group with this ID.
+    Started(i32),
     /// The command was stopped by this signal, such as SIGTTIN. It can be continued.
     Stopped(i32),
     /// The command and everything that it started are dead.

@@ -7,9 +7,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use lockring_client::{BootTime, LockGuard};
-use rustix::process::Signal;
+use rustix::process::{Signal, getpid, kill_process};
 
 use super::channel::{self, Channel, FromGuardian, Inherited, Start, ToGuardian};
+use super::terminal::Terminal;
 use crate::cli::options::Endpoints;
 use crate::program::this_program;
 
@@ -17,6 +18,7 @@ use crate::program::this_program;
 pub(super) struct GuardedCommand {
     guardian: tokio::process::Child,
     channel: Channel,
+    terminal: Option<Terminal>,
 }
 
 impl GuardedCommand {
@@ -55,7 +57,11 @@ impl GuardedCommand {
             life_file: guard.life_file(),
         };
         channel.send_first(&start, &inherited)?;
-        Ok(Self { guardian, channel })
+        Ok(Self {
+            guardian,
+            channel,
+            terminal: None,
+        })
     }
 
     /// Updates the time until which the lease is certainly valid.
@@ -63,14 +69,39 @@ impl GuardedCommand {
         self.channel.send(&ToGuardian::Deadline(deadline.nanos()));
     }
 
+    /// Forwards a signal to the command. After Ctrl-Z, stops this process too.
     pub(super) fn forward(&self, signal: Signal) {
+        if let (Signal::CONT, Some(terminal)) = (signal, &self.terminal) {
+            terminal.lend();
+        }
         self.channel.send(&ToGuardian::Signal(signal.as_raw()));
+        if signal == Signal::TSTP {
+            // The shell waits for this process to stop. The guardian keeps running and watches the
+            // deadline. SIGCONT is forwarded when it comes.
+            let _ = kill_process(getpid(), Signal::STOP);
+        }
     }
 
     /// The next message of the guardian, or `None` if it is dead or cannot be reached.
     /// Cancellation-safe.
-    pub(super) async fn next(&self) -> Option<FromGuardian> {
-        self.channel.next().await.ok().flatten()
+    pub(super) async fn next(&mut self) -> Option<FromGuardian> {
+        let message = self.channel.next().await.ok()??;
+        let has_got_terminal = match (message, &mut self.terminal) {
+            (FromGuardian::Started(group), terminal) => {
+                *terminal = Terminal::open(group);
+                terminal.as_ref().is_some_and(Terminal::lend)
+            }
+            (FromGuardian::Stopped(signal), Some(terminal)) => terminal.stopped(signal),
+            (FromGuardian::Exited { code, .. }, Some(terminal)) => {
+                terminal.exited(code);
+                false
+            }
+            (_, None) => false,
+        };
+        if has_got_terminal {
+            self.forward(Signal::CONT);
+        }
+        Some(message)
     }
 
     /// Kills the guardian. Its processes become children of this process.

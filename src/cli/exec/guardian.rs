@@ -60,6 +60,7 @@ impl ExecGuardian {
         };
         let channel = Channel::new(socket)?;
         let command = start_command(&self.command, inherited)?;
+        channel.send(&FromGuardian::Started(command.as_raw_pid()));
         let mut watch = Watch {
             channel,
             command,

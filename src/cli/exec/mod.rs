@@ -46,16 +46,17 @@ mod guarded;
 mod guardian;
 mod margins;
 mod signals;
+mod terminal;
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use lockring_client::wire::ErrorCode;
+use lockring_client::wire::{DelayCause, ErrorCode};
 use lockring_client::{BootTime, Client, LockGuard, LockRequest, Revocation};
 use lockring_core::limits::LOCK_DELAY_MS_MAX;
-use rustix::process::{Signal, getpid, kill_process};
+use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use super::exit::Exit;
@@ -103,6 +104,9 @@ const RETRY: Duration = Duration::from_secs(1);
 /// send the fence with each write, and reject writes with a lower fence than the highest seen.
 ///
 /// The command receives the variables LOCKRING_LOCK, LOCKRING_FENCE and LOCKRING_SESSION.
+///
+/// The command can use the terminal while this process is in the foreground. Ctrl-Z stops both, and
+/// with them the renewals: if they do not continue in time, the command is killed.
 ///
 /// Signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The command ignores
 /// the same signals as this process, such as HUP after `nohup`.
@@ -188,14 +192,14 @@ impl Exec {
         };
         print::show_why_waiting();
         let acquired = match self.once_per {
-            None => self.request(&client).wait(self.wait).await.map(Some),
+            None => self.request(&client).wait(self.wait).await,
             Some(_) => self.acquire_if_due(&client).await,
         };
         let guard = match acquired {
-            Ok(Some(guard)) => guard,
-            Ok(None) => {
+            Ok(guard) => guard,
+            Err(error) if self.once_per.is_some() && has_run(&error) => {
                 print::message(format_args!(
-                    "lockring: too early to run {} again",
+                    "lockring: too early to run {} again: {error}",
                     self.name
                 ));
                 return Ok(());
@@ -226,28 +230,23 @@ impl Exec {
             .fold(request.follow_events(), LockRequest::owner)
     }
 
-    /// Acquires the lock of a periodic job. Returns `None` if it is too early for the next run.
+    /// Acquires the lock of a periodic job.
     ///
     /// This does not wait in the queue. If another client runs the job successfully, a request in
     /// the queue would wait until the next run is due, without learning that the job has run.
-    async fn acquire_if_due(
-        &self,
-        client: &Client,
-    ) -> Result<Option<LockGuard>, lockring_client::Error> {
+    async fn acquire_if_due(&self, client: &Client) -> Result<LockGuard, lockring_client::Error> {
         let give_up_at = Instant::now() + self.wait;
         loop {
             let error = match self.request(client).await {
-                Ok(guard) => return Ok(Some(guard)),
+                Ok(guard) => return Ok(guard),
                 Err(error) => error,
             };
             let wait = give_up_at.saturating_duration_since(Instant::now());
             let wait_ms = duration::to_ms(wait).min(LOCK_DELAY_MS_MAX);
             let problem = error.problem().filter(|it| it.code == ErrorCode::Delayed);
             match problem.and_then(|problem| problem.retry_after_ms) {
-                // The lock is closed until the next run is due, or for up to a minute after a
-                // holder was lost or the lock was broken. The cluster does not say which.
                 Some(ms) if ms <= wait_ms => sleep(Duration::from_millis(ms)).await,
-                Some(_) => return Ok(None),
+                Some(_) => return Err(error),
                 None if error.is_held() && !wait.is_zero() => sleep(RETRY.min(wait)).await,
                 None if error.is_temporary() && RETRY < wait => {
                     print::message(format_args!("lockring: {error}; still waiting"));
@@ -280,8 +279,10 @@ impl Exec {
                 self.report_step(step);
             }
             tokio::select! {
+                // A stop that was reported before a SIGCONT must be handled before it.
+                biased;
                 message = command.next() => match message {
-                    Some(FromGuardian::Stopped(signal)) => self.report_stopped(signal),
+                    Some(FromGuardian::Started(_) | FromGuardian::Stopped(_)) => {}
                     Some(FromGuardian::Exited { code, lease_lost }) => {
                         command.wait().await;
                         let lost = lease_lost || step != Step::Run;
@@ -294,7 +295,7 @@ impl Exec {
                         return Ok(if lost { Ended::LeaseLost } else { Ended::GuardianKilled });
                     }
                 },
-                signal = signals.next() => forward(&command, signal),
+                signal = signals.next() => command.forward(signal),
                 () = sleep(next_check), if step != Step::Kill => {}
                 revocation = guard.revoke_requested(), if !revoked => {
                     self.terminate(&command, &revocation);
@@ -320,18 +321,6 @@ impl Exec {
             self.name, revocation.reason
         ));
         command.forward(Signal::TERM);
-    }
-
-    fn report_stopped(&self, signal: i32) {
-        if [Signal::TTIN, Signal::TTOU]
-            .map(Signal::as_raw)
-            .contains(&signal)
-        {
-            print::message(
-                "lockring: the command was stopped because it cannot use the terminal; redirect \
-                 its input, for example with < /dev/null",
-            );
-        }
     }
 
     fn report_step(&self, step: Step) {
@@ -363,6 +352,11 @@ impl Exec {
     }
 }
 
+/// Whether a lock is closed because its job has succeeded in this period.
+fn has_run(error: &lockring_client::Error) -> bool {
+    error.problem().and_then(|problem| problem.delay_cause) == Some(DelayCause::OncePer)
+}
+
 /// Ends the lease of a command that was killed. Others get the lock right away, or after the lock
 /// delay.
 async fn abandon(client: &Client, guard: LockGuard, ended: &Ended) {
@@ -372,16 +366,6 @@ async fn abandon(client: &Client, guard: LockGuard, ended: &Ended) {
     }
     // If that has failed, dropping the guard would release the lock, and skip its delay.
     std::mem::forget(guard);
-}
-
-/// Forwards a signal to the command. After Ctrl-Z, stops this process too.
-fn forward(command: &GuardedCommand, signal: Signal) {
-    command.forward(signal);
-    if signal == Signal::TSTP {
-        // The shell waits for this process to stop. The guardian keeps running and watches the
-        // deadline. SIGCONT is forwarded when it comes.
-        let _ = kill_process(getpid(), Signal::STOP);
-    }
 }
 
 /// The exit code and the message for a failed call.

@@ -208,6 +208,14 @@ const showSessions = async () => {
 /** The open lock, and as much of its history as has been read. */
 let open;
 
+/** Why a lock is closed. */
+const DELAYS = {
+  lock_delay: "a holder with a lock delay has lost it",
+  once_per: "its job has run in this period",
+  broken: "an operator has broken it",
+  many_grants: "it is being granted to many waiters",
+};
+
 /**
  * The button or the note below a table that does not show all rows. The API lists at most 100
  * holders and 100 waiters.
@@ -228,8 +236,8 @@ const showLock = async () => {
   show("lock-now",
     revoked && h("p", { class: "warn" },
       `An operator asked for its release: ${revoked.revoked}.`),
-    delay > 0 && h("p", { class: "warn" }, `It is closed for ${duration(delay)}: ` +
-      "its last holder was lost, or its job has run in this period."),
+    delay > 0 && h("p", { class: "warn" }, `It is closed for ${duration(delay)}, until ` +
+      `${new Date(Date.now() + delay).toLocaleString()}: ${DELAYS[lock.delay_cause]}.`),
     h("h3", {}, holders.length > 0 ? "Held by" : "Not held"),
     holders.length > 0 && table(
       { Owner: "name", Mode: "mode", Fence: "fence", For: "number", "Expires in": "number" },

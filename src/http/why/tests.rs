@@ -125,7 +125,8 @@ impl Log {
                 search.read(event, query);
             }
         }
-        let why = search.explain(query, self.machine.lock(&lock()).as_ref());
+        let now = self.machine.lock(&lock()).zip(Some(self.machine.clock()));
+        let why = search.explain(query, now.as_ref());
         why.sentences.join("\n").replace("1970-01-01 ", "")
     }
 

@@ -117,3 +117,26 @@ async fn lock_of_a_periodic_job_opens_within_a_minute_after_a_break() {
     let closed_ms = lock["delayed_for_ms"].as_u64().unwrap();
     assert!(closed_ms <= 60_000, "{lock}");
 }
+
+/// Regression test: the retry said that it was too early, and exited with 0.
+#[tokio::test]
+async fn retry_of_a_killed_job_fails_during_the_lock_delay() {
+    let cluster = three_nodes().await;
+    let options = ["--once-per", "20h", "--lock-delay", "1m"];
+    assert_eq!(
+        exec(&cluster, &options, "kill -9 $$").status.code(),
+        Some(137)
+    );
+    let retry = exec(&cluster, &options, "true");
+    assert_eq!(retry.status.code(), Some(121));
+    let mut answers = vec![String::from_utf8(retry.stderr).unwrap()];
+    for command in ["locks", "locks show job", "why job"] {
+        answers.push(run(&cluster, command).await.0.replace('\n', " "));
+    }
+    for answer in answers {
+        assert!(
+            answer.contains(", until 2") && answer.contains("lock delay"),
+            "{answer}"
+        );
+    }
+}

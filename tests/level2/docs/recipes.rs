@@ -33,7 +33,7 @@ async fn recipes_work() {
 
 /// Programs that print their names and arguments, in place of the tools.
 const STAND_INS: &str = r#"mkdir tools
-for tool in tofu liquibase celery; do
+for tool in liquibase celery; do
     printf '#!/bin/sh\necho "%s $*"\n' $tool > tools/$tool
 done
 chmod +x tools/*
@@ -44,10 +44,6 @@ export PATH="$PWD/tools:$PATH"
 async fn recipes_for_tools_start_them() {
     let cluster = three_nodes().await;
     for (page, expected) in [
-        (
-            include_str!("../../../docs/recipes/terraform.md"),
-            "tofu apply -auto-approve -lock=false\n",
-        ),
         (
             include_str!("../../../docs/recipes/migrations.md"),
             "liquibase release-locks\nliquibase update\n",
@@ -105,5 +101,14 @@ async fn ring_moves_to_a_second_member_as_documented() {
     let page = RINGS.replace("http://127.0.0.1:7420", cluster.api(1).url());
     let directory = tempfile::tempdir().unwrap();
     let blocks = snippets::blocks(&page);
+    snippets::run(blocks, directory.path(), &cluster.endpoints());
+}
+
+/// Regression test: a command that read from the terminal was stopped, and kept the lock.
+#[tokio::test]
+async fn command_can_ask_at_the_terminal() {
+    let cluster = three_nodes().await;
+    let directory = tempfile::tempdir().unwrap();
+    let blocks = iter::once(("python", include_str!("terminal.py")));
     snippets::run(blocks, directory.path(), &cluster.endpoints());
 }

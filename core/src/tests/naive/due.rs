@@ -27,7 +27,7 @@ impl Naive {
                 due.push((until, 2, u128::from(lease.fence), no_name()));
             }
         }
-        for (lock, until) in &self.delays {
+        for (lock, (until, _)) in &self.delays {
             due.push((*until, 3, 0, lock.clone()));
         }
         due.sort();

@@ -19,16 +19,16 @@ impl Naive {
             );
         self.emit_end(&lease, cause);
         if starts_delay {
-            self.start_delay(&lock, until);
+            self.start_delay(&lock, until, DelayCause::LockDelay);
         }
         self.freed.push(lock);
     }
 
     /// Starts the delay of a lock, unless a longer one is running.
-    pub(super) fn start_delay(&mut self, lock: &LockName, until: Deadline) {
+    pub(super) fn start_delay(&mut self, lock: &LockName, until: Deadline, cause: DelayCause) {
         if self.delay(lock).is_none_or(|before| before < until) {
             self.delays.retain(|(name, _)| name != lock);
-            self.delays.push((lock.clone(), until));
+            self.delays.push((lock.clone(), (until, cause)));
         }
     }
 

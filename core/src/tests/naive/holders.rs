@@ -143,7 +143,7 @@ impl Naive {
         }
         self.end_lease(fence, LeaseEnd::Released);
         if next_at > self.clock {
-            self.start_delay(lock, next_at);
+            self.start_delay(lock, next_at, DelayCause::OncePer);
         }
         self.after_lease_end(id, lock, SessionEndCause::Closed);
         Outcome::Released
@@ -232,8 +232,10 @@ impl Naive {
         // The delay after a periodic job can be longer than any lock delay. It is shortened to the
         // longest lock delay.
         let latest = self.clock.plus_ms(limits::LOCK_DELAY_MS_MAX);
-        for (_, until) in self.delays.iter_mut().filter(|(name, _)| name == lock) {
-            *until = latest.min(*until);
+        for (_, delay) in self.delays.iter_mut().filter(|(name, _)| name == lock) {
+            if delay.0 > latest {
+                *delay = (latest, DelayCause::Broken);
+            }
         }
         Outcome::Broken {
             leases: u32::try_from(fences.len()).unwrap(),

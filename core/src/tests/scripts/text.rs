@@ -131,7 +131,9 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::ModeConflict { lock, mode } => {
             format!("refused {lock} mode_conflict mode={}", mode_word(*mode))
         }
-        Refusal::Delayed { lock, until } => format!("refused {lock} delayed until={}", until.0),
+        Refusal::Delayed { lock, until, cause } => {
+            format!("refused {lock} delayed until={} by={cause:?}", until.0)
+        }
         Refusal::SessionGone { session, cause } => {
             format!("refused {} gone={}", name_of(*session), gone_text(*cause))
         }
@@ -310,7 +312,7 @@ pub(super) fn view(view: &LockView) -> String {
         let mode = mode_text(w.mode);
         format!("{}{mode}", name_of(w.session))
     });
-    let delay = view.delayed_until.map(|at| format!(" delayed={}", at.0));
+    let delay = view.delay.map(|(at, _)| format!(" delayed={}", at.0));
     format!(
         "held by={} queue=[{}]{}",
         holders.collect::<Vec<_>>().join(","),

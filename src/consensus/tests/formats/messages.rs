@@ -218,6 +218,7 @@ fn refusals() -> Vec<Refusal> {
         Refusal::Delayed {
             lock: lock.clone(),
             until,
+            cause: lockring_core::DelayCause::OncePer,
         },
         Refusal::FenceStale {
             highest_fence: Some(Fence::claimed(4)),

@@ -1,0 +1,82 @@
+//! Lends the terminal to the command, which has a process group of its own.
+//!
+//! Only the foreground group can read from a terminal, and gets the signals of Ctrl-C and Ctrl-Z.
+//! If `exec` is a job of its own, the command becomes that group at its start. In a script or a
+//! pipeline, other processes may need the terminal. There, the command gets it only when the kernel
+//! has stopped it for using the terminal, and `exec` passes those signals on to its own group.
+
+use std::fs::File;
+use std::io::{self, IsTerminal};
+
+use nix::errno::Errno;
+use nix::sys::signal::{SIGINT, SIGTSTP, SIGTTIN, SIGTTOU, SigSet, killpg};
+use nix::unistd::{Pid, getpgrp, getpid, tcgetpgrp, tcsetpgrp};
+
+use crate::cli::print;
+
+/// The controlling terminal. Dropping this takes it back.
+pub(super) struct Terminal {
+    device: File,
+    command: Pid,
+    is_wanted: bool,
+}
+
+impl Terminal {
+    /// `None` if there is none, as under cron.
+    pub(super) fn open(command: i32) -> Option<Self> {
+        let device = File::open("/dev/tty").ok()?;
+        // Otherwise, the kernel would stop this process when it takes the terminal back.
+        SigSet::from(SIGTTOU).thread_block().ok()?;
+        let is_in_pipeline = !io::stdin().is_terminal() || !io::stdout().is_terminal();
+        Some(Self {
+            device,
+            command: Pid::from_raw(command),
+            is_wanted: getpgrp() == getpid() && !is_in_pipeline,
+        })
+    }
+
+    /// Gives the terminal to a command that wants it, unless `exec` is in the background. Returns
+    /// whether the command has it.
+    pub(super) fn lend(&self) -> bool {
+        if self.is_wanted && tcgetpgrp(&self.device) == Ok(getpgrp()) {
+            let _ = tcsetpgrp(&self.device, self.command);
+        }
+        tcgetpgrp(&self.device) == Ok(self.command)
+    }
+
+    /// This signal has stopped the command. Returns whether it can continue.
+    pub(super) fn stopped(&mut self, signal: i32) -> bool {
+        if matches!(signal.try_into(), Ok(SIGTTIN | SIGTTOU)) {
+            self.is_wanted = true;
+            if self.lend() {
+                return true;
+            }
+            print::message("lockring: the command needs the terminal; use `fg` within the TTL");
+        } else if !self.take_back() {
+            return false;
+        }
+        // The shell waits for the whole job to stop.
+        let _ = killpg(getpgrp(), SIGTSTP);
+        false
+    }
+
+    /// The command has exited with this code. After Ctrl-C, a script around `exec` ends, too.
+    pub(super) fn exited(&self, code: u8) {
+        if self.take_back() && i32::from(code) == 128 + SIGINT as i32 {
+            let _ = killpg(getpgrp(), SIGINT);
+        }
+    }
+
+    /// Returns whether the command had the terminal, or a group of it that is dead now.
+    fn take_back(&self) -> bool {
+        let is_lent = tcgetpgrp(&self.device)
+            .is_ok_and(|group| group == self.command || killpg(group, None) == Err(Errno::ESRCH));
+        self.is_wanted && is_lent && tcsetpgrp(&self.device, getpgrp()).is_ok()
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        self.take_back();
+    }
+}

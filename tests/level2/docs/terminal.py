@@ -1,0 +1,58 @@
+"""Uses `lockring exec` in an interactive shell, as a person would."""
+
+import os
+import pty
+import select
+import subprocess
+
+SHELL = "env --default-signal PS1=prompt: HISTFILE= LC_ALL=C bash --norc --noediting -ib"
+# The terminal also shows what is typed, so the expected words are not in this text.
+ASK = "sh -c 'printf %s? ask; read word </dev/tty; echo got-$word'"
+CTRL_C, CTRL_Z = "\x03", "\x1a"
+
+shell, terminal = pty.fork()
+if shell == 0:
+    os.execvp("env", SHELL.split())
+screen = ""
+
+
+def press(keys, *expected):
+    global screen
+    os.write(terminal, keys.encode())
+    for text in expected:
+        while text not in screen:
+            assert select.select([terminal], [], [], 60)[0], f"no {text!r} after {keys!r}: {screen}"
+            screen += os.read(terminal, 4096).decode()
+        screen = screen.partition(text)[2]
+
+
+press("", "prompt:")
+# `timeout` hides that its child is stopped.
+for command in (ASK, f"timeout 100 {ASK}", f"{ASK} | cat"):
+    press(f"lockring exec a -- {command}\n", "ask?")
+    press("yes\n", "got-yes", "prompt:")
+
+# The rest of a pipeline keeps the terminal, and a script gets it back.
+press(f"lockring exec a -- yes | (read _; {ASK})\n", "ask?")
+press("pager\n", "got-pager", "prompt:")
+press(f"(lockring exec a -- {ASK}; {ASK})\n", "ask?")
+press("one\n", "got-one", "ask?")
+press("two\n", "got-two", "prompt:")
+
+for job in ("{}", "({}; true)"):
+    press(job.format("lockring exec a --ttl 10m -- sed -u s/^/got-/") + "\none\n", "got-one")
+    press(CTRL_Z, "Stopped", "prompt:")
+    press("fg\ntwo\n", "got-two")
+    press("\x04", "prompt:")
+
+press("sh -c 'lockring exec b -- sed -u s/^/got-/; sleep 600'\none\n", "got-one")
+press(CTRL_C, "prompt:")
+
+press(f"lockring exec a --ttl 10m -- {ASK} &\n", "needs the terminal", "Stopped")
+press("fg\nlater\n", "got-later", "prompt:")
+
+# A stopped job loses its lock, and its command does not continue.
+press(f"lockring exec a --ttl 4s -- {ASK}\n", "ask?")
+press(CTRL_Z, "Stopped", "prompt:")
+subprocess.run("lockring exec a --wait 1m -- true".split(), check=True)
+press("fg; echo code-$?\n", "code-123")
