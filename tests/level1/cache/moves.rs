@@ -211,8 +211,8 @@ async fn node_reports_that_another_one_has_its_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_do_not_wait_for_a_node_that_was_started_again() {
     let setup = Setup::new().await;
-    let ports = [(); 2].map(|()| ReservedPort::new().unwrap());
-    let [address, metrics] = ports.each_ref().map(|port| port.address().to_string());
+    let ports = [(); 2].map(|()| ReservedPort::open().unwrap());
+    let [address, metrics] = ports.each_ref().map(|port| port.address.to_string());
     let dead = setup.start_one("a", &["--listen", &address]);
     settled(&setup.cluster.api(1), &["a"]).await;
     let other = setup.start_one("b", &["--metrics", &metrics]);
