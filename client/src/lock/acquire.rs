@@ -1,5 +1,6 @@
 //! Waits for locks, through outages and lost sessions.
 
+use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,6 +77,7 @@ impl Acquisition {
             self.wait_for_dropped_guards().await;
         }
         let mut had_idle = self.pool.has_idle();
+        let mut has_ended_early = false;
         let mut idle = self.pool.take(&self.options.session);
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         loop {
@@ -90,8 +92,14 @@ impl Acquisition {
                     self.pool.close_idle().await;
                     continue;
                 }
-                // This time is too short for the answer to arrive.
-                (Error::Lost(LostCause::MaxHold), _) if self.wants.len() == 1 => begun,
+                // The maximum hold time may be too short for the answer to arrive.
+                (Error::Lost(LostCause::MaxHold), _) | (_, Some(ErrorCode::LeaseEnded))
+                    if self.options.max_hold.is_some()
+                        && self.wants.len() == 1
+                        && replace(&mut has_ended_early, true) =>
+                {
+                    begun
+                }
                 // These say nothing about the lock, so even a call that does not wait goes on.
                 (Error::Lost(_), _)
                 | (

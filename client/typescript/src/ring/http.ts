@@ -170,23 +170,22 @@ class Router {
     this.#forwarder = new Forwarder(options.forwardMs ?? 30_000, options.tls);
   }
 
-  /** An error in `key` or in the handler would otherwise end the process, with all its slots. */
-  async route(
+  /** Calls `serve`, or answers the request in another way. */
+  route(
     response: ServerResponse,
     serve: (guard?: Guard) => Promise<void>,
     event: "request" | "upgrade" = "request",
   ): Promise<void> {
-    try {
-      await this.#route(response, serve, event);
-    } catch (error) {
+    // An error in `key` or in the handler would otherwise end the process, with all its slots.
+    const fail = (error: unknown): void => {
       this.#keeper.view.context.warn(`a request has failed: ${inspect(error)}`);
       if (response.writableEnded) return;
       if (response.headersSent || !response.socket) response.req.socket.destroy();
       else answer(response, 500, "the request has failed", { connection: "close" });
-    }
+    };
+    return this.#route(response, (guard) => serve(guard).catch(fail), event).catch(fail);
   }
 
-  /** Calls `serve`, or answers the request in another way. */
   async #route(
     response: ServerResponse,
     serve: (guard?: Guard) => Promise<void>,
