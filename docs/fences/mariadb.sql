@@ -39,7 +39,7 @@ END //
 -- they read, because others would fix the snapshot of the transaction before it has the lock.
 CREATE PROCEDURE enter(entered VARCHAR(512), new_fence BIGINT)
 BEGIN
-    DECLARE highest, highest_pruned BIGINT;
+    DECLARE highest, highest_pruned BIGINT DEFAULT 0;
     DECLARE was_new BOOL;
     DECLARE number BIGINT UNSIGNED;
     -- Fails with the error 1020 if this transaction has a snapshot already, and another one has
@@ -51,7 +51,9 @@ BEGIN
     SELECT fence, is_new INTO highest, was_new FROM fences WHERE name = entered FOR UPDATE;
     -- This comes after the insertion, which waits for a `prune` that is deleting the row.
     IF was_new THEN
-        SELECT fence INTO highest_pruned FROM pruned WHERE id = TRUE LOCK IN SHARE MODE;
+        IF entered NOT LIKE '%/#slot-%' THEN
+            SELECT fence INTO highest_pruned FROM pruned WHERE id = TRUE LOCK IN SHARE MODE;
+        END IF;
         UPDATE fences SET fence = GREATEST(fence, highest_pruned), is_new = FALSE
             WHERE name = entered;
         IF highest_pruned > new_fence THEN
@@ -69,6 +71,11 @@ BEGIN
     END IF;
     SET @lockring_entered = CONCAT(@lockring_entered, '\n', entered);
 END //
+
+-- The same for a member of a ring. Epochs cannot be compared with the fences of locks, so pruning
+-- does not apply to names of this form.
+CREATE PROCEDURE enter_slot(ring VARCHAR(500), slot INT, epoch BIGINT)
+    CALL enter(CONCAT(ring, '/#slot-', slot), epoch) //
 
 CREATE PROCEDURE `check`(prefix VARCHAR(512))
 BEGIN
@@ -115,7 +122,8 @@ BEGIN
         SET STATEMENT innodb_lock_wait_timeout = 2 FOR
             SELECT fence INTO highest FROM pruned WHERE id = TRUE FOR UPDATE;
         FOR unused IN (
-            SELECT name, fence FROM fences WHERE name >= last_name AND entered_at < oldest
+            SELECT name, fence FROM fences
+                WHERE name >= last_name AND entered_at < oldest AND name NOT LIKE '%/#slot-%'
                 ORDER BY name LIMIT 1000 FOR UPDATE SKIP LOCKED
         ) DO
             DELETE FROM fences WHERE name = unused.name;

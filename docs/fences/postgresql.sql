@@ -23,7 +23,10 @@ CREATE FUNCTION lockring.enter(lock text, fence bigint) RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     is_new boolean;
+    usual_timeout text := current_setting('lock_timeout');
 BEGIN
+    -- The other transaction may be waiting for the lock service, where no deadlock is detected.
+    PERFORM set_config('lock_timeout', coalesce(nullif(usual_timeout, '0'), '50s'), true);
     INSERT INTO lockring.fences AS known VALUES (enter.lock, enter.fence)
         ON CONFLICT ON CONSTRAINT fences_pkey DO UPDATE
         SET fence = excluded.fence, entered_at = DEFAULT, entered_by = DEFAULT
@@ -34,7 +37,7 @@ BEGIN
             USING ERRCODE = 'LR001', HINT = 'Stop this work, because the lock is lost.';
     END IF;
     -- This comes after the insertion, which waits for a `prune` that is deleting the row.
-    IF is_new THEN
+    IF is_new AND enter.lock NOT LIKE '%/#slot-%' THEN
         IF current_setting('transaction_isolation') <> 'read committed' THEN
             -- Fails if the snapshot of this transaction is older than the last `prune`.
             PERFORM FROM lockring.pruned FOR SHARE;
@@ -44,12 +47,18 @@ BEGIN
                 enter.lock USING ERRCODE = 'LR001', HINT = 'Acquire the lock again.';
         END IF;
     END IF;
+    PERFORM set_config('lock_timeout', usual_timeout, true);
     -- This setting ends with the transaction, even if a pool uses the connection again.
     PERFORM set_config('lockring.entered', array_append(lockring.entered(), lock)::text, true);
 END $$;
 
 -- Whoever may call it can lock others out with a high fence.
 REVOKE EXECUTE ON FUNCTION lockring.enter FROM public;
+
+-- The same for a member of a ring. Epochs cannot be compared with the fences of locks, so pruning
+-- does not apply to names of this form.
+CREATE FUNCTION lockring.enter_slot(ring text, slot bigint, epoch bigint) RETURNS void LANGUAGE sql
+RETURN lockring.enter(ring || '/#slot-' || slot, epoch);
 
 -- The locks that this transaction claims to have entered. Any user can change the setting.
 CREATE FUNCTION lockring.entered() RETURNS text[] LANGUAGE sql STABLE
@@ -104,7 +113,8 @@ BEGIN
     PERFORM FROM lockring.pruned FOR UPDATE;
     WITH deleted AS (
         DELETE FROM lockring.fences WHERE lock IN (
-            SELECT lock FROM lockring.fences WHERE entered_at < now() - age FOR UPDATE SKIP LOCKED)
+            SELECT lock FROM lockring.fences
+            WHERE entered_at < now() - age AND lock NOT LIKE '%/#slot-%' FOR UPDATE SKIP LOCKED)
         RETURNING fence)
     SELECT max(fence), count(*) INTO highest, total FROM deleted;
     UPDATE lockring.pruned SET fence = highest WHERE fence < highest;

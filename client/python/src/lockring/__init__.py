@@ -23,7 +23,7 @@ from ._errors import (
 )
 from ._lock import Lease, Lock
 from ._ring import Member
-from ._slots import Slot, Slots
+from ._slots import Slot, Slots, slot_of
 
 __all__ = [
     "Client",
@@ -44,4 +44,5 @@ __all__ = [
     "Slots",
     "Stalled",
     "Unavailable",
+    "slot_of",
 ]
