@@ -9,8 +9,7 @@ a savepoint.
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from types import SimpleNamespace
+from contextlib import suppress
 
 from database import IS_POSTGRESQL, NOT_ENTERED, TIMEOUT_SECONDS, enter, lock
 from lockring import LockLost
@@ -43,8 +42,14 @@ class Blocks:
             self.add(7)
 
     def test_lock_that_is_not_held_cannot_begin(self):
-        with self.assertRaises(LockLost), self.fenced(SimpleNamespace(is_valid=lambda: False)):
+        with self.assertRaises(LockLost), self.fenced(lock(33, is_valid=False)):
             self.fail("the block has begun")
+
+    def test_lock_with_several_holders_is_refused(self):
+        for mode in ["shared", {"permits": 1, "of": 3}]:
+            with self.refused("take an exclusive lock"), self.fenced(lock(33, mode=mode)):
+                pass
+        self.assertIsNone(self.fence(7))
 
     def test_later_holder_stops_the_block(self):
         with self.fenced(lock(33)):
@@ -71,13 +76,6 @@ class Blocks:
                 self.db.run(enter("invoices/7", 37))
                 self.add(8)
         self.assertEqual([self.total(7), self.total(8)], [1, 1])
-
-    def test_nested_block_does_not_wait_for_the_transaction_around_it(self):
-        with self.fenced(lock(33)), self.transaction() as (execute, _):
-            execute(WRITE)
-            with self.fenced(lock(33)), self.fenced(lock(34, "invoices/8")):
-                execute(WRITE)
-        self.assertEqual(self.total(), 2)
 
     def test_failed_statement_leaves_no_transaction(self):
         with self.fenced(lock(33)):
@@ -129,23 +127,12 @@ class Blocks:
         self.assertEqual(others, [None] * 3)
         self.assertEqual([self.total(id) for id in range(4)], [0, 5, 5, 5])
 
-    def test_task_is_in_the_block_that_created_it_until_that_ends(self):
-        async def work():
-            async with self.fenced_async(lock(33)):
-                await asyncio.create_task(self.add_async(7))
-                late = asyncio.create_task(self.add_async(7))
-            with self.refused(NOT_ENTERED):
-                await late
-
-        self.run_async(work())
-        self.assertEqual(self.total(), 1)
-
-
-class Transactions:
     def test_transaction_enters_once(self):
         entered_at = "SELECT entered_at FROM lockring.fences"
         with self.fenced(lock(33)), self.transaction() as (execute, _):
+            execute(WRITE)
             first = execute(entered_at).fetchone()
+            execute(WRITE)
             self.assertEqual(execute(entered_at).fetchone(), first)
 
     def test_rollbacks_undo_only_their_writes(self):
@@ -159,15 +146,6 @@ class Transactions:
                     execute("INSERT INTO invoices VALUES (7, 0)")
                 execute(WRITE)
         self.assertEqual(self.total(), 1)
-
-    def test_lock_is_entered_again_after_its_savepoint_is_rolled_back(self):
-        with ExitStack() as block, self.transaction() as (execute, savepoint):
-            with suppress(KeyError), savepoint():
-                block.enter_context(self.fenced(lock(33)))
-                execute(WRITE)
-                raise KeyError
-            execute(WRITE)
-        self.assertEqual([self.total(), self.fence(7)], [1, 33])
 
     def test_transaction_can_set_its_isolation_level(self):
         with self.fenced(lock(33)), self.transaction() as (execute, _):

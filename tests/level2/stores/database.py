@@ -1,7 +1,7 @@
 """The database of the tests in this folder, with the SQL file of `docs/fences`.
 
-Run a test as `python tests/level2/stores/FILE.py postgresql|mariadb PORT [TEST…]`. It deletes the data of
-that server.
+Run a test as `python tests/level2/stores/FILE.py postgresql|mariadb|mysql PORT [TEST…]`. It deletes
+the data of that server.
 """
 
 import re
@@ -13,23 +13,33 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
+import django
 import psycopg
 import pymysql
+from django.conf import settings
+from lockring import Lease
 
 ROOT = Path(__file__).parents[3]
 KIND, PORT = sys.argv[1], int(sys.argv[2])
 IS_POSTGRESQL = KIND == "postgresql"
 USER, NAME = ("postgres", "postgres") if IS_POSTGRESQL else ("root", "shop")
 CALL = "SELECT" if IS_POSTGRESQL else "CALL"
+ADDRESS = f"://{USER}@127.0.0.1:{PORT}/{NAME}"
+URL = f"postgresql+psycopg{ADDRESS}" if IS_POSTGRESQL else f"mysql+pymysql{ADDRESS}?ssl_disabled=1"
+ASYNC_URL = f"{KIND}+{'asyncpg' if IS_POSTGRESQL else 'aiomysql'}{ADDRESS}"
+PAGE = (ROOT / "docs/fences/README.md").read_text()
 # Parts of error messages.
 LATER_HOLDER = "a later holder"
 NOT_ENTERED = r"with (SELECT|CALL) lockring.enter|has not entered"
-STALE_SNAPSHOT = "could not serialize|Record has changed"
+STALE_SNAPSHOT = "could not serialize|Record has changed|after the snapshot"
 TIMEOUT_SECONDS = 60
 
 only_postgresql = unittest.skipUnless(IS_POSTGRESQL, "only for PostgreSQL")
-only_mariadb = unittest.skipIf(IS_POSTGRESQL, "only for MariaDB")
+only_mariadb = unittest.skipUnless(KIND == "mariadb", "only for MariaDB")
+only_mysql = unittest.skipUnless(KIND == "mysql", "only for MySQL")
+only_innodb = unittest.skipIf(IS_POSTGRESQL, "only for MariaDB and MySQL")
 
 
 class Connection:
@@ -40,6 +50,7 @@ class Connection:
         if IS_POSTGRESQL:
             self.driver = psycopg.connect(**options)
         else:
+            options["client_flag"] = pymysql.constants.CLIENT.MULTI_STATEMENTS
             self.driver = pymysql.connect(database=NAME, ssl_disabled=True, **options)
 
     def run(self, *statements):
@@ -56,20 +67,39 @@ def enter(name, fence):
 
 
 def protect(table):
+    if KIND == "mysql":
+        triggers = "".join(re.findall("CREATE TRIGGER [^;]*;", PAGE))
+        return re.sub("invoices(?!/)", table, triggers)
     table = table if IS_POSTGRESQL else f"{NAME}.{table}"
     return f"{CALL} lockring.protect('{table}', 'invoices/')"
 
 
-def lock(fence, *names):
-    """What the modules use of a lock."""
-    fences = dict.fromkeys(names or ["invoices/7"], fence)
-    return SimpleNamespace(fences=fences, is_valid=lambda: True)
+def lock(fence, *names, mode="exclusive", is_valid=True):
+    """What the modules use of a lease."""
+    lease = Mock(Lease, is_valid=lambda: is_valid, _hold=Mock(terms=Mock(mode=mode)))
+    lease.name, lease.fences = "invoices/7", dict.fromkeys(names or ["invoices/7"], fence)
+    return lease
+
+
+def configure_django(default, **others):
+    """Has the aliases `default`, with these further options, and `other`."""
+    pymysql.install_as_MySQLdb()
+    database = {
+        "ENGINE": f"django.db.backends.{'postgresql' if IS_POSTGRESQL else 'mysql'}",
+        "HOST": "127.0.0.1",
+        "PORT": PORT,
+        "USER": USER,
+        "NAME": NAME,
+        "OPTIONS": {} if IS_POSTGRESQL else {"ssl_disabled": True},
+    }
+    databases = {"default": database | default, "other": database}
+    settings.configure(DATABASES=databases, SECRET_KEY="test", **others)
+    django.setup()
 
 
 def example(module, **names):
     """Runs the program of the page that imports this module."""
-    page = (ROOT / "docs/fences/README.md").read_text()
-    [program] = [p for p in re.findall(r"```python\n(.*?)```", page, re.S) if module in p]
+    [program] = [p for p in re.findall(r"```python\n(.*?)```", PAGE, re.S) if module in p]
     client = SimpleNamespace(lock=lambda name: nullcontext(lock(34, name)))
     exec(program, {"client": client, **names})
 
@@ -97,12 +127,12 @@ class Case(unittest.TestCase):
 
     def start_blocked(self, work):
         """Starts `work` in a thread, and returns its future when it waits in the database."""
-        waiting = (
-            "SELECT count(*) FROM pg_locks WHERE NOT granted"
-            if IS_POSTGRESQL
-            else "SELECT variable_value + 0 FROM information_schema.global_status"
-            " WHERE variable_name = 'innodb_row_lock_current_waits'"
-        )
+        waiting = {
+            "postgresql": "SELECT count(*) FROM pg_locks WHERE NOT granted",
+            "mariadb": "SELECT variable_value + 0 FROM information_schema.global_status"
+            " WHERE variable_name = 'innodb_row_lock_current_waits'",
+            "mysql": "SELECT count(*) FROM performance_schema.data_lock_waits",
+        }[KIND]
         future = ThreadPoolExecutor(1).submit(work)
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not self.db.run(waiting):
@@ -118,8 +148,8 @@ def main():
         sql = f"DROP SCHEMA IF EXISTS lockring, public CASCADE; CREATE SCHEMA public; {sql}"
     else:
         drop = "SET foreign_key_checks = 0; DROP DATABASE IF EXISTS lockring"
-        sql = f"{drop}; CREATE OR REPLACE DATABASE {NAME};\n{sql}"
-        client = ["mariadb", "--no-defaults", "--host=127.0.0.1", f"--port={PORT}", "--user=root"]
+        sql = f"{drop}; DROP DATABASE IF EXISTS {NAME}; CREATE DATABASE {NAME};\n{sql}"
+        client = [KIND, "--no-defaults", "--host=127.0.0.1", f"--port={PORT}", "--user=root"]
         subprocess.run(client, input=sql, text=True, check=True)
     db = Connection()
     if IS_POSTGRESQL:

@@ -195,10 +195,16 @@ async fn mariadb_refuses_transactions_that_have_not_entered() {
 
 /// Runs the tests that are written in Python, one file after another.
 fn assert_python_tests_pass(kind: &str, server: &Server) {
-    for file in ["sql_files.py", "django_blocks.py", "sqlalchemy_blocks.py"] {
+    for file in [
+        "sql_files.py",
+        "django_blocks.py",
+        "sqlalchemy_blocks.py",
+        "applications.py",
+    ] {
         let status = Command::new("target/tools/python/bin/python")
             .args(["-B", &format!("tests/level2/stores/{file}")])
             .args([kind, &server.port.to_string()])
+            .env("LOCKRING", env!("CARGO_BIN_EXE_lockring"))
             .env("PYTHONPATH", "client/python/src")
             .stdin(Stdio::null())
             .status();

@@ -1,28 +1,17 @@
 """`lockring.django` with a real database."""
 
 import asyncio
+import unittest
 from contextlib import contextmanager
 
-import django
-import pymysql
+import django.test
 from asgiref.sync import sync_to_async
-from blocks import Blocks, Transactions
-from database import IS_POSTGRESQL, NAME, NOT_ENTERED, PORT, USER, Case, example, lock, main
-from django.conf import settings
+from blocks import Blocks
+from database import NOT_ENTERED, Case, configure_django, example, lock, main
 from django.db import connection, connections, models, transaction
 from lockring.django import fenced
 
-pymysql.install_as_MySQLdb()
-database = {
-    "ENGINE": f"django.db.backends.{'postgresql' if IS_POSTGRESQL else 'mysql'}",
-    "HOST": "127.0.0.1",
-    "PORT": PORT,
-    "USER": USER,
-    "NAME": NAME,
-    "OPTIONS": {} if IS_POSTGRESQL else {"ssl_disabled": True},
-}
-settings.configure(DATABASES={"default": database, "other": dict(database)})
-django.setup()
+configure_django({})
 
 
 class Invoice(models.Model):
@@ -33,7 +22,7 @@ class Invoice(models.Model):
         db_table = "invoices"
 
 
-class Django(Blocks, Transactions, Case):
+class Django(Blocks, Case):
     fenced = fenced_async = fenced
     close_thread = tearDown = staticmethod(connections.close_all)
 
@@ -75,14 +64,31 @@ class Django(Blocks, Transactions, Case):
             self.add(7)
             self.assertEqual(sum(invoice.total for invoice in Invoice.objects.iterator(2)), 1)
 
-    def test_transactions_can_be_committed_by_hand(self):
+    def test_task_is_in_the_block_that_created_it_until_that_ends(self):
+        async def work():
+            async with self.fenced_async(lock(33)):
+                await asyncio.create_task(self.add_async(7))
+                late = asyncio.create_task(self.add_async(7))
+            with self.refused(NOT_ENTERED):
+                await late
+
+        self.run_async(work())
+        self.assertEqual(self.total(), 1)
+
+    def test_block_cannot_begin_in_a_transaction(self):
+        with transaction.atomic(), self.refused("non_atomic_requests"), fenced(lock(33)):
+            pass
         transaction.set_autocommit(False)
-        with fenced(lock(33)):
-            for end in [transaction.commit, transaction.rollback, transaction.commit]:
-                with transaction.atomic():
+        with self.refused("needs autocommit"), fenced(lock(33)):
+            pass
+
+    def test_block_works_in_a_test_case_of_django(self):
+        class Test(django.test.TestCase):
+            def runTest(_):
+                with fenced(lock(33)):
                     self.add(7)
-                end()
-        self.assertEqual(self.total(), 2)
+
+        unittest.TestSuite([Test()]).debug()
 
     def test_wrapper_of_the_application_is_removed_as_usual(self):
         with connection.execute_wrapper(lambda execute, *arguments: execute(*arguments)):

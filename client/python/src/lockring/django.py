@@ -1,8 +1,8 @@
-"""Lets PostgreSQL or MariaDB refuse the queries of a Django application that has lost its lock.
+"""Lets the database refuse the queries of a Django application that has lost its lock.
 
     from lockring.django import fenced
 
-    with client.lock("invoices/7") as lock, fenced(lock):
+    with client.lock("invoices/7") as lease, fenced(lease):
         Invoice.objects.filter(id=7).update(total=120)
 
 The database needs the SQL file of `docs/fences`.
@@ -20,10 +20,11 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.db.backends.signals import connection_created
 
 from ._errors import LockLost
+from ._fences import call_of_enter, fences_of, is_refusal
+from ._lock import Lease
 
 __all__ = ["fenced"]
 
-_ENTER = {"postgresql": "SELECT lockring.enter(%s, %s)", "mysql": "CALL lockring.enter(%s, %s)"}
 # These must be the first statement of a transaction, or work after it has failed.
 _NEEDS_NO_LOCK = re.compile(r"\s*(SET|ROLLBACK|RELEASE)\b", re.IGNORECASE)
 _BEGINS = re.compile(r"\s*(BEGIN|START)\b", re.IGNORECASE)
@@ -36,11 +37,11 @@ class fenced:
 
     The block itself enters the lock when it begins, so that no earlier holder can write after the
     first read. It raises `LockLost`, as do its queries, if the database knows a later holder.
-    `using` is the alias of the database.
+    It cannot begin inside `atomic`. `using` is the alias of the database.
     """
 
-    def __init__(self, lock: Any, using: str = DEFAULT_DB_ALIAS) -> None:
-        self._lock = lock
+    def __init__(self, lease: Lease, using: str = DEFAULT_DB_ALIAS) -> None:
+        self._lease = lease
         self._using = using
         self._fences: dict[str, int] = {}
 
@@ -69,9 +70,7 @@ class fenced:
     def _open(self) -> None:
         if self._fences:
             raise RuntimeError("this block is open already: call fenced() for each block")
-        if not self._lock.is_valid():
-            raise LockLost("the lock is not held: acquire it before the block begins")
-        self._fences = dict(self._lock.fences)
+        self._fences = dict(fences_of(self._lease))
         _blocks.set((*_blocks.get(), self))
 
     def _close(self) -> None:
@@ -81,8 +80,13 @@ class fenced:
 
     def _enter_now(self) -> None:
         connection = connections[self._using]
-        if connection.vendor not in _ENTER:
-            raise ValueError(f"fences need PostgreSQL or MariaDB, got {connection.vendor}")
+        # As with `atomic(durable=True)`, the transactions of Django's `TestCase` do not count.
+        if any(not block._from_testcase for block in connection.atomic_blocks):
+            raise RuntimeError(
+                "fenced cannot begin inside atomic(), because that transaction would block the "
+                "next holder after the release: put atomic() inside the block. With "
+                "ATOMIC_REQUESTS, decorate the view with transaction.non_atomic_requests"
+            )
         _install(connection)
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")
@@ -114,9 +118,11 @@ def _execute(execute: Any, sql: Any, params: Any, many: bool, context: dict[str,
     fences = {_Entered(*item) for block in blocks for item in block._fences.items()}
     if not fences or connection.needs_rollback or _NEEDS_NO_LOCK.match(str(sql)):
         return execute(sql, params, many, context)
-    if not connection.get_autocommit():
+    if connection.in_atomic_block and connection.commit_on_exit:
         _enter(connection, fences)
         return execute(sql, params, many, context)
+    if not connection.get_autocommit():
+        raise RuntimeError("a fenced block needs autocommit: turn it on, and use atomic() inside")
     if _BEGINS.match(str(sql)):
         raise RuntimeError(f"in a fenced block, use transaction.atomic() instead of {sql!r}")
     with transaction.atomic(using=connection.alias):
@@ -125,22 +131,20 @@ def _execute(execute: Any, sql: Any, params: Any, many: bool, context: dict[str,
 
 
 def _enter(connection: Any, fences: set[_Entered]) -> None:
+    enter = call_of_enter(connection.vendor) + "(%s, %s)"
     entered = [callback for _, callback, *_ in connection.run_on_commit]
     # The same order in all transactions avoids deadlocks.
     for missing in sorted(fence for fence in fences if fence not in entered):
         try:
             # The cursor of the driver does not call the wrappers again.
             with connection.wrap_database_errors, connection.connection.cursor() as cursor:
-                cursor.execute(_ENTER[connection.vendor], tuple(missing))
+                cursor.execute(enter, tuple(missing))
         except DatabaseError as error:
-            # The drivers for MariaDB do not all report the SQL state.
-            if "a later holder" not in str(error):
+            if not is_refusal(error):
                 raise
             message = f"the database refuses the fence {missing.fence} of {missing.name!r}"
             raise LockLost(message) from error
-        # With transactions that the application commits by hand, each statement enters.
-        if connection.in_atomic_block and connection.commit_on_exit:
-            connection.on_commit(missing)
+        connection.on_commit(missing)
 
 
 connection_created.connect(_install)

@@ -1,186 +1,221 @@
-"""Lets PostgreSQL or MariaDB refuse the queries of a program that has lost its lock.
+"""Lets the database refuse the writes of a program that has lost its lock.
 
     from lockring.sqlalchemy import fenced
 
-    with client.lock("invoices/7") as lock, fenced(engine, lock), Session(engine) as session:
+    with client.lock("invoices/7") as lease, fenced(session, lease):
         session.get(Invoice, 7).total += 100
         session.commit()
 
 The database needs the SQL file of `docs/fences`. For SQLAlchemy 2.0.43 or newer.
 
+The first `enter` keeps earlier holders from changing what the block reads. Later transactions enter
+only before they write: a read after the last commit begins a transaction that outlives the block,
+and that must not make the next holder wait.
+
 The listeners are added once, on import, because SQLAlchemy cannot add or remove one while other
-threads run queries. A context variable tells them the locks of the calling thread or task.
+threads run queries.
 """
 
-import asyncio
 import re
-import weakref
-from contextlib import closing, contextmanager, suppress
-from contextvars import ContextVar
-from typing import Any, Iterator
+from contextlib import nullcontext
+from typing import Any
 
-from sqlalchemy import Engine, event
+from sqlalchemy import Connection, Engine, event, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
 
 from ._errors import LockLost
+from ._fences import call_of_enter, fences_of, is_refusal
+from ._lock import Lease
 
 __all__ = ["fenced"]
 
-_VERBS = {"postgresql": "SELECT", "mysql": "CALL", "mariadb": "CALL"}
-_PLACEHOLDERS = {"qmark": "?, ?", "numeric_dollar": "$1, $2"}
-# These must be the first statement of a transaction, or work after it has failed.
-_NEEDS_NO_LOCK = re.compile(r"\s*(SET|ROLLBACK|RELEASE)\b", re.IGNORECASE)
-_BEGINS = re.compile(r"\s*(BEGIN|START)\b", re.IGNORECASE)
+# The first word of a statement, after comments and parentheses.
+_VERB = re.compile(r"(?:[\s(]|--[^\n]*|/\*.*?\*/)*(\w*)", re.DOTALL)
+_CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE|MERGE)\b", re.IGNORECASE)
+_FROM = re.compile(r"\bFROM\b", re.IGNORECASE)
+_OPTIONS_OF_ENTER = {"lockring_enter": True, "stream_results": False, "yield_per": None}
 
-_Fences = set[tuple[str, int]]
-_blocks: ContextVar[tuple["fenced", ...]] = ContextVar("lockring.sqlalchemy", default=())
+# The open blocks of each session and connection, outermost first.
+_blocks: dict[Any, list["fenced"]] = {}
 
 
 class fenced:
-    """A block, for `with` or `async with`, in which each transaction of `engine` enters the lock.
+    """A block that enters the lock when it begins, and in each later transaction that writes.
 
-    The block itself enters the lock when it begins, so that no earlier holder can write after the
-    first read. It raises `LockLost`, as do its queries, if the database knows a later holder.
-    `engine` is an `Engine` or an `AsyncEngine`.
+    `target` is a `Session` or a `Connection`, or for `async with` their asynchronous form. The
+    block expires the objects of a session. It never commits or discards your work: commit before
+    it ends. It raises `LockLost`, as do its writes, if the database knows a later holder.
     """
 
-    def __init__(self, engine: Any, lock: Any) -> None:
-        if engine.dialect.name not in _VERBS:
-            raise ValueError(f"fences need PostgreSQL or MariaDB, got {engine.dialect.name}")
-        self._engine = engine
-        self._lock = lock
-        self._fences: _Fences = set()
+    def __init__(self, target: Any, lease: Lease) -> None:
+        # A scoped session, such as that of Flask-SQLAlchemy, returns the one of this request.
+        self._given = target() if hasattr(target, "session_factory") else target
+        self._lease = lease
+        self._target: Any = None
+        self._connection: Any = None
 
     def __enter__(self) -> None:
-        if self._engine.dialect.is_async:
-            raise TypeError("an AsyncEngine needs `async with fenced(engine, lock)`")
-        with self._opening():
-            self._enter_now()
-
-    def __exit__(self, *_: object) -> None:
-        self._close()
+        if not isinstance(self._given, (Session, Connection)):
+            raise self._wrong_target()
+        self._open(self._given)
 
     async def __aenter__(self) -> None:
-        with self._opening():
-            if self._engine.dialect.is_async:
-                async with self._engine.begin() as connection:
-                    await connection.exec_driver_sql("SELECT 1")
-            else:
-                await asyncio.to_thread(self._enter_now)
+        if not hasattr(self._given, "run_sync"):
+            raise self._wrong_target()
+        await self._given.run_sync(self._open)
 
-    async def __aexit__(self, *_: object) -> None:
-        self._close()
+    def __exit__(self, kind: object, *_: object) -> None:
+        target = self._target
+        _remove(target, self)
+        _remove(self._connection, self)
+        self._target = self._connection = None
+        if kind is None and (_is_active(self._written) or _has_changes(target)):
+            raise RuntimeError("the fenced block has uncommitted writes: call commit() inside it")
 
-    @contextmanager
-    def _opening(self) -> Iterator[None]:
-        """Runs the first transaction with only the locks that no outer block has.
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        self.__exit__(kind)
 
-        It would wait for ever for a lock that an open transaction of an outer block has entered.
-        """
-        if self._fences:
+    def _wrong_target(self) -> TypeError:
+        return TypeError(
+            "`with fenced` needs a Session or Connection, and `async with fenced` an AsyncSession "
+            f"or AsyncConnection, got {type(self._given).__name__}"
+        )
+
+    def _open(self, target: Any) -> None:
+        if self._target is not None:
             raise RuntimeError("this block is open already: call fenced() for each block")
-        if not self._lock.is_valid():
-            raise LockLost("the lock is not held: acquire it before the block begins")
-        fences = set(self._lock.fences.items())
-        outer = _blocks.get()
-        self._fences = fences - _current_fences(self._engine.dialect)
-        _blocks.set((self,))
-        try:
-            yield
-        finally:
-            self._fences = set()
-            _blocks.set(outer)
-        self._fences = fences
-        _blocks.set((*outer, self))
+        self._fences = fences_of(self._lease)
+        if _has_changes(target):
+            raise RuntimeError(
+                "the session has changes from before the lock was entered: make them inside the "
+                "fenced block, or call commit() before it"
+            )
+        # The last transaction that has entered, and the last one that has written.
+        self._entered: Any = None
+        self._written: Any = None
+        is_session = isinstance(target, Session)
+        bind = target.get_bind() if is_session else target
+        is_open = target.in_transaction() or isinstance(bind, Connection) and bind.in_transaction()
+        with nullcontext() if is_open else target.begin():
+            connection = target.connection() if is_session else target
+            if is_open:
+                self._enter_open_transaction(connection)
+            else:
+                self._enter(connection)
+        # The transaction of the first `enter`, and what has happened to it.
+        self._first, self._is_committed, self._has_failed = self._entered, not is_open, False
+        self._target = target
+        self._follow(connection)
+        if is_session:
+            _blocks.setdefault(target, []).append(self)
+            target.expire_all()
 
-    def _close(self) -> None:
-        # Tasks that were created in the block keep their copy of the variable.
-        self._fences = set()
-        _blocks.set(tuple(block for block in _blocks.get() if block is not self))
+    def _follow(self, connection: Connection) -> None:
+        """A session has another connection for each transaction."""
+        _remove(self._connection, self)
+        self._connection = connection
+        _blocks.setdefault(connection, []).append(self)
 
-    def _enter_now(self) -> None:
-        with self._engine.begin() as connection:
-            connection.exec_driver_sql("SELECT 1")
+    def _enter_open_transaction(self, connection: Connection) -> None:
+        _check(connection)
+        if connection.in_nested_transaction():
+            raise RuntimeError("fenced cannot begin in a savepoint: put begin_nested() inside it")
+        if (level := connection.get_isolation_level()) != "READ COMMITTED":
+            raise RuntimeError(
+                f"the open transaction is {level}, so it can miss the writes of the last holder: "
+                'call commit() before the fenced block, or use isolation_level="READ COMMITTED"'
+            )
+        # In PostgreSQL, a refusal would otherwise abort the transaction of the caller.
+        is_postgresql = connection.dialect.name == "postgresql"
+        with connection.begin_nested() if is_postgresql else nullcontext():
+            self._enter(connection)
 
+    def _enter(self, connection: Connection) -> None:
+        _check(connection)
+        enter = text(call_of_enter(connection.dialect.name) + "(:name, :fence)")
+        for name, fence in self._fences:
+            values = {"name": name, "fence": fence}
+            try:
+                connection.execute(enter, values, execution_options=_OPTIONS_OF_ENTER).close()
+            except DBAPIError as error:
+                # After a read with REPEATABLE READ, a later holder causes a serialization failure.
+                if not is_refusal(error) and self._lease.is_valid():
+                    raise
+                raise LockLost(f"the database refuses the fence {fence} of {name!r}") from error
+        self._entered = connection.get_transaction()
 
-def _current_fences(dialect: Any) -> _Fences:
-    # An engine shares its dialect only with the results of its `execution_options`.
-    blocks = [block for block in _blocks.get() if block._engine.dialect is dialect]
-    return {fence for block in blocks for fence in block._fences}
-
-
-def _listen(method: str) -> None:
-    def listener(cursor: Any, statement: str, *arguments: Any) -> bool:
-        """Returns whether it has executed the statement."""
-        context = arguments[-1]
-        fences = _current_fences(context.dialect) if context else None
-        if not fences or _NEEDS_NO_LOCK.match(statement):
-            return False
-        connection = context.root_connection
-        if not context.dialect.detect_autocommit_setting(connection.connection.dbapi_connection):
-            _enter_once(connection, fences)
-            return False
-        if _BEGINS.match(statement):
-            raise RuntimeError(f"a fenced block cannot run {statement!r} with AUTOCOMMIT")
-        # A commit would discard the rows of a stream.
-        if context.execution_options.get("stream_results"):
-            return False
-        with _transaction(connection):
-            for name, fence in sorted(fences):
-                _enter(connection, name, fence)
-            getattr(context.dialect, method)(cursor, statement, *arguments)
-        return True
-
-    event.listen(Engine, method, listener)
-
-
-def _enter_once(connection: Any, fences: _Fences) -> None:
-    """Enters the locks that the current transaction has not entered yet."""
-    current = connection.get_nested_transaction() or connection.get_transaction()
-    # SQLAlchemy asks a new database for its version and settings without a transaction.
-    if current is None:
-        return
-    # The database undoes `enter` with the transaction or savepoint in which it was called.
-    known = connection.info.get(__name__, {})
-    entered = {key: scope for key, scope in known.items() if getattr(scope(), "is_active", False)}
-    connection.info[__name__] = entered
-    # The same order in all transactions avoids deadlocks.
-    for name, fence in sorted(fences - entered.keys()):
-        _enter(connection, name, fence)
-        entered[name, fence] = weakref.ref(current)
-
-
-def _enter(connection: Any, name: str, fence: int) -> None:
-    dialect = connection.dialect
-    placeholders = _PLACEHOLDERS.get(dialect.paramstyle, "%s, %s")
-    try:
-        _run(connection, f"{_VERBS[dialect.name]} lockring.enter({placeholders})", (name, fence))
-    except dialect.loaded_dbapi.Error as error:
-        # The drivers for MariaDB do not all report the SQL state.
-        if "a later holder" not in str(error):
-            raise
-        raise LockLost(f"the database refuses the fence {fence} of {name!r}") from error
+    def _before(self, connection: Connection, statement: str) -> None:
+        verb = _VERB.match(statement)[1].upper()  # type: ignore[index]
+        # These must be the first statement of a transaction, or work after it has failed.
+        if verb in ("SET", "ROLLBACK", "RELEASE"):
+            return
+        if self._has_failed or not (self._is_committed or self._first.is_active):
+            raise RuntimeError(
+                "the transaction in which the fenced block began has failed or was rolled back, so "
+                "what it has read can be out of date: begin a new block, and read again"
+            )
+        is_query = verb in ("SELECT", "SHOW") or verb == "WITH" and not _CHANGES.search(statement)
+        # A query without a table can call a function that writes.
+        if is_query and _FROM.search(statement):
+            return
+        # This also comes before each savepoint, whose rollback would undo a later `enter`.
+        if not _is_active(self._entered):
+            self._enter(connection)
+        if not is_query and verb != "SAVEPOINT":
+            self._written = self._entered
 
 
-@contextmanager
-def _transaction(connection: Any) -> Iterator[None]:
-    """A transaction on a connection that otherwise commits each statement."""
-    _run(connection, "BEGIN")
-    try:
-        yield
-    except Exception:
-        # After other exceptions, such as a cancellation, SQLAlchemy closes the connection.
-        with suppress(connection.dialect.loaded_dbapi.Error):
-            _run(connection, "ROLLBACK")
-        raise
-    _run(connection, "COMMIT")
+def _check(connection: Any) -> None:
+    """Refuses a connection that cannot enter a lock."""
+    call_of_enter(connection.dialect.name)
+    if connection.dialect.detect_autocommit_setting(connection.connection.dbapi_connection):
+        raise RuntimeError("fenced needs transactions: use another isolation_level than AUTOCOMMIT")
 
 
-def _run(connection: Any, *arguments: Any) -> None:
-    # The cursor of the driver does not call the listeners again.
-    with closing(connection.connection.cursor()) as cursor:
-        cursor.execute(*arguments)
+def _is_active(transaction: Any) -> bool:
+    return transaction is not None and transaction.is_active
 
 
-_listen("do_execute")
-_listen("do_executemany")
-_listen("do_execute_no_params")
+def _has_changes(target: Any) -> bool:
+    if not isinstance(target, Session):
+        return False
+    return bool(target.new or target.deleted or any(map(target.is_modified, target.dirty)))
+
+
+def _remove(key: Any, block: fenced) -> None:
+    if others := [other for other in _blocks.pop(key, ()) if other is not block]:
+        _blocks[key] = others
+
+
+@event.listens_for(Session, "after_begin")
+def _after_begin(session: Session, _: Any, connection: Connection) -> None:
+    for block in _blocks.get(session, ()):
+        # An engine shares its dialect only with the results of its `execution_options`.
+        if connection.dialect is block._connection.dialect:
+            block._follow(connection)
+
+
+@event.listens_for(Engine, "before_cursor_execute", named=True)
+def _before_execute(conn: Connection, statement: str, context: Any, **_: Any) -> None:
+    for block in _blocks.get(conn, ()):
+        if context is None or "lockring_enter" not in context.execution_options:
+            block._before(conn, statement)
+
+
+@event.listens_for(Engine, "commit")
+def _before_commit(connection: Connection) -> None:
+    for block in _blocks.get(connection, ()):
+        block._is_committed |= connection.get_transaction() is block._first
+
+
+@event.listens_for(Engine, "handle_error")
+def _after_error(context: Any) -> None:
+    """After a failed statement or commit, the database may have rolled back without saying so."""
+    connection = context.connection
+    for block in _blocks.get(connection, ()):
+        # The rollback of a savepoint fails if its whole transaction was rolled back.
+        is_end = (context.statement or "ROLLBACK").startswith("ROLLBACK")
+        if is_end or not connection.in_nested_transaction():
+            block._has_failed |= connection.get_transaction() is block._first
+            block._entered = None
