@@ -1,5 +1,8 @@
 """What the SQL files of `docs/fences` refuse, and the limits that the page names."""
 
+from contextlib import nullcontext
+from types import SimpleNamespace
+
 from database import (
     CALL,
     IS_POSTGRESQL,
@@ -8,8 +11,11 @@ from database import (
     STALE_SNAPSHOT,
     Case,
     enter,
+    example,
     main,
+    only_innodb,
     only_mariadb,
+    only_mysql,
     only_postgresql,
     protect,
 )
@@ -27,6 +33,42 @@ def begin(level):
 def prune(seconds):
     age = f"'{seconds} seconds'" if IS_POSTGRESQL else seconds
     return f"{CALL} lockring.prune({age})"
+
+
+class Transactions(Case):
+    def test_enter_ends_with_its_transaction(self):
+        ends = ["COMMIT", "ROLLBACK", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN", "COMMIT; BEGIN"]
+        for end in ends + ([] if IS_POSTGRESQL else ["BEGIN", "DROP TABLE IF EXISTS nothing"]):
+            self.db.run("BEGIN", enter("invoices/7", 34), WRITE, end)
+            with self.subTest(end), self.refused(NOT_ENTERED):
+                self.db.run(WRITE)
+            self.db.run("ROLLBACK")
+
+    def test_each_write_needs_a_lock_with_the_prefix(self):
+        for write in [WRITE, "INSERT INTO invoices VALUES (20, 0)", "DELETE FROM invoices"]:
+            with self.refused(NOT_ENTERED):
+                self.db.run(enter("invoices/7", 34), write)
+            with self.refused(NOT_ENTERED):
+                self.db.run("BEGIN", enter("other", 34), write)
+            self.db.run("ROLLBACK", "BEGIN", enter("other", 34), enter("invoices/7", 34), write)
+            self.db.run("ROLLBACK")
+
+    def test_later_holder_waits_and_sees_the_write(self):
+        alice, bob = self.connect(), self.connect()
+        alice.run("BEGIN", enter("invoices/7", 33), WRITE)
+        read = self.start_blocked(lambda: bob.run("BEGIN", enter("invoices/7", 34), READ))
+        alice.run("COMMIT")
+        self.assertEqual(read.result(), 1)
+
+    @only_postgresql
+    def test_wait_of_enter_has_a_limit(self):
+        column = "timeout text DEFAULT current_setting('lock_timeout')"
+        for own, used in [("0", "50s"), ("2min", "2min")]:
+            self.db.run("BEGIN", f"ALTER TABLE lockring.fences ADD {column}")
+            self.db.run(f"SET lock_timeout = '{own}'", enter("invoices/7", 34))
+            self.assertEqual(self.db.run("SELECT timeout FROM lockring.fences"), used)
+            self.assertEqual(self.db.run("SHOW lock_timeout"), own)
+            self.db.run("ROLLBACK")
 
 
 class Snapshots(Case):
@@ -130,8 +172,8 @@ class WaysAroundPostgresql(Case):
         self.assertEqual(self.total(), 1)
 
 
-@only_mariadb
-class WaysAroundMariadb(Case):
+@only_innodb
+class WaysAroundInnodb(Case):
     def test_foreign_keys_are_checked_only_if_the_parent_is_protected(self):
         self.db.run(
             "CREATE TABLE customers (id int PRIMARY KEY)",
@@ -145,10 +187,26 @@ class WaysAroundMariadb(Case):
         with self.refused(NOT_ENTERED):
             self.db.run(protect("customers"), "UPDATE customers SET id = 3")
 
+    @only_mariadb
     def test_variables_can_switch_the_check_off(self):
         self.db.run("BEGIN", enter("other", 34), "SET @lockring_entered = '\ninvoices/7'")
         self.db.run(WRITE, "COMMIT")
         self.assertEqual(self.total(), 1)
+
+
+@only_mysql
+class WaysAroundMysql(Case):
+    def test_enter_ends_with_its_savepoint(self):
+        self.db.run("BEGIN", WRITE + " AND FALSE", "SAVEPOINT a", enter("invoices/7", 34))
+        with self.refused(NOT_ENTERED):
+            self.db.run("ROLLBACK TO a", WRITE)
+
+    def test_writes_are_refused_without_the_performance_schema(self):
+        switch = "UPDATE performance_schema.setup_instruments SET enabled = '{}' WHERE name = '{}'"
+        self.addCleanup(self.connect().run, switch.format("YES", "transaction"))
+        self.db.run(switch.format("NO", "transaction"), "BEGIN", enter("invoices/7", 34))
+        with self.refused(NOT_ENTERED):
+            self.db.run(WRITE)
 
 
 class Pruning(Case):
@@ -175,6 +233,23 @@ class Pruning(Case):
         with self.refused(LATER_HOLDER):
             self.db.run(enter("invoices/2", 2))
 
+    def test_ring_member_is_not_refused_after_pruning(self):
+        enter_slot = f"{CALL} lockring.enter_slot('invoices', {{}}, {{}})".format
+        self.db.run(enter_slot(7, 5), enter_slot(9, 99), enter("invoices/7", 34))
+        self.assertEqual(self.db.run(prune(-60)), 1)
+        for slot in [7, 8]:
+            self.db.run("BEGIN", enter_slot(slot, 5), WRITE, "COMMIT")
+            with self.refused(LATER_HOLDER):
+                self.db.run(enter_slot(slot, 4))
+        self.db.run(enter("invoices/8", 35))
+
+    @only_postgresql
+    def test_example_for_ring_members_works(self):
+        self.db.run(enter("invoices/7", 34), prune(-60))
+        member = SimpleNamespace(serve=lambda key: nullcontext(SimpleNamespace(epoch=5)))
+        example("slot_of", member=member, database=self.db.driver)
+        self.assertEqual(self.total(), 100)
+
     def test_pruned_fence_never_falls(self):
         self.db.run(enter("invoices/1", 1))
         self.enter_long_ago("invoices/7", 34)
@@ -183,12 +258,9 @@ class Pruning(Case):
             self.db.run(enter("invoices/7", 33))
 
     def test_many_rows_are_pruned(self):
-        rows = (
-            "n, n, '2020-01-01' FROM generate_series(1, 2500) AS n"
-            if IS_POSTGRESQL
-            else "seq, seq, '2020-01-01', FALSE FROM seq_1_to_2500"
-        )
-        self.assertEqual(self.db.run(f"INSERT INTO lockring.fences SELECT {rows}", prune(60)), 2500)
+        mark = "DEFAULT" if IS_POSTGRESQL else 0
+        rows = ", ".join(f"('{n}', {n}, '2020-01-01', {mark})" for n in range(1, 2501))
+        self.assertEqual(self.db.run(f"INSERT INTO lockring.fences VALUES {rows}", prune(60)), 2500)
         self.assertEqual(self.db.run("SELECT fence FROM lockring.pruned"), 2500)
 
     def test_lock_that_is_being_entered_is_skipped(self):
@@ -209,6 +281,13 @@ class Pruning(Case):
                 alice.run(enter("invoices/7", fence - 1))
             alice.run("ROLLBACK")
 
+    def test_snapshot_that_hides_the_write_of_a_pruned_holder_is_refused(self):
+        bob = self.connect()
+        bob.run(*begin("REPEATABLE READ"), READ)
+        self.db.run("BEGIN", enter("invoices/7", 33), WRITE, "COMMIT", prune(-60))
+        with self.refused(STALE_SNAPSHOT):
+            bob.run(enter("invoices/7", 34))
+
     def test_earlier_holder_that_enters_during_the_pruning_is_refused(self):
         alice, pruner = self.connect(), self.connect()
         for fence, level in enumerate(LEVELS, 34):
@@ -227,7 +306,7 @@ class Pruning(Case):
                 entering.result()
             alice.run("ROLLBACK")
 
-    @only_mariadb
+    @only_innodb
     def test_pruning_gives_up_behind_a_paused_first_entry(self):
         self.connect().run("BEGIN", enter("invoices/7", 34))
         with self.refused("Lock wait timeout"):
