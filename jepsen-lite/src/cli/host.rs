@@ -127,7 +127,8 @@ pub(super) struct Args {
     command: Vec<String>,
 }
 
-/// Runs until the end of the faults, or Ctrl-C. The verdict is about everything until then.
+/// Runs until the end of the faults, a violation by the program, or Ctrl-C. The verdict is about
+/// everything until then.
 pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     let recorder = match &args.postgres {
         Some(url) => {
@@ -205,7 +206,9 @@ async fn host(
         }
     }
     let mut target = Target::new(cluster, programs.copies()?, args.ttl, began);
-    target.entered = recorder.map(|recorder| recorder.entered.clone());
+    if let Some(recorder) = recorder {
+        recorder.guide(&mut target);
+    }
     programs.supervise(&target, are_ready(&args.ready)).await?;
     if let Some(recorder) = recorder {
         // If the tables exist already, this also records the first writes.
@@ -241,9 +244,20 @@ async fn host(
         }
         Ok(())
     };
+    let checked = check_during(Box::pin(extended), recorder, args);
+    programs.supervise(&target, checked).await
+}
+
+/// Ends the faults early after a violation, unless the cluster is there for others.
+async fn check_during(
+    faults: impl Future<Output = anyhow::Result<()>>,
+    recorder: &Recorder<'_>,
+    args: &Args,
+) -> anyhow::Result<()> {
     tokio::select! {
-        ended = programs.supervise(&target, extended) => ended,
+        ended = faults => ended,
         failed = recorder.keep_checking() => failed,
+        () = recorder.wait_for_violation(), if !args.command.is_empty() => Ok(()),
     }
 }
 
@@ -319,7 +333,7 @@ async fn are_ready(urls: &[String]) -> anyhow::Result<()> {
         let path = url
             .find("://")
             .and_then(|at| url[at + 3..].find('/').map(|path| at + 3 + path));
-        let (server, path) = url.split_at(path.unwrap_or(url.len()));
+        let (server, path) = path.map_or((url.as_str(), "/"), |at| url.split_at(at));
         Endpoint::parse(server)?;
         let api = Api::new(server);
         wait_for(&format!("a response from {url}"), UP_WITHIN, async || {

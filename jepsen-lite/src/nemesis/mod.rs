@@ -157,13 +157,33 @@ pub(crate) struct Faults<'a> {
 impl Faults<'_> {
     /// Injects one fault, and adds it to those that have ended.
     pub(crate) async fn inject_one(&mut self, kind: Nemesis) {
-        let from = self.target.now();
+        let mut running = Running {
+            target: self.target,
+            kind,
+            what: Ok("lasted until the end of the run".to_owned()),
+            from: self.target.now(),
+        };
         let hold = random::ms(&mut self.rng, 1_500..=4_500);
         let injected = kind.inject(self, hold).await;
+        running.what = injected.map_err(|error| format!("{error:#}"));
+        drop(running);
+    }
+}
+
+/// Records a fault on drop, so that a run that ends at a violation also reports its cause.
+struct Running<'a> {
+    target: &'a Target,
+    kind: Nemesis,
+    what: Result<String, String>,
+    from: u64,
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
         self.target.faults.lock().push(Fault {
-            kind: kind.to_string(),
-            what: injected.map_err(|error| format!("{error:#}")),
-            from,
+            kind: self.kind.to_string(),
+            what: self.what.clone(),
+            from: self.from,
             until: self.target.now(),
         });
     }

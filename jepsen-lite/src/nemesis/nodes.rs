@@ -7,6 +7,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use rustix::process::Signal;
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Faults;
@@ -19,6 +20,9 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const LATER_WITHIN: Duration = Duration::from_secs(20);
 /// How long others can use these locks, at most.
 const LATER: Duration = Duration::from_secs(2);
+/// How many pauses of a fault end at the next grant. An update is only lost if one of them begins
+/// after the read of a holder, and ends between the read and the write of the next.
+const SHORT_PAUSES: usize = 6;
 
 impl Faults<'_> {
     /// Ends one node, a minority or all nodes, and restarts them. Acknowledged changes must be on
@@ -60,26 +64,34 @@ impl Faults<'_> {
     /// Pauses every second client process for longer than the TTL, and then the others. The
     /// processes that use the same locks are next to each other in the list. So while one is
     /// paused, the next one can acquire its locks, and usually has them when it is paused itself.
+    ///
+    /// These pauses outlast the work of the next holder. Further ones end at its grant instead,
+    /// so that a late write can come between its read and its write.
     pub(super) async fn pause_clients(&mut self) -> anyhow::Result<String> {
         let clients = self.target.holders.lock().clone();
         ensure!(clients.len() > 1, "there is only one client process");
         let first = self.rng.random_range(0..2);
-        let mut names = Vec::new();
+        let halves: [Vec<_>; 2] =
+            [first, 1 - first].map(|half| clients.iter().skip(half).step_by(2).collect());
         self.choose_moment().await;
-        for half in [first, 1 - first] {
-            let half: Vec<_> = clients.iter().skip(half).step_by(2).collect();
+        for half in &halves {
             half.iter().for_each(|client| client.signal(Signal::STOP));
             self.outlast_ttl().await;
             // Only clients of the other half can have a lock now, so their pause hits a holder.
             self.choose_moment().await;
             half.iter().for_each(|client| client.signal(Signal::CONT));
-            names.push(
-                half.iter()
-                    .map(|it| &*it.name)
-                    .collect::<Vec<_>>()
-                    .join(", "),
-            );
         }
+        if let Some(mut taken_over) = self.target.taken_over.clone() {
+            for half in halves.iter().cycle().take(SHORT_PAUSES) {
+                half.iter().for_each(|client| client.signal(Signal::STOP));
+                self.next_grant(&mut taken_over).await;
+                half.iter().for_each(|client| client.signal(Signal::CONT));
+            }
+        }
+        let names = halves.map(|half| {
+            let names: Vec<_> = half.iter().map(|it| &*it.name).collect();
+            names.join(", ")
+        });
         Ok(format!("paused past the TTL: {}", names.join(", then ")))
     }
 
@@ -104,6 +116,16 @@ impl Faults<'_> {
         }
         self.next_use(LATER_WITHIN).await;
         sleep(self.target.ttl.min(LATER)).await;
+    }
+
+    /// Waits until another client has the lock of a paused one, and is in the middle of its work.
+    async fn next_grant(&mut self, taken_over: &mut watch::Receiver<Duration>) {
+        // What expires sooner is left from an earlier pause.
+        sleep(self.target.ttl / 2).await;
+        taken_over.mark_unchanged();
+        let _ = timeout(self.target.ttl + LATER, taken_over.changed()).await;
+        let work = (*taken_over.borrow()).min(self.target.ttl);
+        sleep(work.mul_f64(self.rng.random_range(0.2..0.7))).await;
     }
 
     /// Waits for a moment to pause clients. Right after a client has entered its lock, it is at

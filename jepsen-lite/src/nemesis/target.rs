@@ -55,6 +55,9 @@ pub(crate) struct Target {
     pub(super) ttl: Duration,
     /// Changes whenever a client uses a lock, if that is known.
     pub(crate) entered: Option<watch::Receiver<i64>>,
+    /// Changes whenever a lock is granted after an expiry, if some pauses are to end then.
+    /// The value is how long a holder works.
+    pub(crate) taken_over: Option<watch::Receiver<Duration>>,
     /// The start of the run.
     began: u64,
     /// Each fault has one permit, or all of them if it runs alone.
@@ -88,6 +91,7 @@ impl Target {
             caches: Arc::new([]),
             ttl,
             entered: None,
+            taken_over: None,
             began,
             turns: Semaphore::new(TURNS as usize),
             faults: Mutex::default(),

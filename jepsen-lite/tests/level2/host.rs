@@ -2,6 +2,9 @@
 //! correct program. The tests write in the place of services.
 
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::support::database::{Database, TIMEOUT, enter, run};
@@ -107,6 +110,37 @@ async fn run_goes_on_until_a_holder_is_late() {
     let mut runs = (0..4).map(|_| tool.output().unwrap());
     let ran = runs.find(|ran| !ran.status.success());
     exits_with(&ran.expect("a run finds the late write"), 1, "VIOLATED");
+}
+
+#[tokio::test]
+async fn run_ends_after_a_violation() {
+    let database = Database::start().await;
+    let write = |fence| format!("BEGIN; SELECT lockring.enter('{LOCK}', {fence}); {WRITE}");
+    let mut tool = Command::from(database.tool());
+    tool.args(["--nemesis", "none", "--copies", "1", "--time", "1h", "--"])
+        .args(["psql", &database.url(), "-c", &write(34), "-c", &write(33)]);
+    let ended = timeout(3 * TIMEOUT, tool.kill_on_drop(true).output()).await;
+    exits_with(&ended.unwrap().unwrap(), 1, "VIOLATED");
+    assert_eq!(database.additions().await, 0);
+}
+
+#[tokio::test]
+async fn url_of_ready_needs_no_path() {
+    let database = Database::start().await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let serve = async {
+        let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+        let mut request = String::new();
+        stream.read_line(&mut request).await.unwrap();
+        assert_eq!(request, "GET / HTTP/1.1\r\n");
+        let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+        stream.write_all(response).await.unwrap();
+        stream
+    };
+    let args = ["--ready", &url];
+    let (host, _stream) = tokio::join!(database.host(&args), serve);
+    host.interrupt().await;
 }
 
 #[tokio::test]

@@ -37,10 +37,11 @@ def add():
     try:
         with client.lock(LOCK, ttl=2) as lock:
             fence = lock.fence
-            enter(fence)
+            if MISTAKE != "enters-late":
+                enter(fence)
             if MISTAKE != "reads-first":
                 total = read()
-            time.sleep(0.05)
+            time.sleep(0.2 if MISTAKE == "enters-late" else 0.05)
             if MISTAKE != "releases-first":
                 return write(fence, total + 1)
         time.sleep(0.02)

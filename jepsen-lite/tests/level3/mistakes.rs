@@ -3,13 +3,14 @@
 use crate::support::database::{CHECK_DATA, Database, INVARIANT};
 use crate::support::program::exits_with;
 
-/// A service with each of four mistakes, and without one, under the usual faults.
+/// A service with each of five mistakes, and without one, under the usual faults.
 #[tokio::test]
 async fn all_mistakes_of_a_service_are_found_if_they_lose_an_update() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     for mistake in [
         "none",
         "reads-first",
+        "enters-late",
         "repeats",
         "other-lock",
         "releases-first",
@@ -18,9 +19,14 @@ async fn all_mistakes_of_a_service_are_found_if_they_lose_an_update() {
         if mistake != "releases-first" {
             database.protect().await;
         }
+        // This mistake can take many pauses. The run ends when it is found.
+        let time = match mistake {
+            "enters-late" => "5m",
+            _ => "40s",
+        };
         let mut tool = database.tool();
         tool.args(CHECK_DATA)
-            .args(["--ttl", "2s", "--time", "40s", "--"])
+            .args(["--ttl", "2s", "--time", time, "--"])
             .arg(format!("{root}/target/tools/python/bin/python"))
             .args([
                 "-B",

@@ -10,17 +10,20 @@
 //!   number before it begins. If that is higher, the release came first. Delays only hide this.
 //! - The invariant runs in a connection of its own, so it only sees what was committed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use lockring_client::{Client as Cluster, Notice};
+use lockring_client::wire::{Event, EventKind};
+use lockring_client::{Client as Cluster, LockName, Notice};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 use super::verdict::{CALL_ENTER, Findings};
 use super::{Args, UP_WITHIN};
+use crate::nemesis::Target;
 use crate::options::TOKEN;
 
 const INSTALL: &str = include_str!("recorder.sql");
@@ -54,6 +57,8 @@ const SAMPLE: &str = "INSERT INTO jepsen_lite.samples
 /// so that a holder can be paused before it has finished its work.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+const SEARCH_EVERY: Duration = Duration::from_secs(2);
+const LOCKS_MAX: usize = 10_000;
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 /// How long the tables may stay locked after the end of the program.
 const UNLOCKED_WITHIN: Duration = Duration::from_secs(60);
@@ -70,7 +75,45 @@ pub(super) struct Recorder<'a> {
     /// The connection that records events.
     following: Arc<Client>,
     /// How often transactions have entered a lock.
-    pub(super) entered: watch::Receiver<i64>,
+    entered: watch::Receiver<i64>,
+    /// Changes whenever a lock is granted after an expiry.
+    taken_over: watch::Sender<Duration>,
+}
+
+/// Follows the holders of locks.
+#[derive(Default)]
+struct Holds {
+    /// The cluster time at which each lock was granted, or `None` after its expiry.
+    granted_ms: BTreeMap<LockName, Option<u64>>,
+    /// The time from a grant to its release, for the last release.
+    last: Duration,
+}
+
+impl Holds {
+    /// Returns whether the event grants a lock that had expired.
+    fn note(&mut self, event: &Event) -> bool {
+        let Some(lock) = event.lock.clone() else {
+            return false;
+        };
+        if self.granted_ms.len() >= LOCKS_MAX {
+            self.granted_ms.clear();
+        }
+        match event.event {
+            EventKind::Granted => {
+                return self.granted_ms.insert(lock, Some(event.at_ms)) == Some(None);
+            }
+            EventKind::Expired => {
+                self.granted_ms.insert(lock, None);
+            }
+            EventKind::Released => {
+                if let Some(Some(granted_ms)) = self.granted_ms.remove(&lock) {
+                    self.last = Duration::from_millis(event.at_ms.saturating_sub(granted_ms));
+                }
+            }
+            _ => {}
+        }
+        false
+    }
 }
 
 async fn connect(url: &str) -> anyhow::Result<Client> {
@@ -115,7 +158,18 @@ impl<'a> Recorder<'a> {
             database,
             following,
             entered,
+            taken_over: watch::Sender::new(Duration::ZERO),
         })
+    }
+
+    /// Tells the faults when to pause and resume the copies.
+    pub(super) fn guide(&self, target: &mut Target) {
+        target.entered = Some(self.entered.clone());
+        // A pause that ends at the next grant leaves the writes in order. Without a check of the
+        // data, it would find nothing, and still count as a lost lock.
+        if self.args.invariant.is_some() || self.args.counter.is_some() {
+            target.taken_over = Some(self.taken_over.subscribe());
+        }
     }
 
     /// Records the events of all leases from now on. If some are missing, less is checked.
@@ -127,10 +181,14 @@ impl<'a> Recorder<'a> {
         let database = Arc::clone(&self.following);
         let insert = "INSERT INTO jepsen_lite.events VALUES ($1::text::jsonb)";
         let insert = database.prepare(insert).await?;
+        let (taken_over, mut holds) = (self.taken_over.clone(), Holds::default());
         tokio::spawn(async move {
             loop {
                 match events.next().await {
                     Ok(Notice::Event(event)) if event.fence.is_some() => {
+                        if holds.note(&event) {
+                            taken_over.send_replace(holds.last);
+                        }
                         let event = serde_json::json!(event).to_string();
                         let _ = database.execute(&insert, &[&event]).await;
                     }
@@ -217,6 +275,20 @@ impl<'a> Recorder<'a> {
             let begun = Instant::now();
             self.check().await?;
             sleep(CHECK_EVERY.max(4 * begun.elapsed())).await;
+        }
+    }
+
+    /// Searches the records until they show a violation, but at most for a tenth of the time.
+    pub(super) async fn wait_for_violation(&self) {
+        let mut took = Duration::ZERO;
+        loop {
+            sleep(SEARCH_EVERY.max(9 * took)).await;
+            let begun = Instant::now();
+            // The program may have all connections for now. The last search reports errors.
+            if self.findings().await.is_ok_and(|it| it.has_violation()) {
+                return;
+            }
+            took = begun.elapsed();
         }
     }
 
