@@ -1,5 +1,6 @@
 """A cluster of three nodes, and the faults that can happen to it."""
 
+import hashlib
 import itertools
 import json
 import os
@@ -140,9 +141,11 @@ class Cluster:
         files = [self.directory / f"{name}.token" for name in names]
         for name, file in zip(names, files):
             file.write_text(os.urandom(32).hex())
+            # The nodes must not read the file, because scenarios change it.
+            digest = hashlib.sha256(file.read_bytes()).hexdigest()
             for node in self.nodes:
                 with (self.directory / f"node-{node['id']}.toml").open("a") as settings:
-                    settings.write(f'[[tokens]]\nname = "{name}"\nfile = "{file}"\n{quota}\n')
+                    settings.write(f'[[tokens]]\nname = "{name}"\nsha256 = "{digest}"\n{quota}\n')
                     settings.write('permissions = ["read", "lock"]\n')
         self.headers["authorization"] = f"Bearer {files[0].read_text()}"
         self.start_nodes(base_port=self.nodes[0]["api"].split(":")[-1])
