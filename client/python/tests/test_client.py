@@ -318,7 +318,7 @@ class ClientTest(unittest.TestCase):
         with self.assertLogs("lockring", "WARNING") as logs:
             del lock
             self.assertTrue(self.client.lock("forgotten", timeout=30).acquire())
-            wait_until(lambda: "'forgotten' is released" in str(logs.output))
+            wait_until(lambda: "'forgotten' is lost: it is released" in str(logs.output))
 
     def test_program_gets_its_own_lock_after_a_crash(self) -> None:
         program = HOLDER.replace("ttl=3", f"ttl={LONG}")

@@ -119,7 +119,7 @@ impl<G> LockRequest<G> {
         self
     }
 
-    /// Maximum duration of the lease. Without it, a program that hangs keeps its lock for ever.
+    /// Maximum duration of the lease. Without it, a program that hangs keeps its lock forever.
     pub const fn max_hold(mut self, max_hold: Duration) -> Self {
         self.options.max_hold = Some(max_hold);
         self

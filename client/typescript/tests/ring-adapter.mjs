@@ -26,7 +26,7 @@ async function handle(request, response) {
   const { signal } = cancelled;
   const pause = (ms) => sleep(ms, true, { signal }).catch(() => false);
   const body = await buffer(request).catch(() => "");
-  if (request.headers.fail === "handler") throw new Error("the handler fails");
+  if (request.headers.fail === "handler") response.writeHead(404, "this throws: €");
   if (request.headers["sleep-ms"]) await pause(Number(request.headers["sleep-ms"]));
   const guard = guardOf(request);
   response.writeHead(200, {

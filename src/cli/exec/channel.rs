@@ -55,6 +55,8 @@ pub(super) enum FromGuardian {
     Started(i32),
     /// The command was stopped by this signal, such as SIGTTIN. It can be continued.
     Stopped(i32),
+    /// SIGINT has ended the command. `Exited` follows.
+    Interrupted,
     /// The command and everything that it started are dead.
     Exited {
         /// The exit code, as a shell would return it.

@@ -86,20 +86,23 @@ impl GuardedCommand {
     /// Cancellation-safe.
     pub(super) async fn next(&mut self) -> Option<FromGuardian> {
         let message = self.channel.next().await.ok()??;
-        let has_got_terminal = match (message, &mut self.terminal) {
+        let signal = match (message, &mut self.terminal) {
             (FromGuardian::Started(group), terminal) => {
                 *terminal = Terminal::open(group);
-                terminal.as_ref().is_some_and(Terminal::lend)
+                terminal
+                    .as_ref()
+                    .is_some_and(Terminal::lend)
+                    .then_some(Signal::CONT)
             }
             (FromGuardian::Stopped(signal), Some(terminal)) => terminal.stopped(signal),
-            (FromGuardian::Exited { code, .. }, Some(terminal)) => {
-                terminal.exited(code);
-                false
+            (FromGuardian::Interrupted, Some(terminal)) => {
+                terminal.interrupted();
+                None
             }
-            (_, None) => false,
+            _ => None,
         };
-        if has_got_terminal {
-            self.forward(Signal::CONT);
+        if let Some(signal) = signal {
+            self.forward(signal);
         }
         Some(message)
     }

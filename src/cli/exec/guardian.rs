@@ -51,6 +51,9 @@ impl ExecGuardian {
     async fn watch(self) -> anyhow::Result<()> {
         let mut ignored_signals = Signals::catch()?;
         let mut child_changed = signal(SignalKind::child())?;
+        // In `$(…)`, a shell ignores this signal. The command must not inherit that: its read from
+        // the terminal would fail, instead of stopping it until it has the terminal.
+        let _caught = signal(SignalKind::from_raw(Signal::TTIN.as_raw()))?;
         descendants::become_subreaper()?;
         // Standard input is the channel to `exec`; the command's input arrives through it.
         let socket = io::stdin().as_fd().try_clone_to_owned()?;
@@ -164,6 +167,9 @@ impl Watch {
         descendants::reap(WaitOptions::UNTRACED, |pid, status| {
             if pid != command {
                 return;
+            }
+            if status.terminating_signal() == Some(Signal::INT.as_raw()) {
+                channel.send(&FromGuardian::Interrupted);
             }
             match status.stopping_signal() {
                 Some(signal) => channel.send(&FromGuardian::Stopped(signal)),

@@ -282,12 +282,12 @@ impl Exec {
                 // A stop that was reported before a SIGCONT must be handled before it.
                 biased;
                 message = command.next() => match message {
-                    Some(FromGuardian::Started(_) | FromGuardian::Stopped(_)) => {}
                     Some(FromGuardian::Exited { code, lease_lost }) => {
                         command.wait().await;
                         let lost = lease_lost || step != Step::Run;
                         return Ok(if lost { Ended::LeaseLost } else { Ended::Exited(code) });
                     }
+                    Some(_) => {}
                     // The guardian was killed.
                     None => {
                         descendants::kill_all(|_, _| {});

@@ -1,9 +1,9 @@
 //! Lends the terminal to the command, which has a process group of its own.
 //!
 //! Only the foreground group can read from a terminal, and gets the signals of Ctrl-C and Ctrl-Z.
-//! If `exec` is a job of its own, the command becomes that group at its start. In a script or a
-//! pipeline, other processes may need the terminal. There, the command gets it only when the kernel
-//! has stopped it for using the terminal, and `exec` passes those signals on to its own group.
+//! The command becomes that group at its start, and `exec` passes the effect of those keys on to
+//! its own group. In a pipeline, other processes may need the terminal. There, the command gets it
+//! only when the kernel has stopped it for using the terminal.
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -11,6 +11,7 @@ use std::io::{self, IsTerminal};
 use nix::errno::Errno;
 use nix::sys::signal::{SIGINT, SIGTSTP, SIGTTIN, SIGTTOU, SigSet, killpg};
 use nix::unistd::{Pid, getpgrp, getpid, tcgetpgrp, tcsetpgrp};
+use rustix::process::Signal;
 
 use crate::cli::print;
 
@@ -31,7 +32,7 @@ impl Terminal {
         Some(Self {
             device,
             command: Pid::from_raw(command),
-            is_wanted: getpgrp() == getpid() && !is_in_pipeline,
+            is_wanted: !is_in_pipeline,
         })
     }
 
@@ -44,25 +45,33 @@ impl Terminal {
         tcgetpgrp(&self.device) == Ok(self.command)
     }
 
-    /// This signal has stopped the command. Returns whether it can continue.
-    pub(super) fn stopped(&mut self, signal: i32) -> bool {
+    /// This signal has stopped the command. Returns the signal that it needs now.
+    pub(super) fn stopped(&mut self, signal: i32) -> Option<Signal> {
         if matches!(signal.try_into(), Ok(SIGTTIN | SIGTTOU)) {
             self.is_wanted = true;
             if self.lend() {
-                return true;
+                return Some(Signal::CONT);
+            }
+            // No shell may know this group, so nobody would continue it.
+            if getpgrp() != getpid() {
+                print::message(
+                    "lockring: terminating the command, because it needs the terminal; run it in the \
+                     foreground, or redirect its input",
+                );
+                return Some(Signal::TERM);
             }
             print::message("lockring: the command needs the terminal; use `fg` within the TTL");
         } else if !self.take_back() {
-            return false;
+            return None;
         }
         // The shell waits for the whole job to stop.
         let _ = killpg(getpgrp(), SIGTSTP);
-        false
+        None
     }
 
-    /// The command has exited with this code. After Ctrl-C, a script around `exec` ends, too.
-    pub(super) fn exited(&self, code: u8) {
-        if self.take_back() && i32::from(code) == 128 + SIGINT as i32 {
+    /// SIGINT has ended the command. If that was Ctrl-C, it was meant for the whole job.
+    pub(super) fn interrupted(&self) {
+        if self.take_back() {
             let _ = killpg(getpgrp(), SIGINT);
         }
     }

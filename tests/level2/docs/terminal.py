@@ -39,6 +39,14 @@ press(f"(lockring exec a -- {ASK}; {ASK})\n", "ask?")
 press("one\n", "got-one", "ask?")
 press("two\n", "got-two", "prompt:")
 
+for script in (f"(lockring exec a -- timeout 100 {ASK}; :)", f"v=$(lockring exec a -- {ASK} >&2)"):
+    press(f"{script}\n", "ask?")
+    press("yes\n", "got-yes", "prompt:")
+press("echo $(lockring exec a -- sed 's/^/got-/;q')\nvalue\n", "got-value", "prompt:")
+press("""sh -c 'lockring exec b -- sh -c "exit 130"; echo code-$?'\n""", "code-130", "prompt:")
+# This group is in the background, and is no job of the shell.
+press(f"(timeout 100 lockring exec b -- {ASK}; echo code-$?)\n", "code-143", "prompt:")
+
 for job in ("{}", "({}; true)"):
     press(job.format("lockring exec a --ttl 10m -- sed -u s/^/got-/") + "\none\n", "got-one")
     press(CTRL_Z, "Stopped", "prompt:")

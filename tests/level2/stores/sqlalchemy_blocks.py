@@ -213,6 +213,20 @@ class InTransaction(Sessions):
                 self.session.commit()
             self.assert_block_has_failed()
 
+    @only_postgresql
+    def test_commit_after_an_error_of_the_driver_ends_the_block(self):
+        with self.fenced(lock(33)):
+            with self.refused("duplicate"):
+                self.session.connection().connection.cursor().execute(DUPLICATE.text)
+            self.session.commit()
+            self.assert_block_has_failed()
+
+    def test_what_would_hide_a_rollback_or_stale_objects_is_refused(self):
+        with self.assertRaises(TypeError), fenced(self.session.connection(), lock(33)):
+            pass
+        with self.fenced(lock(33)), self.refused("call rollback"):
+            self.session.execute(text("ROLLBACK"))
+
     def test_failure_in_a_savepoint_does_not_end_the_block(self):
         with self.fenced(lock(33)):
             with self.refused("(?i)duplicate"), self.session.begin_nested():

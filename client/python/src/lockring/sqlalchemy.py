@@ -17,8 +17,9 @@ threads run queries.
 """
 
 import re
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from typing import Any
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.exc import DBAPIError
@@ -38,6 +39,8 @@ _OPTIONS_OF_ENTER = {"lockring_enter": True, "stream_results": False, "yield_per
 
 # The open blocks of each session and connection, outermost first.
 _blocks: dict[Any, list["fenced"]] = {}
+# The connections that sessions have taken from their pools.
+_of_sessions: "WeakSet[Connection]" = WeakSet()
 
 
 class fenced:
@@ -85,6 +88,8 @@ class fenced:
     def _open(self, target: Any) -> None:
         if self._target is not None:
             raise RuntimeError("this block is open already: call fenced() for each block")
+        if target in _of_sessions:
+            raise TypeError("pass the session to fenced, not its connection: its objects are stale")
         self._fences = fences_of(self._lease)
         if _has_changes(target):
             raise RuntimeError(
@@ -147,6 +152,8 @@ class fenced:
 
     def _before(self, connection: Connection, statement: str) -> None:
         verb = _VERB.match(statement)[1].upper()  # type: ignore[index]
+        if verb == "ROLLBACK" and "TO" not in statement.upper().split():
+            raise RuntimeError(f"in a fenced block, call rollback() instead of {statement!r}")
         # These must be the first statement of a transaction, or work after it has failed.
         if verb in ("SET", "ROLLBACK", "RELEASE"):
             return
@@ -162,7 +169,7 @@ class fenced:
         # This also comes before each savepoint, whose rollback would undo a later `enter`.
         if not _is_active(self._entered):
             self._enter(connection)
-        if not is_query and verb != "SAVEPOINT":
+        if self._entered is not self._first or not is_query and verb != "SAVEPOINT":
             self._written = self._entered
 
 
@@ -190,6 +197,8 @@ def _remove(key: Any, block: fenced) -> None:
 
 @event.listens_for(Session, "after_begin")
 def _after_begin(session: Session, _: Any, connection: Connection) -> None:
+    if connection is not session.bind:
+        _of_sessions.add(connection)
     for block in _blocks.get(session, ()):
         # An engine shares its dialect only with the results of its `execution_options`.
         if connection.dialect is block._connection.dialect:
@@ -206,7 +215,19 @@ def _before_execute(conn: Connection, statement: str, context: Any, **_: Any) ->
 @event.listens_for(Engine, "commit")
 def _before_commit(connection: Connection) -> None:
     for block in _blocks.get(connection, ()):
-        block._is_committed |= connection.get_transaction() is block._first
+        if connection.get_transaction() is block._first:
+            block._is_committed = not _is_aborted(connection)
+
+
+def _is_aborted(connection: Any) -> bool:
+    """PostgreSQL answers the commit of such a transaction with a rollback, and without an error."""
+    try:
+        with closing(connection.connection.cursor()) as cursor:
+            cursor.execute("SELECT 1")
+            cursor.fetchall()
+    except connection.dialect.loaded_dbapi.Error:
+        return True
+    return False
 
 
 @event.listens_for(Engine, "handle_error")

@@ -180,10 +180,15 @@ class Router {
     const fail = (error: unknown): void => {
       this.#keeper.view.context.warn(`a request has failed: ${inspect(error)}`);
       if (response.writableEnded) return;
-      if (response.headersSent || !response.socket) response.req.socket.destroy();
-      else answer(response, 500, "the request has failed", { connection: "close" });
+      if (response.headersSent || !response.socket) return void response.req.socket.destroy();
+      // What the handler has set may be the cause of its error.
+      for (const name of response.getHeaderNames()) response.removeHeader(name);
+      response.statusMessage = "";
+      answer(response, 500, "the request has failed", { connection: "close" });
     };
-    return this.#route(response, (guard) => serve(guard).catch(fail), event).catch(fail);
+    return this.#route(response, (guard) => serve(guard).catch(fail), event)
+      .catch(fail)
+      .catch(() => void response.req.socket.destroy());
   }
 
   async #route(
