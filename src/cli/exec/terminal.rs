@@ -55,8 +55,8 @@ impl Terminal {
             // No shell may know this group, so nobody would continue it.
             if getpgrp() != getpid() {
                 print::message(
-                    "lockring: terminating the command, because it needs the terminal; run it in the \
-                     foreground, or redirect its input",
+                    "lockring: terminating the command, because it needs the terminal; run it in \
+                     the foreground, or redirect its input",
                 );
                 return Some(Signal::TERM);
             }
