@@ -149,7 +149,7 @@ impl Faults<'_> {
         nodes.shuffle(&mut self.rng);
         let (is_full, delay) = (
             self.rng.random_ratio(1, 3),
-            random::ms(&mut self.rng, 100..=500),
+            random::ms(&mut self.rng, 1_000..=1_500),
         );
         let excuses = || nodes.iter().map(|node| node.excuses()).sum::<usize>();
         settled(target).await?;
@@ -167,19 +167,20 @@ impl Faults<'_> {
         for _ in 0..3 {
             count(&mut client).await?;
         }
-        // This gives the second change more time to overlap with a batch of the first one.
-        let set_flows = |flow| {
-            nodes
-                .iter()
-                .for_each(|it| it.link.change(|it| it.back = flow))
+        // With late answers, values are nearly always on their way to the second node when it
+        // begins to drain.
+        let slow_answers = async {
+            nodes[1]
+                .link
+                .change(|it| it.back = Flow::Late(Duration::from_millis(150)));
+            sleep(2 * delay).await;
+            nodes[1].link.change(|it| it.back = Flow::Clear);
         };
-        set_flows(Flow::Late(Duration::from_millis(5)));
         let (first, second) = (
             nodes[0].restart(Duration::ZERO, target),
             nodes[1].restart(delay, target),
         );
-        let restarted = tokio::join!(first, second);
-        set_flows(Flow::Clear);
+        let restarted = tokio::join!(first, second, slow_answers);
         restarted.0.and(restarted.1)?;
         settled(target).await?;
         let lost = count(&mut client).await?;
