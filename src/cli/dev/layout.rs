@@ -31,6 +31,8 @@ pub(super) struct Layout {
     pub(super) members: Vec<Member>,
     /// The cache nodes. Their IDs continue those of the nodes.
     pub(super) caches: Vec<CacheNode>,
+    /// Listeners at unused ports, which keep another `lockring dev` from choosing the same ones.
+    claims: Vec<TcpListener>,
 }
 
 /// The address of a node for Redis clients: two ports above the API.
@@ -101,6 +103,7 @@ impl Layout {
             dir,
             members,
             caches,
+            claims: Vec::new(),
         })
     }
 
@@ -109,13 +112,22 @@ impl Layout {
         let mut tries = 100;
         loop {
             // Below the ports that systems choose for outgoing connections.
-            let layout = new(rand::random_range(1_000..3_000) * 10)?;
+            let base_port = rand::random_range(1_000..3_000) * PORTS_PER_NODE;
+            let mut layout = new(base_port)?;
             tries -= 1;
-            match layout.check_ports() {
+            match layout.claim(base_port).and_then(|()| layout.check_ports()) {
                 Err(_) if tries > 0 => {}
                 checked => return checked.map(|()| layout),
             }
         }
+    }
+
+    fn claim(&mut self, base_port: u16) -> anyhow::Result<()> {
+        let last_ports = (base_port + PORTS_PER_NODE - 1..).step_by(PORTS_PER_NODE.into());
+        for port in last_ports.take(self.members.len() + self.caches.len()) {
+            self.claims.push(TcpListener::bind(("127.0.0.1", port))?);
+        }
+        Ok(())
     }
 
     pub(super) fn config_path(&self, id: u64) -> PathBuf {
@@ -285,6 +297,7 @@ async fn is_ready(api: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
@@ -332,6 +345,16 @@ mod tests {
         fs::create_dir(path.with_added_extension("new")).unwrap();
         assert!(layout.write_configs().is_err());
         assert_eq!(fs::read_to_string(&path).unwrap(), text);
+    }
+
+    /// Regression test: two clusters that started together chose the same ports.
+    #[test]
+    fn free_ports_are_chosen_once_before_any_node_listens() {
+        let directory = tempfile::tempdir().unwrap();
+        let choose = |_| Layout::on_free_ports(|port| Layout::new(directory.path(), 2, 0, port));
+        let all: Vec<_> = (0..80).flat_map(choose).collect();
+        let addresses = all.iter().flat_map(|it| &it.members).map(|it| &it.api);
+        assert_eq!(addresses.collect::<BTreeSet<_>>().len(), 160);
     }
 
     #[test]
