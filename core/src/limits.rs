@@ -68,7 +68,7 @@ pub const HOLDERS_PER_LOCK_MAX: usize = 10_000;
 pub const PERMITS_MAX: u32 = 1_000_000;
 /// Locks that one call can acquire together.
 pub const LOCKS_PER_ACQUIRE_MAX: usize = 128;
-/// Keys in one request of a Redis client. One that only extends keys can have more.
+/// Keys in one operation of the log. The Redis port allows fewer in a request.
 pub const KEYS_PER_REQUEST_MAX: usize = 2_048;
 /// Leases and waits of one session at a time.
 pub const LEASES_PER_SESSION_MAX: usize = 1_000_000;

@@ -100,13 +100,19 @@ impl Tenant {
     /// What the client may read among the locks with this prefix: patterns in the order of the
     /// names, without overlaps.
     pub(crate) fn readable_locks(&self, prefix: &str) -> Vec<Pattern> {
+        self.locks_with(&[Permission::Read], prefix)
+    }
+
+    /// As [`Self::readable_locks`], for any of these permissions.
+    pub(crate) fn locks_with(&self, permissions: &[Permission], prefix: &str) -> Vec<Pattern> {
+        let is_enough = |given: &[Permission]| given.iter().any(|it| permissions.contains(it));
         let all = Pattern(format!("{prefix}*"));
         let shared = &self.0;
-        if shared.token.permissions.contains(&Permission::Read) {
+        if is_enough(&shared.token.permissions) {
             return vec![all];
         }
         let rules = shared.token.rules.iter();
-        let rules = rules.filter(|rule| rule.allow.contains(&Permission::Read));
+        let rules = rules.filter(|rule| is_enough(&rule.allow));
         let patterns = rules.filter_map(|rule| rule.locks.as_ref());
         let mut readable: Vec<Pattern> = patterns
             .filter_map(|pattern| match pattern.prefix() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use lockring_core::{NodeId, Usage, limits};
+use lockring_core::{LockName, LockView, Machine, NodeId, Usage, limits};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
@@ -137,6 +137,17 @@ impl Pattern {
     #[must_use]
     pub fn first_name(&self) -> &str {
         self.prefix().unwrap_or(&self.0)
+    }
+
+    /// The locks that match, in the order of their names.
+    pub fn locks(
+        &self,
+        machine: &Machine,
+        after: Option<&LockName>,
+    ) -> impl Iterator<Item = LockView> {
+        let found = machine.locks(self.first_name(), after);
+        // A pattern without `*` matches only the first of these names.
+        found.take_while(|view| self.matches(view.lock.as_str()))
     }
 }
 

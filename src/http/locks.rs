@@ -58,11 +58,9 @@ pub(super) async fn list_locks(
     let (service, after) = (caller.service, query.after);
     let list = move || {
         let (revision, now, (views, more)) = service.view(|machine| {
-            let found = readable.iter().flat_map(|pattern| {
-                let found = machine.locks(pattern.first_name(), after.as_ref());
-                // A pattern without `*` matches only the first of these names.
-                found.take_while(|view| pattern.matches(view.lock.as_str()))
-            });
+            let found = readable
+                .iter()
+                .flat_map(|it| it.locks(machine, after.as_ref()));
             (
                 machine.revision(),
                 now.max(machine.clock()),

@@ -1,78 +1,74 @@
-//! Turns what a request has done in its [`Transaction`] into operations for the log.
+//! Turns what a request has done in its [`Transaction`] into an operation for the log.
 
 use lockring_core::{
-    Deadline, KeyChange, KeyStep, KeySteps, KeyView, Keys, LockName, Reason, TokenId, Ttl, limits,
+    Deadline, KeyChange, KeyStep, KeySteps, Keys, LockName, Reason, TokenId, Ttl, limits,
 };
 use lockring_resp::integer;
 
 use super::data::Data;
+use super::error::Error;
 use super::libraries::is_fence_counter;
 use super::names::{KEY_BYTES_MAX, database_of, prefix_of};
-use super::transaction::{Entry, Expiry, REVOKED, Transaction, error_text, too_many_keys};
-use super::turns::Queue;
-use super::value::{Error, over_limit};
-use crate::access::{AccessScope, Lane};
+use super::transaction::{Entry, Expiry, Transaction};
+use crate::access::AccessScope;
 use crate::config::Permission;
 use crate::service::{DELETED_BY, new_session_id};
 
-/// The longest value of a key that a release or a renewal can add, see [`Keys::is_upkeep`].
-const MARK_BYTES_MAX: usize = 128;
-/// Comparing so many bytes of a value costs the state machine as much as a further key.
-const BYTES_PER_KEY: usize = 4096;
+/// By how many bytes upkeep can make a key longer.
+const UPKEEP_BYTES_MAX: usize = 128;
 
 impl Transaction<'_> {
-    /// The lane for a request that takes long. One that has begun to change held keys is probably a
-    /// renewal or a release.
-    pub(super) fn lane(&self) -> Lane {
-        let mut keys = self.keys.values();
-        match keys.any(|key| key.is_changed && key.found.is_some()) {
-            true => Lane::Upkeep,
-            false if self.is_script => Lane::Scripts,
-            false => Lane::Reads,
+    /// Whether the changes so far only renew or release locks. No quota refuses such a request, and
+    /// it goes before the others of its token.
+    ///
+    /// Each release can leave one mark: a number or an item in a list, with which libraries
+    /// recognize a repeated request or wake a waiter.
+    pub(super) fn is_upkeep(&self) -> bool {
+        let (mut renewals, mut releases, mut marks) = (0, 0, 0);
+        for entry in self.keys.values().filter(|entry| entry.is_changed) {
+            let Some(after) = &entry.data else {
+                releases += usize::from(entry.found.is_some());
+                continue;
+            };
+            if after.bytes() > entry.before().map_or(0, Data::bytes) + UPKEEP_BYTES_MAX {
+                return false;
+            }
+            match (entry.before(), after) {
+                (None, _) if after.is_beside_lock() && entry.expiry != Expiry::Never => marks += 1,
+                (Some(before), _) if before == after => {
+                    renewals += usize::from(entry.expiry != Expiry::Kept);
+                }
+                (Some(before), Data::List(_)) => {
+                    marks += after.items().saturating_sub(before.items())
+                }
+                // A holder leaves, or changes its count or its own expiry.
+                (Some(before), _) if !after.has_new_holder(before) => releases += 1,
+                // The counter of a semaphore gets permits back.
+                (Some(Data::Text(old)), Data::Text(new))
+                    if entry.is_counter
+                        && integer(old).is_some_and(|old| Some(old) < integer(new)) =>
+                {
+                    releases += 1;
+                }
+                _ => return false,
+            }
         }
+        renewals + releases > 0 && marks <= releases
     }
 
-    /// Its queue. One that has only set expiries so far is probably a renewal.
-    pub(super) fn queue(&self) -> Queue {
-        let mut changed = self.keys.values().filter(|key| key.is_changed).peekable();
-        let renews = |key: &Entry| key.found.is_some() && matches!(key.expiry, Expiry::In(_));
-        match changed.peek().is_some() && changed.all(renews) {
-            true => Queue::Inner,
-            false => Queue::Outer,
-        }
-    }
-
-    /// The stored keys that it has used so far, if it is a script that can change them.
-    pub(super) fn stored(&self) -> Vec<LockName> {
-        let writes = self.is_script && !self.is_read_only;
-        let stored = self
-            .keys
-            .iter()
-            .filter(|(_, key)| writes && key.found.is_some());
-        stored.map(|(lock, _)| lock.clone()).collect()
-    }
-
-    /// The operations that make all changes: none, one, or several for a large renewal.
-    pub(super) fn changes(&self) -> Result<Vec<Keys>, Error> {
+    /// The operation that makes all changes, if there are any.
+    pub(super) fn changes(&self) -> Result<Option<Keys>, Error> {
         // A script can have caught the error of a limit.
         self.work.spend(0, 0)?;
         let (mut steps, mut bytes) = (Vec::with_capacity(self.keys.len()), 0);
-        let mut purpose = Purpose::None;
         for (lock, entry) in &self.keys {
-            let value = entry.found.as_ref().and_then(|found| found.value.as_ref());
-            let before = value
-                .filter(|_| entry.is_changed)
-                .map(|it| Data::decode(it));
-            let change = self.change_of(lock, entry, before.as_ref())?;
-            if let Some(change) = &change {
-                purpose = purpose.max(purpose_of(change, entry, before.as_ref()));
-            }
+            let change = self.change_of(lock, entry)?;
             if let Some(KeyChange::Set { value, .. }) = &change {
                 bytes += lock.as_str().len() + value.len();
             }
             if bytes > limits::BODY_BYTES_MAX {
                 let most = limits::BODY_BYTES_MAX;
-                return Err(over_limit(format!(
+                return Err(Error::OverLimit(format!(
                     "the values are too large: a request can set {most} bytes"
                 )));
             }
@@ -84,92 +80,59 @@ impl Transaction<'_> {
             });
         }
         if steps.iter().all(|step| step.change.is_none()) && self.messages.is_empty() {
-            return Ok(Vec::new());
+            return Ok(None);
+        }
+        let is_upkeep = self.is_upkeep();
+        if !is_upkeep && self.is_upkeep_only {
+            return Err(Error::Leaving);
         }
         let is_new = |entry: &&Entry| entry.found.is_none() && entry.data.is_some();
         let mut new = self.keys.values().filter(is_new);
-        if purpose != Purpose::Upkeep && new.any(|entry| entry.key_bytes > KEY_BYTES_MAX) {
-            return Err(over_limit(format!(
+        if !is_upkeep && new.any(|entry| entry.key_bytes > KEY_BYTES_MAX) {
+            return Err(Error::OverLimit(format!(
                 "a new key has at most {KEY_BYTES_MAX} bytes"
             )));
         }
-        let operations = self.divide(steps)?.into_iter().map(|steps| Keys {
+        Ok(Some(Keys {
             session: new_session_id(),
             owner: self.client.owner.clone(),
             token_id: self.caller.tenant.token_id().unwrap_or_default(),
-            steps: KeySteps::parse(steps).expect("a part has not too many keys"),
+            steps: KeySteps::parse(steps).expect("the log allows more keys than a request"),
             messages: self.messages.clone(),
-            is_upkeep: purpose == Purpose::Upkeep,
-        });
-        Ok(operations.collect())
-    }
-
-    /// Divides the steps into parts that fit into an operation. Only a renewal can have several: if
-    /// a later part fails, it does no harm that the keys of an earlier one live longer.
-    fn divide(&self, steps: Vec<KeyStep>) -> Result<Vec<Vec<KeyStep>>, Error> {
-        let extends = |step: &KeyStep| matches!(step.change, None | Some(KeyChange::Extend(_)));
-        let is_renewal = self.messages.is_empty() && steps.iter().all(extends);
-        let (mut parts, mut part, mut size) = (Vec::new(), Vec::new(), 0);
-        for step in steps {
-            let bytes = step.seen.map_or(0, |seen| seen.value_bytes as usize);
-            let own = 1 + bytes / BYTES_PER_KEY;
-            if size + own > limits::KEYS_PER_REQUEST_MAX {
-                if !is_renewal {
-                    return Err(too_many_keys());
-                }
-                parts.push(std::mem::take(&mut part));
-                size = 0;
-            }
-            size += own;
-            part.push(step);
-        }
-        parts.push(part);
-        Ok(parts)
+            is_upkeep,
+        }))
     }
 
     /// What the changes do to the lock of another client. `None` if they change none.
     pub(super) fn operation(&self, changes: &Keys) -> Option<&'static str> {
         let mut changed = changes.steps.iter().filter(|step| step.change.is_some());
-        let step = changed.find(|step| {
-            let found = self.keys[&step.lock].found.as_ref();
-            found.is_some_and(|found| !self.is_own(found) && !is_shared(&step.lock, found))
-        })?;
+        let step = changed.find(|step| self.is_foreign(&step.lock, &self.keys[&step.lock]))?;
         Some(match step.change {
             Some(KeyChange::Set { .. } | KeyChange::Extend(_)) => "SET",
             _ => "DEL",
         })
     }
 
-    /// The change of a key that has contained `before`.
-    fn change_of(
-        &self,
-        lock: &LockName,
-        entry: &Entry,
-        before: Option<&Data>,
-    ) -> Result<Option<KeyChange>, Error> {
+    fn change_of(&self, lock: &LockName, entry: &Entry) -> Result<Option<KeyChange>, Error> {
+        if !entry.is_changed || (entry.found.is_none() && entry.data.is_none()) {
+            return Ok(None);
+        }
+        let before = entry.before();
         let is_same = before.is_some() && before == entry.data.as_ref();
-        let is_same_collection =
-            is_same && entry.expiry == Expiry::Kept && !matches!(before, Some(Data::Text(_)));
-        if !entry.is_changed
-            || is_same_collection
-            || (entry.found.is_none() && entry.data.is_none())
-        {
+        if is_same && entry.expiry == Expiry::Kept && !matches!(before, Some(Data::Text(_))) {
             return Ok(None);
         }
         let (tenant, on) = (&self.caller.tenant, AccessScope::Lock(lock.as_str()));
-        tenant.check(Permission::Lock, on).map_err(error_text)?;
-        let is_own = entry.found.as_ref().is_none_or(|found| self.is_own(found));
-        let is_shared = !is_own && entry.found.as_ref().is_some_and(|it| is_shared(lock, it));
-        if !is_own && !is_shared {
-            tenant.check(Permission::Operate, on).map_err(error_text)?;
+        tenant.check(Permission::Lock, on)?;
+        let is_foreign = self.is_foreign(lock, entry);
+        if is_foreign {
+            tenant.check(Permission::Operate, on)?;
         }
         let is_revoked = entry.found.as_ref().is_some_and(|found| found.is_revoked);
-        let can_release = before.is_some_and(|before| {
-            let is_released = before.is_beside_lock() || self.is_holder(before);
-            is_shared || is_own && (entry.is_watched || is_released)
-        });
+        let is_holder =
+            |it: &Data| entry.is_watched || it.is_beside_lock() || it.is_held_with(self.words);
         Ok(Some(match &entry.data {
-            Some(_) if is_revoked => return Err(REVOKED.into()),
+            Some(_) if is_revoked => return Err(Error::Revoked),
             Some(data) => match self.ttl(entry)? {
                 Some(ttl) if is_same => KeyChange::Extend(ttl),
                 ttl => KeyChange::Set {
@@ -178,7 +141,7 @@ impl Transaction<'_> {
                     changes_holder: before.is_none_or(|before| data.has_new_holder(before)),
                 },
             },
-            None if can_release => KeyChange::Release,
+            None if !is_foreign && before.is_some_and(is_holder) => KeyChange::Release,
             None => {
                 let owner = &self.client.owner;
                 let reason = Reason::parse(&format!("{DELETED_BY} {owner}"));
@@ -189,14 +152,21 @@ impl Transaction<'_> {
         }))
     }
 
-    /// Whether the key was set by a Redis client with the same access token as this client, or
-    /// before access tokens were configured. While none are configured, this is the case for the
-    /// keys of all Redis clients. To change any other key, this client needs the permission
-    /// `operate`.
-    fn is_own(&self, found: &KeyView) -> bool {
-        let token_id = self.caller.tenant.token_id();
-        let allowed = [token_id, Some(TokenId::default())];
-        found.value.is_some() && (token_id.is_none() || allowed.contains(&Some(found.token_id)))
+    /// Whether the client needs the permission `operate` to change a key: an HTTP client holds the
+    /// lock, or a Redis client with another access token. Keys that were set while no tokens were
+    /// configured belong to all. So do lists and counters, because they identify no holder.
+    fn is_foreign(&self, lock: &LockName, entry: &Entry) -> bool {
+        let (Some(found), Some(before)) = (&entry.found, entry.before()) else {
+            return entry.found.is_some();
+        };
+        let is_own = |token_id| [token_id, TokenId::default()].contains(&found.token_id);
+        if self.caller.tenant.token_id().is_none_or(is_own) || matches!(before, Data::List(_)) {
+            return false;
+        }
+        // A number that expires may be the token of a holder.
+        let key = &lock.as_str()[prefix_of(database_of(lock.as_str())).len()..];
+        let is_counter = found.version.until == Deadline::NEVER || is_fence_counter(key.as_bytes());
+        !(before.is_beside_lock() && is_counter)
     }
 
     fn ttl(&self, entry: &Entry) -> Result<Option<Ttl>, Error> {
@@ -215,60 +185,12 @@ impl Transaction<'_> {
             // The bounds for sessions only count here if an operator has narrowed them.
             Expiry::In(ms) => match service.ttl_ms_bounds() {
                 (_, max) if max < limits::TTL_MS_MAX && ms > max && !entry.is_counter => {
-                    Err(format!("ERR invalid expire time: at most {max} ms"))
+                    Err(format!("ERR invalid expire time: at most {max} ms").into())
                 }
                 (limits::TTL_MS_MIN, _) => Ok(Ttl::of_key(ms)),
                 (min, _) => Ok(Ttl::of_key(ms.max(min))),
             },
         };
         ttl.map(Some)
-    }
-}
-
-/// What a change is for. That of a request is the last one in this list that any of its changes
-/// has.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Purpose {
-    /// It can belong to either of the others.
-    None,
-    /// It extends or releases a lock.
-    Upkeep,
-    Acquire,
-}
-
-fn purpose_of(change: &KeyChange, entry: &Entry, before: Option<&Data>) -> Purpose {
-    let KeyChange::Set {
-        value,
-        changes_holder,
-        ..
-    } = change
-    else {
-        return Purpose::Upkeep;
-    };
-    let is_mark = value.len() <= MARK_BYTES_MAX && matches!(entry.expiry, Expiry::In(_));
-    match (before, &entry.data) {
-        // Libraries use such keys to recognize a repeated release, or to wake waiters.
-        (None, Some(Data::Text(_) | Data::List(_))) if is_mark => Purpose::None,
-        (Some(_), Some(Data::List(_))) => Purpose::None,
-        _ if !changes_holder => Purpose::Upkeep,
-        // The counter of a semaphore gets permits back.
-        (Some(Data::Text(old)), Some(Data::Text(new)))
-            if entry.is_counter && integer(old).is_some_and(|old| Some(old) < integer(new)) =>
-        {
-            Purpose::Upkeep
-        }
-        _ => Purpose::Acquire,
-    }
-}
-
-/// Whether clients with other access tokens can change the key, too, because it identifies no
-/// holder. This is so for lists and counters. A number that expires may be the token of a holder.
-fn is_shared(lock: &LockName, found: &KeyView) -> bool {
-    let key = &lock.as_str()[prefix_of(database_of(lock.as_str())).len()..];
-    let is_counter = found.version.until == Deadline::NEVER || is_fence_counter(key.as_bytes());
-    match found.value.as_deref().map(Data::decode) {
-        Some(Data::List(_)) => true,
-        Some(data) => data.is_beside_lock() && is_counter,
-        None => false,
     }
 }

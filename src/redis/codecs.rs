@@ -51,7 +51,7 @@ pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
 /// Counts work for the script that runs.
 fn spend(lua: &Lua, steps: usize, bytes: usize) -> Result<()> {
     let work = lua.app_data_ref::<Rc<Work>>().expect("each run sets it");
-    work.spend(steps, bytes).map_err(Error::runtime)
+    work.spend(steps, bytes).map_err(Error::external)
 }
 
 /// A text that is to be decoded. Each of its bytes can become a value.

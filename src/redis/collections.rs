@@ -4,9 +4,10 @@
 //! its own, it sees a lock that is held by others, and not an error: the library then waits.
 
 use super::data::{Collection, Data, Hash, List, Set};
+use super::error::Error;
 use super::keys::{Reply, count, number, range_of, text, wrong_words};
 use super::transaction::Transaction;
-use super::value::{Error, Value};
+use super::value::Value;
 use super::work::ITEMS_PER_STEP;
 
 /// The size of a collection that is not what the command expects: larger than any limit that a

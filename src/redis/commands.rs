@@ -2,12 +2,11 @@
 
 use std::collections::HashSet;
 
-use lockring_core::limits;
-
 use super::data::ITEMS_MAX;
+use super::error::Error;
 use super::keys::{self, Reply, number, shown, wrong_words};
-use super::transaction::{Transaction, too_many_keys};
-use super::value::{Error, Value};
+use super::transaction::{KEYS_MAX, Transaction, too_many_keys};
+use super::value::Value;
 use super::work::{COMMAND_STEPS, FREE_KEY_BYTES};
 use super::{collections, scan, sorted};
 
@@ -24,8 +23,6 @@ pub(super) struct Command {
     writes: bool,
 }
 
-/// The most keys of a request.
-const KEYS_MAX: usize = limits::KEYS_PER_REQUEST_MAX;
 /// The most words of a request with several keys.
 const KEY_WORDS_MAX: usize = 1 + KEYS_MAX;
 /// The most words of a request with several keys and their values.
@@ -103,8 +100,8 @@ const COMMANDS: &[Command] = &[
     read("zcard", (2, 2), sorted::zcard),
     read("zcount", (4, 4), sorted::zcount),
     read("zrange", (4, 10), sorted::zrange),
-    read("zrevrange", (4, 5), sorted::zrevrange),
-    read("zrangebyscore", (4, 8), sorted::zrangebyscore),
+    read("zrevrange", (4, 5), sorted::zrange),
+    read("zrangebyscore", (4, 8), sorted::zrange),
     write("zremrangebyscore", (4, 4), sorted::zremrangebyscore),
     write("zremrangebyrank", (4, 4), sorted::zremrangebyrank),
     read("keys", (2, 2), scan::keys),
@@ -238,7 +235,7 @@ pub(super) fn check(words: &[&[u8]]) -> Result<&'static Command, Error> {
 
 pub(super) fn unknown(name: &[u8]) -> Error {
     let name = shown(name);
-    format!("ERR unknown command '{name}': {NOT_A_STORE}")
+    format!("ERR unknown command '{name}': {NOT_A_STORE}").into()
 }
 
 #[test]

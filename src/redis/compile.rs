@@ -18,7 +18,6 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::meter::with_steps;
-use super::value::Error;
 use crate::program::this_program;
 
 /// The subcommand that runs [`compile_for_parent`].
@@ -33,8 +32,8 @@ const ENDS_WITHIN: Duration = Duration::from_secs(30);
 
 const TOO_COMPLEX: &str = "ERR Error compiling script: it is too complex, make it simpler";
 
-/// Returns the bytecode of a script.
-pub(super) async fn compile(source: &[u8]) -> Result<Vec<u8>, Error> {
+/// Returns the bytecode of a script, or the error reply.
+pub(super) async fn compile(source: &[u8]) -> Result<Vec<u8>, String> {
     let compiled = timeout(ENDS_WITHIN, ask_child(source)).await;
     let compiled = compiled.unwrap_or_else(|elapsed| Err(elapsed.into()));
     compiled.unwrap_or_else(|error| {
@@ -43,7 +42,7 @@ pub(super) async fn compile(source: &[u8]) -> Result<Vec<u8>, Error> {
     })
 }
 
-async fn ask_child(source: &[u8]) -> io::Result<Result<Vec<u8>, Error>> {
+async fn ask_child(source: &[u8]) -> io::Result<Result<Vec<u8>, String>> {
     let mut child = Command::from(this_program())
         .arg(COMPILE_COMMAND)
         .stdin(Stdio::piped())
@@ -98,7 +97,7 @@ fn limit(resource: Resource, most: u64) -> io::Result<()> {
 }
 
 /// Compiles a script in this process, without limits.
-pub(super) fn compile_here(source: &[u8]) -> Result<Vec<u8>, Error> {
+pub(super) fn compile_here(source: &[u8]) -> Result<Vec<u8>, String> {
     // The first line may be a header, such as `#!lua flags=no-writes`.
     let header = match source.starts_with(b"#!") {
         true => source.iter().take_while(|byte| **byte != b'\n').count(),

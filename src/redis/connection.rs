@@ -15,12 +15,12 @@ use prometheus_client::registry::Registry;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
 
+use super::error::Error;
 use super::multi::Multi;
 use super::script::Scripts;
 use super::subscriptions::{Pop, Subscriptions, Waiting};
-use super::transaction::Client;
-use super::turns::Turns;
-use crate::access::{Access, Admitted, Denied, Tenant};
+use super::transaction::{Client, Shared};
+use crate::access::{Access, Admitted, Caller, Tenant};
 use crate::config::NodeConfig;
 use crate::service::{Service, draw};
 
@@ -52,15 +52,13 @@ pub(crate) struct Server {
     pub(super) port: u16,
     /// Whether `FLUSHDB` is allowed.
     pub(super) may_flush: bool,
-    pub(super) turns: Arc<Turns>,
+    pub(super) shared: Arc<Shared>,
     pub(super) connections: TaskTracker,
     pub(super) newest_connection_id: AtomicU64,
     /// How long commands take, including the time for the cluster to commit them.
     pub(super) latency: Histogram,
     /// Error replies.
     pub(super) errors: Counter,
-    /// Scripts for held keys that were refused for a limit, and the limit for their warnings.
-    pub(super) refused_scripts: (Counter, Denied),
 }
 
 impl Server {
@@ -74,12 +72,11 @@ impl Server {
             cursors: Mutex::default(),
             port: node.redis_port,
             may_flush: node.redis_flush,
-            turns: Arc::default(),
+            shared: Arc::default(),
             connections: TaskTracker::new(),
             newest_connection_id: AtomicU64::new(0),
             latency: Histogram::new(LATENCY_SECONDS),
             errors: Counter::default(),
-            refused_scripts: Default::default(),
         })
     }
 
@@ -119,8 +116,8 @@ impl Server {
         );
         registry.register(
             "lockring_redis_refused_scripts",
-            "Scripts that named a held key and were refused for a limit",
-            self.refused_scripts.0.clone(),
+            "Scripts that named a held key and were refused for a limit, or kept losing to others",
+            self.shared.renewals_at_risk.clone(),
         );
     }
 }
@@ -178,6 +175,15 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    pub(super) fn caller(&self) -> Result<Caller, Error> {
+        Ok(Caller {
+            service: self.server.service.clone(),
+            tenant: self.tenant.clone().ok_or(Error::NoToken)?,
+            budget: Arc::clone(&self.admitted.budget),
+            may_wait: false,
+        })
+    }
+
     /// Records that the client has shown its access token, or needs none.
     ///
     /// Subscriptions were permitted by the previous token, and would outlive its removal. So a

@@ -9,8 +9,8 @@ use std::collections::HashSet;
 use lockring_core::limits;
 use serde::{Deserialize, Serialize};
 
-use super::libraries::holds;
-use super::value::{Error, over_limit};
+use super::error::Error;
+use super::libraries::check_hash;
 
 /// Prefix of stored text that is not UTF-8. Its bytes follow as hexadecimal digits.
 const HEX: &str = "hex:";
@@ -121,6 +121,16 @@ impl Data {
         }
     }
 
+    /// The length of its texts.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Text(token) => token.len(),
+            Self::Hash(Hash(fields)) => fields.iter().map(|(a, b)| a.len() + b.len()).sum(),
+            Self::List(List(items)) | Self::Set(Set(items)) => items.iter().map(Vec::len).sum(),
+            Self::Sorted(Sorted(members)) => members.iter().map(|(member, _)| member.len()).sum(),
+        }
+    }
+
     /// What identifies the holders of the lock.
     fn holders(&self) -> Vec<&[u8]> {
         match self {
@@ -155,8 +165,8 @@ impl Data {
 
     /// The value of the lease.
     pub(super) fn encode(&self) -> Result<String, Error> {
-        if self.items() > ITEMS_MAX || Hash::of(self).is_some_and(|it| holds(&it.0) > ITEMS_MAX) {
-            return Err(over_limit(format!(
+        if self.items() > ITEMS_MAX {
+            return Err(Error::OverLimit(format!(
                 "a key can have at most {ITEMS_MAX} items"
             )));
         }
@@ -164,6 +174,7 @@ impl Data {
         let stored = match self {
             Self::Text(token) => return short(text_of(token), TEXT_BYTES_MAX),
             Self::Hash(Hash(fields)) => {
+                check_hash(fields)?;
                 let fields = fields.iter();
                 Stored::Hash(fields.map(|(a, b)| (text_of(a), text_of(b))).collect())
             }
@@ -202,8 +213,8 @@ impl Data {
 fn short(value: String, bytes_max: usize) -> Result<String, Error> {
     match value.len() <= bytes_max {
         true => Ok(value),
-        false => Err(over_limit(
-            "the value is too long: lockring is not a store for data",
+        false => Err(Error::OverLimit(
+            "the value is too long: lockring is not a store for data".into(),
         )),
     }
 }

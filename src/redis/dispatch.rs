@@ -10,13 +10,14 @@ use lockring_resp::{Proto, Replies};
 
 use super::commands::{self, unknown};
 use super::connection::Connection;
+use super::error::Error;
 use super::keys::{self, number, shown, wrong_words};
 use super::libraries::{drops_requests, repeats_requests};
 use super::multi::Multi;
 use super::names::DATABASES;
 use super::script::Script;
-use super::transaction::{AWAY, Client, Transaction, error_text};
-use super::value::{Error, OVER_LIMIT, Value};
+use super::transaction::{Client, Transaction, check_read};
+use super::value::Value;
 use super::{commit, scan};
 use crate::access::{AccessScope, Caller, Tenant};
 use crate::config::Permission;
@@ -29,8 +30,6 @@ const SEARCHED_MAX: usize = 16;
 /// The length of a SHA-1 digest in hexadecimal digits.
 const DIGEST_BYTES: usize = 40;
 
-const NO_AUTH: &str = "NOAUTH Authentication required: send AUTH with an access token of lockring";
-const WRONG_TOKEN: &str = "WRONGPASS unknown access token";
 const NO_FLUSH: &str = "ERR this deletes locks, and is only for tests: see `node.redis_flush`";
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
@@ -54,7 +53,7 @@ impl Connection {
                 Err(error) => Err(error),
             },
             b"auth" => self.auth(words.last().copied().unwrap_or_default()),
-            _ if self.tenant.is_none() => Err(NO_AUTH.into()),
+            _ if self.tenant.is_none() => Err(Error::NoToken),
             b"subscribe" | b"psubscribe" | b"unsubscribe" | b"punsubscribe" => {
                 match self.subscribe(words, out).await {
                     Ok(()) => return true,
@@ -66,7 +65,7 @@ impl Connection {
             }
             _ if self.multi.is_open() => self.multi.queue(words),
             // Load balancers check nodes with it.
-            b"ping" if self.server.service.sends_clients_away() => Err(AWAY.into()),
+            b"ping" if self.server.service.sends_clients_away() => Err(Error::Leaving),
             b"ping" => Ok(self.pong(words.get(1).copied())),
             b"blpop" | b"brpop" => match self.pop(words).await {
                 Some(reply) => reply,
@@ -116,7 +115,7 @@ impl Connection {
             (b"unwatch", false) | (b"discard", true) => self.multi = Multi::default(),
             (_, is_open) => {
                 let place = if is_open { "inside" } else { "without" };
-                return Err(format!("ERR {} {place} MULTI", shown(words[0])));
+                return Err(format!("ERR {} {place} MULTI", shown(words[0])).into());
             }
         }
         Ok(Value::OK)
@@ -128,52 +127,36 @@ impl Connection {
             Ok(value) => value.write_to(&mut replies),
             Err(error) => {
                 self.server.errors.inc();
-                self.log_if_denied(words[0], &error);
-                if [OVER_LIMIT, "OOM ", "TRYAGAIN "]
-                    .iter()
-                    .any(|it| error.starts_with(it))
-                {
-                    self.warn_of_limit(words.iter().copied(), &error);
+                let text = error.to_string();
+                match error {
+                    Error::NoToken | Error::WrongToken | Error::Forbidden(_) => {
+                        self.log_denied(words[0], &text)
+                    }
+                    Error::OverLimit(_) | Error::Full(_) => self.warn_of_limit(words, &text),
+                    Error::Contended | Error::Leaving | Error::Revoked | Error::Other(_) => {}
                 }
-                replies.error(&error);
+                replies.error(&text);
             }
         }
     }
 
-    /// Warns if a request that was refused for a limit is a script that names a held key. It may be
-    /// a renewal, and libraries do not tell the holder that one has failed.
-    pub(super) fn warn_of_limit<'a>(&self, mut words: impl Iterator<Item = &'a [u8]>, error: &str) {
-        let name = words.next().and_then(|name| name.get(..4));
-        let is_script = name.is_some_and(|name| name.eq_ignore_ascii_case(b"eval"));
-        let Some(tenant) = self.tenant.as_ref().filter(|_| is_script) else {
+    /// Warns if a request that was refused for a limit is a script that names a held key. It may
+    /// have ended before it could show that it is a renewal.
+    fn warn_of_limit(&self, words: &[&[u8]], error: &str) {
+        let (Some(tenant), Some(_)) = (&self.tenant, commands::script(words)) else {
             return;
         };
-        let mut locks = words
-            .skip(2)
-            .take(SEARCHED_MAX)
-            .filter_map(|key| self.client.lock_name(key).ok());
-        let service = &self.server.service;
-        let Some(lock) = locks.find(|lock| service.view(|it| it.key(lock).is_some())) else {
-            return;
-        };
-        let (refused, warnings) = &self.server.refused_scripts;
-        refused.inc();
-        if let Some(left_out) = warnings.count() {
-            let (token, owner) = (tenant.name().unwrap_or_default(), &self.client.owner);
-            tracing::warn!(
-                %lock, token, %owner, error, left_out,
-                "refused a script for a held key; if it was a renewal, the lock expires"
-            );
+        let keys = words.iter().skip(3).take(SEARCHED_MAX);
+        let mut locks = keys.filter_map(|key| self.client.lock_name(key).ok());
+        let is_held = |lock: &_| self.server.service.view(|it| it.key(lock).is_some());
+        if let Some(lock) = locks.find(|lock| check_read(tenant, lock).is_ok() && is_held(lock)) {
+            self.client.warn(tenant, &lock, error);
         }
     }
 
-    /// Adds a request to the audit log if it was denied because of its access token. If there are
+    /// Adds a request to the audit log that was denied because of its access token. If there are
     /// too many per second, the others are only counted.
-    fn log_if_denied(&self, name: &[u8], error: &str) {
-        let code = error.split(' ').next().unwrap_or_default();
-        if !["NOAUTH", "WRONGPASS", "NOPERM"].contains(&code) {
-            return;
-        }
+    fn log_denied(&self, name: &[u8], error: &str) {
         if let Some(left_out) = self.server.access.denied.count() {
             let call = shown(name);
             let token = self.tenant.as_ref().and_then(Tenant::name);
@@ -184,15 +167,6 @@ impl Connection {
                 "denied"
             );
         }
-    }
-
-    pub(super) fn caller(&self) -> Result<Caller, Error> {
-        Ok(Caller {
-            service: self.server.service.clone(),
-            tenant: self.tenant.clone().ok_or(NO_AUTH)?,
-            budget: Arc::clone(&self.admitted.budget),
-            may_wait: false,
-        })
     }
 
     /// Runs a command or a script on keys.
@@ -260,10 +234,7 @@ impl Connection {
     /// Answers `FLUSHDB` and `FLUSHALL`.
     async fn flush(&self, databases: impl IntoIterator<Item = u8>) -> Result<Value, Error> {
         let (caller, on) = (self.caller()?, AccessScope::Everything);
-        caller
-            .tenant
-            .check(Permission::Operate, on)
-            .map_err(error_text)?;
+        caller.tenant.check(Permission::Operate, on)?;
         if !self.server.may_flush {
             return Err(NO_FLUSH.into());
         }
@@ -302,7 +273,7 @@ impl Connection {
             .access
             .tokens()
             .authenticate(Some(&header), None);
-        self.identify(tenant.ok_or(WRONG_TOKEN)?);
+        self.identify(tenant.ok_or(Error::WrongToken)?);
         Ok(Value::OK)
     }
 
@@ -328,7 +299,7 @@ impl Connection {
             };
         }
         if self.tenant.is_none() {
-            return Err(NO_AUTH.into());
+            return Err(Error::NoToken);
         }
         self.proto = proto;
         Ok(())
@@ -373,19 +344,13 @@ impl Connection {
         Ok(Value::OK)
     }
 
-    /// The script with this digest.
-    fn script(&self, digest: &[u8]) -> Option<Arc<Script>> {
-        let token_id = self.tenant.as_ref()?.token_id().unwrap_or_default();
-        self.server.scripts.get(token_id, digest)
-    }
-
     /// The script with this digest. If this node has not received it, another one may have: a load
     /// balancer can send the requests of a client to several nodes.
     async fn find_script(&self, caller: &Caller, digest: &[u8]) -> Result<Arc<Script>, Error> {
-        if let Some(script) = self.script(digest) {
+        let token_id = caller.tenant.token_id().unwrap_or_default();
+        if let Some(script) = self.server.scripts.get(token_id, digest) {
             return Ok(script);
         }
-        let token_id = caller.tenant.token_id().unwrap_or_default();
         if digest.len() != DIGEST_BYTES {
             return Err(NO_SCRIPT.into());
         }
@@ -424,14 +389,9 @@ impl Connection {
 }
 
 fn command_list(words: &[&[u8]]) -> Value {
-    match words
-        .get(1)
-        .map(|verb| verb.to_ascii_lowercase())
-        .as_deref()
-    {
-        Some(b"count") => {
-            Value::Integer(i64::try_from(commands::names().count()).unwrap_or_default())
-        }
+    let verb = words.get(1).map(|verb| verb.to_ascii_lowercase());
+    match verb.as_deref() {
+        Some(b"count") => keys::count(commands::names().count()),
         Some(b"list") => Value::List(commands::names().map(Value::text).collect()),
         _ => Value::List(Vec::new()),
     }

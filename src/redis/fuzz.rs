@@ -29,7 +29,10 @@ pub fn script(input: &[u8]) {
     let _ = run(input);
     let usual = b"if redis.call('get', KEYS[1])[2] == ('KEY'):lower() and tonumber(ARGV[1]) == 1 \
         then return redis.status_reply(table.concat({type(ARGV.x), unpack(ARGV)}, ' ')) end";
-    assert_eq!(run(usual), Ok(Value::Status("nil 1 two".into())));
+    assert_eq!(
+        run(usual).expect("it works"),
+        Value::Status("nil 1 two".into())
+    );
 }
 
 #[test]

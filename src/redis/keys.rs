@@ -4,9 +4,10 @@ use std::borrow::Cow;
 use std::sync::Once;
 
 use super::data::Data;
+use super::error::Error;
 use super::libraries::is_fence_counter;
 use super::transaction::{Transaction, time_of_day_us};
-use super::value::{Error, Value};
+use super::value::Value;
 
 pub(super) const SYNTAX: &str = "ERR syntax error";
 const NO_INTEGER: &str = "ERR value is not an integer or out of range";
@@ -14,7 +15,7 @@ const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(super) type Reply = Result<Value, Error>;
 
 pub(super) fn wrong_words(name: &str) -> Error {
-    format!("ERR wrong number of arguments for '{name}' command")
+    format!("ERR wrong number of arguments for '{name}' command").into()
 }
 
 /// The name of a command or an option, as it is shown in errors and logs.
@@ -382,7 +383,7 @@ fn expire_in(keys: &mut Transaction<'_>, words: &[&[u8]], ms: Option<i64>) -> Re
                 b"xx" => old.is_some(),
                 b"gt" => old.is_some_and(|old| new > Some(old)),
                 b"lt" => old.is_none_or(|old| new < Some(old)),
-                _ => return Err(format!("ERR Unsupported option {}", shown(words[3]))),
+                _ => return Err(format!("ERR Unsupported option {}", shown(words[3])).into()),
             }
         }
     };

@@ -6,6 +6,8 @@ use std::hash::{BuildHasher, RandomState};
 use lockring_resp::integer;
 use tokio::time::{Duration, Instant};
 
+use super::error::Error;
+
 /// Redisson keeps the token of an `RFencedLock` under this prefix.
 const REDISSON_COUNTER: &str = "redisson_lock_token:";
 /// How much longer than its lock such a counter is stored.
@@ -13,10 +15,9 @@ pub(super) const COUNTER_KEPT_MS: u64 = 60_000;
 
 /// The channels on which Redisson wakes its waiters. A waiter that is woken always looks at its
 /// lock, semaphore or latch again, so one message too many does no harm.
-const WAKE_UPS: [&str; 4] = [
+const WAKE_UPS: [&str; 3] = [
     SEMAPHORE,
     "redisson_lock__channel:",
-    "redisson_rwlock:",
     "redisson_countdownlatch__channel__",
 ];
 const SEMAPHORE: &str = "redisson_sc:";
@@ -38,15 +39,28 @@ pub(super) fn fence_counter_of(key: &[u8]) -> Vec<u8> {
     }
 }
 
-/// How often a read-write lock of Redisson is held. 0 for any other hash. Each hold has a key, and
-/// a release reads them all. So the holds have the same limit as the items of a collection.
-pub(super) fn holds(hash: &[(Vec<u8>, Vec<u8>)]) -> usize {
-    if hash.first().is_none_or(|(field, _)| field != b"mode") {
-        return 0;
-    }
-    let counts = hash.iter().filter_map(|(_, count)| integer(count));
-    let counts = counts.map(|count| usize::try_from(count).unwrap_or_default());
-    counts.fold(0, usize::saturating_add)
+/// Refuses the hashes of the two locks of Redisson in which many holders share a key. Its watchdog
+/// can keep losing against the changes of the others, and then does not tell the holder.
+pub(super) fn check_hash(fields: &[(Vec<u8>, Vec<u8>)]) -> Result<(), Error> {
+    let [(first, value), (second, count), ..] = fields else {
+        return Ok(());
+    };
+    let is_mode = first == b"mode" && (value == b"read" || value == b"write");
+    let (lock, instead) = if is_mode && count == b"1" {
+        (
+            "read-write lock",
+            "shared locks of lockring's Java client or over HTTP",
+        )
+    } else if *second == [first, value, &b"expire_time"[..]].join(&b':') {
+        (
+            "multi-lock for a group",
+            "getMultiLock with a lock for each value",
+        )
+    } else {
+        return Ok(());
+    };
+    let why = "other holders can delay a renewal until the lock is lost without notice";
+    Err(format!("ERR lockring refuses Redisson's {lock}, because {why}: use {instead}").into())
 }
 
 /// Whether this may be an acquire of Redisson. When that learns of another master, it closes its

@@ -119,7 +119,7 @@ async fn serve_connection(
         client: Client {
             owner: Owner::parse(&address.to_string()).unwrap_or_default(),
             database: 0,
-            turns: Arc::clone(&server.turns),
+            node: Arc::clone(&server.shared),
         },
         repeats_requests: false,
         multi: Multi::default(),
@@ -240,15 +240,10 @@ impl Connection {
 
     /// The memory that the connection takes beyond that of an idle one. Its subscriptions have a
     /// charge of their own.
-    fn size(
-        &self,
-        Buffers {
-            parser, input, out, ..
-        }: &Buffers,
-    ) -> usize {
-        let buffers = [input, out].map(|it| it.capacity().saturating_sub(KEPT_BYTES));
-        let words = parser.args(input).len() * WORD_BYTES;
-        buffers[0] + buffers[1] + words + self.multi.size()
+    fn size(&self, buffers: &Buffers) -> usize {
+        let grown = |buffer: &Vec<u8>| buffer.capacity().saturating_sub(KEPT_BYTES);
+        let words = buffers.parser.args(&buffers.input).len() * WORD_BYTES;
+        grown(&buffers.input) + grown(&buffers.out) + words + self.multi.size()
     }
 
     /// Looks up the access token again, because it may have changed. Returns `false` if the client
@@ -296,10 +291,7 @@ impl Connection {
                     requests.push((std::mem::take(parser), used..used + length));
                     used += length;
                 }
-                Err(error) if requests.is_empty() => {
-                    self.warn_of_limit(parser.args(rest).iter(), &error);
-                    return Err(error);
-                }
+                Err(error) if requests.is_empty() => return Err(error),
                 // Answer the requests before this one first. The next call reports the error.
                 Err(_) => break Progress::HasMore,
             }

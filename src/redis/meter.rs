@@ -9,8 +9,6 @@
 //! same, and nothing has to be parsed. This only needs to find the operators, which it does as the
 //! lexer of Luau does. Lines keep their numbers.
 
-use super::value::Error;
-
 /// The global variable with the table.
 pub(super) const STEP: &str = "__step";
 
@@ -21,7 +19,7 @@ const OPERATORS: [&str; 20] = [
 ];
 
 /// Returns the script with a step after each operator.
-pub(super) fn with_steps(mut rest: &[u8]) -> Result<Vec<u8>, Error> {
+pub(super) fn with_steps(mut rest: &[u8]) -> Result<Vec<u8>, String> {
     // After this statement, `--!optimize 2` is a plain comment, as in Redis.
     let mut script = format!("local {STEP} = {STEP};").into_bytes();
     while !rest.is_empty() {

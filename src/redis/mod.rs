@@ -19,6 +19,7 @@
 //!
 //! A file imports only from those before it in this list.
 
+mod error;
 mod value;
 mod work;
 mod libraries;

@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 use lockring_core::{KeyVersion, LockName};
 
+use super::error::Error;
 use super::transaction::{Client, Transaction};
-use super::value::{Error, Value};
+use super::value::Value;
 use super::{commands, commit, keys};
 use crate::access::Caller;
 
@@ -78,9 +79,7 @@ impl Multi {
         self.bytes += sizes.sum::<usize>();
         match self.bytes <= BYTES_MAX {
             true => Ok(()),
-            false => Err(format!(
-                "ERR a transaction can have at most {BYTES_MAX} bytes"
-            )),
+            false => Err(format!("ERR a transaction can have at most {BYTES_MAX} bytes").into()),
         }
     }
 

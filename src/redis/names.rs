@@ -10,7 +10,7 @@ use lockring_core::{LockName, limits};
 use sha2::{Digest, Sha256};
 
 use super::data::hex;
-use super::value::{Error, over_limit};
+use super::error::Error;
 
 /// The number of databases, which is the default of Redis.
 pub(super) const DATABASES: u8 = 16;
@@ -28,7 +28,7 @@ const USED_BYTES_MAX: usize = 2 * KEY_BYTES_MAX;
 pub(super) fn check_length(key: &[u8]) -> Result<(), Error> {
     match key.len() <= USED_BYTES_MAX {
         true => Ok(()),
-        false => Err(over_limit(format!(
+        false => Err(Error::OverLimit(format!(
             "a key or a channel has at most {USED_BYTES_MAX} bytes"
         ))),
     }
@@ -46,6 +46,15 @@ pub(super) fn name_in(database: u8, key: &[u8]) -> Result<LockName, Error> {
 /// The name for a channel. All databases have the same channels.
 pub(super) fn channel_name(channel: &[u8]) -> Result<LockName, Error> {
     name_in(0, channel)
+}
+
+/// Whether this is one of Sentinel's channels or patterns. All clients may read them, so none may
+/// publish there.
+pub(super) fn is_sentinel_event(name: &str) -> bool {
+    const EVENTS: &str = "switch-master sdown odown slave slave-reconf-done sentinel";
+    let name = name.strip_prefix("[-+]").unwrap_or(name);
+    let name = name.trim_start_matches(['-', '+']);
+    EVENTS.split(' ').any(|event| event == name)
 }
 
 /// Writes control characters and bytes that are not UTF-8 as `\x00`.

@@ -7,13 +7,15 @@ use lockring_resp::{Proto, Replies, integer};
 use tokio::time::{Duration, Instant};
 
 use super::connection::Connection;
+use super::error::Error;
 use super::keys::{shown, wrong_words};
 use super::libraries::permits_of;
-use super::names::{KEPT_BYTES, channel_name, check_length, key_of};
+use super::names::{KEPT_BYTES, channel_name, check_length, is_sentinel_event, key_of};
 use super::subscriptions::{Kind, Notice, Pop, UNREAD_BYTES_MAX};
-use super::transaction::{Transaction, check_read, error_text};
-use super::value::{Error, Value};
+use super::transaction::{Transaction, check_read};
+use super::value::Value;
 use super::{commands, commit};
+use crate::access::Caller;
 
 /// The most channels that a connection can subscribe to, and the most patterns.
 const CHANNELS_MAX: usize = 1024;
@@ -29,9 +31,9 @@ impl Connection {
 
     /// Prepares the connection to wait for something.
     fn join(&mut self) -> Result<(), Error> {
-        let (tenant, budget) = (self.tenant.as_ref().ok_or("NOAUTH")?, &self.admitted.budget);
+        let Caller { tenant, budget, .. } = self.caller()?;
         self.waiting
-            .join(&self.server.subscriptions, tenant, budget);
+            .join(&self.server.subscriptions, &tenant, &budget);
         Ok(())
     }
 
@@ -93,12 +95,9 @@ impl Connection {
         };
         let free = permits_of(channel).and_then(|key| {
             let lock = self.client.lock_name(key).ok()?;
-            let value = self
-                .server
-                .service
-                .view(|machine| machine.key(&lock))?
-                .value?;
-            integer(value.as_bytes())
+            check_read(self.tenant.as_ref()?, &lock).ok()?;
+            let permits = self.server.service.view(|machine| machine.key(&lock))?;
+            integer(permits.value?.as_bytes())
         });
         for _ in 0..free.unwrap_or_default().max(1) {
             self.push(&[b"message", channel, text.as_bytes()], out);
@@ -121,7 +120,7 @@ impl Connection {
             count += usize::from(!subscribed.contains_key(&topic_of(kind, name)?));
             self.check(kind, name)?;
             if count > most {
-                return Err(format!("ERR a connection can have at most {most} of these"));
+                return Err(format!("ERR a connection can have at most {most} of these").into());
             }
         }
         Ok(())
@@ -129,10 +128,8 @@ impl Connection {
 
     /// Checks that the client may read a channel, or all channels with a prefix.
     fn check(&self, kind: Kind, name: &[u8]) -> Result<(), Error> {
-        let (tenant, text) = (
-            self.tenant.as_ref().ok_or("NOAUTH")?,
-            String::from_utf8_lossy(name),
-        );
+        let tenant = self.tenant.as_ref().ok_or(Error::NoToken)?;
+        let text = String::from_utf8_lossy(name);
         if is_sentinel_event(&text) {
             return Ok(());
         }
@@ -147,9 +144,10 @@ impl Connection {
         if prefix.len() > KEPT_BYTES || std::str::from_utf8(name).is_err() {
             return Err(format!(
                 "ERR the prefix of a pattern is UTF-8, and has at most {KEPT_BYTES} bytes"
-            ));
+            )
+            .into());
         }
-        tenant.check_prefix(prefix).map_err(error_text)
+        Ok(tenant.check_prefix(prefix)?)
     }
 
     fn confirm(&self, verb: &str, name: Option<&[u8]>, out: &mut Vec<u8>) {
@@ -211,10 +209,7 @@ impl Connection {
             return Err(wrong_words("blpop"));
         };
         if !(1..=LISTS_MAX).contains(&lists.len()) {
-            return Err(format!(
-                "{}: it takes 1 to {LISTS_MAX} keys",
-                wrong_words("blpop")
-            ));
+            return Err(format!("{}: it takes 1 to {LISTS_MAX} keys", wrong_words("blpop")).into());
         }
         let seconds = std::str::from_utf8(timeout)
             .ok()
@@ -252,22 +247,6 @@ impl Connection {
         let is_over = deadline.is_some_and(|deadline| deadline <= Instant::now());
         Ok(popped.or(is_over.then_some(Value::NilList)))
     }
-}
-
-/// Whether this is one of Sentinel's channels or patterns, which all clients may read. Only
-/// [`SWITCH`](super::transaction::SWITCH) has messages here.
-fn is_sentinel_event(name: &str) -> bool {
-    let name = name.strip_prefix("[-+]").unwrap_or(name);
-    let name = name.trim_start_matches(['-', '+']);
-    [
-        "switch-master",
-        "sdown",
-        "odown",
-        "slave",
-        "slave-reconf-done",
-        "sentinel",
-    ]
-    .contains(&name)
 }
 
 /// The topic of a channel or a pattern. The patterns for Sentinel's events get names that no

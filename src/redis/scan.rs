@@ -1,12 +1,14 @@
-//! Commands on all keys of a database. They leave out the keys that the client may not read.
+//! Commands on all keys of a database. They never look at keys that the client may not read, so
+//! neither a cursor nor the counted work depends on these.
 
 use lockring_core::{LockName, Machine};
 use lockring_resp::Glob;
 
+use super::error::Error;
 use super::keys::{Reply, SYNTAX, count, number};
 use super::names::{database_of, key_of, prefix_of};
-use super::transaction::{Transaction, check_read};
-use super::value::{Error, Value};
+use super::transaction::{READ_PERMISSIONS, Transaction};
+use super::value::Value;
 
 /// The most locks of a page.
 const PAGE_MAX: usize = 100;
@@ -32,8 +34,12 @@ fn page(
     let is_plain = |byte: &&u8| byte.is_ascii_graphic() && !b"*?[\\".contains(byte);
     let plain = pattern.iter().take_while(is_plain).take(256);
     prefix.extend(plain.copied().map(char::from));
+    let readable = keys.caller.tenant.locks_with(&READ_PERMISSIONS, &prefix);
     let list = |machine: &Machine| {
-        let locks = machine.locks(&prefix, after).take(most);
+        let locks = readable
+            .iter()
+            .flat_map(|it| it.locks(machine, after))
+            .take(most);
         locks.map(|view| view.lock).collect::<Vec<_>>()
     };
     let (mut names, mut found) = (keys.caller.service.view(list), Vec::new());
@@ -41,8 +47,7 @@ fn page(
         let key = key_of(name.as_str()).split_off(skipped);
         keys.work
             .spend(2 + pattern.len() * key.len() / COMPARED_PER_STEP, 0)?;
-        let may_read = || check_read(&keys.caller.tenant, name).is_ok();
-        if database_of(name.as_str()) == database && glob.matches(&key) && may_read() {
+        if database_of(name.as_str()) == database && glob.matches(&key) {
             found.push(key);
         }
     }
@@ -110,12 +115,8 @@ pub(super) fn flush(
 ) -> Result<Option<LockName>, Error> {
     let (found, next) = page(keys, b"*", after, READ_MAX)?;
     for key in found {
-        if keys
-            .entry(&key)?
-            .found
-            .as_ref()
-            .is_some_and(|it| it.value.is_some())
-        {
+        let found = keys.entry(&key)?.found.as_ref();
+        if found.is_some_and(|it| it.value.is_some()) {
             keys.delete(&key)?;
         }
     }

@@ -23,8 +23,9 @@ use sha1::{Digest, Sha1};
 use super::codecs;
 use super::compile::compile;
 use super::data::hex;
+use super::error::Error;
 use super::meter::STEP;
-use super::value::{Error, VALUE_BYTES, Value, over_limit};
+use super::value::{VALUE_BYTES, Value};
 use super::work::{FREE_KEY_BYTES, Work};
 use crate::service::draw;
 
@@ -36,8 +37,6 @@ const SCRIPT_BYTES_MAX: usize = 16 * 1024;
 /// The memory that a script can allocate. Nothing is collected while it runs, because the collector
 /// would make the limit depend on the speed of the machine.
 const MEMORY_BYTES_MAX: usize = 8 << 20;
-/// What it can allocate in addition for each key that it extends, which is enough for the name.
-const RENEWAL_MEMORY_BYTES: usize = 2 << 10;
 /// A script that needs more moves to a separate thread.
 const SERVING_BYTES_MAX: usize = 1 << 20;
 /// The memory that scripts may leave behind before it is collected.
@@ -105,7 +104,7 @@ impl Scripts {
     /// Remembers a script for the clients with this access token.
     pub(super) async fn load(&self, token_id: TokenId, text: &[u8]) -> Result<Arc<Script>, Error> {
         if text.len() > SCRIPT_BYTES_MAX {
-            return Err(format!("ERR a script has at most {SCRIPT_BYTES_MAX} bytes"));
+            return Err(format!("ERR a script has at most {SCRIPT_BYTES_MAX} bytes").into());
         }
         let digest = digest_of(text);
         if let Some(script) = self.get(token_id, digest.as_bytes()) {
@@ -189,7 +188,7 @@ impl Script {
         result.map_err(|error| match cause_of(&error) {
             mlua::Error::MemoryError(_) => {
                 work.must_move.set(!work.is_on_separate_thread());
-                over_limit("not enough memory for the script")
+                Error::OverLimit("not enough memory for the script".into())
             }
             cause => message_of(cause),
         })
@@ -236,7 +235,7 @@ impl Interpreter {
         commands: &mut Commands<'_>,
     ) -> mlua::Result<Value> {
         let (lua, counted) = (&self.lua, Rc::clone(work));
-        let step = move || counted.spend(1, 0).map_err(mlua::Error::runtime);
+        let step = move || counted.spend(1, 0).map_err(mlua::Error::external);
         let strings = |words: &[&[u8]]| {
             let strings = words
                 .iter()
@@ -263,24 +262,21 @@ impl Interpreter {
                 .map(|(nth, it)| word_of(nth, it, work));
             let words = words.collect::<Result<Vec<_>, _>>()?;
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            let reply = (commands.borrow_mut())(&words);
-            let more = work.renewed.get().0 * RENEWAL_MEMORY_BYTES;
-            lua.set_memory_limit(bytes_max + more)
-                .map_err(|it| message_of(&it))?;
-            reply
+            (commands.borrow_mut())(&words)
         };
         lua.scope(|scope| {
             self.commands.raw_set(
                 "call",
                 scope.create_function(|lua, words| {
-                    let value = call(words).map_err(mlua::Error::runtime)?;
+                    let value = call(words).map_err(mlua::Error::external)?;
                     into_lua(lua, value)
                 })?,
             )?;
             self.commands.raw_set(
                 "pcall",
                 scope.create_function(|lua, words| {
-                    into_lua(lua, call(words).unwrap_or_else(Value::Error))
+                    let caught = |error: Error| Value::Error(error.to_string());
+                    into_lua(lua, call(words).unwrap_or_else(caught))
                 })?,
             )?;
             // The limit is only set while the script runs, because it makes every access to the
@@ -349,7 +345,7 @@ fn into_lua(lua: &Lua, value: Value) -> mlua::Result<mlua::Value> {
 fn from_lua(value: mlua::Value, depth: usize, work: &Work) -> mlua::Result<Value> {
     /// How deep lists can be nested.
     const DEPTH_MAX: usize = 8;
-    count(&value, 0, work).map_err(mlua::Error::runtime)?;
+    count(&value, 0, work).map_err(mlua::Error::external)?;
     Ok(match value {
         mlua::Value::Boolean(true) => Value::Integer(1),
         mlua::Value::Integer(number) => Value::Integer(number),
@@ -380,7 +376,7 @@ fn field(table: &Table, name: &str, work: &Work) -> mlua::Result<Option<String>>
     let Some(text) = table.raw_get::<Option<mlua::LuaString>>(name)? else {
         return Ok(None);
     };
-    count(&mlua::Value::String(text.clone()), 0, work).map_err(mlua::Error::runtime)?;
+    count(&mlua::Value::String(text.clone()), 0, work).map_err(mlua::Error::external)?;
     let text = text.as_bytes();
     let text = String::from_utf8_lossy(&text[..text.len().min(ERROR_BYTES_MAX)]);
     Ok(Some(text.replace(['\r', '\n'], " ")))
@@ -388,17 +384,20 @@ fn field(table: &Table, name: &str, work: &Work) -> mlua::Result<Option<String>>
 
 /// The error reply of a script that failed, without its trace.
 fn message_of(error: &mlua::Error) -> Error {
+    if let Some(of_command) = error.downcast_ref::<Error>() {
+        return of_command.clone();
+    }
     let text = match error {
         mlua::Error::RuntimeError(text) => text,
         other => &other.to_string(),
     };
     let text = &text[..text.floor_char_boundary(ERROR_BYTES_MAX)];
     let text = text.lines().next().unwrap_or_default().to_owned();
-    // Errors of commands begin with a code, as clients expect.
+    // Clients expect a code at the beginning. The script may have chosen one.
     let code = text.split(' ').next().unwrap_or_default();
     match !code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase()) {
-        true => text,
-        false => format!("ERR Error running script: {text}"),
+        true => text.into(),
+        false => format!("ERR Error running script: {text}").into(),
     }
 }
 

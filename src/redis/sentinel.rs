@@ -16,13 +16,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::connection::Server;
+use super::error::Error;
 use super::keys::{shown, wrong_words};
-use super::transaction::SWITCH;
-use super::value::{Error, Value};
+use super::value::Value;
 use crate::service::MemberStatus;
 
 /// The name of the master, which clients have in their configuration.
 const MASTER: &str = "lockring";
+/// The channel on which nodes announce a new leader.
+const SWITCH: &str = "+switch-master";
 /// How often a node asks the others for their ports, until it knows all, and then.
 const ASK_EVERY: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(10)];
 
@@ -171,9 +173,7 @@ impl Server {
             }));
         }
         if !is_known {
-            return Err(format!(
-                "ERR No such master with that name: it is `{MASTER}`"
-            ));
+            return Err(format!("ERR No such master with that name: it is `{MASTER}`").into());
         }
         match verb.as_slice() {
             b"master" => self
@@ -182,10 +182,7 @@ impl Server {
             b"masters" => Ok(Value::List(self.describe_master().into_iter().collect())),
             b"sentinels" => Ok(self.others()),
             b"replicas" | b"slaves" => Ok(Value::List(Vec::new())),
-            _ => Err(format!(
-                "ERR Unknown sentinel subcommand '{}'",
-                shown(&verb)
-            )),
+            _ => Err(format!("ERR Unknown sentinel subcommand '{}'", shown(&verb)).into()),
         }
     }
 

@@ -3,9 +3,10 @@
 
 use super::collections::{FULL, change, items, look};
 use super::data::Sorted;
+use super::error::Error;
 use super::keys::{Reply, SYNTAX, count, number, range_of};
 use super::transaction::Transaction;
-use super::value::{Error, Value};
+use super::value::Value;
 
 impl Sorted {
     fn score(&self, member: &[u8]) -> Option<f64> {
@@ -150,63 +151,33 @@ pub(super) fn zremrangebyrank(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Re
     })
 }
 
+/// Answers `ZRANGE`, `ZREVRANGE` and `ZRANGEBYSCORE`.
 pub(super) fn zrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    range(keys, words, Range::default())
-}
-
-pub(super) fn zrevrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let is_reverse = true;
-    let range_of = Range {
-        is_reverse,
-        ..Range::default()
-    };
-    range(keys, words, range_of)
-}
-
-pub(super) fn zrangebyscore(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let by_score = true;
-    let range_of = Range {
-        by_score,
-        ..Range::default()
-    };
-    range(keys, words, range_of)
-}
-
-/// How a command selects members.
-#[derive(Default)]
-struct Range {
-    /// By their scores, and not by their places.
-    by_score: bool,
-    is_reverse: bool,
-    with_scores: bool,
-    /// How many to leave out, and how many to return at most.
-    limit: Option<(usize, usize)>,
-}
-
-fn range(keys: &mut Transaction<'_>, words: &[&[u8]], mut range: Range) -> Reply {
+    let mut is_reverse = words[0].eq_ignore_ascii_case(b"zrevrange");
+    let mut by_score = words[0].eq_ignore_ascii_case(b"zrangebyscore");
+    let (mut with_scores, mut skipped, mut most) = (false, 0, usize::MAX);
     let mut options = words[4..].iter();
     while let Some(option) = options.next() {
         let mut next = || number(options.next().ok_or(SYNTAX)?);
         match option.to_ascii_lowercase().as_slice() {
-            b"withscores" => range.with_scores = true,
-            b"byscore" => range.by_score = true,
-            b"rev" => range.is_reverse = true,
+            b"withscores" => with_scores = true,
+            b"byscore" => by_score = true,
+            b"rev" => is_reverse = true,
             b"limit" => {
-                let skipped = usize::try_from(next()?).map_err(|_| SYNTAX)?;
+                skipped = usize::try_from(next()?).map_err(|_| SYNTAX)?;
                 // A negative number means all.
-                let most = usize::try_from(next()?).unwrap_or(usize::MAX);
-                range.limit = Some((skipped, most));
+                most = usize::try_from(next()?).unwrap_or(usize::MAX);
             }
             _ => return Err(SYNTAX.into()),
         }
     }
     let mut members: Vec<_> = items::<Sorted>(keys, words)?.0.iter().collect();
-    if range.is_reverse {
+    if is_reverse {
         members.reverse();
     }
-    if range.by_score {
+    if by_score {
         let (mut from, mut to) = (bound(words[2])?, bound(words[3])?);
-        if range.is_reverse {
+        if is_reverse {
             std::mem::swap(&mut from, &mut to);
         }
         members.retain(|(_, score)| is_between(*score, from, to));
@@ -214,9 +185,8 @@ fn range(keys: &mut Transaction<'_>, words: &[&[u8]], mut range: Range) -> Reply
         let places = range_of(words[2], words[3], members.len())?;
         members = members.drain(places).collect();
     }
-    let (skipped, most) = range.limit.unwrap_or((0, usize::MAX));
     let members = members.into_iter().skip(skipped).take(most);
-    Ok(match range.with_scores {
+    Ok(match with_scores {
         true => Value::Scored(members.cloned().collect()),
         false => Value::List(members.map(|(member, _)| Value::text(member)).collect()),
     })

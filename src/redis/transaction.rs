@@ -3,34 +3,42 @@
 //! Commands see the keys as they have changed them. When the request has run, [`super::commit`]
 //! makes the changes.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use lockring_core::{
-    ClusterTime, KeyVersion, KeyView, LockName, Machine, Message, Owner, Refusal, limits,
-};
+use lockring_core::{ClusterTime, KeyVersion, KeyView, LockName, Machine, Message, Owner, limits};
+use prometheus_client::metrics::counter::Counter;
 
 use super::data::{Data, text_of};
+use super::error::Error;
 use super::libraries::{COUNTER_KEPT_MS, fence_counter_of};
-use super::names::{channel_name, name_in};
+use super::names::{channel_name, is_sentinel_event, name_in};
 use super::turns::Turns;
-use super::value::{Error, VALUE_BYTES, over_limit};
+use super::value::VALUE_BYTES;
 use super::work::{COMMAND_STEPS, Work};
-use crate::access::{AccessError, AccessScope, Caller, Tenant};
+use crate::access::{AccessScope, Caller, Denied, Tenant};
 use crate::config::Permission;
-use crate::service::ServiceError;
 
 /// Prefix of the token that clients see if the lock is held in another way than they expect.
 const OTHER: &str = "lockring:held-otherwise:";
-/// The channel on which nodes announce a new leader. Clients cannot publish there.
-pub(super) const SWITCH: &str = "+switch-master";
+/// The most keys of a request. Redisson renews 100 locks together, and each can have a counter.
+pub(super) const KEYS_MAX: usize = 256;
 /// The most messages that a request can publish.
 const MESSAGES_MAX: usize = 16;
+/// Each of these is enough to read a lock, because a holder needs to read its own.
+pub(super) const READ_PERMISSIONS: [Permission; 2] = [Permission::Lock, Permission::Read];
 
-pub(super) const REVOKED: &str = "ERR an operator has revoked the lock: release it";
-pub(super) const AWAY: &str = "CLUSTERDOWN this node sends its clients away: connect to another";
+/// What the requests at a node share.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    pub(super) turns: Turns,
+    /// Counts the calls of [`Client::warn`].
+    pub(super) renewals_at_risk: Counter,
+    warnings: Denied,
+}
 
 /// A client, as its requests on keys need it.
 #[derive(Clone, Debug, Default)]
@@ -39,14 +47,25 @@ pub(super) struct Client {
     pub(super) owner: Owner,
     /// The number of its database. The keys of other databases than 0 are other locks.
     pub(super) database: u8,
-    /// Those of its node.
-    pub(super) turns: Arc<Turns>,
+    pub(super) node: Arc<Shared>,
 }
 
 impl Client {
     /// The name of the lock for a key.
     pub(super) fn lock_name(&self, key: &[u8]) -> Result<LockName, Error> {
         name_in(self.database, key)
+    }
+
+    /// Tells the operator that a renewal may fail, because libraries do not tell the holder.
+    pub(super) fn warn(&self, tenant: &Tenant, lock: &LockName, why: &str) {
+        self.node.renewals_at_risk.inc();
+        if let Some(left_out) = self.node.warnings.count() {
+            let (token, owner) = (tenant.name().unwrap_or_default(), &self.owner);
+            tracing::warn!(
+                %lock, token, %owner, why, left_out,
+                "a request for a held key is refused or late; if it is a renewal, locks can expire"
+            );
+        }
     }
 }
 
@@ -79,6 +98,8 @@ pub(super) struct Entry {
     pub(super) key_bytes: usize,
     /// The key before the transaction changed it.
     pub(super) found: Option<KeyView>,
+    /// See [`Self::before`].
+    before: OnceCell<Data>,
     /// What it contains now. `None` if the lock is free.
     pub(super) data: Option<Data>,
     pub(super) expiry: Expiry,
@@ -97,28 +118,6 @@ pub(super) enum Expiry {
     /// After this many milliseconds.
     In(u64),
     Never,
-}
-
-/// The error reply for a command that failed. Clients look at its first word.
-pub(super) fn error_text(error: AccessError) -> Error {
-    match error {
-        AccessError::Forbidden { .. } | AccessError::ForeignSession(_) => {
-            format!("NOPERM {error}")
-        }
-        AccessError::Service(ServiceError::Unready { why, .. }) => format!("CLUSTERDOWN {why}"),
-        AccessError::Service(ServiceError::Indeterminate) => {
-            "ERR the cluster did not answer in time; the command may have taken effect".into()
-        }
-        AccessError::Service(ServiceError::Refused {
-            refusal: Refusal::Limit { limit },
-            ..
-        }) => format!("OOM {limit}"),
-        AccessError::Service(ServiceError::Refused {
-            refusal: Refusal::KeyChanged { lock },
-            ..
-        }) => format!("TRYAGAIN other clients keep changing `{lock}`"),
-        AccessError::OverQuota { .. } | AccessError::Service(_) => format!("ERR {error}"),
-    }
 }
 
 impl Transaction<'_> {
@@ -187,18 +186,15 @@ impl Transaction<'_> {
         let Some(data) = &entry.data else {
             return Ok(None);
         };
-        let found = entry.found.as_ref();
-        let before = found.and_then(|found| found.value.as_deref());
         if entry.is_changed {
-            work.spend(data.items(), before.map_or(0, str::len))?;
+            work.spend(data.items(), data.bytes())?;
+            if entry.before().is_none_or(|it| data.has_new_holder(it)) {
+                let error =
+                    "ERR the request has changed the key: read its fence in a later request";
+                return Err(error.into());
+            }
         }
-        if entry.is_changed && before.is_none_or(|value| data.has_new_holder(&Data::decode(value)))
-        {
-            return Err(
-                "ERR the request has changed the key: read its fence in a later request".into(),
-            );
-        }
-        let fence = found.and_then(|found| found.version.fence);
+        let fence = entry.found.as_ref().and_then(|found| found.version.fence);
         Ok(fence.map(|fence| fence.number()))
     }
 
@@ -236,15 +232,10 @@ impl Transaction<'_> {
     /// Sets after how many milliseconds a key expires, or that it never does.
     pub(super) fn set_expiry(&mut self, key: &[u8], in_ms: Option<u64>) -> Result<(), Error> {
         let entry = self.settable(key)?;
-        let before = std::mem::replace(&mut entry.expiry, in_ms.map_or(Expiry::Never, Expiry::In));
-        let is_hash = matches!(entry.data, Some(Data::Hash(_)));
-        if before == Expiry::Kept {
-            let (items, bytes) = entry.size();
-            self.work.renew(items, bytes);
-        }
-        match is_hash {
-            true => self.keep_counter(key, in_ms),
-            false => Ok(()),
+        entry.expiry = in_ms.map_or(Expiry::Never, Expiry::In);
+        match entry.data {
+            Some(Data::Hash(_)) => self.keep_counter(key, in_ms),
+            _ => Ok(()),
         }
     }
 
@@ -285,25 +276,21 @@ impl Transaction<'_> {
         let text = text_of(&text[..text.len().min(limits::VALUE_BYTES_MAX + 1)]);
         if text.len() > limits::VALUE_BYTES_MAX || self.messages.len() == MESSAGES_MAX {
             let most = limits::VALUE_BYTES_MAX;
-            return Err(over_limit(format!(
+            return Err(Error::OverLimit(format!(
                 "a request can publish {MESSAGES_MAX} messages of {most} bytes"
             )));
         }
         let channel = channel_name(channel)?;
-        if channel.as_str() == SWITCH {
-            return Err(format!("NOPERM only nodes publish on `{SWITCH}`"));
+        if is_sentinel_event(channel.as_str()) {
+            return Err(Error::Forbidden(format!(
+                "only nodes publish on `{channel}`"
+            )));
         }
         let on = AccessScope::Lock(channel.as_str());
-        let may_publish = self.caller.tenant.check(Permission::Lock, on);
-        may_publish.map_err(error_text)?;
+        self.caller.tenant.check(Permission::Lock, on)?;
         self.look_up(&channel)?;
         self.messages.push(Message { channel, text });
         Ok(())
-    }
-
-    /// Whether the client that sent this request holds the key.
-    pub(super) fn is_holder(&self, data: &Data) -> bool {
-        data.is_held_with(self.words)
     }
 
     /// The key, if it can be set.
@@ -314,7 +301,7 @@ impl Transaction<'_> {
             return Err("ERR the lock is in its delay, or held through another protocol".into());
         }
         if found.is_some_and(|key| key.is_revoked) {
-            return Err(REVOKED.into());
+            return Err(Error::Revoked);
         }
         entry.is_changed = true;
         Ok(entry)
@@ -328,7 +315,7 @@ impl Transaction<'_> {
 
     fn look_up(&mut self, name: &LockName) -> Result<&mut Entry, Error> {
         if !self.keys.contains_key(name) {
-            if self.keys.len() == limits::KEYS_PER_REQUEST_MAX + self.work.renewed.get().0 {
+            if self.keys.len() == KEYS_MAX {
                 return Err(too_many_keys());
             }
             check_read(&self.caller.tenant, name)?;
@@ -338,18 +325,20 @@ impl Transaction<'_> {
                 Some(value) => Data::decode(value),
                 None => Data::Text(held_otherwise(Some(key))),
             });
+            let items = data.as_ref().map_or(0, Data::items);
+            let bytes = found.as_ref().map_or(0, |it| it.version.value_bytes) as usize;
+            self.work
+                .spend(COMMAND_STEPS + items, bytes + items * VALUE_BYTES)?;
             let entry = Entry {
                 key_bytes: 0,
                 found,
+                before: OnceCell::new(),
                 data,
                 expiry: Expiry::Kept,
                 is_changed: false,
                 is_watched: false,
                 is_counter: false,
             };
-            entry.found.iter().for_each(|_| self.work.note_read());
-            let (items, bytes) = entry.size();
-            self.work.spend(COMMAND_STEPS + items, bytes)?;
             self.keys.insert(name.clone(), entry);
         }
         Ok(self.keys.get_mut(name).expect("it was just inserted"))
@@ -375,24 +364,21 @@ impl Transaction<'_> {
 }
 
 impl Entry {
-    /// Its items, and the bytes that it takes to read it.
-    fn size(&self) -> (usize, usize) {
-        let items = self.data.as_ref().map_or(0, Data::items);
-        let stored = self.found.as_ref().map_or(0, |it| it.version.value_bytes);
-        (items, stored as usize + items * VALUE_BYTES)
+    /// What it contained before the transaction, if a Redis client had set it.
+    pub(super) fn before(&self) -> Option<&Data> {
+        let value = self.found.as_ref()?.value.as_ref()?;
+        Some(self.before.get_or_init(|| Data::decode(value)))
     }
 }
 
-/// The permission `lock` is enough to read a lock, because a holder needs to read its own.
 pub(super) fn check_read(tenant: &Tenant, name: &LockName) -> Result<(), Error> {
     let check = |permission| tenant.check(permission, AccessScope::Lock(name.as_str()));
-    let may_read = check(Permission::Lock).or_else(|_| check(Permission::Read));
-    may_read.map_err(error_text)
+    let [one, other] = READ_PERMISSIONS;
+    Ok(check(one).or_else(|_| check(other))?)
 }
 
 pub(super) fn too_many_keys() -> Error {
-    let most = limits::KEYS_PER_REQUEST_MAX;
-    over_limit(format!("a request can have at most {most} keys"))
+    Error::OverLimit(format!("a request can have at most {KEYS_MAX} keys"))
 }
 
 /// The token of a lock that is not held with one. It contains the fence. A lock in its delay has no
@@ -411,28 +397,8 @@ pub(super) fn time_of_day_us() -> i64 {
 
 /// Finds a key. `None` if the lock is free or its lease has expired. A lock in its delay is not
 /// free.
-pub(super) fn look(machine: &Machine, lock: &LockName, now: ClusterTime) -> Option<KeyView> {
+fn look(machine: &Machine, lock: &LockName, now: ClusterTime) -> Option<KeyView> {
     let key = machine.key(lock)?;
     let is_due = key.version.fence.is_some() && key.version.until <= now;
     (!is_due).then_some(key)
-}
-
-#[cfg(test)]
-mod tests {
-    use lockring_core::Limit;
-
-    use super::*;
-
-    #[test]
-    fn error_has_the_name_and_the_value_of_the_limit() {
-        let limit = Limit::Locks;
-        let refused = ServiceError::Refused {
-            revision: 1,
-            refusal: Refusal::Limit { limit },
-        };
-        assert_eq!(
-            error_text(refused.into()),
-            "OOM the limit of 10000000 `locks` is reached"
-        );
-    }
 }

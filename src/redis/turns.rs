@@ -1,10 +1,7 @@
 //! Lets requests that change the same key take turns.
 //!
 //! A request runs again if another one has changed one of its keys first. So without turns, a long
-//! script, such as the renewal of a lock with many readers, would never win against short ones.
-//!
-//! Many long scripts for one key, such as the releases of its readers, would delay its renewal. So
-//! they first wait in an outer queue, and only one of them at a time is in the inner one.
+//! script, such as the renewal of a hundred locks, would never win against short ones.
 //!
 //! Turns only save repetitions. The state machine still compares the keys, because clients of other
 //! nodes do not wait here. Nor do those with other access tokens, so that none can delay another.
@@ -18,20 +15,17 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant, timeout_at};
 
+use crate::access::{Budget, Charge};
+
 /// It has no permits, and is closed when a turn ends.
 type End = Arc<Semaphore>;
 
 /// After this time, a request no longer waits for its turn.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+/// The memory for a key of a turn, apart from its name.
+const KEY_BYTES: usize = 128;
 
-/// One of the two queues of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Queue {
-    Outer,
-    Inner,
-}
-
-type Key = (TokenId, Queue, LockName);
+type Key = (TokenId, LockName);
 
 /// The queues of all keys at this node.
 #[derive(Debug, Default)]
@@ -48,12 +42,23 @@ pub(super) struct Turn<'a> {
     keys: Vec<Key>,
     before: Vec<End>,
     end: End,
+    _memory: Charge,
 }
 
 impl Turns {
     /// Joins all queues in one step, so that no two turns can wait for each other.
-    pub(super) fn join(&self, token_id: TokenId, queue: Queue, keys: Vec<LockName>) -> Turn<'_> {
-        let keys: Vec<_> = keys.into_iter().map(|key| (token_id, queue, key)).collect();
+    pub(super) fn join(
+        &self,
+        token_id: TokenId,
+        budget: &Arc<Budget>,
+        keys: Vec<LockName>,
+    ) -> Turn<'_> {
+        // The table can have a second copy of a name.
+        let bytes = keys
+            .iter()
+            .map(|key| KEY_BYTES + 2 * key.as_str().len())
+            .sum();
+        let keys: Vec<_> = keys.into_iter().map(|key| (token_id, key)).collect();
         let (end, mut last) = (Arc::new(Semaphore::new(0)), self.last.lock());
         let replace = |key: &Key| last.insert(key.clone(), Arc::clone(&end));
         let before = keys.iter().filter_map(replace).collect();
@@ -62,6 +67,7 @@ impl Turns {
             keys,
             before,
             end,
+            _memory: budget.charge(bytes),
         }
     }
 }
@@ -72,7 +78,7 @@ impl Turn<'_> {
     }
 
     pub(super) fn is_for(&self, lock: &LockName) -> bool {
-        self.keys.iter().any(|(.., key)| key == lock)
+        self.keys.iter().any(|(_, key)| key == lock)
     }
 
     /// Waits until the turns before it have ended. Returns the revision that it has to see.
@@ -105,12 +111,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn turn_waits_for_those_with_the_same_keys_and_leaves_nothing_behind() {
-        let all = Turns::default();
+        let (all, budget) = (Turns::default(), Budget::new(&Arc::default()));
         let key = |name| LockName::parse(name).unwrap();
         let join = |keys: &'static str| {
             all.join(
                 TokenId::default(),
-                Queue::Inner,
+                &budget,
                 keys.split(' ').map(key).collect(),
             )
         };

@@ -4,16 +4,6 @@ use std::borrow::Cow;
 
 use lockring_resp::Replies;
 
-/// The error reply of a request.
-pub(super) type Error = String;
-
-/// Begins the error of a request that exceeds a limit for requests or keys.
-pub(super) const OVER_LIMIT: &str = "ERR over a limit: ";
-
-pub(super) fn over_limit(why: impl std::fmt::Display) -> Error {
-    format!("{OVER_LIMIT}{why}")
-}
-
 /// Bytes that each value counts in addition to its text.
 pub(super) const VALUE_BYTES: usize = 32;
 

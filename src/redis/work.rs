@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use super::value::{Error, over_limit};
+use super::error::Error;
 use crate::step::{STEP, cpu_time};
 
 /// The most steps of a request. In a script, a step is a call, the end of a loop, or an
@@ -19,17 +19,10 @@ pub(super) const COMMAND_STEPS: usize = 20;
 pub(super) const ITEMS_PER_STEP: usize = 16;
 /// The most bytes that a request reads from keys, passes to commands, and gets from them.
 const BYTES_MAX: usize = 4 << 20;
-/// The bytes of a key that are not counted. A script can name the longest ones for each holder.
+/// The bytes of a key that are not counted. A script can name the longest ones for each waiter.
 pub(super) const FREE_KEY_BYTES: usize = 1200;
 /// So many steps take about as long as a request may keep a thread that serves clients.
 const SERVING_STEPS_MAX: usize = 20_000;
-/// The steps that a request gets back for a key that it extends. Redisson needs about 150.
-const RENEWAL_STEPS: usize = 256;
-/// The same for the bytes of its commands, beyond those of the key.
-const RENEWAL_BYTES: usize = 512;
-/// For how many keys and bytes it gets steps and bytes back: enough for each word of a request,
-/// and for the 100 full collections that Redisson extends together.
-const RENEWED_MAX: (usize, usize) = (8 * 1024, 16 << 20);
 /// A step can be made slow on purpose, for example with a number of 100,000 digits. This ends such
 /// a script. Other scripts reach the limit of steps after about 25 ms.
 const CPU_TIME_MAX: Duration = Duration::from_secs(2);
@@ -39,10 +32,7 @@ const CPU_TIME_MAX: Duration = Duration::from_secs(2);
 pub(super) struct Work {
     steps: Cell<usize>,
     pub(super) bytes: Cell<usize>,
-    /// The keys that it has extended, and their bytes.
-    pub(super) renewed: Cell<(usize, usize)>,
-    begun: Cell<Instant>,
-    has_read: Cell<bool>,
+    begun: Instant,
     /// The CPU time of the thread at the beginning, if it is a separate one.
     cpu_time: Option<Duration>,
     /// Whether the run must be repeated on a separate thread. Its result then means nothing.
@@ -55,9 +45,7 @@ impl Work {
         Self {
             steps: Cell::new(0),
             bytes: Cell::new(0),
-            renewed: Cell::new((0, 0)),
-            begun: Cell::new(Instant::now()),
-            has_read: Cell::new(false),
+            begun: Instant::now(),
             cpu_time: None,
             must_move: Cell::new(false),
         }
@@ -74,41 +62,24 @@ impl Work {
         self.cpu_time.is_some()
     }
 
-    /// The time until the first stored key is read does not count. Otherwise, a script for a large
-    /// collection would move before it has shown whether it is a renewal.
-    pub(super) fn note_read(&self) {
-        if !self.has_read.replace(true) {
-            self.begun.set(Instant::now());
-        }
-    }
-
-    /// Gives back what it has cost to extend a key. That was paid for at the acquire, so the limits
-    /// must not prevent it.
-    pub(super) fn renew(&self, items: usize, bytes: usize) {
-        let (keys, before) = self.renewed.get();
-        if keys < RENEWED_MAX.0 && before + bytes <= RENEWED_MAX.1 {
-            self.renewed.set((keys + 1, before + bytes));
-            self.steps
-                .update(|it| it.saturating_sub(RENEWAL_STEPS + items));
-            self.bytes
-                .update(|it| it.saturating_sub(RENEWAL_BYTES + bytes));
-        }
-    }
-
     /// Counts steps and bytes. If this fails, all later calls fail, too.
     pub(super) fn spend(&self, steps: usize, bytes: usize) -> Result<(), Error> {
         self.steps.update(|before| before + steps);
         self.bytes.update(|before| before + bytes);
-        let too_long = |why| Err(over_limit(format!("the request takes too long: {why}")));
+        let too_long = |why| {
+            Err(Error::OverLimit(format!(
+                "the request takes too long: {why}"
+            )))
+        };
         if self.steps.get() > STEPS_MAX {
             return too_long(format!("it has more than {STEPS_MAX} steps"));
         }
         if self.bytes.get() > BYTES_MAX {
-            return Err(over_limit(format!(
+            return Err(Error::OverLimit(format!(
                 "the values are too large: a request can use {BYTES_MAX} bytes"
             )));
         }
-        let elapsed = self.begun.get().elapsed();
+        let elapsed = self.begun.elapsed();
         match self.cpu_time {
             None if elapsed > STEP || steps > SERVING_STEPS_MAX => {
                 self.must_move.set(true);

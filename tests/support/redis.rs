@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options};
+use jepsen_lite::{Cluster, Options, Wiring};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisResult, Value, cmd};
+use sha2::{Digest, Sha256};
 
 /// Timeout for everything that a test waits for.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,13 +27,30 @@ impl Nodes {
         Self { cluster }
     }
 
-    /// Starts three nodes of the optimized build, which `tests/run --all` makes. With a test build,
-    /// the processors would limit the latency.
-    pub(crate) async fn optimized() -> Self {
+    /// Starts three nodes whose messages to each other take so long.
+    pub(crate) async fn apart(delay: Duration) -> Self {
+        Self::of(Path::new(env!("CARGO_BIN_EXE_lockring")), delay).await
+    }
+
+    /// As [`Self::apart`], with the optimized build, which `tests/run --all` makes. With a test
+    /// build, the processors would limit the latency.
+    pub(crate) async fn optimized(delay: Duration) -> Self {
         let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
-        let options = Options::new(debug.with_file_name("../release/lockring"));
-        let started = Cluster::start(options).await;
-        let cluster = started.expect("run `cargo build --release`");
+        let release = debug.with_file_name("../release/lockring");
+        assert!(release.exists(), "run `cargo build --release`");
+        Self::of(&release, delay).await
+    }
+
+    async fn of(binary: &Path, delay: Duration) -> Self {
+        let mut options = Options::new(binary);
+        if !delay.is_zero() {
+            options.wiring = Wiring::Proxied {
+                workers: 0,
+                spares: 0,
+            };
+            options.surroundings.round_trip = 2 * delay;
+        }
+        let cluster = Cluster::start(options).await.unwrap();
         Self { cluster }
     }
 
@@ -65,4 +83,11 @@ pub(crate) async fn send(connection: &mut MultiplexedConnection, line: &str) -> 
         command.arg(word);
     });
     command.query_async(connection).await
+}
+
+/// The configuration section of an access token. The text of the token is the same as its name.
+pub(crate) fn token(name: &str, rights: &str) -> String {
+    let hash = Sha256::digest(name);
+    let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("[[tokens]]\nname = {name:?}\nsha256 = {hash:?}\n{rights}\n")
 }

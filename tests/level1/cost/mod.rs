@@ -24,6 +24,8 @@ const CASES_PER_NODE: u64 = 60;
 /// The connections that send a request together, and those that wait for its effect.
 const CROWD: usize = 400;
 const LISTENERS: usize = 1_000;
+/// The connections whose requests wait for each other.
+const RIVALS: usize = 100;
 /// Cases that have found a defect. Each run of several cases begins with them.
 const REGRESSIONS: [u64; 6] = [
     // Watchers of rings without members.
@@ -61,10 +63,20 @@ impl Case {
         };
         let cut_off = sizes.pick(&[0, 9]);
         let sent = request.bytes.len().saturating_sub(cut_off);
+        let crowd_sends = sizes.one_in(12).then_some(sent);
+        if seed % CASES_PER_NODE == CASES_PER_NODE - 1 {
+            // These keep the node busy for long, so they are its last case.
+            let request = resp::rivals(sizes);
+            return Self {
+                listeners: vec![request.clone(); RIVALS],
+                request,
+                crowd_sends: None,
+            };
+        }
         Self {
             request,
             listeners,
-            crowd_sends: sizes.one_in(12).then_some(sent),
+            crowd_sends,
         }
     }
 

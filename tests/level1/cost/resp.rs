@@ -5,6 +5,8 @@ use super::sizes::{REQUEST_BYTES, Sizes};
 
 /// The keys that [`preparation`] creates.
 const KEYS: [&str; 6] = ["hash", "list", "set", "sorted", "text", "wide"];
+/// How many keys with long names it creates.
+const MANY: usize = 2_304;
 const SCRIPT_BYTES: usize = 16_000;
 /// The commands that `COMMAND LIST` leaves out, with the words that come first.
 const OTHERS: &str = "SCAN 0, SUBSCRIBE, PSUBSCRIBE, UNSUBSCRIBE, BLPOP, \
@@ -31,13 +33,14 @@ pub(crate) fn preparation() -> Request {
     let fill = "local function long(i) return string.format('%099d', i) end \
         for i = 1, 1024 do redis.call(ARGV[1], KEYS[1], unpack({long(i), i}, 1, ARGV[2])) end";
     let scores = "for i = 1, 1024 do redis.call('zadd', KEYS[1], i, string.format('%099d', i)) end";
-    let many = "for i = 1, 1024 do redis.call('set', ARGV[1] .. i, 't') end";
+    let many = "for i = ARGV[2], ARGV[2] + 255 do redis.call('set', ARGV[1] .. i, 't') end";
+    let many = |first: usize| command(["EVAL", many, "0", &"a".repeat(500), &first.to_string()]);
     pipeline([
         command(["EVAL", fill, "1", "hash", "hset", "2"]),
         command(["EVAL", fill, "1", "list", "rpush", "1"]),
         command(["EVAL", fill, "1", "set", "sadd", "1"]),
         command(["EVAL", scores, "1", "sorted"]),
-        command(["EVAL", many, "0", &"a".repeat(500)]),
+        (1..MANY).step_by(256).map(many).collect(),
         command(["SET", "text", &"0".repeat(8 * 1024)]),
         command(["HSET", "wide", "1", &"x".repeat(127 * 1024)]),
     ])
@@ -76,6 +79,19 @@ pub(crate) fn request(sizes: &mut Sizes, node: &Node) -> Request {
         true => pipeline([command(["MULTI"]), one.repeat(count), command(["EXEC"])]),
         false => pipeline([one.repeat(count)]),
     }
+}
+
+/// Scripts that run at the same time, because they name different keys, and then wait for each
+/// other, because they change the same ones.
+pub(crate) fn rivals(sizes: &mut Sizes) -> Request {
+    let change = sizes.pick(&["'pexpire', key, 9e8", "'set', key, math.random()"]);
+    let (keys, pause) = (sizes.pick(&[2, 256, 256, MANY]), sizes.pick(&[0, 40_000]));
+    let script = format!(
+        "for _ = 1, {pause} do end \
+         for i = 1, {keys} do local key = ARGV[1] .. i redis.call({change}) end"
+    );
+    let rival = |nth: usize| command(["EVAL", &script, "1", &nth.to_string(), &"a".repeat(500)]);
+    pipeline((0..32).map(rival))
 }
 
 /// Clients that wait, and a request that wakes them all.

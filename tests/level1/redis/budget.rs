@@ -7,9 +7,9 @@ use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 
-use super::commands::{connect_with, token};
+use super::commands::connect_with;
 use crate::support::metrics;
-use crate::support::redis::{Nodes, TIMEOUT, send};
+use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
 /// As Redisson does, this marks the release, so that a repeated request is recognized.
 const RELEASE: &str = r"
@@ -61,6 +61,20 @@ async fn token_that_stores_too_much_can_only_extend_and_release() {
     let join = "redis.call('hset', 'lock', 'other', 1) redis.call('set', 'mark', 1, 'px', 9000)";
     let joined: Result<Value, _> = Script::new(join).invoke_async(&mut client).await;
     assert_eq!(joined.unwrap_err().code(), Some("OOM"));
+    let (new, long) = ("n".repeat(500), "x".repeat(2_000));
+    for commands in [
+        format!("PEXPIRE lock 600000, SET {new} token NX PX 9000"),
+        format!("PEXPIRE lock 600000, SET {new} 1 NX PX 9000"),
+        format!("HINCRBY lock holder -1, SET {new} token NX PX 9000"),
+        format!("HINCRBY lock holder -1, SET {new} 1 PX 9000, SET second 1 PX 9000"),
+        format!("HSET lock holder {long}"),
+    ] {
+        for line in ["MULTI"].into_iter().chain(commands.split(", ")) {
+            send(&mut client, line).await.unwrap();
+        }
+        let error = send(&mut client, "EXEC").await.expect_err(&commands);
+        assert_eq!(error.code(), Some("OOM"));
+    }
 
     let mut other = connect_with("b", nodes.port(1)).await;
     assert_eq!(send(&mut other, "SET b t").await, Ok(Value::Okay));

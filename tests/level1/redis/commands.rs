@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, Options, wait_for};
-use lockring_core::limits::KEYS_PER_REQUEST_MAX;
 use redis::{ErrorKind, Value, cmd};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
-use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::redis::{Nodes, TIMEOUT, connect, send};
+use crate::support::redis::{Nodes, TIMEOUT, connect, send, token};
 
 type Connection = redis::aio::MultiplexedConnection;
 
@@ -248,7 +246,7 @@ async fn handshake_and_errors_are_like_those_of_redis() {
             ErrorKind::Server(redis::ServerErrorKind::ResponseError)
         );
     }
-    let count = KEYS_PER_REQUEST_MAX + 1;
+    let count = 257;
     let keys = " k".repeat(count);
     for line in [
         format!("EXISTS{keys}"),
@@ -256,7 +254,7 @@ async fn handshake_and_errors_are_like_those_of_redis() {
         format!("EVAL x {count}{keys}"),
     ] {
         let error = send(&mut client, &line).await.unwrap_err().to_string();
-        assert!(error.contains("at most 2048 keys"), "{error}");
+        assert!(error.contains("at most 256 keys"), "{error}");
     }
     let error = send(&mut client, "HSET held b c").await.unwrap_err();
     assert!(error.to_string().contains("WRONGTYPE"), "{error}");
@@ -307,13 +305,6 @@ async fn pipelined_commands_are_answered_in_order() {
     }
     let reply = raw(nodes.port(2), (commands + "QUIT\r\n").as_bytes()).await;
     assert_eq!(reply, "+OK\r\n$1\r\nt\r\n".repeat(200) + "+OK\r\n");
-}
-
-/// The configuration section of an access token. The text of the token is the same as its name.
-pub(crate) fn token(name: &str, rights: &str) -> String {
-    let hash = Sha256::digest(name);
-    let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("[[tokens]]\nname = {name:?}\nsha256 = {hash:?}\n{rights}\n")
 }
 
 pub(crate) async fn connect_with(token: &str, port: u16) -> Connection {

@@ -2,38 +2,19 @@
 //!
 //! The scripts here have the shape of Redisson's. `libraries.rs` has the real one.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use jepsen_lite::{Cluster, Options, wait_for};
 use redis::aio::MultiplexedConnection;
 use redis::{Value, cmd};
 use serde_json::json;
 
-use super::commands::{connect_with, raw, token};
-use crate::support::redis::{Nodes, TIMEOUT, send};
+use super::commands::connect_with;
+use crate::support::metrics;
+use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
-/// Adds `ARGV[1]` readers to a lock.
-const READ: &str = r"
-    redis.call('hset', KEYS[1], 'mode', 'read')
-    for i = 1, ARGV[1] do
-        local reader = '01234567-89ab-cdef-0123-456789abcdef:' .. i
-        local count = redis.call('hincrby', KEYS[1], reader, 1)
-        redis.call('set', KEYS[1] .. reader .. count, 1, 'px', 600000)
-    end
-    redis.call('pexpire', KEYS[1], 600000)";
-
-/// Extends the first `ARGV[1]` readers of each lock.
-const RENEW: &str = r"
-    local extended = 0
-    for _, lock in ipairs(KEYS) do
-        for i = 1, ARGV[1] do
-            local reader = '01234567-89ab-cdef-0123-456789abcdef:' .. i
-            for count = redis.call('hget', lock, reader), 1, -1 do
-                extended = extended + redis.call('pexpire', lock .. reader .. count, 9000000)
-            end
-        end
-        redis.call('pexpire', lock, 9000000)
-    end
-    return extended";
+const REFUSED: &str = "lockring_redis_refused_scripts_total";
 
 async fn one_node(sections: &str) -> Nodes {
     let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
@@ -63,35 +44,84 @@ async fn ms_left(client: &MultiplexedConnection, key: &str) -> i64 {
 }
 
 async fn metric(nodes: &Nodes, name: &str) -> f64 {
-    let api = nodes.cluster.api(1);
-    let (_, port) = api.address().rsplit_once(':').unwrap();
-    let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    let metrics = raw(port.parse().unwrap(), request).await;
+    let metrics = metrics(nodes.cluster.api(1).url()).await;
     let mut lines = metrics.lines();
     let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.unwrap().parse().unwrap()
 }
 
-/// Regression test: these renewals were refused, and the locks expired while they were held.
 #[tokio::test]
-async fn renewal_can_exceed_the_limits_of_other_requests() {
+async fn hundred_fenced_locks_with_the_longest_names_are_renewed_together() {
     let nodes = one_node("").await;
     let client = nodes.connect(1).await;
-    for (locks, readers, own, name_bytes) in
-        [(100, 40, 40, 0), (25, 1_000, 1, 0), (50, 45, 45, 440)]
-    {
-        let name = |nth| format!("{readers}/{nth:0name_bytes$}/");
-        let names: Vec<_> = (0..locks).map(name).collect();
-        let names: Vec<_> = names.iter().map(String::as_str).collect();
-        for name in &names {
-            run(&client, READ, &[name], readers).await.unwrap();
-        }
-        let extended = run(&client, RENEW, &names, own).await;
-        assert_eq!(extended, Ok(Value::Int((locks * own).try_into().unwrap())));
-        for name in names {
-            assert!(ms_left(&client, name).await > 600_000, "{name}");
-        }
+    let names: Vec<_> = (0..100).map(|nth| format!("{nth:01000}")).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    let each = |text| format!("for _, lock in ipairs(KEYS) do {text} end");
+    let acquire = each(
+        "redis.call('incr', 'redisson_lock_token:{' .. lock .. '}') \
+         redis.call('hset', lock, 'me', 1) redis.call('pexpire', lock, ARGV[1])",
+    );
+    let renew = each("redis.call('hexists', lock, 'me') redis.call('pexpire', lock, ARGV[1])");
+    run(&client, &acquire, &names, 600_000).await.unwrap();
+    run(&client, &renew, &names, 9_000_000).await.unwrap();
+    assert!(ms_left(&client, names[99]).await > 600_000);
+}
+
+/// Regression test: such a request was committed in parts.
+#[tokio::test]
+async fn request_with_too_many_keys_changes_none() {
+    let nodes = one_node("").await;
+    let client = nodes.connect(1).await;
+    let fill = "for i = ARGV[1], ARGV[1] + 255 do redis.call('set', i, 't') end";
+    for first in (1..3_000).step_by(256) {
+        run(&client, fill, &[], first).await.unwrap();
     }
+    let shorten = "for i = 1, ARGV[1] do redis.call('pexpire', i, 600000) end";
+    let error = run(&client, shorten, &[], 3_000).await.unwrap_err();
+    assert!(error.contains("at most 256 keys"), "{error}");
+    assert_eq!(ms_left(&client, "1").await, -1);
+}
+
+/// Regression test: a writer got in beside a reader whose renewal kept losing.
+#[tokio::test]
+async fn locks_of_redisson_whose_holders_share_a_key_are_refused() {
+    let nodes = one_node("").await;
+    let mut client = nodes.connect(1).await;
+    for fields in [
+        "mode read me 1",
+        "mode write me:write 1",
+        "a me a:me:expire_time 9",
+    ] {
+        let refused = send(&mut client, &format!("HSET lock {fields}")).await;
+        let error = refused.unwrap_err().to_string();
+        assert!(
+            error.contains("refuses Redisson's") && error.contains(": use "),
+            "{error}"
+        );
+    }
+    let other = send(&mut client, "HSET lock mode write holder me").await;
+    assert_eq!(other, Ok(Value::Int(2)));
+}
+
+#[tokio::test]
+async fn renewal_that_keeps_losing_warns_with_advice() {
+    let nodes = Nodes::apart(Duration::from_millis(20)).await;
+    let leader = nodes.cluster.leader().await.unwrap();
+    let follower = nodes.cluster.others(leader)[0];
+    let (mut near, mut far) = (nodes.connect(leader).await, nodes.connect(follower).await);
+    let slow = "redis.call('pexpire', 'busy', 600000) for _ = 1, 400000 do end";
+    send(&mut far, "HSET busy me 1").await.unwrap();
+    let has_warned = async || {
+        let log = nodes.cluster.log_tail(follower);
+        log.contains("setLockWatchdogBatchSize(1)").then_some(())
+    };
+    tokio::select! {
+        () = async { loop { _ = send(&mut near, "HINCRBY busy other 1").await; } } => {}
+        () = async { loop { _ = run(&far, slow, &[], 0).await; } } => {}
+        warned = wait_for("the warning", 4 * TIMEOUT, has_warned) => warned.unwrap(),
+    }
+    let metrics = metrics(nodes.cluster.api(follower).url()).await;
+    assert!(metrics.contains(REFUSED) && !metrics.contains(&format!("{REFUSED} 0")));
 }
 
 /// Regression test: each request ran again until it won, so a long one might never commit.
@@ -131,7 +161,6 @@ async fn all_commands_have_the_same_limit_for_keys_and_channels() {
 
 #[tokio::test]
 async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
-    const REFUSED: &str = "lockring_redis_refused_scripts_total";
     let nodes = one_node("").await;
     let client = nodes.connect(1).await;
     let (longest, too_long) = ("n".repeat(1024), "n".repeat(1025));
@@ -145,20 +174,14 @@ async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
     }
     assert!(metric(&nodes, REFUSED).await < 1.0);
 
-    // Each time that a reader enters again counts as a reader.
-    for _ in 0..2 {
-        run(&client, READ, &["document"], 512).await.unwrap();
-    }
-    let error = run(&client, READ, &["document"], 1).await.unwrap_err();
+    let wait = "for i = 1, ARGV[1] do redis.call('rpush', KEYS[1], i) end";
+    run(&client, wait, &["document"], 1024).await.unwrap();
+    let error = run(&client, wait, &["document"], 1).await.unwrap_err();
     assert!(error.contains("at most 1024 items"), "{error}");
-    assert_eq!(
-        run(&client, RENEW, &["document"], 512).await,
-        Ok(Value::Int(1024))
-    );
     assert!(metric(&nodes, REFUSED).await >= 1.0);
     let has_warned = async || {
         let log = nodes.cluster.log_tail(1);
-        (log.contains("refused a script") && log.contains("document")).then_some(())
+        (log.contains("a request for a held key") && log.contains("document")).then_some(())
     };
     wait_for("the warning", TIMEOUT, has_warned).await.unwrap();
 }

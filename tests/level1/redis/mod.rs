@@ -7,4 +7,5 @@ mod failover;
 mod limits;
 mod multi;
 mod scripts;
+mod secrecy;
 mod waiting;

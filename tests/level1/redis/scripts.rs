@@ -254,39 +254,30 @@ async fn script_is_limited_by_its_steps_and_its_bytes() {
     }
 }
 
-/// The scripts do as much as those of Redisson for a lock with a thousand readers.
+/// The scripts do as much as those of Redisson's fair lock, if all its waiters have gone.
 #[tokio::test]
-async fn script_can_extend_and_release_a_thousand_holders_with_a_key_each() {
+async fn release_can_clear_the_longest_queue_with_the_longest_name() {
     let nodes = Nodes::start().await;
     let mut client = nodes.connect(2).await;
-    let acquire = r"
-        for i = 1, 1000 do
-            local holder = '01234567-89ab-cdef-0123-456789abcdef:' .. i
-            redis.call('hincrby', KEYS[1], holder, 1)
-            redis.call('set', '{' .. KEYS[1] .. '}:' .. holder .. ':timeout:1', 1, 'px', 600000)
-        end
-        return redis.call('hlen', KEYS[1])";
-    let each = |command: &str| {
-        format!(
-            "local count = 0
-            for _, holder in ipairs(redis.call('hkeys', KEYS[1])) do
-                for i = tonumber(redis.call('hget', KEYS[1], holder)), 1, -1 do
-                    local key = '{{' .. KEYS[1] .. '}}:' .. holder .. ':timeout:' .. i
-                    count = count + {command}
-                end
-            end
-            return count"
-        )
-    };
-    let extend = each("redis.call('pexpire', key, 900000)");
-    let release = each("redis.call('del', key) * redis.call('hdel', KEYS[1], holder)");
-    for text in [acquire, &extend, &release] {
+    let wait = r"
+        for i = 1, 1024 do
+            local waiter = '01234567-89ab-cdef-0123-456789abcdef:' .. i
+            redis.call('rpush', KEYS[1], waiter)
+            redis.call('zadd', KEYS[2], i, waiter)
+        end";
+    let clear = r"
+        for _ = 1, 1024 do
+            local waiter = redis.call('lindex', KEYS[1], 0)
+            redis.call('zscore', KEYS[2], waiter)
+            redis.call('zrem', KEYS[2], waiter)
+            redis.call('lpop', KEYS[1])
+        end";
+    for (text, keys) in [(wait, 2), (clear, 0)] {
         let script = Script::new(text);
-        let count = script.key("documents/7").invoke_async(&mut client).await;
-        assert_eq!(count, Ok(1_000), "{text}");
+        let call = script.key(&["q".repeat(1024), "t".repeat(1024)]);
+        assert_eq!(call.invoke_async(&mut client).await, Ok(Value::Nil));
+        assert_eq!(send(&mut client, "DBSIZE").await, Ok(Value::Int(keys)));
     }
-    let exists = send(&mut client, "EXISTS documents/7").await;
-    assert_eq!(exists, Ok(Value::Int(0)));
 }
 
 #[tokio::test]
@@ -430,7 +421,9 @@ async fn script_runs_again_if_a_key_has_changed() {
         counting.push(tokio::spawn(async move {
             for _ in 0..25 {
                 let script = Script::new(count);
-                let _: i64 = script.key("n").invoke_async(&mut client).await.unwrap();
+                while let Err(error) = script.key("n").invoke_async::<i64>(&mut client).await {
+                    assert_eq!(error.code(), Some("TRYAGAIN"));
+                }
             }
         }));
     }

@@ -5,8 +5,8 @@ use jepsen_lite::wait_for;
 use redis::{Script, Value};
 use tokio::time::{Duration, Instant, timeout};
 
-use super::commands::{raw, token};
-use crate::support::redis::{Nodes, TIMEOUT, send};
+use super::commands::raw;
+use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
 async fn subscriber(nodes: &Nodes, id: u64) -> redis::aio::PubSub {
     let client = redis::Client::open(format!("redis://127.0.0.1:{}", nodes.port(id))).unwrap();

@@ -1,18 +1,24 @@
 //! One unmodified lock library for each language: what works with it, and whether they exclude each
 //! other while leaders are killed.
 
+use std::process::{Command, Stdio};
+
 use futures_util::future::join_all;
+use jepsen_lite::{Cluster, Options};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
-use crate::support::libraries::{Hold, LIBRARIES, PAGE, contend, overlap, redisson};
-use crate::support::redis::{Nodes, TIMEOUT, send};
+use crate::support::libraries::{DELAY, Hold, LIBRARIES, PAGE, Route, contend, overlap, redisson};
+use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
 #[tokio::test]
 async fn one_library_for_each_language_works() {
-    let (page, nodes) = (std::fs::read_to_string(PAGE).unwrap(), Nodes::start().await);
+    let (page, nodes) = (
+        std::fs::read_to_string(PAGE).unwrap(),
+        Nodes::apart(DELAY).await,
+    );
     let usual = LIBRARIES.iter().filter(|library| library.is_usual);
-    for row in join_all(usual.map(|library| library.row(&nodes))).await {
+    for row in join_all(usual.map(|library| library.row(&nodes, None))).await {
         assert!(page.contains(&row), "{PAGE} does not contain {row}");
     }
 }
@@ -20,7 +26,7 @@ async fn one_library_for_each_language_works() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn libraries_exclude_each_other_while_leaders_are_killed() {
     let usual = LIBRARIES.iter().filter(|library| library.is_usual);
-    contend(&usual.collect::<Vec<_>>(), 20, 2).await;
+    contend(Route::Spread, &usual.collect::<Vec<_>>(), 20, 2).await;
 }
 
 #[test]
@@ -32,8 +38,11 @@ fn overlapping_holds_are_found() {
 
 #[tokio::test]
 async fn waiters_of_redisson_learn_of_a_release_during_a_failover() {
-    let mut nodes = Nodes::start().await;
-    let mut program = redisson(&nodes, "waiters");
+    let mut nodes = Nodes::apart(DELAY).await;
+    let mut program = redisson(&nodes, "waiters")
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
     assert_eq!(lines.next_line().await.unwrap().as_deref(), Some("waiting"));
     let leader = nodes.cluster.leader().await.unwrap();
@@ -51,10 +60,39 @@ async fn waiters_of_redisson_learn_of_a_release_during_a_failover() {
     assert!(ended.expect("the waiters wake up").unwrap().success());
 }
 
+#[tokio::test]
+async fn redisson_works_with_tls_and_a_token_for_a_prefix() {
+    const KEYTOOL: &str =
+        "keytool -importcert -noprompt -file ca.pem -keystore ca.p12 -storepass changeit";
+    assert!(std::fs::read_to_string(PAGE).unwrap().contains(KEYTOOL));
+    let (files, lockring) = (tempfile::tempdir().unwrap(), env!("CARGO_BIN_EXE_lockring"));
+    let create = [
+        "-c",
+        &format!("\"$0\" cert 127.0.0.1 && {KEYTOOL}"),
+        lockring,
+    ];
+    let created = Command::new("sh").args(create).current_dir(&files).status();
+    assert!(created.unwrap().success());
+    let names = ["127.0.0.1.pem", "127.0.0.1.key", "ca.pem", "ca.p12"];
+    let [certificate, key, ca, store] = names.map(|name| files.path().join(name));
+    let rules = ["", "redisson_lock__channel:{", "redisson_unlock_latch:{"];
+    let rules = rules.map(|prefix| format!("{{ locks = '{prefix}team-a/*', allow = ['lock'] }}"));
+    let mut options = Options::new(lockring);
+    options.sections =
+        format!("[tls]\ncertificate = {certificate:?}\nkey = {key:?}\nca = {ca:?}\n");
+    options.sections += &token("worker", &format!("rules = [{}]", rules.join(",")));
+    options.ca = Some(std::fs::read_to_string(ca).unwrap());
+    let cluster = Cluster::start(options).await.unwrap();
+    std::fs::copy(store, cluster.dir().join("ca.p12")).unwrap();
+    let nodes = Nodes { cluster };
+    assert!(redisson(&nodes, "tls").status().await.unwrap().success());
+}
+
 #[test]
 fn page_prints_the_settings_that_are_tested() {
     let programs = [
         include_str!("../../support/libraries/Clients.java"),
+        include_str!("../../support/libraries/Redissons.java"),
         include_str!("../../support/libraries/python.py"),
         include_str!("../../support/libraries/go/main.go"),
         include_str!("../../support/libraries/node.cjs"),

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::support::libraries::{Contest, Hold, LIBRARIES, Library, contend, redisson};
+use crate::support::libraries::{
+    Contest, DELAY, Hold, LIBRARIES, Library, Route, contend, redisson,
+};
 use crate::support::redis::Nodes;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -14,7 +16,7 @@ async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
     let working: Vec<_> = all
         .filter(|library| library.name != "portalocker")
         .collect();
-    let holds = contend(&working, 33, 12).await;
+    let holds = contend(Route::Sentinel, &working, 33, 12).await;
     let gaps = longest_gaps(&holds);
     println!("longest times without a lock: {gaps:?}");
     assert_eq!(gaps.len(), working.len(), "{gaps:?}");
@@ -27,8 +29,8 @@ async fn latency_of_all_libraries_is_short_while_leaders_are_killed() {
 async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
     let libraries: Vec<_> = LIBRARIES.iter().filter(is_tested).collect();
-    let mut nodes = Nodes::optimized().await;
-    let mut contest = Contest::start(&nodes, &libraries, 16, true);
+    let mut nodes = Nodes::optimized(DELAY).await;
+    let mut contest = Contest::start(&nodes, Route::Sentinel, &libraries, 16, true);
     contest.next_holds(|_| true, 0).await;
     for _ in 0..2 {
         for id in [1, 2, 3] {
@@ -65,8 +67,8 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
 async fn latency_after_the_death_of_the_leader_is_short() {
     let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
     let libraries: Vec<_> = LIBRARIES.iter().filter(is_tested).collect();
-    let mut nodes = Nodes::start().await;
-    let mut contest = Contest::start(&nodes, &libraries, 16, true);
+    let mut nodes = Nodes::apart(DELAY).await;
+    let mut contest = Contest::start(&nodes, Route::Sentinel, &libraries, 16, true);
     contest.next_holds(|_| true, 0).await;
     let leader = nodes.cluster.leader().await.unwrap();
     nodes.cluster.kill(leader).unwrap();
@@ -80,9 +82,15 @@ async fn latency_after_the_death_of_the_leader_is_short() {
 }
 
 #[tokio::test]
-async fn latency_of_redisson_lets_a_thousand_readers_keep_their_locks() {
-    let nodes = Nodes::optimized().await;
-    assert!(redisson(&nodes, "loads").wait().await.unwrap().success());
+async fn latency_of_redisson_lets_its_watchdog_keep_all_locks() {
+    for scenario in ["queue", "watchdog-sentinel", "watchdog-balanced"] {
+        let nodes = Nodes::optimized(DELAY).await;
+        let status = redisson(&nodes, scenario).status().await;
+        assert!(status.unwrap().success(), "{scenario}");
+    }
+    // Only a figure for docs/redis: behind a load balancer, the defaults can lose locks.
+    let nodes = Nodes::optimized(DELAY).await;
+    println!("{:?}", redisson(&nodes, "watchdog-defaults").status().await);
 }
 
 /// The longest time without a lock for the clients that are alone with theirs, by library. Each

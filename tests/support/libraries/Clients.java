@@ -23,7 +23,7 @@ import org.springframework.integration.redis.util.RedisLockRegistry.RedisLockTyp
 /**
  * Uses locks with a Java library; see {@code tests/support/libraries/mod.rs}.
  *
- * <p>Arguments: library, contenders (0 checks the features), ports of all nodes.
+ * <p>Arguments: library, contenders (0 checks the features), ports of one node or all.
  */
 public class Clients {
   static final boolean IS_ALONE = System.getenv("ALONE") != null;
@@ -80,6 +80,16 @@ public class Clients {
     System.out.println(feature);
   }
 
+  static void isRefused(Lock lock) {
+    try {
+      lock.lock();
+    } catch (RuntimeException error) {
+      if (error.toString().contains("lockring refuses")) return;
+      throw error;
+    }
+    throw new AssertionError(lock + " was granted");
+  }
+
   /** Whether another thread gets the lock only after its release. */
   static boolean excludes(Lock lock) throws Exception {
     lock.lock();
@@ -100,10 +110,15 @@ public class Clients {
 
   static Library redisson() {
     var config = new Config();
-    var nodes = config.useSentinelServers().setMasterName("lockring")
-        .setScanInterval(200)
-        .setRetryDelay(new ConstantDelay(Duration.ofMillis(200))).setRetryAttempts(20);
-    for (String port : ports) nodes.addSentinelAddress("redis://127.0.0.1:" + port);
+    if (ports.length == 1) {
+      config.setLockWatchdogBatchSize(1);
+      config.useSingleServer().setAddress("redis://127.0.0.1:" + ports[0]);
+    } else {
+      var nodes = config.useSentinelServers().setMasterName("lockring")
+          .setScanInterval(200)
+          .setRetryDelay(new ConstantDelay(Duration.ofMillis(200))).setRetryAttempts(20);
+      for (String port : ports) nodes.addSentinelAddress("redis://127.0.0.1:" + port);
+    }
     RedissonClient client = Redisson.create(config);
     return new Library() {
       public Runnable take(String name) throws Exception {
@@ -125,17 +140,9 @@ public class Clients {
         });
         works("fair lock", () -> excludes(client.getFairLock("fair")));
         works("spin lock", () -> excludes(client.getSpinLock("spin")));
-        works("read-write lock", () -> {
-          var lock = client.getReadWriteLock("read-write");
-          lock.readLock().lock();
-          var other = Executors.newSingleThreadExecutor();
-          boolean reads = other.submit(() -> lock.readLock().tryLock()).get();
-          other.submit(lock.readLock()::unlock).get();
-          boolean writes = other.submit(() -> lock.writeLock().tryLock()).get();
-          lock.readLock().unlock();
-          other.shutdown();
-          return reads && !writes && excludes(lock.writeLock());
-        });
+        isRefused(client.getReadWriteLock("read-write").readLock());
+        isRefused(client.getReadWriteLock("read-write").writeLock());
+        isRefused(client.getMultiLock("group", List.of("one", "two")));
         works("multi-lock", () -> excludes(
             client.getMultiLock(client.getLock("one"), client.getLock("two"))));
         works("fenced lock", () -> {
@@ -184,7 +191,9 @@ public class Clients {
   static Library spring() {
     var nodes = new RedisSentinelConfiguration().master("lockring");
     for (String port : ports) nodes.sentinel("127.0.0.1", Integer.parseInt(port));
-    var connections = new LettuceConnectionFactory(nodes);
+    var connections = ports.length == 1
+        ? new LettuceConnectionFactory("127.0.0.1", Integer.parseInt(ports[0]))
+        : new LettuceConnectionFactory(nodes);
     connections.afterPropertiesSet();
     connections.start();
     var spinning = new RedisLockRegistry(connections, "spin", TTL_MS);

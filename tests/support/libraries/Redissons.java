@@ -1,13 +1,15 @@
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
+import java.io.File;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.Callable;
-import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
-import java.util.concurrent.Semaphore;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.Function;
 import org.redisson.Redisson;
 import org.redisson.api.RLock;
 import org.redisson.api.RedissonClient;
@@ -16,32 +18,44 @@ import org.redisson.config.Config;
 /**
  * Uses Redisson with its default timeouts; see {@code tests/support/libraries/mod.rs}.
  *
- * <p>Arguments: {@code loads} or {@code waiters}, how many threads may send a request at a time,
- * ports of all nodes.
+ * <p>Arguments: a scenario, ports of all nodes.
  */
 public class Redissons {
   static final ExecutorService THREADS = Executors.newCachedThreadPool();
   static final List<Future<?>> RUNNING = new ArrayList<>();
-  static RedissonClient client;
-  static Semaphore sending;
+  static List<String> ports;
 
   public static void main(String[] words) {
-    var config = new Config();
-    var nodes = config.useSentinelServers().setMasterName("lockring");
-    // By default, only 250 threads can wait for fair locks.
-    nodes.setSubscriptionsPerConnection(20);
-    for (int at = 2; at < words.length; at++) {
-      nodes.addSentinelAddress("redis://127.0.0.1:" + words[at]);
-    }
-    client = Redisson.create(config);
-    sending = new Semaphore(Integer.parseInt(words[1]));
+    ports = List.of(words).subList(1, words.length);
     try {
-      if (words[0].equals("loads")) loads(); else waiters();
+      switch (words[0]) {
+        case "queue" -> queue(atLeader(new Config(), "redis"));
+        case "waiters" -> waiters(atLeader(new Config(), "redis"));
+        case "tls" -> tls("worker");
+        case "watchdog-sentinel" -> watchdog(port -> atLeader(new Config(), "redis"));
+        case "watchdog-balanced" -> watchdog(port -> at(port, 1));
+        case "watchdog-defaults" -> watchdog(port -> at(port, 100));
+        default -> throw new IllegalArgumentException(words[0]);
+      }
     } catch (Throwable error) {
       error.printStackTrace();
       System.exit(1);
     }
     System.exit(0);
+  }
+
+  static RedissonClient atLeader(Config config, String scheme) {
+    var nodes = config.useSentinelServers().setMasterName("lockring");
+    // By default, only 250 threads can wait for fair locks.
+    nodes.setSubscriptionsPerConnection(20);
+    for (String port : ports) nodes.addSentinelAddress(scheme + "://127.0.0.1:" + port);
+    return Redisson.create(config);
+  }
+
+  static RedissonClient at(String port, int renewedTogether) {
+    var config = new Config().setLockWatchdogBatchSize(renewedTogether);
+    config.useSingleServer().setAddress("redis://127.0.0.1:" + port);
+    return Redisson.create(config);
   }
 
   static void check(boolean isTrue, String what) {
@@ -52,37 +66,63 @@ public class Redissons {
     RUNNING.add(THREADS.submit(work));
   }
 
-  static void send(Runnable request) throws Exception {
-    sending.acquire();
-    try {
-      request.run();
-    } finally {
-      sending.release();
-    }
+  static void tls(String token) throws Exception {
+    var config = new Config();
+    config.setPassword(token)
+        .setSslTruststore(new File("ca.p12").toURI().toURL()).setSslTruststorePassword("changeit");
+    RLock lock = atLeader(config, "rediss").getLock("team-a/job");
+    lock.lock();
+    lock.unlock();
   }
 
-  /** Holds many locks for longer than they would live without the watchdog. */
-  static void loads() throws Exception {
-    List<String> names = new ArrayList<>(List.of("shared"));
-    CountDownLatch held = new CountDownLatch(1000), done = new CountDownLatch(1);
-    for (int nth = 0; nth < 1000; nth++) {
-      names.add("own/" + nth);
-      RLock own = client.getReadWriteLock("own/" + nth).readLock();
-      RLock shared = client.getReadWriteLock("shared").readLock();
-      start(() -> {
-        try {
-          send(own::lock);
-          send(shared::lock);
-        } finally {
-          held.countDown();
+  /** Plain and fair locks in turn. */
+  static RLock lock(RedissonClient client, String prefix, int nth) {
+    return nth % 2 == 0 ? client.getLock(prefix + nth) : client.getFairLock(prefix + nth);
+  }
+
+  /**
+   * A client for each node holds 100 locks for two minutes. Meanwhile, all compete for other locks
+   * at half of their peak rate. The watchdog renews those, too, if they are held at that moment.
+   */
+  static void watchdog(Function<String, RedissonClient> connect) throws Exception {
+    List<RLock> held = new ArrayList<>();
+    AtomicLong pairs = new AtomicLong(), everyMs = new AtomicLong();
+    for (String port : ports) {
+      var client = connect.apply(port);
+      for (int nth = 0; nth < 100; nth++) held.add(lock(client, port + "/", nth));
+      for (int nth = 0; nth < 24; nth++) start(() -> {
+        for (var random = ThreadLocalRandom.current(); ; pairs.incrementAndGet()) {
+          long next = System.currentTimeMillis() + random.nextLong(2 * everyMs.get() + 1);
+          RLock lock = lock(client, "busy/", random.nextInt(40));
+          lock.lock();
+          Thread.sleep(10);
+          lock.unlock();
+          MILLISECONDS.sleep(next - System.currentTimeMillis());
         }
-        done.await();
-        send(shared::unlock);
-        send(own::unlock);
-        return null;
       });
     }
-    held.await();
+    Thread.sleep(10_000);
+    pairs.set(0);
+    Thread.sleep(5_000);
+    long peak = pairs.get() / 5, leastMs = 20_000;
+    everyMs.set(2_000L * RUNNING.size() / peak);
+    held.forEach(RLock::lock);
+    pairs.set(0);
+    for (long end = System.currentTimeMillis() + 120_000; System.currentTimeMillis() < end; ) {
+      RLock lock = held.get(ThreadLocalRandom.current().nextInt(held.size()));
+      leastMs = Math.min(leastMs, lock.remainTimeToLive());
+      Thread.sleep(10);
+    }
+    // A renewal is due when 20 s are left.
+    System.out.printf("%d of %d pairs a second; the latest renewal was %d ms late%n",
+        pairs.get() / 120, peak, 20_000 - leastMs);
+    // These fail for a lock that was lost.
+    held.forEach(RLock::unlock);
+    for (var thread : RUNNING) if (thread.isDone()) thread.get();
+  }
+
+  /** Holds a fair lock with 500 waiters for longer than it would live without the watchdog. */
+  static void queue(RedissonClient client) throws Exception {
     RLock fair = client.getFairLock("fair"), named = client.getLock("n".repeat(1000));
     fair.lock();
     named.lock();
@@ -98,22 +138,15 @@ public class Redissons {
       while (client.getList("redisson_lock_queue:{fair}").size() <= nth) Thread.sleep(1);
     }
     MILLISECONDS.sleep(client.getConfig().getLockWatchdogTimeout() + 2000);
-    for (String name : names) {
-      check(!client.getReadWriteLock(name).writeLock().tryLock(), "a writer got " + name);
-    }
     check(order.isEmpty(), "a waiter got the fair lock");
     fair.unlock();
     named.unlock();
-    done.countDown();
     for (var thread : RUNNING) thread.get();
     for (int nth = 0; nth < 500; nth++) check(order.get(nth) == nth, "the order of the queue");
-    for (String name : names) {
-      check(client.getReadWriteLock(name).writeLock().tryLock(), name + " is still held");
-    }
   }
 
   /** Waits for three permits and a latch. Another latch was open before, and must stay closed. */
-  static void waiters() throws Exception {
+  static void waiters(RedissonClient client) throws Exception {
     var semaphore = client.getSemaphore("permits");
     var opens = client.getCountDownLatch("opens");
     var closed = client.getCountDownLatch("closed");

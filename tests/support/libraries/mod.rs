@@ -16,6 +16,18 @@ use super::redis::{Nodes, TIMEOUT};
 
 pub(crate) const PAGE: &str = "docs/redis/libraries.md";
 
+/// The delay between the nodes. It lets clients at the leader win against those at a follower.
+pub(crate) const DELAY: Duration = Duration::from_millis(1);
+
+/// How clients find their node.
+#[derive(Clone, Copy)]
+pub(crate) enum Route {
+    /// With the documented settings, which lead to the leader.
+    Sentinel,
+    /// Each program has the address of one node, as if a load balancer had chosen it.
+    Spread,
+}
+
 /// A library, and how the tests use it.
 pub(crate) struct Library {
     pub(crate) name: &'static str,
@@ -85,8 +97,13 @@ impl Library {
     }
 
     /// The program for this library. With 0 contenders, it checks the features and prints those
-    /// that work. Otherwise, it prints the holds of its contenders until it is killed.
-    fn command(&self, nodes: &Nodes, contenders: usize) -> Command {
+    /// that work. Otherwise, it prints the holds of its contenders until it is killed. It
+    /// connects to the node `at`, or else uses all nodes as Sentinels.
+    fn command(&self, nodes: &Nodes, at: Option<u64>, contenders: usize) -> Command {
+        let ids = nodes
+            .cluster
+            .ids()
+            .filter(|id| at.is_none_or(|at| at == *id));
         let program: &[&str] = match self.client {
             "Redisson" | "Lettuce" => &[
                 "java",
@@ -106,7 +123,7 @@ impl Library {
         command
             .args(&program[1..])
             .args([self.name, &contenders.to_string()])
-            .args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()))
+            .args(ids.map(|id| nodes.port(id).to_string()))
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .stdin(Stdio::null())
             .kill_on_drop(true);
@@ -114,8 +131,8 @@ impl Library {
     }
 
     /// The row of the table, with all features that work.
-    pub(crate) async fn row(&self, nodes: &Nodes) -> String {
-        let output = self.command(nodes, 0).output().await;
+    pub(crate) async fn row(&self, nodes: &Nodes, at: Option<u64>) -> String {
+        let output = self.command(nodes, at, 0).output().await;
         let output =
             output.unwrap_or_else(|error| panic!("{}: {error}: run tests/setup", self.name));
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -178,13 +195,15 @@ impl Contest {
     /// If the contenders `are_alone`, each has its own locks, which live for an hour.
     pub(crate) fn start(
         nodes: &Nodes,
+        route: Route,
         libraries: &[&'static Library],
         contenders: usize,
         are_alone: bool,
     ) -> Self {
         let (mut programs, holds) = (JoinSet::new(), Arc::<Mutex<Vec<Hold>>>::default());
-        for &library in libraries {
-            let mut command = library.command(nodes, contenders / libraries.len());
+        for (nth, &library) in (0..).zip(libraries) {
+            let at = matches!(route, Route::Spread).then_some(nth % 3 + 1);
+            let mut command = library.command(nodes, at, contenders / libraries.len());
             command.envs(are_alone.then_some(("ALONE", "1")));
             let mut program = command.stdout(Stdio::piped()).spawn().unwrap();
             let holds = Arc::clone(&holds);
@@ -223,12 +242,13 @@ impl Contest {
 /// Runs the libraries against each other while leaders are killed, and checks that they exclude
 /// each other. Returns their holds.
 pub(crate) async fn contend(
+    route: Route,
     libraries: &[&'static Library],
     contenders: usize,
     kills: usize,
 ) -> Vec<Hold> {
-    let mut nodes = Nodes::start().await;
-    let mut contest = Contest::start(&nodes, libraries, contenders, false);
+    let mut nodes = Nodes::apart(DELAY).await;
+    let mut contest = Contest::start(&nodes, route, libraries, contenders, false);
     contest.next_holds(|hold| !hold.is_alone(), 0).await;
     for _ in 0..kills {
         let leader = nodes.cluster.leader().await.unwrap();
@@ -250,19 +270,17 @@ pub(crate) async fn contend(
     holds
 }
 
-/// Starts a scenario of `Redissons.java`.
-pub(crate) fn redisson(nodes: &Nodes, scenario: &str) -> tokio::process::Child {
-    let mut command = Command::new("java");
-    command.args([
-        "-cp",
-        "target/tools/java/*",
-        "tests/support/libraries/Redissons.java",
-    ]);
-    command.args([scenario, "64"]);
-    command.args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()));
+/// The program for a scenario of `Redissons.java`. It runs in the directory of the cluster.
+pub(crate) fn redisson(nodes: &Nodes, scenario: &str) -> Command {
+    let (mut command, root) = (Command::new("java"), env!("CARGO_MANIFEST_DIR"));
     command
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap()
+        .args(["-cp", &format!("{root}/target/tools/java/*")])
+        .args([
+            &format!("{root}/tests/support/libraries/Redissons.java"),
+            scenario,
+        ])
+        .args(nodes.cluster.ids().map(|id| nodes.port(id).to_string()))
+        .current_dir(nodes.cluster.dir())
+        .kill_on_drop(true);
+    command
 }

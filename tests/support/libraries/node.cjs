@@ -1,6 +1,6 @@
 // Uses locks with a Node.js library; see `tests/support/libraries/mod.rs`.
 //
-// Arguments: library, contenders (0 checks the features), ports of all nodes.
+// Arguments: library, contenders (0 checks the features), ports of one node or all.
 const assert = require('node:assert')
 const tools = `${process.cwd()}/target/tools/node_modules`
 
@@ -14,6 +14,7 @@ const nodes = ports.map((port) => ({ host: '127.0.0.1', port: Number(port) }))
 
 function ioredis() {
   const Redis = require(`${tools}/ioredis`)
+  if (nodes.length === 1) return new Redis(nodes[0]).on('error', () => {})
   const client = new Redis({
     name: 'lockring', sentinels: nodes,
     sentinelCommandTimeout: 500, sentinelRetryStrategy: () => 100,

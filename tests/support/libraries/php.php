@@ -1,8 +1,8 @@
 <?php
 // Uses locks with Symfony Lock; see `tests/support/libraries/mod.rs`.
 //
-// Arguments: library, contenders (0 checks the features), ports of all nodes. PHP has no threads,
-// so there is one contender, which takes its own lock and those that others want in turn.
+// Arguments: library, contenders (0 checks the features), ports of one node or all. PHP has no
+// threads, so there is one contender, which takes its own lock and those that others want in turn.
 
 use Symfony\Component\Lock\LockFactory;
 use Symfony\Component\Lock\Store\RedisStore;
@@ -18,7 +18,9 @@ function connect(array $ports): LockFactory
     foreach ($ports as $port) {
         try {
             $sentinel = new RedisSentinel('127.0.0.1', (int) $port, 1);
-            [$host, $port] = $sentinel->getMasterAddrByName('lockring');
+            [$host, $port] = 1 === count($ports)
+                ? ['127.0.0.1', $port]
+                : $sentinel->getMasterAddrByName('lockring');
             $client = new Redis();
             $client->connect($host, (int) $port, 1, null, 0, 10);
             return new LockFactory(new RedisStore($client));

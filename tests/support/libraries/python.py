@@ -1,6 +1,6 @@
 """Uses locks with a Python library; see `tests/support/libraries/mod.rs`.
 
-Arguments: library, contenders (0 checks the features), ports of all nodes.
+Arguments: library, contenders (0 checks the features), ports of one node or all.
 """
 
 import itertools
@@ -35,6 +35,8 @@ ask_once = {"socket_timeout": 0.5, "retry": Retry(NoBackoff(), 0)}
 client = Sentinel(nodes, sentinel_kwargs=ask_once).master_for(
     "lockring", socket_timeout=3, retry=Retry(ConstantBackoff(0.1), 100), connection_class=AsksAgain
 )
+if len(nodes) == 1:
+    client = redis.Redis(*nodes[0])
 
 
 def redis_py(name):

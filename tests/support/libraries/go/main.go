@@ -1,6 +1,6 @@
 // Uses locks with a Go library; see tests/support/libraries/mod.rs.
 //
-// Arguments: library, contenders (0 checks the features), ports of all nodes.
+// Arguments: library, contenders (0 checks the features), ports of one node or all.
 package main
 
 import (
@@ -104,6 +104,9 @@ func main() {
 		MaxRetries: 10, DialerRetries: 1,
 		MinRetryBackoff: 100 * time.Millisecond, MaxRetryBackoff: 100 * time.Millisecond,
 	})
+	if len(nodes) == 1 {
+		client = redis.NewClient(&redis.Options{Addr: nodes[0]})
+	}
 	take := libraryOf(label, client)
 	_, isAlone := os.LookupEnv("ALONE")
 	if contenders == 0 || isAlone {
