@@ -59,11 +59,11 @@ pub async fn run(
         metrics: metrics.as_ref().map(|(_, at)| *at),
     };
     let address = announced(&config, at)?;
-    if let Some(tls) = &config.tls {
-        tls.check(&address)?;
-    }
     // Dropping this closes all connections.
     let mut tasks = JoinSet::new();
+    if let Some(tls) = config.tls.clone() {
+        tasks.spawn(tls.watch(address.clone())?);
+    }
     let started = async {
         let ring = follow(&config).await?;
         let node = Arc::new(Node::new(config, ring, address)?);

@@ -6,10 +6,11 @@
 
 use std::fmt::Display;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::ring;
@@ -17,12 +18,13 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
 /// How long a client may take for the handshake.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// A connection with or without TLS. After a write, it must be flushed.
 pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -30,10 +32,17 @@ pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 /// The TLS settings of a cache node.
 #[derive(Clone, Debug)]
 pub struct Tls {
+    files: [PathBuf; 3],
+    loaded: Arc<Mutex<Loaded>>,
+}
+
+#[derive(Debug)]
+struct Loaded {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     verifier: Arc<WebPkiServerVerifier>,
     chain: Vec<CertificateDer<'static>>,
+    cas: Vec<CertificateDer<'static>>,
 }
 
 impl Tls {
@@ -45,12 +54,51 @@ impl Tls {
     /// # Errors
     /// A message with the name of the file that cannot be used.
     pub fn load(certificate: &Path, key: &Path, ca: &Path) -> Result<Self, String> {
-        let chain = certificates(certificate)?;
+        let files = [certificate, key, ca].map(Path::to_owned);
+        let loaded = Arc::new(Mutex::new(Loaded::read(&files)?));
+        Ok(Self { files, loaded })
+    }
+
+    /// Checks the certificate for the announced address of this node. Returns a task that loads the
+    /// files when they have changed, if they pass the same check.
+    pub(crate) fn watch(self, address: String) -> Result<impl Future<Output = ()>, String> {
+        self.loaded.lock().check(&address)?;
+        Ok(async move {
+            let mut reported = None;
+            // A pipe can be read only once.
+            if !self.files.iter().all(|path| path.is_file()) {
+                return;
+            }
+            loop {
+                sleep(READ_EVERY).await;
+                let error = self.reload(&address).err();
+                if error.is_some() && error != reported {
+                    tracing::warn!(error, "cannot reload the certificates, nothing was changed");
+                }
+                reported = error;
+            }
+        })
+    }
+
+    fn reload(&self, address: &str) -> Result<(), String> {
+        let (new, mut old) = (Loaded::read(&self.files)?, self.loaded.lock());
+        if (&new.chain, &new.cas) != (&old.chain, &old.cas) {
+            new.check(address)?;
+            *old = new;
+            tracing::info!("reloaded the certificates");
+        }
+        Ok(())
+    }
+}
+
+impl Loaded {
+    fn read([certificate, key, ca]: &[PathBuf; 3]) -> Result<Self, String> {
+        let (chain, cas) = (certificates(certificate)?, certificates(ca)?);
         let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
             format!("cannot read a private key from {}: {error}", key.display())
         })?;
         let mut roots = RootCertStore::empty();
-        for root in certificates(ca)? {
+        for root in cas.clone() {
             let added = roots.add(root);
             added.map_err(|error| unreadable(ca, error))?;
         }
@@ -79,11 +127,12 @@ impl Tls {
             client: Arc::new(client),
             verifier,
             chain,
+            cas,
         })
     }
 
     /// Checks that other members accept the certificate of this node, given its announced address.
-    pub(crate) fn check(&self, address: &str) -> Result<(), String> {
+    fn check(&self, address: &str) -> Result<(), String> {
         let name = server_name(address).map_err(|error| error.to_string())?;
         let (own, intermediates) = (&self.chain[0], &self.chain[1..]);
         let verifier = &self.verifier;
@@ -118,7 +167,7 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<S
     let Some(tls) = tls else {
         return Ok(Either::Left(stream));
     };
-    let handshake = TlsAcceptor::from(tls.server.clone()).accept(stream);
+    let handshake = TlsAcceptor::from(tls.loaded.lock().server.clone()).accept(stream);
     let stream = timeout(HANDSHAKE_WITHIN, handshake).await??;
     Ok(Either::Right(Box::new(stream.into())))
 }
@@ -130,7 +179,7 @@ pub(crate) async fn connect(tls: Option<&Tls>, address: &str) -> io::Result<Stre
     let Some(tls) = tls else {
         return Ok(Either::Left(stream));
     };
-    let connector = TlsConnector::from(tls.client.clone());
+    let connector = TlsConnector::from(tls.loaded.lock().client.clone());
     let stream = connector.connect(server_name(address)?, stream).await?;
     Ok(Either::Right(Box::new(stream.into())))
 }

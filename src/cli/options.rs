@@ -99,7 +99,10 @@ impl Endpoints {
         for url in &self.urls {
             builder = builder.endpoint(url.as_str());
         }
-        if let Some(token) = self.token()? {
+        // A file can be replaced while the command runs, but a pipe can be read only once.
+        if let Some(path) = self.token_file.as_ref().filter(|path| path.is_file()) {
+            builder = builder.token_file(path);
+        } else if let Some(token) = self.token()? {
             builder = builder.token(token);
         }
         if let Some(tls) = self.tls()? {

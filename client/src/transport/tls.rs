@@ -1,10 +1,9 @@
 //! TLS, with the cargo feature `tls`. Without the feature, [`Tls`] has no values.
 
-use std::path::Path;
-
-use crate::error::Error;
 #[cfg(feature = "tls")]
 pub use enabled::Tls;
+#[cfg(not(feature = "tls"))]
+use {crate::error::Error, std::path::Path};
 
 /// TLS settings. They need the cargo feature `tls`.
 #[cfg(not(feature = "tls"))]
@@ -13,7 +12,11 @@ pub enum Tls {}
 
 #[cfg(not(feature = "tls"))]
 impl Tls {
-    fn from_pem(_: Option<&[u8]>, _: Option<(&[u8], &[u8])>) -> Result<Self, Error> {
+    /// Would read PEM files.
+    ///
+    /// # Errors
+    /// Always, without the cargo feature `tls`.
+    pub fn from_files(_: Option<&Path>, _: Option<&Path>, _: Option<&Path>) -> Result<Self, Error> {
         Err(Error::invalid(
             "TLS",
             "needs the cargo feature `tls` of lockring-client",
@@ -21,40 +24,11 @@ impl Tls {
     }
 }
 
-impl Tls {
-    /// Reads PEM files. Servers need a certificate from a CA in `ca`, or without it, from one that
-    /// the system trusts. With `cert` and `key`, the client also authenticates itself.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] if a file cannot be used, or if only one of `cert` and `key` is given.
-    pub fn from_files(
-        ca: Option<&Path>,
-        cert: Option<&Path>,
-        key: Option<&Path>,
-    ) -> Result<Self, Error> {
-        let read = |what, path: Option<&Path>| {
-            let Some(path) = path else { return Ok(None) };
-            let why = |error| format!("{} cannot be read: {error}", path.display());
-            std::fs::read(path)
-                .map(Some)
-                .map_err(|error| Error::invalid(what, why(error)))
-        };
-        if cert.is_some() != key.is_some() {
-            return Err(Error::invalid(
-                "client certificate and key",
-                "must be given together",
-            ));
-        }
-        let ca = read("CA certificate", ca)?;
-        let (cert, key) = (read("client certificate", cert)?, read("client key", key)?);
-        Self::from_pem(ca.as_deref(), cert.as_deref().zip(key.as_deref()))
-    }
-}
-
 #[cfg(feature = "tls")]
 mod enabled {
     use std::io;
-    use std::sync::Arc;
+    use std::path::{Path, PathBuf};
+    use std::sync::{Arc, Mutex, PoisonError};
 
     use rustls::RootCertStore;
     use rustls::pki_types::pem::PemObject;
@@ -68,7 +42,27 @@ mod enabled {
     /// TLS settings: the trusted CA, and optionally a client certificate.
     #[derive(Clone)]
     pub struct Tls {
-        connector: TlsConnector,
+        files: Parts<PathBuf>,
+        /// The last contents of the files that were valid.
+        last: Arc<Mutex<(Parts<Vec<u8>>, TlsConnector)>>,
+    }
+
+    /// The CA, the client certificate and its key.
+    type Parts<T> = [Option<T>; 3];
+
+    fn read([ca, cert, key]: &Parts<PathBuf>) -> Result<Parts<Vec<u8>>, Error> {
+        let read = |what, path: &Option<PathBuf>| {
+            let Some(path) = path else { return Ok(None) };
+            let why = |error| format!("{} cannot be read: {error}", path.display());
+            let bytes = std::fs::read(path).map_err(|error| Error::invalid(what, why(error)));
+            bytes.map(Some)
+        };
+        let ca = read("CA certificate", ca)?;
+        Ok([
+            ca,
+            read("client certificate", cert)?,
+            read("client key", key)?,
+        ])
     }
 
     impl std::fmt::Debug for Tls {
@@ -107,6 +101,30 @@ mod enabled {
     }
 
     impl Tls {
+        /// Reads PEM files. Servers need a certificate from a CA in `ca`, or without it, from one
+        /// that the system trusts. With `cert` and `key`, the client also authenticates itself.
+        ///
+        /// Each new connection reads the files again, so that they can be replaced. While they are
+        /// invalid, it uses their last valid contents.
+        ///
+        /// # Errors
+        /// [`Error::Invalid`] if a file cannot be used, or only one of `cert` and `key` is given.
+        pub fn from_files(
+            ca: Option<&Path>,
+            cert: Option<&Path>,
+            key: Option<&Path>,
+        ) -> Result<Self, Error> {
+            if cert.is_some() != key.is_some() {
+                let what = "client certificate and key";
+                return Err(Error::invalid(what, "must be given together"));
+            }
+            let files = [ca, cert, key].map(|path| path.map(Path::to_owned));
+            let contents = read(&files)?;
+            let connector = Self::connector(&contents)?;
+            let last = Arc::new(Mutex::new((contents, connector)));
+            Ok(Self { files, last })
+        }
+
         /// As [`Self::from_files`], with their contents. `identity` is the certificate and the key.
         ///
         /// # Errors
@@ -115,13 +133,22 @@ mod enabled {
             ca: Option<&[u8]>,
             identity: Option<(&[u8], &[u8])>,
         ) -> Result<Self, Error> {
-            let roots = ca.map_or_else(roots_of_the_system, roots_in)?;
+            let (cert, key) = identity.unzip();
+            let connector = Self::connector(&[ca, cert, key].map(|pem| pem.map(Vec::from)))?;
+            Ok(Self {
+                files: Parts::default(),
+                last: Arc::new(Mutex::new((Parts::default(), connector))),
+            })
+        }
+
+        fn connector([ca, cert, key]: &Parts<Vec<u8>>) -> Result<TlsConnector, Error> {
+            let roots = ca.as_deref().map_or_else(roots_of_the_system, roots_in)?;
             let crypto = Arc::new(rustls::crypto::ring::default_provider());
             let builder = rustls::ClientConfig::builder_with_provider(crypto)
                 .with_safe_default_protocol_versions()
                 .map_err(|error| invalid("TLS provider", &error))?
                 .with_root_certificates(roots);
-            let config = match identity {
+            let config = match cert.as_ref().zip(key.as_ref()) {
                 None => builder.with_no_client_auth(),
                 Some((certificate, key)) => {
                     let what = "client certificate and key";
@@ -135,9 +162,20 @@ mod enabled {
                         .map_err(|error| invalid(what, &error))?
                 }
             };
-            Ok(Self {
-                connector: TlsConnector::from(Arc::new(config)),
-            })
+            Ok(TlsConnector::from(Arc::new(config)))
+        }
+
+        fn newest(&self) -> TlsConnector {
+            let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+            // A pipe can be read only once.
+            if self.files.iter().flatten().all(|path| path.is_file())
+                && let Ok(contents) = read(&self.files)
+                && contents != last.0
+                && let Ok(connector) = Self::connector(&contents)
+            {
+                *last = (contents, connector);
+            }
+            last.1.clone()
         }
 
         pub(crate) async fn connect(
@@ -147,7 +185,7 @@ mod enabled {
         ) -> io::Result<TlsStream<TcpStream>> {
             let name = ServerName::try_from(host.to_owned())
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-            self.connector.connect(name, tcp).await
+            self.newest().connect(name, tcp).await
         }
     }
 
@@ -217,6 +255,20 @@ mod enabled {
             let endpoint = Endpoint::parse_with(&url, Some(&tls)).unwrap();
             let refused = Connection::open(&endpoint, None, TIMEOUT).await;
             assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        }
+
+        #[tokio::test]
+        async fn new_connection_uses_the_last_valid_files() {
+            let ((url, new), (_, old)) = (server("").await, server("").await);
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, &old).unwrap();
+            let tls = Tls::from_files(Some(file.path()), None, None).unwrap();
+            let endpoint = Endpoint::parse_with(&url, Some(&tls)).unwrap();
+            for (ca, is_trusted) in [(&*old, false), (&new, true), ("", true), (&old, false)] {
+                std::fs::write(&file, ca).unwrap();
+                let opened = Connection::open(&endpoint, None, TIMEOUT).await;
+                assert_eq!(opened.is_ok(), is_trusted);
+            }
         }
 
         #[tokio::test]

@@ -6,3 +6,4 @@ mod links;
 mod load;
 mod moves;
 mod origin;
+mod renewed;
