@@ -54,6 +54,13 @@ struct Case {
 impl Case {
     fn new(seed: u64, node: &Node) -> Self {
         let sizes = &mut Sizes::new(seed);
+        if has_rivals(seed) {
+            return Self {
+                listeners: (0..RIVALS).map(|_| resp::rivals(sizes)).collect(),
+                request: resp::rivals(sizes),
+                crowd_sends: None,
+            };
+        }
         let (is_http, has_listeners) = (sizes.one_in(2), sizes.one_in(12));
         let (listeners, request) = match (is_http, has_listeners) {
             (true, true) => http::fan_out(sizes, node, LISTENERS),
@@ -63,20 +70,10 @@ impl Case {
         };
         let cut_off = sizes.pick(&[0, 9]);
         let sent = request.bytes.len().saturating_sub(cut_off);
-        let crowd_sends = sizes.one_in(12).then_some(sent);
-        if seed % CASES_PER_NODE == CASES_PER_NODE - 1 {
-            // These keep the node busy for long, so they are its last case.
-            let request = resp::rivals(sizes);
-            return Self {
-                listeners: vec![request.clone(); RIVALS],
-                request,
-                crowd_sends: None,
-            };
-        }
         Self {
             request,
             listeners,
-            crowd_sends,
+            crowd_sends: sizes.one_in(12).then_some(sent),
         }
     }
 
@@ -121,6 +118,11 @@ impl Case {
     }
 }
 
+/// Whether the requests of a case wait for each other. They keep their node busy for long.
+const fn has_rivals(seed: u64) -> bool {
+    seed % CASES_PER_NODE == CASES_PER_NODE - 1
+}
+
 fn seeds() -> impl Iterator<Item = u64> {
     let seeds = std::env::var("COST_SEEDS").unwrap_or("0..60".into());
     let (first, end) = seeds.split_once("..").expect("COST_SEEDS is FIRST..END");
@@ -137,8 +139,9 @@ async fn no_request_keeps_a_thread_or_takes_uncounted_memory() {
     };
     lockring::server::raise_open_file_limit();
     let (mut node, mut findings) = (Node::start(&binary).await, Vec::new());
-    for (nth, seed) in (0..).zip(seeds()) {
-        if nth > 0 && nth % CASES_PER_NODE == 0 {
+    let mut is_used_up = false;
+    for seed in seeds() {
+        if std::mem::replace(&mut is_used_up, has_rivals(seed)) {
             node = Node::start(&binary).await;
         }
         // A finding counts if it happens three times, on new nodes. CPU time is not exact, because

@@ -128,12 +128,12 @@ impl Node {
     /// Waits for a while, or until the memory of the node has stopped growing.
     pub(crate) async fn settle(&self) -> Metrics {
         let mut before = self.metrics().await;
-        for _ in 0..10 {
+        for _ in 0..50 {
             sleep(SILENCE).await;
             let now = self.metrics().await;
             let growth = now.get("resident_memory_bytes") - before.get("resident_memory_bytes");
             before = now;
-            if growth < 1e6 {
+            if growth < 3e5 {
                 break;
             }
         }

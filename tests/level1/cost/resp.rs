@@ -84,8 +84,13 @@ pub(crate) fn request(sizes: &mut Sizes, node: &Node) -> Request {
 /// Scripts that run at the same time, because they name different keys, and then wait for each
 /// other, because they change the same ones.
 pub(crate) fn rivals(sizes: &mut Sizes) -> Request {
-    let change = sizes.pick(&["'pexpire', key, 9e8", "'set', key, math.random()"]);
-    let (keys, pause) = (sizes.pick(&[2, 256, 256, MANY]), sizes.pick(&[0, 40_000]));
+    let (keys, change) = sizes.pick(&[
+        (256, "'set', key, math.random()"),
+        (256, "'pexpire', key, 9e8"),
+        (MANY, "'pexpire', key, 9e8"),
+    ]);
+    // This moves a script to a separate thread before it has used a key.
+    let pause = sizes.pick(&[0, 40_000, 40_000]);
     let script = format!(
         "for _ = 1, {pause} do end \
          for i = 1, {keys} do local key = ARGV[1] .. i redis.call({change}) end"
