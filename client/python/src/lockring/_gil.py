@@ -56,4 +56,4 @@ else:
         def recv(self, size: int, flags: int = 0) -> bytes:
             buffer = ctypes.create_string_buffer(min(size, _READ_BYTES))
             length = _checked(_libc.recv(self.fileno(), buffer, len(buffer), flags))
-            return buffer.raw[:length]
+            return ctypes.string_at(buffer, length)

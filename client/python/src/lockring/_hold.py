@@ -115,7 +115,7 @@ class Hold:
         warning = loop.call_later(_SUSPICIOUS_WAIT, self._warn_of_deadlock)
         timer = loop.call_later(_LONG_WAIT, lambda: create(self._log_holder()))
         try:
-            await unless(self.sessions.closed, self._pass_gate(end))
+            await self._pass_gate(end)
             await self._acquire(end)
             _granted.update({(*self._thread, name): self for name in self.terms.names})
         finally:
@@ -130,7 +130,11 @@ class Hold:
             return
         if self.terms.mode != "exclusive" and not self._gate.free:
             raise Error(f"{self.terms} is in a `with` block already: call lock() for each block")
-        self._is_past_gate = await self._gate.begin(lambda: end - time.monotonic())
+        passing = self._wait_at(self._gate, end)
+        await (passing if self._gate.free else unless(self.sessions.closed, passing))
+
+    async def _wait_at(self, gate: Turns, end: float) -> None:
+        self._is_past_gate = await gate.begin(lambda: end - time.monotonic())
         if not self._is_past_gate:
             raise self._not_free()
 
