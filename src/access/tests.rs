@@ -1,14 +1,16 @@
 //! Tests of budgets.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, mpsc};
 
 use futures_util::FutureExt;
+use tokio::sync::oneshot;
 use tokio::task::{JoinSet, yield_now};
+use tokio::time::{Duration, timeout};
 
 use super::Phase::{self, Receiving, Sending, Working};
-use super::budget::{Account, Budget, Charge, Resources};
+use super::budget::{Account, Budget, Charge, Lane, Resources};
 use crate::step::STEP;
 
 fn connect(node: &Arc<Resources>, account: &Arc<Account>) -> Arc<Budget> {
@@ -106,4 +108,25 @@ async fn busy_token_can_begin_only_small_requests() {
     let (node, own) = (Arc::default(), Arc::default());
     let [_busy, small, large] = [50_000, 16, 100].map(|kib| hold(&node, &own, Working, kib));
     assert!(small.0.has_room() && !large.0.has_room());
+}
+
+#[tokio::test]
+async fn computation_of_a_disconnected_client_delays_the_next_one() {
+    let budget = Budget::new(&Arc::default());
+    let (started, has_started) = oneshot::channel();
+    let (finish, may_finish) = mpsc::channel::<()>();
+    let first = budget.compute(Lane::Reads, move || {
+        started.send(()).unwrap();
+        let _ = may_finish.recv();
+    });
+    tokio::select! {
+        () = first => panic!("it must not end yet"),
+        started = has_started => started.unwrap(),
+    }
+    // `first` was dropped, as if its client had disconnected, but its computation continues.
+    let mut second = Box::pin(budget.compute(Lane::Reads, || ()));
+    let early = timeout(Duration::from_millis(100), &mut second).await;
+    assert!(early.is_err(), "two computations run at the same time");
+    drop(finish);
+    second.await;
 }

@@ -13,6 +13,7 @@ use super::error::Failure;
 use super::error_sets;
 use super::extract::{Json, Nothing, Path, RequestKey};
 use super::success::{REVISION, Success};
+use crate::access::{Caller, Lane};
 use crate::config::is_host_and_port;
 use crate::latency::Spread;
 use crate::service::{Answer, ClusterView, MemberRole, NodeView, Service};
@@ -129,8 +130,11 @@ pub(super) async fn transfer_leader(
     get, path = route::CLUSTER_DIGEST, tag = "cluster",
     responses((status = 200, body = wire::Digest, description = "The checksum.")),
 )]
-pub(super) async fn get_digest(State(service): State<Service>) -> Success {
-    Success::answer(service.digest().await, |digest, _| wire::Digest {
+pub(super) async fn get_digest(caller: Caller) -> Success {
+    let digest = caller
+        .budget
+        .compute(Lane::Reads, move || caller.service.digest());
+    Success::answer(digest.await, |digest, _| wire::Digest {
         digest: format!("{digest:016x}"),
     })
 }

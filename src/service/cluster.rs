@@ -149,10 +149,9 @@ impl Service {
     }
 
     /// A hash of the state that this node has applied. All nodes at the same revision have the same
-    /// hash.
-    pub async fn digest(&self) -> Answer<u64> {
-        let replica = self.inner.replica.clone();
-        let (revision, body) = self.compute(move || replica.digest()).await;
+    /// hash. This takes long for a large state.
+    pub fn digest(&self) -> Answer<u64> {
+        let (revision, body) = self.inner.replica.digest();
         Answer::new(revision, body)
     }
 

@@ -33,7 +33,6 @@ use lockring_core::{
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -125,8 +124,6 @@ struct Inner {
     tasks: TaskTracker,
     runtime: Handle,
     stopping: CancellationToken,
-    /// Allows one long computation at a time.
-    computing: Arc<Semaphore>,
     /// See [`history::HISTORY_READS_MAX`].
     history_reads: Arc<Semaphore>,
     /// The readers of the open event streams.
@@ -192,7 +189,6 @@ impl Service {
         let service = Self {
             inner: Arc::new(Inner {
                 replica: replica.clone(),
-                computing: Arc::new(Semaphore::new(1)),
                 history_reads: Arc::new(Semaphore::new(history::HISTORY_READS_MAX)),
                 readers: Readers::new(replica.view(Machine::revision)),
                 settings,
@@ -317,19 +313,6 @@ impl Service {
     #[must_use]
     pub fn now(&self) -> ClusterTime {
         self.inner.replica.now()
-    }
-
-    /// Runs a long computation on a separate thread. Only one runs at a time, so that many
-    /// expensive reads cannot take the CPU time that the replication needs.
-    pub async fn compute<T: Send + 'static>(&self, run: impl FnOnce() -> T + Send + 'static) -> T {
-        let turn = Arc::clone(&self.inner.computing).acquire_owned().await;
-        let result = spawn_blocking(move || {
-            // If the client disconnects, the computation continues, and still has its turn.
-            let _turn = turn;
-            run()
-        });
-        let result = result.await;
-        result.expect("the computation does not panic and is not aborted")
     }
 
     /// Current numbers.

@@ -1,15 +1,10 @@
 //! How requests affect each other: order of the queue, lock delays, idempotency keys.
 
-use std::sync::mpsc;
-use std::time::Duration;
-
 use lockring::access::Tokens;
 use lockring::config::{Permission, Token};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 
 use super::node::{Node, Options, POLL_WINDOW};
 use super::raw::{Response, raw, request};
@@ -267,27 +262,5 @@ async fn idempotency_keys_are_separate_for_each_token() {
         (&again["fence"], &again["replayed"]),
         (&lease["fence"], &true.into())
     );
-    node.stop().await;
-}
-
-#[tokio::test]
-async fn computation_of_a_disconnected_client_delays_the_next_one() {
-    let node = Node::alone().await;
-    let (started, has_started) = oneshot::channel();
-    let (finish, may_finish) = mpsc::channel::<()>();
-    let first = node.service.compute(move || {
-        started.send(()).unwrap();
-        let _ = may_finish.recv();
-    });
-    tokio::select! {
-        () = first => panic!("it must not end yet"),
-        started = has_started => started.unwrap(),
-    }
-    // `first` was dropped, as if its client had disconnected, but its computation continues.
-    let mut second = Box::pin(node.service.compute(|| ()));
-    let early = timeout(Duration::from_millis(100), &mut second).await;
-    assert!(early.is_err(), "two computations run at the same time");
-    drop(finish);
-    second.await;
     node.stop().await;
 }
