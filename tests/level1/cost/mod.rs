@@ -15,8 +15,9 @@ mod resp;
 mod sizes;
 
 use std::ops::Range;
+use std::time::Duration;
 
-use node::{Node, Request};
+use node::{Node, Request, SILENCE};
 use sizes::Sizes;
 
 /// A new node begins after so many cases, because they destroy what it was prepared with.
@@ -49,6 +50,8 @@ struct Case {
     listeners: Vec<Request>,
     /// If a crowd sends the request: how many of its bytes. It reads no replies.
     crowd_sends: Option<usize>,
+    /// For how long the memory can stand still although it is still growing.
+    pause: Duration,
 }
 
 impl Case {
@@ -59,6 +62,7 @@ impl Case {
                 listeners: (0..RIVALS).map(|_| resp::rivals(sizes)).collect(),
                 request: resp::rivals(sizes),
                 crowd_sends: None,
+                pause: 5 * SILENCE,
             };
         }
         let (is_http, has_listeners) = (sizes.one_in(2), sizes.one_in(12));
@@ -74,6 +78,7 @@ impl Case {
             request,
             listeners,
             crowd_sends: sizes.one_in(12).then_some(sent),
+            pause: SILENCE,
         }
     }
 
@@ -89,12 +94,12 @@ impl Case {
             open.extend(futures_util::future::join_all(crowd).await);
         }
         if !open.is_empty() {
-            node.settle().await;
+            node.settle(self.pause).await;
         }
         node.call(&self.request).await;
         let during = match open.is_empty() {
             true => node.metrics().await,
-            false => node.settle().await,
+            false => node.settle(self.pause).await,
         };
         let connections = open.len();
         drop(open);

@@ -15,7 +15,7 @@ use super::{http, resp};
 
 /// The fuzzer goes on if the node has been silent for so long. On a busy machine, it may then blame
 /// the next request, but it cannot repeat that finding.
-const SILENCE: Duration = Duration::from_millis(300);
+pub(crate) const SILENCE: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Port {
@@ -125,15 +125,15 @@ impl Node {
         all
     }
 
-    /// Waits for a while, or until the memory of the node has stopped growing.
-    pub(crate) async fn settle(&self) -> Metrics {
+    /// Waits for a while, or until the memory of the node has not grown during a pause.
+    pub(crate) async fn settle(&self, pause: Duration) -> Metrics {
         let mut before = self.metrics().await;
-        for _ in 0..50 {
-            sleep(SILENCE).await;
+        for _ in 0..10 {
+            sleep(pause).await;
             let now = self.metrics().await;
             let growth = now.get("resident_memory_bytes") - before.get("resident_memory_bytes");
             before = now;
-            if growth < 3e5 {
+            if growth < 1e6 {
                 break;
             }
         }
