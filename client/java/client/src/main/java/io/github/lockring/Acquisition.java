@@ -1,0 +1,227 @@
+package io.github.lockring;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+import static java.util.concurrent.TimeUnit.DAYS;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Consumer;
+
+/**
+ * Gets a session, and then the locks of one request in it.
+ *
+ * <p>One step runs at a time, and begins the next one. If the session ends before it has all locks,
+ * the acquisition begins again with another one: a late answer could grant a lease that has ended.
+ */
+final class Acquisition {
+  /** The longest wait that the cluster accepts. After that, another one begins. */
+  private static final long WAIT_MS_MAX = DAYS.toMillis(1);
+
+  /** How often an acquisition can begin again although its time to wait is over. */
+  private static final int RESTARTS_MAX = 3;
+
+  /** Empty if the locks were not free in time. A failure from outside undoes the acquisition. */
+  final CompletableFuture<Optional<Session>> result = new CompletableFuture<>();
+
+  private final Cluster cluster;
+  private final Sessions sessions;
+  private final LockRequest request;
+  private final Session.Settings settings;
+  private final List<String> names;
+  private final long deadline;
+  private volatile Session session;
+  private boolean isReused;
+  private int restarts;
+
+  Acquisition(Cluster cluster, Sessions sessions, LockRequest request, Duration ttl, long wait) {
+    this.cluster = cluster;
+    this.sessions = sessions;
+    this.request = request;
+    settings = request.settings(ttl);
+    names = request.sortedNames();
+    deadline = Clock.now() + wait;
+  }
+
+  void start() {
+    result.whenComplete(
+        (granted, error) -> {
+          if (error != null && session != null) {
+            sessions.discard(session);
+          }
+        });
+    var idle = sessions.reuse(settings);
+    isReused = idle.isPresent();
+    idle.ifPresentOrElse(this::begin, this::open);
+  }
+
+  /** Undoes the acquisition, even if it has just succeeded. */
+  void abandon() {
+    result.cancel(false);
+    result.thenAccept(granted -> granted.ifPresent(sessions::discard));
+  }
+
+  private void open() {
+    then(sessions.open(settings, left(), result::isDone), this::begin);
+  }
+
+  private void begin(Session opened) {
+    session = opened;
+    if (result.isDone()) {
+      sessions.discard(opened);
+    } else if (names.size() == 1) {
+      acquireNext();
+    } else {
+      session.isReusable = false;
+      then(acquire(request.forAll(session.id)), isGranted -> proceed(isGranted, this::acquireNext));
+    }
+  }
+
+  /** All clients take several locks in the same order, so no two of them wait for each other. */
+  private void acquireNext() {
+    if (session.fences().size() == names.size()) {
+      finish();
+    } else if (left() > 0 && cluster.waitTurns.tryTake()) {
+      waitInQueue();
+    } else {
+      then(acquire(requestForNext(0)), isGranted -> proceed(isGranted, this::waitForTurn));
+    }
+  }
+
+  private void proceed(boolean isGranted, Runnable waitLonger) {
+    if (isGranted) {
+      acquireNext();
+    } else if (left() > 0) {
+      waitLonger.run();
+    } else {
+      sessions.giveBack(session);
+      result.complete(Optional.empty());
+    }
+  }
+
+  /** Needs one of the turns for waits. The cluster also ends a wait whose connection breaks. */
+  private void waitInQueue() {
+    var http = requestForNext(Math.min(NANOSECONDS.toMillis(left()) + 1, WAIT_MS_MAX));
+    var answer = call(http).startWaiting();
+    answer.whenComplete((value, error) -> cluster.waitTurns.giveBack());
+    Runnable again = () -> Threads.after(Call.backoff(0), this::acquireNext);
+    then(outcome(http, answer), isGranted -> proceed(isGranted, again));
+  }
+
+  /** Also tries without a turn from time to time: those who have one may wait for this caller. */
+  private void waitForTurn() {
+    var turn = cluster.waitTurns.take();
+    long pause = MILLISECONDS.toNanos(1_000 + 10L * cluster.waitTurns.waiting());
+    Threads.unlessDone(turn, Math.min(pause, left()), () -> turn.complete(false));
+    then(
+        session.whileValid(turn),
+        hasTurn -> {
+          if (hasTurn) {
+            waitInQueue();
+          } else {
+            acquireNext();
+          }
+        });
+  }
+
+  private Request requestForNext(long waitMillis) {
+    return request.forOne(session.id, names.get(session.fences().size()), waitMillis);
+  }
+
+  private CompletableFuture<Boolean> acquire(Request http) {
+    return outcome(http, call(http).start(cluster.requestTurns));
+  }
+
+  /** Tells whether a request was granted. */
+  private CompletableFuture<Boolean> outcome(Request http, CompletableFuture<Answer> answer) {
+    return session
+        .whileValid(answer)
+        .thenCompose(grant -> withFullHoldTime(http, grant))
+        .thenAccept(session::granted)
+        .thenApply(done -> true)
+        .exceptionallyCompose(
+            error -> {
+              if (RefusedException.hasCode(error, "held", "delayed")) {
+                return completedFuture(false);
+              }
+              session.isReusable = false;
+              return RefusedException.hasCode(error, "wait_timeout")
+                  ? completedFuture(false)
+                  : failedFuture(error);
+            });
+  }
+
+  /**
+   * A maximum hold time counts from the request, so a wait would shorten it. A repetition is
+   * answered at once, with the time that is left.
+   */
+  private CompletableFuture<Answer> withFullHoldTime(Request http, Answer grant) {
+    long tookMillis = NANOSECONDS.toMillis(Clock.now() - grant.sent());
+    var hold = Answer.optional(grant.body(), "hold_ends_in_ms");
+    return hold.isPresent() && tookMillis > hold.get().getAsLong() / 100
+        ? session.whileValid(call(http).start(cluster.requestTurns))
+        : completedFuture(grant);
+  }
+
+  private Call call(Request http) {
+    var current = session;
+    return new Call(cluster, http, left()).onRetry(error -> current.isReusable = false);
+  }
+
+  private void finish() {
+    if (session.isValid()) {
+      result.complete(Optional.of(session));
+    } else {
+      restart(session.loss());
+    }
+  }
+
+  private <T> void then(CompletableFuture<T> step, Consumer<T> next) {
+    step.thenAccept(next)
+        .whenComplete(
+            (done, error) -> {
+              if (error != null && !result.isDone()) {
+                failed(Futures.cause(error));
+              }
+            });
+  }
+
+  private void failed(Throwable error) {
+    if (error instanceof CancellationException) {
+      restart(session.loss());
+    } else if (error instanceof RefusedException e && e.hasEnded()) {
+      restart(e.getMessage());
+    } else if (error instanceof RefusedException && isReused) {
+      sessions.closeIdle(); // They may belong to an earlier token.
+      restart(error.getMessage());
+    } else {
+      result.completeExceptionally(error);
+    }
+  }
+
+  private void restart(String reason) {
+    if (session != null) {
+      sessions.discard(session);
+    }
+    isReused = false;
+    if (++restarts > RESTARTS_MAX) {
+      String message =
+          "the lease of %s keeps ending before it can be used: %s".formatted(request, reason);
+      if (left() == 0) {
+        result.completeExceptionally(new UnavailableException(message));
+        return;
+      }
+      Threads.warn(message);
+    }
+    Threads.after(Call.backoff(restarts), this::open);
+  }
+
+  private long left() {
+    return Math.max(deadline - Clock.now(), 0);
+  }
+}

@@ -1,0 +1,173 @@
+package io.github.lockring;
+
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.BooleanSupplier;
+import java.util.function.Consumer;
+
+/**
+ * Sends a request to one node after the other, until it has a final answer or its time is over.
+ * Completing its future from outside ends the call, and closes its connection.
+ */
+final class Call {
+  /** How long a call tries to reach the cluster, beyond the time that its caller wants to wait. */
+  static final long PATIENCE = SECONDS.toNanos(10);
+
+  /** A node answers a request that still waits for a lock after 25 s. */
+  private static final long WAIT_TIMEOUT = SECONDS.toNanos(30);
+
+  private final Cluster cluster;
+  private final Request request;
+  private final long patience;
+  private final CompletableFuture<Answer> result = new CompletableFuture<>();
+  private final Map<Node, Throwable> failures = new ConcurrentHashMap<>();
+  private Consumer<Throwable> onRetry = error -> {};
+  private BooleanSupplier isAbandoned = () -> false;
+  private boolean waitsForLock;
+  private int retries;
+  private volatile long begun = Clock.now();
+  private volatile CompletableFuture<?> attempt;
+
+  Call(Cluster cluster, Request request, long wait) {
+    this.cluster = cluster;
+    this.request = request;
+    // If no node has ever answered, wrong endpoints are more likely than an outage.
+    patience = cluster.hasEverAnswered() ? wait + PATIENCE : PATIENCE;
+  }
+
+  /** A random pause that grows with the number of retries, up to 640 ms. */
+  static long backoff(int retries) {
+    long longest = MILLISECONDS.toNanos(20L << Math.min(retries, 5));
+    return ThreadLocalRandom.current().nextLong(longest / 2, longest);
+  }
+
+  /** Reports the failure of each attempt that is not final. */
+  Call onRetry(Consumer<Throwable> listener) {
+    onRetry = listener;
+    return this;
+  }
+
+  /** Begins no attempt once a condition is true, but lets the present one finish. */
+  Call unless(BooleanSupplier condition) {
+    isAbandoned = condition;
+    return this;
+  }
+
+  /** Starts a request that is answered at once. It keeps its turn, so retries cause no flood. */
+  CompletableFuture<Answer> start(Turns turns) {
+    var turn = turns.take();
+    result.whenComplete(
+        (answer, error) -> {
+          if (!turn.cancel(false)) {
+            turns.giveBack();
+          }
+        });
+    turn.thenRun(
+        () -> {
+          begun = countsFrom();
+          send();
+        });
+    return supervise();
+  }
+
+  /** Starts a request that can wait in the queue of a lock. */
+  CompletableFuture<Answer> startWaiting() {
+    waitsForLock = true;
+    send();
+    return supervise();
+  }
+
+  private CompletableFuture<Answer> supervise() {
+    result.whenComplete((answer, error) -> abort());
+    failWhenLate();
+    return result;
+  }
+
+  private void abort() {
+    if (attempt != null) {
+      attempt.cancel(false);
+    }
+  }
+
+  /** The wait for a turn does not count while the cluster serves other calls. */
+  private long countsFrom() {
+    return attempt == null ? Math.max(begun, cluster.lastServed()) : begun;
+  }
+
+  private void failWhenLate() {
+    long left = countsFrom() + patience - Clock.now();
+    if (left > 0) {
+      Threads.unlessDone(result, left, this::failWhenLate);
+    } else {
+      result.completeExceptionally(new UnavailableException(explain()));
+    }
+  }
+
+  private void send() {
+    if (cluster.isClosed()) {
+      result.completeExceptionally(Client.closed());
+    } else if (isAbandoned.getAsBoolean()) {
+      result.cancel(false);
+    }
+    if (result.isDone()) {
+      return;
+    }
+    var node = cluster.pick();
+    long sent = Clock.now();
+    long timeout = waitsForLock ? WAIT_TIMEOUT : Node.TIMEOUT;
+    var response = node.requests.send(cluster.prepare(node, request), timeout);
+    attempt = response;
+    if (result.isDone()) {
+      abort();
+    } else if (waitsForLock) {
+      node.watch(response);
+    }
+    response
+        .thenApply(it -> cluster.read(it, sent))
+        .whenComplete((answer, error) -> received(node, answer, Futures.cause(error)));
+  }
+
+  private void received(Node node, Answer answer, Throwable error) {
+    if (result.isDone()) {
+      return;
+    }
+    if (error == null && answer.status() == 202) {
+      failures.clear();
+      retries = 0;
+      // A node that is stopping answers so at once, so this needs a pause, too.
+      Threads.after(backoff(0), this::send);
+    } else if (error == null || (error instanceof RefusedException e && !e.isTemporary())) {
+      cluster.served();
+      Futures.settle(result, answer, error);
+    } else {
+      retry(node, error);
+    }
+  }
+
+  private void retry(Node node, Throwable error) {
+    onRetry.accept(error);
+    cluster.failed(node, error);
+    failures.put(node, error);
+    if (cluster.nodes.stream().allMatch(it -> failures.get(it) instanceof OtherClusterException)) {
+      result.completeExceptionally(error);
+      return;
+    }
+    if (retries > cluster.nodes.size() && Clock.now() - begun > PATIENCE) {
+      cluster.warnOncePerOutage("trying again: " + explain());
+    }
+    Threads.after(backoff(retries++), this::send);
+  }
+
+  private String explain() {
+    var text = new StringBuilder("no node has served the request in time;");
+    text.append(" check the endpoints, and that most nodes of the cluster run");
+    failures.forEach(
+        (node, error) -> text.append("; ").append(node.url).append(": ").append(error));
+    return text.toString();
+  }
+}

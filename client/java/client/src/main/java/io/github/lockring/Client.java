@@ -1,0 +1,294 @@
+package io.github.lockring;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+
+import java.io.IOException;
+import java.net.InetAddress;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.security.GeneralSecurityException;
+import java.time.Duration;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Function;
+import java.util.stream.Stream;
+import javax.net.ssl.SSLContext;
+
+/**
+ * A client of a lockring cluster. Create one, and share it between your threads.
+ *
+ * <pre>{@code
+ * try (var client = Client.fromEnv(); var lease = client.lock("invoices/7")) {
+ *   writeInvoice(lease.fence());
+ * }
+ * }</pre>
+ *
+ * <p>Threads exclude each other as processes do. Locks are not reentrant: a thread that asks for an
+ * exclusive lock that it has waits for itself.
+ *
+ * <p>Calls fail with a {@link LockringException}, or with an {@link IllegalStateException} once the
+ * client is closed. Warnings go to the {@link System.Logger} {@code io.github.lockring}.
+ */
+public final class Client implements AutoCloseable {
+  private final Cluster cluster;
+  private final Sessions sessions;
+  private final Duration ttl;
+  private final Set<Acquisition> acquisitions = ConcurrentHashMap.newKeySet();
+  private volatile boolean isClosed;
+
+  private Client(Cluster cluster, String owner, Duration ttl) {
+    this.cluster = cluster;
+    this.ttl = ttl;
+    sessions = new Sessions(cluster, owner);
+  }
+
+  /** Creates a client with the settings of the {@linkplain Builder#env environment}. */
+  public static Client fromEnv() {
+    return builder().env(System.getenv()).build();
+  }
+
+  /** Returns a builder with the defaults. It does not read the environment. */
+  public static Builder builder() {
+    return new Builder();
+  }
+
+  /** Waits for an exclusive lock, see {@link #lock(LockRequest)}. */
+  public Lease lock(String name) throws InterruptedException {
+    return lock(LockRequest.of(name));
+  }
+
+  /**
+   * Waits for a lock, also during an outage of any length. Callers get it in the order in which
+   * they have asked. If 256 calls of this client wait, further ones join the queue later.
+   *
+   * @throws InterruptedException if the thread is interrupted; the client then leaves the queue,
+   *     and releases the lock if it was granted at that moment
+   * @throws UnavailableException after 10 s, if no node has ever answered this client
+   */
+  public Lease lock(LockRequest request) throws InterruptedException {
+    return acquire(request, Clock.FOREVER).orElseThrow();
+  }
+
+  /** Takes an exclusive lock if it is free, see {@link #tryLock(LockRequest, Duration)}. */
+  public Optional<Lease> tryLock(String name) throws InterruptedException {
+    return tryLock(LockRequest.of(name), Duration.ZERO);
+  }
+
+  /**
+   * Waits for a lock for a limited time, and returns nothing if it was not free.
+   *
+   * @param wait how long to wait for other holders; not at all if it is zero or negative
+   * @throws UnavailableException if the cluster has not answered, which can take 10 s longer
+   */
+  public Optional<Lease> tryLock(LockRequest request, Duration wait) throws InterruptedException {
+    return acquire(request, nanos(wait));
+  }
+
+  /**
+   * Does the same as {@link #lock(LockRequest)} without blocking.
+   *
+   * <p>To stop waiting, call {@code cancel} or {@code orTimeout} on this future, not on a dependent
+   * one. Callbacks that block delay the futures of other calls. Give them an executor.
+   */
+  public CompletableFuture<Lease> lockAsync(LockRequest request) {
+    return acquireAsync(request, Clock.FOREVER, Optional::orElseThrow);
+  }
+
+  /** Does the same as {@link #tryLock(LockRequest, Duration)}, in the way of {@link #lockAsync}. */
+  public CompletableFuture<Optional<Lease>> tryLockAsync(LockRequest request, Duration wait) {
+    return acquireAsync(request, nanos(wait), lease -> lease);
+  }
+
+  /**
+   * Waits until this caller is the leader. An election is a lock {@linkplain LockRequest#withValue
+   * with a value}, such as an address. Closing the lease resigns. After a loss, campaign again.
+   */
+  public Lease campaign(String election, String value) throws InterruptedException {
+    return lock(LockRequest.of(election).withValue(value));
+  }
+
+  /** Returns an observer of an election. The token needs the permission {@code read}. */
+  public LeaderObserver observe(String election) {
+    return new LeaderObserver(cluster, LockRequest.checkName(election));
+  }
+
+  /**
+   * Ends all waits, and releases all locks. For their holders, this is a loss, so stop them first.
+   * During an outage, this method gives up after 10 s without progress, and the locks expire.
+   */
+  @Override
+  public void close() {
+    isClosed = true;
+    acquisitions.forEach(it -> it.result.completeExceptionally(closed()));
+    sessions.close().join();
+    cluster.close();
+  }
+
+  static IllegalStateException closed() {
+    return new IllegalStateException("the client is closed; create a new one");
+  }
+
+  private Optional<Lease> acquire(LockRequest request, long wait) throws InterruptedException {
+    if (Thread.interrupted()) {
+      throw new InterruptedException();
+    }
+    var acquisition = start(request, wait);
+    try {
+      return Futures.await(acquisition.result).map(it -> new Lease(sessions, it, request));
+    } catch (InterruptedException e) {
+      acquisition.abandon();
+      throw e;
+    }
+  }
+
+  private <T> CompletableFuture<T> acquireAsync(
+      LockRequest request, long wait, Function<Optional<Lease>, T> convert) {
+    var acquisition = start(request, wait);
+    var future = new CompletableFuture<T>();
+    future.whenComplete((value, error) -> acquisition.result.cancel(false));
+    acquisition.result.whenCompleteAsync(
+        (granted, error) -> {
+          if (error != null) {
+            future.completeExceptionally(error);
+            return;
+          }
+          var lease = granted.map(it -> new Lease(sessions, it, request));
+          if (!future.complete(convert.apply(lease))) {
+            lease.ifPresent(Lease::closeAsync);
+          }
+        },
+        Threads.RESULTS);
+    return future;
+  }
+
+  private Acquisition start(LockRequest request, long wait) {
+    var acquisition = new Acquisition(cluster, sessions, request, ttl, wait);
+    acquisitions.add(acquisition);
+    acquisition.result.whenComplete((granted, error) -> acquisitions.remove(acquisition));
+    if (isClosed) {
+      acquisition.result.completeExceptionally(closed());
+    } else {
+      acquisition.start();
+    }
+    return acquisition;
+  }
+
+  private static long nanos(Duration wait) {
+    return Math.max(0, Math.min(NANOSECONDS.convert(wait), Clock.FOREVER));
+  }
+
+  /** The settings of a client. Wrong ones cause an {@link IllegalArgumentException}. */
+  public static final class Builder {
+    private String endpoints = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440";
+    private Duration ttl = Duration.ofSeconds(10);
+    private String owner;
+    private Token token;
+    private SSLContext tls;
+
+    private Builder() {}
+
+    /**
+     * Applies those of these variables that are set and not empty.
+     *
+     * <ul>
+     *   <li>{@code LOCKRING_ENDPOINTS}
+     *   <li>{@code LOCKRING_TOKEN} or {@code LOCKRING_TOKEN_FILE}
+     *   <li>{@code LOCKRING_CACERT}: a PEM file with the roots to trust
+     *   <li>{@code LOCKRING_CERT} and {@code LOCKRING_KEY}: PEM files with the client's certificate
+     *       and its key, in the format PKCS #8
+     * </ul>
+     *
+     * @param variables usually {@link System#getenv()}
+     */
+    public Builder env(Map<String, String> variables) {
+      Function<String, Optional<String>> read =
+          name ->
+              Optional.ofNullable(variables.get("LOCKRING_" + name)).filter(it -> !it.isEmpty());
+      if (read.apply("TOKEN").isPresent() && read.apply("TOKEN_FILE").isPresent()) {
+        throw new IllegalArgumentException("set LOCKRING_TOKEN or LOCKRING_TOKEN_FILE, not both");
+      }
+      read.apply("ENDPOINTS").ifPresent(this::endpoints);
+      read.apply("TOKEN").ifPresent(this::token);
+      read.apply("TOKEN_FILE").map(Path::of).ifPresent(this::tokenFile);
+      String ca = read.apply("CACERT").orElse(null);
+      String certificate = read.apply("CERT").orElse(null);
+      String key = read.apply("KEY").orElse(null);
+      if (ca != null || certificate != null || key != null) {
+        sslContext(Pem.context(ca, certificate, key));
+      }
+      return this;
+    }
+
+    /** Sets the URLs of the nodes, separated by commas. Default: those of {@code lockring dev}. */
+    public Builder endpoints(String endpoints) {
+      this.endpoints = requireNonNull(endpoints, "endpoints");
+      return this;
+    }
+
+    /**
+     * Sets how long a lease lasts without a renewal, and so how long others wait if this process
+     * dies. From 500 ms to 30 days. Default: 10 s.
+     */
+    public Builder ttl(Duration ttl) {
+      this.ttl = LockRequest.checkTtl(ttl);
+      return this;
+    }
+
+    /** Sets the name that others see as the holder. Default: {@code HOST/PID}. */
+    public Builder owner(String owner) {
+      this.owner = requireNonNull(owner, "owner");
+      return this;
+    }
+
+    /** Sets the access token, in place of an earlier token or file. */
+    public Builder token(String token) {
+      this.token = Token.of(token);
+      return this;
+    }
+
+    /** Reads the access token from a file for each request, so that it can be replaced. */
+    public Builder tokenFile(Path file) {
+      token = Token.inFile(file);
+      return this;
+    }
+
+    /** Sets the roots to trust, and the client's certificate. Default: those of the JVM. */
+    public Builder sslContext(SSLContext context) {
+      tls = requireNonNull(context, "context");
+      return this;
+    }
+
+    /** Creates the client. It connects when it is first used. */
+    public Client build() {
+      var context = tls == null ? defaultTls() : tls;
+      var nodes = Stream.of(endpoints.split(",", -1)).map(it -> new Node(it, context)).toList();
+      String name = owner == null ? host() + "/" + ProcessHandle.current().pid() : owner;
+      return new Client(new Cluster(nodes, token), name, ttl);
+    }
+
+    /** HttpClient would load this slowly during the first request, which uses up a short TTL. */
+    private static SSLContext defaultTls() {
+      try {
+        return SSLContext.getDefault();
+      } catch (GeneralSecurityException e) {
+        throw new IllegalArgumentException("check the system properties javax.net.ssl.*", e);
+      }
+    }
+
+    private static String host() {
+      // InetAddress also looks the name up, which can be slow or fail.
+      var linux = Path.of("/proc/sys/kernel/hostname");
+      try {
+        return Files.exists(linux)
+            ? Files.readAllLines(linux).get(0)
+            : InetAddress.getLocalHost().getHostName();
+      } catch (IOException e) {
+        return "unknown";
+      }
+    }
+  }
+}

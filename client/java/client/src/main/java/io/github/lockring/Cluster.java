@@ -1,0 +1,140 @@
+package io.github.lockring;
+
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import com.google.gson.JsonParser;
+import java.net.URI;
+import java.net.http.HttpRequest;
+import java.net.http.HttpRequest.BodyPublishers;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.regex.Pattern;
+
+/** Chooses the node for the next request, and checks that all answers come from one cluster. */
+final class Cluster {
+  /** How long a node that has failed is not followed as the leader. */
+  private static final long AVOIDED_FOR = SECONDS.toNanos(10);
+
+  private static final Pattern IDENTITY = Pattern.compile("(\\p{XDigit}+)-(\\d{1,18})");
+
+  final List<Node> nodes;
+  final Turns requestTurns = new Turns(32);
+  final Turns releaseTurns = new Turns(32);
+  final Turns waitTurns = new Turns(256);
+
+  private final Token token;
+  private final Map<Node, Long> avoidedUntil = new HashMap<>();
+  private final AtomicBoolean hasWarned = new AtomicBoolean();
+  private Node next;
+  private String id;
+  private long generation;
+  private volatile long lastServed;
+  private volatile boolean isClosed;
+
+  /** The token is null if the cluster needs none. */
+  Cluster(List<Node> nodes, Token token) {
+    this.nodes = nodes;
+    this.token = token;
+    next = nodes.get(0);
+  }
+
+  synchronized Node pick() {
+    return next;
+  }
+
+  /** Lets the next requests begin at another node. */
+  void failed(Node node, Throwable error) {
+    if (error instanceof TimeoutException) {
+      // A load balancer that has forgotten one connection has forgotten the idle ones, too.
+      node.dropIdleConnections();
+    }
+    synchronized (this) {
+      avoidedUntil.put(node, Clock.now() + AVOIDED_FOR);
+      if (next == node) {
+        next = nodes.get((nodes.indexOf(node) + 1) % nodes.size());
+      }
+    }
+  }
+
+  HttpRequest prepare(Node node, Request request) {
+    var http = HttpRequest.newBuilder(URI.create(node.url + request.path()));
+    if (token != null) {
+      http.header("Authorization", "Bearer " + token.get());
+    }
+    if (request.idempotencyKey() != null) {
+      http.header("Idempotency-Key", request.idempotencyKey());
+    }
+    if (request.body() == null) {
+      return http.method(request.method(), BodyPublishers.noBody()).build();
+    }
+    http.header("Content-Type", "application/json");
+    return http.method(request.method(), BodyPublishers.ofString(request.body())).build();
+  }
+
+  /** Throws unless the response is a success from our cluster. */
+  Answer read(Connections.Response response, long sent) {
+    var headers = response.headers();
+    var identity = IDENTITY.matcher(headers.firstValue("Lockring-Cluster").orElse(""));
+    if (!identity.matches()) {
+      throw new UnavailableException(
+          "status " + response.status() + ", but not from a lockring cluster");
+    }
+    checkIdentity(identity.group(1), Long.parseLong(identity.group(2)));
+    headers.firstValue("Lockring-Leader").ifPresent(this::follow);
+    var body = JsonParser.parseString(response.body()).getAsJsonObject();
+    if (response.status() >= 300) {
+      throw new RefusedException(body);
+    }
+    long revision = headers.firstValueAsLong("Lockring-Revision").orElse(0);
+    return new Answer(response.status(), body, revision, sent);
+  }
+
+  synchronized boolean hasEverAnswered() {
+    return id != null;
+  }
+
+  /** Notes that a call has got its final answer. */
+  void served() {
+    lastServed = Clock.now();
+    hasWarned.set(false);
+  }
+
+  long lastServed() {
+    return lastServed;
+  }
+
+  void warnOncePerOutage(String message) {
+    if (!hasWarned.getAndSet(true)) {
+      Threads.warn(message);
+    }
+  }
+
+  boolean isClosed() {
+    return isClosed;
+  }
+
+  void close() {
+    isClosed = true;
+    nodes.forEach(Node::dropIdleConnections);
+  }
+
+  private synchronized void checkIdentity(String id, long generation) {
+    if (this.id != null && (!this.id.equals(id) || generation < this.generation)) {
+      throw new OtherClusterException();
+    }
+    this.id = id;
+    this.generation = generation;
+  }
+
+  /** Only configured endpoints count, because requests have the token. */
+  private synchronized void follow(String leader) {
+    for (var node : nodes) {
+      if (node.url.equals(leader) && avoidedUntil.getOrDefault(node, 0L) <= Clock.now()) {
+        next = node;
+      }
+    }
+  }
+}

@@ -1,0 +1,128 @@
+package io.github.lockring;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.io.IOException;
+import java.net.http.HttpClient;
+import java.net.http.HttpHeaders;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse.BodyHandler;
+import java.net.http.HttpResponse.BodyHandlers;
+import java.net.http.HttpResponse.BodySubscribers;
+import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
+import java.util.concurrent.RejectedExecutionException;
+import java.util.concurrent.TimeoutException;
+import javax.net.ssl.SSLContext;
+
+/**
+ * A pool of connections to one node.
+ *
+ * <p>{@link HttpClient#sendAsync} completes its future in the common pool, which the program can
+ * keep busy. With one or two processors, it starts a thread for each response instead. So requests
+ * use the blocking {@code send} while one of our threads is free. The others take their response
+ * from the body handler, and need the common pool only to learn of an error before their timeout.
+ */
+final class Connections {
+  record Response(int status, HttpHeaders headers, String body) {}
+
+  private final SSLContext tls;
+  private final Threads.Senders threads;
+  private HttpClient http;
+  private volatile boolean mayHaveIdle;
+
+  Connections(SSLContext tls, Threads.Senders threads) {
+    this.tls = tls;
+    this.threads = threads;
+  }
+
+  /** Sends a request. To close its connection, complete the result with an exception. */
+  CompletableFuture<Response> send(HttpRequest request, long timeout) {
+    var result = new CompletableFuture<Response>();
+    try {
+      abortOnFailure(result, threads.blocking().submit(() -> sendBlocking(request, result)));
+    } catch (RejectedExecutionException allAreBusy) {
+      BodyHandler<Boolean> handler =
+          head ->
+              BodySubscribers.mapping(
+                  BodySubscribers.ofString(UTF_8),
+                  body -> deliver(result, new Response(head.statusCode(), head.headers(), body)));
+      sendAsync(request, handler, result);
+    }
+    // The timeout of HttpRequest does not cover the body.
+    Threads.unlessDone(
+        result,
+        timeout,
+        () -> result.completeExceptionally(new TimeoutException("no answer in time")));
+    return result;
+  }
+
+  /** Sends a request whose failure fails {@code result}, and the other way round. */
+  void sendAsync(HttpRequest request, BodyHandler<?> handler, CompletableFuture<?> result) {
+    CompletableFuture.supplyAsync(() -> http().sendAsync(request, handler), threads.async())
+        .thenCompose(
+            exchange -> {
+              abortOnFailure(result, exchange);
+              return exchange;
+            })
+        .whenComplete(
+            (response, error) -> {
+              if (error != null) {
+                result.completeExceptionally(Futures.cause(error));
+              }
+            });
+  }
+
+  /** Lets later requests use new connections. Those in progress go on. */
+  synchronized void dropIdle() {
+    if (http == null || !mayHaveIdle) {
+      return;
+    }
+    try {
+      HttpClient.class.getMethod("shutdown").invoke(http);
+    } catch (ReflectiveOperationException e) {
+      // Before Java 21, only the garbage collector can close an HttpClient.
+    }
+    http = null;
+    mayHaveIdle = false;
+  }
+
+  private void sendBlocking(HttpRequest request, CompletableFuture<Response> result) {
+    try {
+      var response = http().send(request, BodyHandlers.ofString(UTF_8));
+      deliver(result, new Response(response.statusCode(), response.headers(), response.body()));
+    } catch (IOException | InterruptedException | RuntimeException e) {
+      // In another thread, because the failure interrupts this one.
+      Threads.after(0, () -> result.completeExceptionally(e));
+    }
+  }
+
+  private boolean deliver(CompletableFuture<Response> result, Response response) {
+    mayHaveIdle = true;
+    return result.complete(response);
+  }
+
+  private static void abortOnFailure(CompletableFuture<?> result, Future<?> exchange) {
+    result.whenComplete(
+        (response, error) -> {
+          if (error != null) {
+            exchange.cancel(true);
+          }
+        });
+  }
+
+  private synchronized HttpClient http() {
+    if (http == null) {
+      http =
+          HttpClient.newBuilder()
+              // With HTTP/2, a new attempt would not get a new connection.
+              .version(HttpClient.Version.HTTP_1_1)
+              .connectTimeout(Duration.ofNanos(Node.TIMEOUT))
+              .sslContext(tls)
+              .executor(threads.async())
+              .build();
+    }
+    return http;
+  }
+}

@@ -1,0 +1,105 @@
+package io.github.lockring;
+
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import com.google.gson.JsonArray;
+import com.google.gson.JsonParser;
+import java.net.http.HttpResponse.BodyHandlers;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Flow;
+
+/** Follows the leader of an election, for one thread. Between calls, it needs no resources. */
+public final class LeaderObserver {
+  /** The lock is read this often without an event, too. So a failed stream only causes a delay. */
+  private static final long READ_INTERVAL = SECONDS.toNanos(4);
+
+  /**
+   * The holder of the lock of an election.
+   *
+   * @param owner the {@linkplain Client.Builder#owner name of its client}
+   * @param value what it shows to observers, or an empty string
+   * @param fence the fencing token of its lease
+   */
+  public record Leader(String owner, String value, long fence) {}
+
+  private final Cluster cluster;
+  private final String election;
+  private boolean isFirst = true;
+  private Optional<Leader> last = Optional.empty();
+
+  LeaderObserver(Cluster cluster, String election) {
+    this.cluster = cluster;
+    this.election = election;
+  }
+
+  /**
+   * Returns the leader, or nothing if there is none. Each call after the first waits for a change,
+   * also during an outage. Leaders that change quickly can be skipped.
+   */
+  public Optional<Leader> next() throws InterruptedException {
+    while (true) {
+      var read = new Call(cluster, Request.get(Request.lockPath(election)), Clock.FOREVER);
+      var answer = Futures.await(read.start(cluster.requestTurns));
+      var leader = leader(answer.body().getAsJsonArray("holders"));
+      if (isFirst || !leader.equals(last)) {
+        isFirst = false;
+        last = leader;
+        return leader;
+      }
+      awaitEvent(answer.revision());
+    }
+  }
+
+  private static Optional<Leader> leader(JsonArray holders) {
+    if (holders.isEmpty()) {
+      return Optional.empty();
+    }
+    var holder = holders.get(0).getAsJsonObject();
+    String value = Answer.textOrEmpty(holder, "value");
+    return Optional.of(
+        new Leader(holder.get("owner").getAsString(), value, holder.get("fence").getAsLong()));
+  }
+
+  private void awaitEvent(long revision) throws InterruptedException {
+    var node = cluster.pick();
+    var request =
+        Request.get("/v1/events?prefix=" + Request.encode(election) + "&after=" + revision);
+    var events = new Events();
+    var stream = new CompletableFuture<Void>();
+    node.requests.sendAsync(
+        cluster.prepare(node, request), BodyHandlers.fromLineSubscriber(events), stream);
+    try {
+      events.first.await(READ_INTERVAL, NANOSECONDS);
+    } finally {
+      stream.cancel(false);
+    }
+  }
+
+  private final class Events implements Flow.Subscriber<String> {
+    final CountDownLatch first = new CountDownLatch(1);
+
+    @Override
+    public void onSubscribe(Flow.Subscription subscription) {
+      subscription.request(Long.MAX_VALUE);
+    }
+
+    @Override
+    public void onNext(String line) {
+      if (line.startsWith("data:")) {
+        var event = JsonParser.parseString(line.substring("data:".length())).getAsJsonObject();
+        if (Answer.textOrEmpty(event, "lock").equals(election)) {
+          first.countDown();
+        }
+      }
+    }
+
+    @Override
+    public void onError(Throwable error) {}
+
+    @Override
+    public void onComplete() {}
+  }
+}

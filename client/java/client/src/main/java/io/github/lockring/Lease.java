@@ -1,0 +1,236 @@
+package io.github.lockring;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import java.lang.ref.Cleaner;
+import java.lang.ref.Reference;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.Map;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/**
+ * One acquisition of a lock, or of several. The client renews it until it is closed or lost. Any
+ * thread can use and close it.
+ *
+ * <p>A program that was paused can write before it notices a loss. So send the {@link #fence} with
+ * each write, and let the database reject one that is lower than the highest that it has seen.
+ *
+ * <p>Keep a reference, as {@code try} with resources does. A lease that the garbage collector finds
+ * is lost.
+ */
+public final class Lease implements AutoCloseable {
+  private static final Cleaner CLEANER = Cleaner.create(Threads.named("cleaner"));
+
+  /**
+   * An operator's request to release a lock.
+   *
+   * @param reason what the operator has written
+   * @param deadline when the lease ends at the latest
+   */
+  public record Revocation(String reason, Instant deadline) {}
+
+  /**
+   * A block of code for {@link #interruptOnLoss}.
+   *
+   * @param <E> what it can throw
+   */
+  @FunctionalInterface
+  public interface Work<E extends Exception> {
+    /** Does the work. */
+    void run() throws E, InterruptedException;
+  }
+
+  private final Sessions sessions;
+  private final Session session;
+  private final LockRequest request;
+  private final Map<String, Long> fences;
+  private final Interrupter interrupter = new Interrupter();
+  private final AtomicBoolean isClosed = new AtomicBoolean();
+  private final Cleaner.Cleanable cleanable;
+
+  Lease(Sessions sessions, Session session, LockRequest request) {
+    this.sessions = sessions;
+    this.session = session;
+    this.request = request;
+    fences = session.fences();
+    // These callbacks must not refer to this object, or it would never be collected.
+    session.lost.thenRun(interrupter::interruptAll);
+    session.lost.thenAccept(reason -> Threads.warn(describeLoss(request, reason)));
+    cleanable =
+        CLEANER.register(
+            this,
+            () -> {
+              session.lose("the program has dropped its Lease without closing it");
+              sessions.release(session, Duration.ZERO);
+            });
+  }
+
+  /**
+   * Returns the fencing token, which is higher than that of each earlier holder. It never changes.
+   *
+   * @throws IllegalStateException if the lease has several locks: use {@link #fence(String)}
+   */
+  public long fence() {
+    if (fences.size() > 1) {
+      throw new IllegalStateException("each of " + request + " has a fence; use fence(name)");
+    }
+    return fences.values().iterator().next();
+  }
+
+  /** Returns the fencing token for one of the locks. */
+  public long fence(String name) {
+    Long fence = fences.get(name);
+    if (fence == null) {
+      throw new IllegalArgumentException("name must be one of " + request + ", got " + name);
+    }
+    return fence;
+  }
+
+  /** Tells whether the program may still use the lock, without a request. False is final. */
+  public boolean isValid() {
+    return session.isValid();
+  }
+
+  /**
+   * Returns a new future that completes with the reason when the lease is lost, or its client is
+   * closed. It never completes if the lease is closed first.
+   *
+   * <p>Callbacks that block delay the futures of other leases. Give them an executor.
+   */
+  public CompletableFuture<String> lost() {
+    return session.lost.thenApplyAsync(reason -> reason, Threads.NOTICES);
+  }
+
+  /**
+   * Returns a new future that completes when the client learns that an operator has revoked the
+   * lease. Finish your work, and close it. Callbacks run as those of {@link #lost}.
+   */
+  public CompletableFuture<Revocation> revoked() {
+    return session.revoked.thenApplyAsync(revocation -> revocation, Threads.NOTICES);
+  }
+
+  /**
+   * Runs work in this thread, and interrupts it if the lease is lost meanwhile. That interrupt
+   * never outlasts this method: it is cleared, and becomes the exception.
+   *
+   * @throws LockLostException if the lease is lost before the work has ended
+   * @throws InterruptedException if the work was interrupted for another reason
+   * @throws IllegalStateException if the lease is closed
+   */
+  public <E extends Exception> void interruptOnLoss(Work<E> work) throws E, InterruptedException {
+    var block = interrupter.enter();
+    try {
+      if (!isValid()) {
+        throwIfLost(null);
+        throw closed();
+      }
+      work.run();
+    } catch (LockLostException e) {
+      throw e;
+    } catch (Exception e) {
+      throwIfLost(e);
+      throw e;
+    } finally {
+      interrupter.leave(block);
+      Reference.reachabilityFence(this);
+    }
+    throwIfLost(null);
+  }
+
+  /**
+   * Closes the lease after a job that runs once per period. The lock cannot be acquired until the
+   * period, at most 366 days, has passed since its grant. If the job fails, only {@link #close} the
+   * lease, so that another process can repeat it.
+   *
+   * @throws LockringException if the lease was lost, or the cluster has not confirmed the period
+   *     within 10 s; the job may then run again
+   * @throws IllegalStateException if the lease is closed
+   */
+  public void complete(Duration period) {
+    LockRequest.checkRange("the period", period, Duration.ofMillis(1), Duration.ofDays(366));
+    if (isClosed.getAndSet(true)) {
+      throw closed();
+    }
+    var released = release(period);
+    String late = "the cluster has not confirmed the period of " + request + " in time";
+    Threads.unlessDone(
+        released,
+        Call.PATIENCE,
+        () -> released.completeExceptionally(new UnavailableException(late)));
+    Futures.join(released);
+  }
+
+  /**
+   * Releases the lock, also in a thread that is interrupted. Further calls do nothing.
+   *
+   * <p>An outage is no error, because the work was done under the lock. This method then returns
+   * after 10 s, and the client keeps trying until the lease expires.
+   *
+   * @throws LockLostException if the lease has ended earlier, so that the work was not protected
+   */
+  @Override
+  public void close() {
+    Futures.join(beginClose());
+  }
+
+  /** Does the same as {@link #close} without blocking. */
+  public CompletableFuture<Void> closeAsync() {
+    return beginClose().whenCompleteAsync((done, error) -> {}, Threads.RESULTS);
+  }
+
+  @Override
+  public String toString() {
+    return "Lease" + fences;
+  }
+
+  private CompletableFuture<Void> beginClose() {
+    if (isClosed.getAndSet(true)) {
+      return completedFuture(null);
+    }
+    var closed =
+        release(Duration.ZERO)
+            .exceptionally(
+                error -> {
+                  if (Futures.cause(error) instanceof LockLostException e) {
+                    throw e;
+                  }
+                  Threads.warn(
+                      "cannot release " + request + ", so it expires: " + Futures.cause(error));
+                  return null;
+                })
+            .copy();
+    Threads.unlessDone(closed, Call.PATIENCE, () -> closed.complete(null));
+    return closed;
+  }
+
+  private CompletableFuture<Void> release(Duration period) {
+    var released = sessions.release(session, period);
+    Reference.reachabilityFence(this);
+    cleanable.clean(); // It has no effect on a closed session.
+    return released.thenAccept(
+        wasHeld -> {
+          if (!wasHeld) {
+            String reason =
+                Objects.requireNonNullElse(session.loss(), "it had ended before its release");
+            throw new LockLostException(describeLoss(request, reason), null);
+          }
+        });
+  }
+
+  private void throwIfLost(Exception cause) {
+    if (!isValid() && session.loss() != null) {
+      throw new LockLostException(describeLoss(request, session.loss()), cause);
+    }
+  }
+
+  private IllegalStateException closed() {
+    return new IllegalStateException("the lease of " + request + " is closed; acquire it again");
+  }
+
+  private static String describeLoss(LockRequest request, String reason) {
+    return "lost the lock " + request + ": " + reason;
+  }
+}

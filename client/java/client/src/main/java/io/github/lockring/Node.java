@@ -1,0 +1,64 @@
+package io.github.lockring;
+
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import java.net.URI;
+import java.net.http.HttpRequest;
+import java.util.concurrent.CompletableFuture;
+import javax.net.ssl.SSLContext;
+
+/** One endpoint, with the connections to it. */
+final class Node {
+  /** How long a node may take to answer a request that does not wait for a lock. */
+  static final long TIMEOUT = SECONDS.toNanos(3);
+
+  private static final long PROBE_INTERVAL = SECONDS.toNanos(1);
+
+  final String url;
+  final Connections requests;
+  final Connections renewals;
+  private CompletableFuture<?> probe;
+  private long probed;
+
+  Node(String endpoint, SSLContext tls) {
+    url = endpoint.strip().replaceFirst("/+$", "");
+    if (!url.matches("https?://[^?#@\\s]+") || URI.create(url).getHost() == null) {
+      throw new IllegalArgumentException(
+          "an endpoint must be http[s]://HOST[:PORT][/PATH], without _ in HOST, got \"%s\""
+              .formatted(endpoint));
+    }
+    requests = new Connections(tls, Threads.REQUESTS);
+    renewals = new Connections(tls, Threads.RENEWALS);
+  }
+
+  /** Fails a request that waits at this node if the node stops answering. */
+  void watch(CompletableFuture<?> response) {
+    Threads.unlessDone(response, PROBE_INTERVAL, () -> check(response));
+  }
+
+  void dropIdleConnections() {
+    requests.dropIdle();
+    renewals.dropIdle();
+  }
+
+  private void check(CompletableFuture<?> response) {
+    probe()
+        .whenComplete(
+            (health, error) -> {
+              if (error == null) {
+                watch(response);
+              } else {
+                response.completeExceptionally(error);
+              }
+            });
+  }
+
+  /** All waiting requests share one probe. */
+  private synchronized CompletableFuture<?> probe() {
+    if (probe == null || (probe.isDone() && Clock.now() - probed >= PROBE_INTERVAL)) {
+      probed = Clock.now();
+      probe = requests.send(HttpRequest.newBuilder(URI.create(url + "/healthz")).build(), TIMEOUT);
+    }
+    return probe;
+  }
+}

@@ -1,0 +1,10 @@
+package io.github.lockring;
+
+/** The cluster was created again, and does not know the locks of this client. */
+public final class OtherClusterException extends LockringException {
+  private static final long serialVersionUID = 1;
+
+  OtherClusterException() {
+    super("this is another cluster than before; stop all holders, and create a new client", null);
+  }
+}

@@ -1,0 +1,48 @@
+package io.github.lockring;
+
+import com.google.gson.JsonObject;
+import java.util.List;
+
+/** The cluster has refused a request, for example because the token is wrong. */
+public final class RefusedException extends LockringException {
+  private static final long serialVersionUID = 1;
+
+  private final String code;
+  private final String sessionEnd;
+
+  RefusedException(JsonObject problem) {
+    super(message(problem), null);
+    code = Answer.textOrEmpty(problem, "code");
+    sessionEnd = Answer.textOrEmpty(problem, "cause");
+  }
+
+  /** Returns the error code of the HTTP API, such as {@code forbidden}. */
+  public String code() {
+    return code;
+  }
+
+  static boolean hasCode(Throwable error, String... codes) {
+    return Futures.cause(error) instanceof RefusedException e && List.of(codes).contains(e.code);
+  }
+
+  boolean isTemporary() {
+    return hasCode(this, "unready", "indeterminate", "limit");
+  }
+
+  /** Whether the session or the lease of the request has ended. */
+  boolean hasEnded() {
+    return hasCode(this, "session_gone", "lease_ended", "fence_stale");
+  }
+
+  boolean hasExpiredOrClosed() {
+    return sessionEnd.equals("expired") || sessionEnd.equals("closed");
+  }
+
+  private static String message(JsonObject problem) {
+    String code = Answer.textOrEmpty(problem, "code");
+    String message = code + ": " + Answer.textOrEmpty(problem, "detail");
+    return code.equals("unauthenticated")
+        ? message + " (set a valid token with LOCKRING_TOKEN or Client.Builder.token)"
+        : message;
+  }
+}

@@ -1,0 +1,199 @@
+package io.github.lockring;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import com.google.gson.JsonElement;
+import com.google.gson.JsonObject;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * What one acquisition knows about its session: its leases, and how long they certainly last.
+ *
+ * <p>No two acquisitions use a session at the same time. So threads exclude each other, and closing
+ * the session undoes all that a cancelled call has done. A later acquisition can reuse the id, but
+ * gets a new object, which old handles and late renewals cannot reach.
+ *
+ * <p>Futures are completed outside of the monitor.
+ */
+final class Session {
+  /** What the cluster stores with a session. */
+  record Settings(Duration ttl, Duration lockDelay) {}
+
+  /** A session never returns to an earlier state. */
+  enum State {
+    VALID,
+    LOST,
+    CLOSED
+  }
+
+  final String id;
+  final Settings settings;
+  final long ttl;
+  final CompletableFuture<String> lost = new CompletableFuture<>();
+  final CompletableFuture<Lease.Revocation> revoked = new CompletableFuture<>();
+
+  /** False once a copy of a request could still arrive. With this property, the JDK sends some. */
+  volatile boolean isReusable = System.getProperty("jdk.httpclient.enableAllMethodRetry") == null;
+
+  /** No renewal begins before this time, because another one is on its way or has just failed. */
+  volatile long nextRenewal;
+
+  private final Map<String, Long> fences = new HashMap<>();
+  private State state = State.VALID;
+  private String loss;
+  private long expires;
+
+  /** An end that no renewal postpones. */
+  private long limit = Long.MAX_VALUE;
+
+  private String limitReason;
+  private volatile CompletableFuture<?> step = completedFuture(null);
+
+  Session(String id, Settings settings, long expires) {
+    this.id = id;
+    this.settings = settings;
+    this.expires = expires;
+    ttl = settings.ttl().toNanos();
+  }
+
+  synchronized Session successor() {
+    return new Session(id, settings, expires);
+  }
+
+  /** Reads the clock, so the result is right after a pause, too. */
+  boolean isValid() {
+    String reason;
+    synchronized (this) {
+      if (state != State.VALID || left() > 0) {
+        return state == State.VALID;
+      }
+      reason = limit <= expires ? limitReason : "it could not be renewed within its TTL";
+    }
+    end(State.LOST, reason);
+    return false;
+  }
+
+  /** Why the leases have ended before their release, or null. */
+  synchronized String loss() {
+    return loss;
+  }
+
+  synchronized Map<String, Long> fences() {
+    return Map.copyOf(fences);
+  }
+
+  /** How much of the TTL is used up. */
+  synchronized long age(long now) {
+    return ttl - (expires - now);
+  }
+
+  /** Sets a timer for the loss if the next tick could be too late for it. */
+  void watch() {
+    if (isValid() && left() < 2 * Sessions.TICK) {
+      Threads.after(left(), this::isValid);
+    }
+  }
+
+  /** Lets the present step of the acquisition fail when this session ends. */
+  <T> CompletableFuture<T> whileValid(CompletableFuture<T> step) {
+    this.step = step;
+    if (!isValid()) {
+      step.cancel(false);
+    }
+    return step;
+  }
+
+  /** Notes a grant. It does not extend the session, because it does not list revoked leases. */
+  void granted(Answer answer) {
+    var body = answer.body();
+    Iterable<JsonElement> leases =
+        body.has("leases") ? body.getAsJsonArray("leases") : List.of(body);
+    synchronized (this) {
+      for (var element : leases) {
+        var lease = element.getAsJsonObject();
+        fences.put(lease.get("lock").getAsString(), lease.get("fence").getAsLong());
+      }
+    }
+    Answer.optional(body, "hold_ends_in_ms")
+        .ifPresent(millis -> shorten(answer.deadline(millis), "its maximum hold time is over"));
+  }
+
+  /** Notes the result of a renewal. When that was sent, the client knew of so many leases. */
+  void renewed(Answer answer, JsonObject result, int leases) {
+    if (!isValid()) {
+      return;
+    }
+    String cause = Answer.textOrEmpty(result, "cause");
+    if (!cause.isEmpty()) {
+      end(State.LOST, "its session has ended: " + cause);
+    } else if (result.get("leases").getAsInt() < leases) {
+      end(State.LOST, "an operator has broken it");
+    } else {
+      Answer.optional(result, "revoked")
+          .ifPresent(
+              all -> all.getAsJsonArray().forEach(it -> revoke(answer, it.getAsJsonObject())));
+      extend(answer.deadline(result.get("expires_in_ms")));
+    }
+  }
+
+  /** Ends the use of the session, and returns its state before. A reason makes this a loss. */
+  State close(String reason) {
+    isValid(); // An expiry comes first, even if no thread has noticed it yet.
+    return end(State.CLOSED, reason);
+  }
+
+  /** Reports a loss, unless the session has ended before. */
+  void lose(String reason) {
+    end(State.LOST, reason);
+  }
+
+  private State end(State next, String reason) {
+    synchronized (this) {
+      var before = state;
+      if (before != State.CLOSED) {
+        state = next;
+      }
+      if (before != State.VALID) {
+        return before;
+      }
+      loss = reason;
+    }
+    if (reason != null) {
+      lost.complete(reason);
+    }
+    step.cancel(false);
+    return State.VALID;
+  }
+
+  private void revoke(Answer answer, JsonObject lease) {
+    String reason = lease.get("reason").getAsString();
+    long end = answer.deadline(lease.get("ends_in_ms"));
+    shorten(end, "an operator has revoked it: " + reason);
+    revoked.complete(new Lease.Revocation(reason, Instant.now().plusNanos(end - Clock.now())));
+  }
+
+  private void shorten(long end, String reason) {
+    synchronized (this) {
+      if (end < limit) {
+        limit = end;
+        limitReason = reason;
+      }
+    }
+    watch();
+  }
+
+  private synchronized void extend(long end) {
+    if (left() > 0) {
+      expires = Math.max(expires, end);
+    }
+  }
+
+  private synchronized long left() {
+    return Math.min(expires, limit) - Clock.now();
+  }
+}

@@ -1,0 +1,257 @@
+package io.github.lockring;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import com.google.gson.JsonObject;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.BooleanSupplier;
+
+/** Opens the sessions of a client, has them renewed, keeps them for reuse, and closes them. */
+final class Sessions {
+  /** How often sessions are checked. A long timer would be late after the machine was suspended. */
+  static final long TICK = MILLISECONDS.toNanos(50);
+
+  private static final long IDLE_MAX = SECONDS.toNanos(1);
+
+  /** The most leases that the answer to the closing of a session lists. */
+  private static final int LISTED_MAX = 100;
+
+  private record Idle(Session session, long since) {}
+
+  private final Cluster cluster;
+  private final String owner;
+  private final Renewer renewer;
+
+  /** Also has the sessions that are idle, or are being closed. */
+  private final Set<Session> all = ConcurrentHashMap.newKeySet();
+
+  /** The newest is first, so that the others are closed after a burst. */
+  private final Deque<Idle> idle = new ArrayDeque<>();
+
+  private final CompletableFuture<Void> drained = new CompletableFuture<>();
+  private boolean isTicking;
+  private boolean isClosed;
+
+  Sessions(Cluster cluster, String owner) {
+    this.cluster = cluster;
+    this.owner = owner;
+    renewer = new Renewer(cluster);
+  }
+
+  CompletableFuture<Session> open(
+      Session.Settings settings, long wait, BooleanSupplier isAbandoned) {
+    var body = new JsonObject();
+    body.addProperty("owner", owner);
+    body.addProperty("ttl_ms", settings.ttl().toMillis());
+    body.addProperty("lock_delay_ms", settings.lockDelay().toMillis());
+    return new Call(cluster, Request.post("/v1/sessions", body), wait)
+        .unless(isAbandoned)
+        .onRetry(this::freeQuota)
+        .start(cluster.requestTurns)
+        .thenApply(
+            answer -> {
+              long expires = answer.deadline(answer.body().get("expires_in_ms"));
+              return add(
+                  new Session(answer.body().get("session").getAsString(), settings, expires));
+            });
+  }
+
+  /** Takes an idle session that is not yet due for a renewal. */
+  synchronized Optional<Session> reuse(Session.Settings settings) {
+    long now = Clock.now();
+    for (var each = idle.iterator(); each.hasNext(); ) {
+      var old = each.next().session();
+      if (old.settings.equals(settings) && old.age(now) < old.ttl / 3) {
+        each.remove();
+        all.remove(old);
+        return Optional.of(add(old.successor()));
+      }
+    }
+    return Optional.empty();
+  }
+
+  /** Ends a session whose locks the program has never got, with all that it holds or waits for. */
+  void discard(Session session) {
+    if (session.close(null) != Session.State.CLOSED) {
+      delete(session, "");
+    }
+  }
+
+  /** Ends the use of a session whose lock was not free. */
+  void giveBack(Session session) {
+    if (session.close(null) != Session.State.CLOSED) {
+      keepOrDelete(session);
+    }
+  }
+
+  /**
+   * Releases the locks of a session, and tells whether it still had them all. They stay closed for
+   * the period, unless that is zero.
+   */
+  CompletableFuture<Boolean> release(Session session, Duration period) {
+    var before = session.close(null);
+    if (before == Session.State.LOST) {
+      giveUp(session);
+    }
+    if (before != Session.State.VALID) {
+      return completedFuture(false);
+    }
+    var released =
+        session.isReusable || !period.isZero() ? releaseEach(session, period) : releaseAll(session);
+    return released.exceptionallyCompose(
+        error -> {
+          if (Futures.cause(error) instanceof RefusedException e && e.hasEnded()) {
+            // The lease was valid when the work ended, so a later expiry only costs the period.
+            return completedFuture(period.isZero() && e.hasExpiredOrClosed());
+          }
+          return failedFuture(error);
+        });
+  }
+
+  void closeIdle() {
+    closeIdleBefore(Long.MAX_VALUE);
+  }
+
+  /** Closes all sessions. The result is complete when that is done, or makes no progress. */
+  CompletableFuture<Void> close() {
+    synchronized (this) {
+      isClosed = true;
+    }
+    closeIdle();
+    for (var session : all) {
+      switch (session.close("its client was closed")) {
+        case VALID -> delete(session, "");
+        case LOST -> giveUp(session);
+        case CLOSED -> {}
+      }
+    }
+    awaitProgress(Integer.MAX_VALUE);
+    return drained;
+  }
+
+  private void awaitProgress(int before) {
+    int left = all.size();
+    if (left == 0 || left >= before) {
+      drained.complete(null);
+    } else {
+      Threads.unlessDone(drained, Call.PATIENCE, () -> awaitProgress(left));
+    }
+  }
+
+  private void freeQuota(Throwable error) {
+    if (RefusedException.hasCode(error, "limit")) {
+      closeIdle();
+    }
+  }
+
+  private CompletableFuture<Boolean> releaseEach(Session session, Duration period) {
+    var releases = new ArrayList<CompletableFuture<Answer>>();
+    session
+        .fences()
+        .forEach(
+            (name, fence) -> {
+              var body = new JsonObject();
+              body.addProperty("session", session.id);
+              body.addProperty("fence", fence);
+              if (!period.isZero()) {
+                body.addProperty("once_per_ms", period.toMillis());
+              }
+              releases.add(send(session, Request.post(Request.lockPath(name) + "/release", body)));
+            });
+    return CompletableFuture.allOf(releases.toArray(CompletableFuture<?>[]::new))
+        .whenComplete(
+            (done, error) -> {
+              if (error == null) {
+                keepOrDelete(session);
+              } else {
+                delete(session, "");
+              }
+            })
+        .thenApply(done -> true);
+  }
+
+  private CompletableFuture<Boolean> releaseAll(Session session) {
+    int expected = Math.min(session.fences().size(), LISTED_MAX);
+    return delete(session, "")
+        .thenApply(Answer::body)
+        .thenApply(
+            body ->
+                body.get("replayed").getAsBoolean()
+                    || body.getAsJsonArray("released").size() >= expected);
+  }
+
+  private void keepOrDelete(Session session) {
+    synchronized (this) {
+      if (session.isReusable && session.loss() == null && !isClosed) {
+        idle.addFirst(new Idle(session, Clock.now()));
+        return;
+      }
+    }
+    delete(session, "");
+  }
+
+  /** Without the query, the loss would count as a release, and skip the lock delay. */
+  private void giveUp(Session session) {
+    delete(session, "?expired=true");
+  }
+
+  private CompletableFuture<Answer> delete(Session session, String query) {
+    return send(session, Request.delete("/v1/sessions/" + session.id + query))
+        .whenComplete((answer, error) -> remove(session));
+  }
+
+  private CompletableFuture<Answer> send(Session session, Request request) {
+    return new Call(cluster, request, session.ttl)
+        .onRetry(error -> session.isReusable = false)
+        .start(cluster.releaseTurns);
+  }
+
+  private synchronized Session add(Session session) {
+    all.add(session);
+    if (!isTicking) {
+      scheduleTick();
+    }
+    return session;
+  }
+
+  private synchronized void remove(Session session) {
+    all.remove(session);
+    if (isClosed && all.isEmpty()) {
+      drained.complete(null);
+    }
+  }
+
+  private synchronized void scheduleTick() {
+    isTicking = !all.isEmpty();
+    if (isTicking) {
+      Threads.after(TICK, this::tick);
+    }
+  }
+
+  private void tick() {
+    scheduleTick();
+    all.forEach(Session::watch);
+    renewer.renewDue(all);
+    closeIdleBefore(Clock.now() - IDLE_MAX);
+  }
+
+  private void closeIdleBefore(long time) {
+    var old = new ArrayList<Session>();
+    synchronized (this) {
+      while (!idle.isEmpty() && idle.getLast().since() < time) {
+        old.add(idle.removeLast().session());
+      }
+    }
+    old.forEach(session -> delete(session, ""));
+  }
+}

@@ -1,0 +1,88 @@
+package io.github.lockring;
+
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import java.lang.System.Logger.Level;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
+import java.util.concurrent.SynchronousQueue;
+import java.util.concurrent.ThreadFactory;
+import java.util.concurrent.ThreadPoolExecutor;
+
+/**
+ * The threads of all clients in this JVM. They are daemons, and end when they are idle.
+ *
+ * <p>The program's code can block, so it runs only in {@link #RESULTS}, {@link #NOTICES} and the
+ * thread of the log. No renewal depends on these.
+ */
+final class Threads {
+  private static final long IDLE_SECONDS = 10;
+
+  /** Completes the futures of the program's calls. */
+  static final Executor RESULTS = pool("result", 4, new LinkedBlockingQueue<>());
+
+  /** Tells the program of losses and revocations. */
+  static final Executor NOTICES = pool("notice", 2, new LinkedBlockingQueue<>());
+
+  static final Senders REQUESTS = new Senders("request", 18);
+  static final Senders RENEWALS = new Senders("renewal", 4);
+
+  private static final System.Logger LOGGER = System.getLogger("io.github.lockring");
+  private static final ThreadPoolExecutor LOG = pool("log", 1, new LinkedBlockingQueue<>(1_000));
+  private static final ScheduledThreadPoolExecutor TIMER =
+      new ScheduledThreadPoolExecutor(1, named("timer"));
+
+  static {
+    LOG.setRejectedExecutionHandler(new ThreadPoolExecutor.DiscardPolicy());
+    TIMER.setRemoveOnCancelPolicy(true);
+    TIMER.setKeepAliveTime(IDLE_SECONDS, SECONDS);
+    TIMER.allowCoreThreadTimeOut(true);
+  }
+
+  /** The threads of {@link Connections}. {@code blocking} rejects a task if it has no free one. */
+  record Senders(ExecutorService blocking, Executor async) {
+    Senders(String name, int size) {
+      this(
+          new ThreadPoolExecutor(
+              0, size, IDLE_SECONDS, SECONDS, new SynchronousQueue<>(), named(name)),
+          pool(name + "-async", 2, new LinkedBlockingQueue<>()));
+    }
+  }
+
+  private Threads() {}
+
+  /** Runs a task after a delay. It must not block. */
+  static void after(long delay, Runnable task) {
+    TIMER.schedule(task, delay, NANOSECONDS);
+  }
+
+  /** Runs a task after a delay, unless a future is complete by then. */
+  static void unlessDone(CompletableFuture<?> future, long delay, Runnable task) {
+    var timer = TIMER.schedule(task, delay, NANOSECONDS);
+    future.whenComplete((value, error) -> timer.cancel(false));
+  }
+
+  static void warn(String message) {
+    LOG.execute(() -> LOGGER.log(Level.WARNING, message));
+  }
+
+  static ThreadFactory named(String name) {
+    return task -> {
+      // It must not inherit the thread-local values of the caller that happens to start it.
+      var thread = new Thread(null, task, "lockring-" + name, 0, false);
+      thread.setDaemon(true);
+      return thread;
+    };
+  }
+
+  private static ThreadPoolExecutor pool(String name, int size, BlockingQueue<Runnable> queue) {
+    var pool = new ThreadPoolExecutor(size, size, IDLE_SECONDS, SECONDS, queue, named(name));
+    pool.allowCoreThreadTimeOut(true);
+    return pool;
+  }
+}

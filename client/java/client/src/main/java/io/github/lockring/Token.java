@@ -1,0 +1,47 @@
+package io.github.lockring;
+
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+
+/** An access token, or a file with one. */
+final class Token {
+  private final Path file;
+  private volatile String last;
+
+  private Token(Path file, String text) {
+    this.file = file;
+    last = checked(text);
+  }
+
+  static Token of(String text) {
+    return new Token(null, text);
+  }
+
+  static Token inFile(Path file) {
+    try {
+      return new Token(file, Files.readString(file));
+    } catch (IOException e) {
+      throw new IllegalArgumentException("the token file must be readable, got " + file, e);
+    }
+  }
+
+  String get() {
+    if (file != null) {
+      try {
+        last = checked(Files.readString(file));
+      } catch (IOException | IllegalArgumentException e) {
+        // The file can be missing or empty while it is replaced.
+      }
+    }
+    return last;
+  }
+
+  private static String checked(String text) {
+    String token = text.strip();
+    if (token.isEmpty() || token.chars().anyMatch(c -> c <= ' ' || c > '~')) {
+      throw new IllegalArgumentException("the token must be non-empty visible ASCII");
+    }
+    return token;
+  }
+}

@@ -1,0 +1,10 @@
+package io.github.lockring;
+
+/** No node has served a request in time. The message has the last failure of each node. */
+public final class UnavailableException extends LockringException {
+  private static final long serialVersionUID = 1;
+
+  UnavailableException(String message) {
+    super(message, null);
+  }
+}

@@ -1,0 +1,15 @@
+/**
+ * Locks and elections with lockring. A {@link io.github.lockring.Client} acquires locks, and
+ * returns a {@link io.github.lockring.Lease} for each acquisition. No argument may be null.
+ */
+package io.github.lockring;
+
+// The client follows the rules in docs/clients. Its parts, from the program to the network:
+//
+//   Client, Lease      turn futures into blocking calls, and keep callbacks off the other threads
+//   Acquisition        the steps from a request to its grant
+//   Sessions, Renewer  open, reuse, renew and close sessions
+//   Session            decides whether a lease is valid
+//   Call               repeats one request
+//   Cluster, Node      choose the node, and check its answers
+//   Connections        sends one attempt

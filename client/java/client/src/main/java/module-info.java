@@ -1,0 +1,7 @@
+/** A client for lockring. Begin with {@link io.github.lockring.Client}. */
+module io.github.lockring {
+  requires com.google.gson;
+  requires java.net.http;
+
+  exports io.github.lockring;
+}
