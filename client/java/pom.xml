@@ -17,6 +17,7 @@
 
   <modules>
     <module>client</module>
+    <module>junit</module>
   </modules>
 
   <properties>

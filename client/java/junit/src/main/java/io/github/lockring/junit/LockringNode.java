@@ -1,0 +1,144 @@
+package io.github.lockring.junit;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import com.google.gson.JsonParser;
+import io.github.lockring.Client;
+import java.io.IOException;
+import java.net.URI;
+import java.net.URLEncoder;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpRequest.BodyPublishers;
+import java.net.http.HttpResponse.BodyHandlers;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import org.junit.jupiter.api.extension.AfterAllCallback;
+import org.junit.jupiter.api.extension.AfterEachCallback;
+import org.junit.jupiter.api.extension.BeforeAllCallback;
+import org.junit.jupiter.api.extension.BeforeEachCallback;
+import org.junit.jupiter.api.extension.ExtensionContext;
+
+/**
+ * A JUnit extension that runs a real node on free ports.
+ *
+ * <pre>
+ * &#64;RegisterExtension final LockringNode node = new LockringNode();
+ * </pre>
+ *
+ * <p>Each test gets a new node. If the field is static, the tests of the class share one. The node
+ * also stops if the JVM is killed.
+ *
+ * <p>The program is {@code lockring} in the {@code PATH}, or the one that the environment variable
+ * {@code LOCKRING_PROGRAM} names.
+ */
+public final class LockringNode
+    implements BeforeAllCallback, BeforeEachCallback, AfterEachCallback, AfterAllCallback {
+  private static final Duration TIMEOUT = Duration.ofMinutes(1);
+
+  private final List<Client> clients = new ArrayList<>();
+  private ExtensionContext scope;
+  private Process process;
+  private String endpoint;
+
+  /** Creates the extension. JUnit starts the node. */
+  public LockringNode() {}
+
+  /** Returns the URL of the node. */
+  public synchronized String endpoint() {
+    if (endpoint == null) {
+      throw new IllegalStateException(
+          "the node does not run; mark its field with @RegisterExtension, and use it in a test");
+    }
+    return endpoint;
+  }
+
+  /** Returns a new client, which is closed with the node. */
+  public synchronized Client client() {
+    var client = Client.builder().endpoints(endpoint()).build();
+    clients.add(client);
+    return client;
+  }
+
+  /**
+   * Takes a lock away from its holders, who notice that within a third of their TTL.
+   *
+   * @throws IllegalStateException if the lock is free
+   */
+  public void breakLock(String name) throws IOException, InterruptedException {
+    String path = "/v1/locks/" + URLEncoder.encode(name, UTF_8).replace("+", "%20") + "/break";
+    var request =
+        HttpRequest.newBuilder(URI.create(endpoint() + path))
+            .version(HttpClient.Version.HTTP_1_1)
+            .timeout(TIMEOUT)
+            .header("Content-Type", "application/json")
+            .POST(BodyPublishers.ofString("{\"reason\": \"broken by a test\"}"))
+            .build();
+    String answer = HttpClient.newHttpClient().send(request, BodyHandlers.ofString()).body();
+    var leases = JsonParser.parseString(answer).getAsJsonObject().get("leases");
+    if (leases == null || leases.getAsInt() == 0) {
+      throw new IllegalStateException(name + " must be held to be broken, got " + answer);
+    }
+  }
+
+  @Override
+  public void beforeAll(ExtensionContext context) throws IOException {
+    beforeEach(context);
+  }
+
+  @Override
+  public synchronized void beforeEach(ExtensionContext context) throws IOException {
+    if (scope == null) {
+      process = start();
+      scope = context;
+      endpoint = readEndpoint(process);
+    }
+  }
+
+  @Override
+  public synchronized void afterEach(ExtensionContext context)
+      throws IOException, InterruptedException {
+    if (scope != context) {
+      return;
+    }
+    scope = null;
+    endpoint = null;
+    clients.forEach(Client::close);
+    clients.clear();
+    process.getOutputStream().close(); // This ends the program.
+    if (!process.waitFor(TIMEOUT.toSeconds(), SECONDS)) {
+      process.destroyForcibly();
+    }
+  }
+
+  @Override
+  public void afterAll(ExtensionContext context) throws IOException, InterruptedException {
+    afterEach(context);
+  }
+
+  private static Process start() throws IOException {
+    String program = System.getenv().getOrDefault("LOCKRING_PROGRAM", "lockring");
+    var command = new ProcessBuilder(program, "dev", "--nodes=1", "--base-port=0", "--ephemeral");
+    command.command().addAll(List.of("--json", "--exit-with-parent"));
+    try {
+      return command.redirectError(ProcessBuilder.Redirect.INHERIT).start();
+    } catch (IOException e) {
+      throw new IOException("install lockring, or set LOCKRING_PROGRAM to its path", e);
+    }
+  }
+
+  private static String readEndpoint(Process process) throws IOException {
+    var later = CompletableFuture.delayedExecutor(TIMEOUT.toSeconds(), SECONDS);
+    var kill = CompletableFuture.runAsync(process::destroyForcibly, later);
+    String line = process.inputReader(UTF_8).readLine();
+    kill.cancel(false);
+    if (line == null) {
+      throw new IOException("lockring has not started a node; see its standard error");
+    }
+    var nodes = JsonParser.parseString(line).getAsJsonObject().getAsJsonArray("nodes");
+    return nodes.get(0).getAsJsonObject().get("api").getAsString();
+  }
+}

@@ -1,0 +1,9 @@
+/** A real lockring node for tests with JUnit. */
+module io.github.lockring.junit {
+  requires com.google.gson;
+  requires java.net.http;
+  requires transitive io.github.lockring;
+  requires transitive org.junit.jupiter.api;
+
+  exports io.github.lockring.junit;
+}
