@@ -19,15 +19,9 @@ fn blocks() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// A shell script with all commands of the tutorial. It also saves the Java program, under the name
 /// in its first line.
 fn script(database_port: u16) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let libraries = root.join("target/tools/java");
-    assert!(libraries.exists(), "run tests/setup");
     // `cargo build` does nothing here, because the binaries are already built. The tests in `tidy`
     // check that the packages in the tutorial's `cargo build` exist.
-    let mut script = format!(
-        "cargo() {{ test \"$1\" = build; }}\nmvn() {{ ln -sfn '{}' lib; }}\n",
-        libraries.display()
-    );
+    let mut script = String::from("cargo() { test \"$1\" = build; }\n");
     for (language, code) in blocks() {
         let code = code
             // The service has ports such as 8081. No cluster of a test has those from 30900.
@@ -63,6 +57,7 @@ async fn tutorial_has_the_documented_results() {
     )
     .unwrap();
     symlink(root.join("docs"), clone.path().join("docs")).unwrap();
+    symlink(root.join("client"), clone.path().join("client")).unwrap();
     let ran = Command::new("bash")
         .args(["-c", &script(database.port)])
         .current_dir(&clone)
