@@ -19,6 +19,7 @@
     <module>client</module>
     <module>junit</module>
     <module>shedlock</module>
+    <module>tests</module>
   </modules>
 
   <properties>

@@ -1,4 +1,4 @@
-//! The tests of the clients for Go, Node.js and Python, against real nodes. They also run the
+//! The tests of the clients for Go, Java, Node.js and Python, against real nodes. They also run the
 //! examples in the pages of these clients.
 
 use std::path::Path;
@@ -33,6 +33,11 @@ fn tests_of_the_go_client_pass() {
         "gofmt -l . | grep . && exit 1; go vet ./... && go test -count=1 -skip ^TestRing ./...",
     );
     run("go", "go test -count=1 -race -run ^TestRing .");
+}
+
+#[test]
+fn tests_of_the_java_client_pass() {
+    run("java", "LOCKRING_PROGRAM=$LOCKRING mvn --batch-mode test");
 }
 
 #[test]

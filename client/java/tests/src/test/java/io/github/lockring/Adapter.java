@@ -1,0 +1,194 @@
+package io.github.lockring;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.google.gson.Gson;
+import com.google.gson.JsonObject;
+import com.google.gson.JsonParser;
+import java.io.BufferedReader;
+import java.io.InputStreamReader;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.Callable;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.Future;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.stream.Stream;
+
+/** Runs the commands of {@code tests/scenarios/README.md}. */
+final class Adapter {
+  private final Gson gson = new Gson();
+  private final Client client = Client.fromEnv();
+  private final Map<Integer, Future<?>> waits = new ConcurrentHashMap<>();
+  private final Map<Integer, Held> held = new ConcurrentHashMap<>();
+  private final ExecutorService threads = Executors.newCachedThreadPool();
+
+  private record Held(String name, Lease lease) {}
+
+  public static void main(String[] args) {
+    var adapter = new Adapter();
+    var input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
+    input.lines().forEach(line -> adapter.start(JsonParser.parseString(line).getAsJsonObject()));
+    adapter.client.close();
+    // No System.exit: the threads of the client must not keep the JVM alive.
+    adapter.threads.shutdownNow();
+  }
+
+  private void start(JsonObject command) {
+    int id = command.get("id").getAsInt();
+    String action = command.get("do").getAsString();
+    Runnable task =
+        () -> {
+          try {
+            answer(id, run(action, command));
+          } catch (Exception e) {
+            answer(id, Map.of("error", e.toString()));
+          }
+        };
+    switch (action) {
+      case "lock", "campaign" -> lock(id, command);
+      case "state", "cancel" -> task.run();
+      default -> threads.execute(task);
+    }
+  }
+
+  private Map<String, ?> run(String action, JsonObject command) throws Exception {
+    int of = command.has("of") ? command.get("of").getAsInt() : 0;
+    String name = command.has("name") ? command.get("name").getAsString() : null;
+    switch (action) {
+      case "state" -> {
+        var lease = held.get(of).lease();
+        return Map.of("valid", lease.isValid(), "fence", lease.fence(held.get(of).name()));
+      }
+      case "count" -> {
+        return Map.of("overlaps", count(name, command));
+      }
+      case "release" -> held.get(of).lease().close();
+      case "complete" -> held.get(of).lease().complete(millis(command, "period_ms"));
+      case "cancel" -> waits.get(of).cancel(false);
+      case "drop" -> drop(of);
+      case "worker" -> client.lock(name).close();
+      case "observe" -> observe(name, command.get("value").getAsString());
+      case "block" -> block(millis(command, "ms").multipliedBy(command.get("steps").getAsInt()));
+      case "close" -> client.close();
+      default -> throw new IllegalArgumentException("unknown command " + action);
+    }
+    return Map.of();
+  }
+
+  private void lock(int id, JsonObject command) {
+    String name = command.get("name").getAsString();
+    var limit = command.has("wait_ms") ? millis(command, "wait_ms") : Duration.ofDays(1_000);
+    var wait = client.tryLockAsync(request(name, command), limit);
+    waits.put(id, wait);
+    wait.whenComplete(
+        (granted, error) -> {
+          if (error != null) {
+            answer(
+                id, wait.isCancelled() ? Map.of("cancelled", true) : Map.of("error", "" + error));
+          } else if (granted.isEmpty()) {
+            answer(id, Map.of("held", true));
+          } else {
+            var lease = granted.get();
+            held.put(id, new Held(name, lease));
+            answer(id, Map.of("fence", lease.fence(name)));
+            lease.lost().thenAccept(why -> write(Map.of("lost", id, "why", why)));
+            lease.revoked().thenAccept(it -> write(Map.of("revoked", id, "reason", it.reason())));
+          }
+        });
+  }
+
+  private static LockRequest request(String name, JsonObject command) {
+    var names = new ArrayList<>(List.of(name));
+    if (command.has("others")) {
+      command.getAsJsonArray("others").forEach(other -> names.add(other.getAsString()));
+    }
+    var request = LockRequest.of(names.toArray(String[]::new));
+    for (String field : command.keySet()) {
+      request =
+          switch (field) {
+            case "ttl_ms" -> request.withTtl(millis(command, field));
+            case "lock_delay_ms" -> request.withLockDelay(millis(command, field));
+            case "max_hold_ms" -> request.withMaxHold(millis(command, field));
+            case "value" -> request.withValue(command.get(field).getAsString());
+            case "shared" -> request.withSharedMode();
+            case "permits" -> {
+              var permits = command.getAsJsonArray(field);
+              yield request.withPermits(permits.get(0).getAsInt(), permits.get(1).getAsInt());
+            }
+            default -> request;
+          };
+    }
+    return request;
+  }
+
+  private void drop(int id) throws InterruptedException {
+    waits.remove(id);
+    var lost = held.remove(id).lease().lost();
+    while (!lost.isDone()) {
+      System.gc();
+      Thread.sleep(100);
+    }
+  }
+
+  private void observe(String election, String value) throws InterruptedException {
+    var observer = client.observe(election);
+    while (!observer.next().map(LeaderObserver.Leader::value).orElse("").equals(value)) {
+      // This is another leader.
+    }
+  }
+
+  /** Blocks the common pool, and all threads in which the client runs callbacks. */
+  private static void block(Duration time) throws InterruptedException {
+    var gate = new Semaphore(0);
+    for (int i = 0; i < 1_000; i++) {
+      for (var pool : List.of(ForkJoinPool.commonPool(), Threads.RESULTS, Threads.NOTICES)) {
+        pool.execute(gate::acquireUninterruptibly);
+      }
+    }
+    Thread.sleep(time.toMillis());
+    gate.release(Integer.MAX_VALUE);
+  }
+
+  private int count(String name, JsonObject command) throws Exception {
+    var inside = new AtomicInteger();
+    var overlaps = new AtomicInteger();
+    Callable<Void> task =
+        () -> {
+          for (int round = 0; round < command.get("rounds").getAsInt(); round++) {
+            try (var lease = client.lock(name)) {
+              overlaps.addAndGet(inside.getAndIncrement());
+              Thread.sleep(5);
+              inside.decrementAndGet();
+            }
+          }
+          return null;
+        };
+    var tasks = Stream.generate(() -> task).limit(command.get("tasks").getAsInt()).toList();
+    for (var result : threads.invokeAll(tasks)) {
+      result.get();
+    }
+    return overlaps.get();
+  }
+
+  private static Duration millis(JsonObject command, String field) {
+    return Duration.ofMillis(command.get(field).getAsLong());
+  }
+
+  private void answer(int id, Map<String, ?> fields) {
+    var answer = new HashMap<String, Object>(fields);
+    answer.put("id", id);
+    write(answer);
+  }
+
+  private void write(Map<String, ?> line) {
+    System.out.println(gson.toJson(line));
+  }
+}

@@ -1,0 +1,183 @@
+package io.github.lockring;
+
+import static java.util.concurrent.TimeUnit.SECONDS;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.google.gson.JsonObject;
+import com.google.gson.JsonParser;
+import io.github.lockring.junit.LockringNode;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse.BodyHandlers;
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Predicate;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.RegisterExtension;
+
+/** What is special about Java. The scenarios test the rest. */
+class LeaseTest {
+  private static final HttpClient HTTP = HttpClient.newHttpClient();
+
+  /** With this TTL, the lock is only free if the client has released it. */
+  private static final LockRequest A = LockRequest.of("a").withTtl(Duration.ofHours(1));
+
+  @RegisterExtension final LockringNode node = new LockringNode();
+
+  @Test
+  void anyThreadReleasesOnceEvenIfItIsInterrupted() throws Exception {
+    var client = node.client();
+    var lease = client.lockAsync(A).get();
+    assertTrue(client.tryLock("a").isEmpty());
+    Thread.currentThread().interrupt();
+    lease.close();
+    assertTrue(Thread.interrupted());
+    try (var next = client.lock(A)) {
+      lease.close();
+      assertTrue(next.fence() > lease.fence());
+      assertFalse(lease.isValid());
+      assertThrows(IllegalStateException.class, () -> lease.interruptOnLoss(() -> {}));
+      assertThrows(IllegalStateException.class, () -> lease.complete(Duration.ofHours(1)));
+    }
+  }
+
+  @Test
+  void interruptedAcquireLeavesNothingBehind() throws Exception {
+    var client = node.client();
+    for (int round = 0; round < 20; round++) {
+      var lease = client.lock(A);
+      var wait = new FutureTask<>(() -> client.lock(A));
+      var thread = new Thread(wait);
+      thread.start();
+      awaitQueue(1);
+      // In most rounds, the interrupt competes with the grant.
+      if (round > 0) {
+        lease.closeAsync();
+        Thread.sleep(round / 2);
+      }
+      thread.interrupt();
+      try {
+        wait.get().close();
+      } catch (ExecutionException e) {
+        assertInstanceOf(InterruptedException.class, e.getCause());
+      }
+      awaitQueue(0);
+      lease.close();
+    }
+    await("/v1/sessions", page -> page.getAsJsonArray("sessions").isEmpty());
+  }
+
+  @Test
+  void futureThatTimesOutLeavesTheQueue() throws Exception {
+    var client = node.client();
+    try (var lease = client.lock(A)) {
+      var wait = client.lockAsync(A);
+      awaitQueue(1);
+      wait.orTimeout(0, SECONDS);
+      awaitQueue(0);
+    }
+  }
+
+  @Test
+  void manyWaitersNeedNoCommonPool() throws Exception {
+    var client = node.client();
+    var first = client.lock(A);
+    var gate = new Semaphore(0);
+    assertTrue(ForkJoinPool.getCommonPoolParallelism() > 1, "futures would not use the pool");
+    for (int i = 0; i < 100; i++) {
+      ForkJoinPool.commonPool().execute(gate::acquireUninterruptibly);
+    }
+    try {
+      var done = new CountDownLatch(300);
+      for (int i = 0; i < 300; i++) {
+        client.lockAsync(A).thenCompose(Lease::closeAsync).thenRun(done::countDown);
+      }
+      awaitQueue(256);
+      first.close();
+      done.await();
+    } finally {
+      gate.release(100);
+    }
+  }
+
+  @Test
+  void interruptOfALossEndsWithItsBlock() throws Exception {
+    var client = node.client();
+    var lease = client.lock(A);
+    assertThrows(
+        LockLostException.class,
+        () ->
+            lease.interruptOnLoss(
+                () -> {
+                  client.close();
+                  assertTrue(Thread.currentThread().isInterrupted());
+                }));
+    assertFalse(Thread.interrupted());
+    var hasRun = new AtomicBoolean();
+    assertThrows(LockLostException.class, () -> lease.interruptOnLoss(() -> hasRun.set(true)));
+    assertFalse(hasRun.get());
+  }
+
+  @Test
+  void lossAfterTheBlockDoesNotInterrupt() throws Exception {
+    var client = node.client();
+    var lease = client.lock(A);
+    lease.interruptOnLoss(() -> {});
+    client.close();
+    assertFalse(Thread.interrupted());
+    assertEquals("its client was closed", lease.lost().get());
+  }
+
+  @Test
+  void interruptOfTheProgramIsKept() throws Exception {
+    var client = node.client();
+    var lease = client.lock(A);
+    assertThrows(
+        LockLostException.class,
+        () ->
+            lease.interruptOnLoss(
+                () -> {
+                  Thread.currentThread().interrupt();
+                  client.close();
+                }));
+    assertTrue(Thread.interrupted());
+  }
+
+  @Test
+  void closeReportsALossThatNoRenewalHasSeen() throws Exception {
+    String name = "a b+ü/../%2F?*";
+    for (var request : List.of(LockRequest.of(name), LockRequest.of(name, "b"))) {
+      var lease = node.client().lock(request.withTtl(Duration.ofHours(1)));
+      assertTrue(lease.fence(name) > 0);
+      node.breakLock(name);
+      assertThrows(LockLostException.class, lease::close);
+    }
+    assertThrows(IllegalStateException.class, () -> node.breakLock(name));
+  }
+
+  private void awaitQueue(int length) throws Exception {
+    await("/v1/locks/a", lock -> lock.get("queue_total").getAsInt() == length);
+  }
+
+  private void await(String path, Predicate<JsonObject> condition) throws Exception {
+    var request = HttpRequest.newBuilder(URI.create(node.endpoint() + path)).build();
+    while (true) {
+      String body = HTTP.send(request, BodyHandlers.ofString()).body();
+      if (condition.test(JsonParser.parseString(body).getAsJsonObject())) {
+        return;
+      }
+      Thread.sleep(10);
+    }
+  }
+}

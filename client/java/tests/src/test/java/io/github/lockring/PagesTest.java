@@ -1,0 +1,127 @@
+package io.github.lockring;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.SECONDS;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.google.gson.Gson;
+import io.github.lockring.junit.LockringNode;
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ForkJoinPool;
+import java.util.regex.Pattern;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.api.io.TempDir;
+
+/** Runs the examples of the documentation. */
+class PagesTest {
+  private final Set<Long> fences = ConcurrentHashMap.newKeySet();
+
+  @RegisterExtension final LockringNode node = new LockringNode();
+
+  @Test
+  void holderLearnsOfItsLoss() throws Exception {
+    var lease = node.client().lock("invoices/7");
+    node.breakLock("invoices/7");
+    assertEquals("an operator has broken it", lease.lost().get());
+  }
+
+  @Test
+  void firstProgramRunsWithModules(@TempDir Path folder) throws Exception {
+    var source = Files.writeString(folder.resolve("First.java"), blocks("../README.md").get(0));
+    var java = Path.of(System.getProperty("java.home"), "bin", "java");
+    String modules = location(Client.class) + ":" + location(Gson.class);
+    var command =
+        new ProcessBuilder(
+            java.toString(), "-p", modules, "--add-modules=io.github.lockring", source.toString());
+    command.environment().put("LOCKRING_ENDPOINTS", node.endpoint());
+    var process = command.redirectErrorStream(true).start();
+    String output = new String(process.getInputStream().readAllBytes(), UTF_8);
+    assertEquals(0, process.waitFor(), output);
+    assertTrue(output.contains("write with the fence"), output);
+  }
+
+  @Test
+  void examplesForLocksRun() throws Exception {
+    var client = node.client();
+    try (var lease = client.lock("invoices/7")) {
+      lease.interruptOnLoss(() -> write(lease.fence()));
+    }
+
+    var both = LockRequest.of("accounts/1", "accounts/2").withMaxHold(Duration.ofMinutes(1));
+    try (var lease = client.tryLock(both, Duration.ofSeconds(5)).orElseThrow()) {
+      write(lease.fence("accounts/1"));
+      write(lease.fence("accounts/2"));
+    }
+
+    var executor = ForkJoinPool.commonPool();
+    var granted = client.lockAsync(LockRequest.of("invoices/7")).orTimeout(60, SECONDS);
+    var done =
+        granted.thenAcceptAsync(
+            lease -> {
+              try (lease) {
+                write(lease.fence());
+              }
+            },
+            executor);
+    done.get();
+
+    for (int run = 0; run < 2; run++) {
+      var free = client.tryLock("reports/hourly");
+      if (free.isPresent()) {
+        try (var lease = free.get()) {
+          write(lease.fence());
+          lease.complete(Duration.ofHours(1));
+        }
+      }
+    }
+    assertEquals(5, fences.size());
+  }
+
+  @Test
+  void exampleForElectionsRuns() throws Exception {
+    var client = node.client();
+    var observer = client.observe("scheduler");
+    try (var lease = client.campaign("scheduler", "http://10.0.0.7:8080")) {
+      assertEquals("http://10.0.0.7:8080", observer.next().orElseThrow().value());
+    }
+    assertTrue(observer.next().isEmpty());
+  }
+
+  @Test
+  void pagesShowOnlyCodeThatIsRun() throws IOException {
+    var readme = blocks("../README.md");
+    String tests = "src/test/java/io/github/lockring/";
+    assertHas(tests + "PagesTest.java", readme.subList(1, readme.size()));
+    assertHas(tests + "ShedLockTest.java", blocks("../../../docs/recipes/shedlock.md"));
+    // jepsen-lite/tests/level3 runs the tutorial.
+    assertHas("../../../docs/testing/README.md", blocks("../../../docs/fences/README.md"));
+  }
+
+  private void write(long fence) {
+    fences.add(fence);
+  }
+
+  private static Path location(Class<?> type) throws Exception {
+    return Path.of(type.getProtectionDomain().getCodeSource().getLocation().toURI());
+  }
+
+  private static void assertHas(String file, List<String> blocks) throws IOException {
+    String text = Files.readString(Path.of(file)).replaceAll("\\s", "");
+    assertFalse(blocks.isEmpty());
+    blocks.forEach(block -> assertTrue(text.contains(block.replaceAll("\\s", "")), block));
+  }
+
+  private static List<String> blocks(String page) throws IOException {
+    var blocks = Pattern.compile("(?s)```java\n(.*?)```").matcher(Files.readString(Path.of(page)));
+    return blocks.results().map(block -> block.group(1)).toList();
+  }
+}
