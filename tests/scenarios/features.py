@@ -59,6 +59,8 @@ def lock_has_a_delay(cluster):
 def hold_time_is_limited(cluster):
     """A holder stops before its maximum hold time is over. Its wait is not a part of that time."""
     first, second = cluster.start_program(), cluster.start_program()
+    # On a busy machine, the start of a program can take longer than the hold time.
+    second.lock("b").release()
     lock = first.lock("a", ttl_ms=LONG_TTL, max_hold_ms=5_000)
     next_lock = second.wait_for("a", ttl_ms=LONG_TTL, max_hold_ms=4_000)
     assert next_lock.granted().is_valid()
@@ -175,6 +177,14 @@ def token_is_replaced(cluster):
     lock.release()
 
 
+def token_is_wrong(cluster):
+    """A client with a wrong token says so, instead of waiting."""
+    (file,) = cluster.add_tokens("first")
+    file.write_text("0" * 64)
+    answer = cluster.start_program(LOCKRING_TOKEN_FILE=file).request("a").answer()
+    assert "token" in answer["error"], answer
+
+
 def client_has_a_certificate(cluster):
     """A client proves who it is with a certificate."""
     endpoint, files = _start_tls(cluster, ssl.CERT_REQUIRED)
@@ -187,6 +197,12 @@ def system_roots_are_used(cluster):
     refused = cluster.start_program([endpoint]).request("b", wait_ms=0)
     # Without this option, Node.js has its own list of roots.
     roots = {"SSL_CERT_FILE": files["LOCKRING_CACERT"], "NODE_OPTIONS": "--use-openssl-ca"}
+    if cluster.adapter[0] == "java":
+        # The JVM has its roots in a trust store.
+        store, option = cluster.directory / "roots", "-Djavax.net.ssl.trustStore"
+        add = ["keytool", "-importcert", "-noprompt", "-storepass", "secret", "-keystore", store]
+        subprocess.run([*add, "-file", files["LOCKRING_CACERT"]], check=True, capture_output=True)
+        roots = {"JAVA_TOOL_OPTIONS": f"{option}={store} {option}Password=secret"}
     cluster.start_program([endpoint], **roots).lock("a").release()
     assert "error" in refused.answer()
 

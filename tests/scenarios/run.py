@@ -30,6 +30,9 @@ The server is target/debug/lockring, or the program that the environment variabl
 
 PYTHON = "env PYTHONPATH=client/python/src python3 -B client/python/tests/adapter.py"
 MODULES = "target/tools/node_modules"  # `tests/setup` has installed them.
+JARS = "client/java/tests/target"
+# With fewer compilers, several JVMs start faster on a small machine.
+JAVA = f"java -XX:TieredStopAtLevel=1 -cp {JARS}/test-classes:{JARS}/dependency/*"
 # The commands that start the adapters, in the folder of the repository.
 CLIENTS = {
     "rust": f"{LOCKRING.parent}/examples/adapter",
@@ -37,11 +40,16 @@ CLIENTS = {
     "asyncio": f"{PYTHON} async",
     "go": "target/go-adapter",
     "node": "node client/typescript/tests/adapter.mjs",
+    "java": f"{JAVA} io.github.lockring.Adapter",
 }
 BUILDS = {
     "go": "go build -C client/go -o ../../target/go-adapter ./internal/adapter",
     "node": f"{MODULES}/.bin/tsc --project client/typescript --typeRoots {MODULES}/@types",
+    "java": "mvn --quiet --batch-mode --file client/java package -DskipTests",
 }
+LIFE_FILES = {"holder_dies", "life_files_are_forged", "witness_sees_no_death"}
+# The scenarios for what the page of a client names as its limits.
+LIMITS = {"java": {*LIFE_FILES, "first_address_is_dead"}}
 SCENARIOS = {
     name: scenario
     for module in (scenarios, surroundings, features, sessions)
@@ -49,11 +57,14 @@ SCENARIOS = {
     if scenario.__module__ == module.__name__ and name[0] != "_"
 }
 # These take a whole machine.
-HEAVY = {"many_locks_are_held"}
+HEAVY = {"many_locks_are_held", "many_locks_outlast_the_leader"}
 
 
 def passes(client, scenario):
     """Runs a scenario, and prints the result."""
+    if scenario in LIMITS.get(client, ()):
+        print(f"skipped {client:7} {scenario}, a limit of this client", flush=True)
+        return True
     started = time.monotonic()
     directory = Path(tempfile.mkdtemp(prefix="lockring-scenario-"))
     result, details = "ok", ""

@@ -3,6 +3,7 @@
 import socket
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from program import LONG_TTL, until
@@ -103,6 +104,26 @@ def many_locks_are_held(cluster):
     program.process.stdin.close()
     assert program.process.wait(300) == 0
     until(lambda: not cluster.get("/v1/locks?limit=1")["locks"])
+
+
+def many_locks_outlast_the_leader(cluster):
+    """A program keeps 10,000 locks for 60 s, with few threads, while the leader is killed."""
+    program = cluster.start_program()
+    locks = [program.request(f"many/{n}") for n in range(10_000)]
+    for lock in locks:
+        assert "fence" in lock.answer(), lock.answer()
+    for second in range(60):
+        if second == 20:
+            cluster.kill(cluster.leader())
+        # The threads of the runtime do not count: their number depends on the machine.
+        names = []
+        for thread in Path(f"/proc/{program.process.pid}/task").iterdir():
+            with suppress(OSError):
+                names.append((thread / "comm").read_text())
+        assert sum(name.startswith(("lockring", "HttpClient")) for name in names) < 50, names
+        time.sleep(1)
+    states = [lock.send("state") for lock in locks]
+    assert all(program.answer(state)["valid"] for state in states)
 
 
 def many_requests_wait(cluster):
