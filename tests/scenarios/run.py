@@ -58,6 +58,8 @@ SCENARIOS = {
 }
 # These take a whole machine.
 HEAVY = {"many_locks_are_held", "many_locks_outlast_the_leader"}
+# This counts the threads of a JVM.
+ONLY_JAVA = {"many_locks_outlast_the_leader"}
 
 
 def passes(client, scenario):
@@ -104,6 +106,7 @@ def main():
         if not shutil.which(CLIENTS[client].split()[0]):
             parser.error(f"there is no program {CLIENTS[client]}, see tests/scenarios/README.md")
     runs = [(client, name) for client in options.clients for name in options.only or SCENARIOS]
+    runs = [run for run in runs if options.only or run[0] == "java" or run[1] not in ONLY_JAVA]
     # The scenarios wait most of the time.
     with ThreadPoolExecutor(4) as pool:
         light = [run for run in runs if run[1] not in HEAVY]
