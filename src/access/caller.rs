@@ -110,15 +110,23 @@ impl Caller {
         Ok(found.iter().map(|it| allowed.contains(it)).collect())
     }
 
+    /// Checks that the token has memory for work other than renewals and releases.
+    pub(crate) fn check_room(&self) -> Result<(), AccessError> {
+        match self.budget.has_room() {
+            true => Ok(()),
+            false => Err(self
+                .tenant
+                .over_quota("bytes_in_flight", WORK_BYTES_MAX as u32)),
+        }
+    }
+
     /// Checks that the client may send this operation now.
     async fn admit(&self, op: &Op) -> Result<(Allowance, Charge), AccessError> {
         let charge = self.budget.charge(COPIES * op.size());
         let (rules, tenant) = (op.rules(), &self.tenant);
         if !rules.is_upkeep {
             tenant.count_request()?;
-            if !self.budget.has_room() {
-                return Err(tenant.over_quota("bytes_in_flight", WORK_BYTES_MAX as u32));
-            }
+            self.check_room()?;
         }
         self.check_rights(&rules).await?;
         let allowance = Allowance {

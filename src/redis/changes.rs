@@ -34,6 +34,7 @@ impl Transaction<'_> {
                 return false;
             }
             match (entry.before(), after) {
+                (None, Data::List(_)) => marks += 1,
                 (None, _) if after.is_beside_lock() && entry.expiry != Expiry::Never => marks += 1,
                 (Some(before), _) if before == after => {
                     renewals += usize::from(entry.expiry != Expiry::Kept);
@@ -43,12 +44,12 @@ impl Transaction<'_> {
                 }
                 // A holder leaves, or changes its count or its own expiry.
                 (Some(before), _) if !after.has_new_holder(before) => releases += 1,
-                // The counter of a semaphore gets permits back.
+                // The counter of a semaphore gets permits back. That needs no mark.
                 (Some(Data::Text(old)), Data::Text(new))
                     if entry.is_counter
                         && integer(old).is_some_and(|old| Some(old) < integer(new)) =>
                 {
-                    releases += 1;
+                    renewals += 1;
                 }
                 _ => return false,
             }

@@ -147,7 +147,7 @@ pub(super) struct ScriptCall<'a> {
 
 /// Reads a request to run a script. `None` if it is a request for another command.
 pub(super) fn script<'a>(words: &'a [&'a [u8]]) -> Option<Result<ScriptCall<'a>, Error>> {
-    let is_digest = match words[0].to_ascii_lowercase().as_slice() {
+    let is_digest = match words.first()?.to_ascii_lowercase().as_slice() {
         b"eval" | b"eval_ro" => false,
         b"evalsha" | b"evalsha_ro" => true,
         _ => return None,

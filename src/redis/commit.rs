@@ -26,7 +26,7 @@ const REPEAT_WITHIN: Duration = Duration::from_secs(5);
 /// If upkeep has been repeated for so long, the node warns.
 const LATE_AFTER: Duration = Duration::from_secs(1);
 const ADVICE: &str = "other clients keep changing its keys: connect all clients through Sentinel, \
-    or renew each lock alone, in Redisson with setLockWatchdogBatchSize(1)";
+    or if a client holds few locks, renew each alone, in Redisson with setLockWatchdogBatchSize(1)";
 
 /// What a request does with its words. It may run several times, and on any thread.
 pub(super) trait Request<T>:
@@ -101,6 +101,9 @@ pub(super) async fn run<T: Send + 'static>(
                 let own = turn.get_or_insert_with(|| join(caller, client, &changes.keys, has_lost));
                 if is_new && !own.is_first() {
                     drop((result, changes));
+                    if !is_upkeep {
+                        caller.check_room()?;
+                    }
                     run.wait(caller, own).await?;
                     continue;
                 }

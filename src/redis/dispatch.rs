@@ -142,7 +142,7 @@ impl Connection {
 
     /// Warns if a request that was refused for a limit is a script that names a held key. It may
     /// have ended before it could show that it is a renewal.
-    fn warn_of_limit(&self, words: &[&[u8]], error: &str) {
+    pub(super) fn warn_of_limit(&self, words: &[&[u8]], error: &str) {
         let (Some(tenant), Some(_)) = (&self.tenant, commands::script(words)) else {
             return;
         };

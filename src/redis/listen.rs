@@ -291,7 +291,10 @@ impl Connection {
                     requests.push((std::mem::take(parser), used..used + length));
                     used += length;
                 }
-                Err(error) if requests.is_empty() => return Err(error),
+                Err(error) if requests.is_empty() => {
+                    self.warn_of_limit(&parser.args(rest).iter().collect::<Vec<_>>(), &error);
+                    return Err(error);
+                }
                 // Answer the requests before this one first. The next call reports the error.
                 Err(_) => break Progress::HasMore,
             }

@@ -44,6 +44,7 @@ async fn token_that_stores_too_much_can_only_extend_and_release() {
     let (nodes, api) = with_quotas("stored_mib_max = 1").await;
     let mut client = connect_with("a", nodes.port(1)).await;
     send(&mut client, "HSET lock holder 2").await.unwrap();
+    send(&mut client, "INCR permits").await.unwrap();
     let mut nth = 0;
     for value in ["x".repeat(8 * 1024), "x".into()] {
         let error = loop {
@@ -67,6 +68,7 @@ async fn token_that_stores_too_much_can_only_extend_and_release() {
         format!("PEXPIRE lock 600000, SET {new} 1 NX PX 9000"),
         format!("HINCRBY lock holder -1, SET {new} token NX PX 9000"),
         format!("HINCRBY lock holder -1, SET {new} 1 PX 9000, SET second 1 PX 9000"),
+        format!("INCR permits, SET {new} 1 NX PX 9000"),
         format!("HSET lock holder {long}"),
     ] {
         for line in ["MULTI"].into_iter().chain(commands.split(", ")) {
@@ -135,7 +137,8 @@ async fn quota_of_requests_refuses_no_renewal_or_release() {
     let released = api.post("/v1/batch", release).await.unwrap();
     assert_eq!(renewed.status, 200);
     assert_eq!(released.body["responses"][0]["status"], 200);
-    let lines = "PEXPIRE lock 600000, WATCH watched, GET watched, MULTI, DEL watched, EXEC";
+    let lines = "PEXPIRE lock 600000, WATCH watched, GET watched, \
+        MULTI, DEL watched, LPUSH wake-up 1, EXEC";
     let mut client = use_up().await;
     for line in lines.split(", ") {
         send(&mut client, line).await.expect(line);
@@ -144,6 +147,25 @@ async fn quota_of_requests_refuses_no_renewal_or_release() {
     let mut release = release.key(&["lock", "mark"]);
     let released = release.arg("holder").invoke_async(&mut client).await;
     assert_eq!(released, Ok(Value::Okay));
+}
+
+/// Regression test: their turns were not counted, and then they displaced renewals.
+#[tokio::test]
+async fn acquires_that_wait_for_each_other_are_refused_before_a_connection_is_closed() {
+    let (nodes, api) = with_quotas("").await;
+    let script = "for i = 1, 256 do redis.call('set', ARGV[1] .. i, math.random()) end";
+    let mut open = Vec::new();
+    for _ in 0..30 {
+        let mut stream = TcpStream::connect(nodes.cluster.redis(1)).await.unwrap();
+        let name = "n".repeat(500);
+        let requests = (0..32).map(|nth| format!("EVAL {script:?} 1 {nth} {name}\r\n"));
+        let requests = format!("AUTH a\r\n{}", requests.collect::<String>());
+        stream.write_all(requests.as_bytes()).await.unwrap();
+        open.push(stream);
+    }
+    let is_refused = async || (metric(&api, "refusals_total").await > 80).then_some(());
+    wait_for("refusals", 4 * TIMEOUT, is_refused).await.unwrap();
+    assert_eq!(metric(&api, "closed_connections_total").await, 0);
 }
 
 /// Regression test: the Redis port had no limit for these bytes, and over HTTP they made large
