@@ -1,3 +1,7 @@
+# The names of all objects begin with this; it is NAME below. It cannot change after the
+# installation. The default is RELEASE-lockring, or RELEASE if that contains "lockring".
+fullnameOverride: ""
+
 # The image of cluster/Dockerfile.
 image: lockring:0.1.0
 imagePullSecrets: []
@@ -10,7 +14,7 @@ leaderPriority: []
 
 # Access tokens by name, with the settings of [[tokens]] in cluster/node.toml. Unless a token has
 # `sha256` or `certificate`, it is generated, and stored under its name in the Secret
-# RELEASE-tokens. To replace a token, delete its key there. Changes need no restart.
+# NAME-tokens. To replace a token, delete its key there. Changes need no restart.
 tokens:
   operator:
     permissions: [read, lock, operate]
@@ -34,8 +38,8 @@ redis:
   enabled: false
 
 cache:
-  # The number of cache nodes, at RELEASE-cache:6379. They use no TLS with their clients or with
-  # each other. Their password is `cache-password` in the Secret RELEASE. Restart them if you
+  # The number of cache nodes, at NAME-cache:6379. They use no TLS with their clients or with
+  # each other. Their password is `cache-password` in the Secret NAME. Restart them if you
   # replace it, or the token `cache`.
   nodes: 0
   memory: 256MiB
@@ -45,7 +49,7 @@ cache:
 backups:
   enabled: true
   schedule: "0 * * * *"
-  # How many are kept in the volume RELEASE-backups. Copy them to another place as well.
+  # How many are kept in the volume NAME-backups. Copy them to another place as well.
   keep: 24
   storage: { size: 10Gi, className: null }
 

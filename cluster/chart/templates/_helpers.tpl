@@ -1,11 +1,22 @@
+{{/* The name of the cluster, with which the names of all objects begin. */}}
+{{- define "lockring.fullname" -}}
+{{- $name := ternary .Release.Name (print .Release.Name "-" .Chart.Name) (contains .Chart.Name .Release.Name) }}
+{{- $name = default $name .Values.fullnameOverride }}
+{{- /* The name of the CronJob can have 52 characters. */}}
+{{- if gt (len $name) 45 }}
+{{- fail (printf "The name %s has more than 45 characters. Set `fullnameOverride`." $name) }}
+{{- end }}
+{{- $name }}
+{{- end }}
+
 {{/* The labels of a component, for (list $ NAME). */}}
 {{- define "lockring.labels" -}}
-{ app.kubernetes.io/name: lockring, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }} }
+{ app.kubernetes.io/name: {{ (first .).Chart.Name }}, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }} }
 {{- end }}
 
 {{/* The host name of a node, for (list $ ID). It works in all namespaces. */}}
 {{- define "lockring.host" -}}
-{{ (first .).Release.Name }}-{{ last . }}.{{ (first .).Release.Namespace }}.svc
+{{ include "lockring.fullname" (first .) }}-{{ last . }}.{{ (first .).Release.Namespace }}.svc
 {{- end }}
 
 {{- define "lockring.endpoints" -}}
@@ -16,8 +27,9 @@
 
 {{/* The names in the certificate: always those of five nodes, so that a resize needs no new one. */}}
 {{- define "lockring.certificateNames" -}}
-{{- $service := printf "%s.%s" .Release.Name .Release.Namespace }}
-{{- $names := list .Release.Name $service (print $service ".svc") (print $service ".svc.cluster.local") }}
+{{- $name := include "lockring.fullname" . }}
+{{- $service := printf "%s.%s" $name .Release.Namespace }}
+{{- $names := list $name $service (print $service ".svc") (print $service ".svc.cluster.local") }}
 {{- range list 1 2 3 4 5 }}
 {{- $names = append $names (include "lockring.host" (list $ .)) }}
 {{- end }}
@@ -82,9 +94,9 @@ topologySpreadConstraints:
 name: config
 projected:
   sources:
-    - configMap: { name: {{ .Release.Name }} }
-    - secret: { name: {{ .Release.Name }}-tls }
-    - secret: { name: {{ .Release.Name }}-tokens }
+    - configMap: { name: {{ include "lockring.fullname" . }} }
+    - secret: { name: {{ include "lockring.fullname" . }}-tls }
+    - secret: { name: {{ include "lockring.fullname" . }}-tokens }
 {{- end }}
 
 {{/* The files of a client, for (list $ TOKEN). */}}
@@ -92,12 +104,12 @@ projected:
 name: client
 projected:
   sources:
-    - secret: { name: {{ (first .).Release.Name }}-tls, items: [{ key: ca.crt, path: ca.crt }] }
-    - secret: { name: {{ (first .).Release.Name }}-tokens, items: [{ key: {{ last . }}, path: token }] }
+    - secret: { name: {{ include "lockring.fullname" (first .) }}-tls, items: [{ key: ca.crt, path: ca.crt }] }
+    - secret: { name: {{ include "lockring.fullname" (first .) }}-tokens, items: [{ key: {{ last . }}, path: token }] }
 {{- end }}
 
 {{- define "lockring.clientEnv" -}}
-- { name: LOCKRING_ENDPOINTS, value: "https://{{ .Release.Name }}:7420" }
+- { name: LOCKRING_ENDPOINTS, value: "https://{{ include "lockring.fullname" . }}:7420" }
 - { name: LOCKRING_CACERT, value: /etc/lockring/ca.crt }
 - { name: LOCKRING_TOKEN_FILE, value: /etc/lockring/token }
 {{- end }}

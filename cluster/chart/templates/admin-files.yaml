@@ -4,7 +4,7 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ $root.Release.Name }}-{{ index . 1 }}
+  name: {{ include "lockring.fullname" $root }}-{{ index . 1 }}
   labels: {{ include "lockring.labels" (list $root "task") }}
 spec:
   {{- include "lockring.pod" $root | nindent 2 }}
@@ -39,12 +39,13 @@ lockring restore "$backup" --trial --data-dir /tmp/trial --cluster-id trial --id
 echo "$backup"
 {{- end }}
 
-{{- $backups := print .Release.Name "-backups" }}
-{{- $data := printf "data-%s-" .Release.Name }}
+{{- $name := include "lockring.fullname" . }}
+{{- $backups := print $name "-backups" }}
+{{- $data := printf "data-%s-" $name }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-admin
+  name: {{ $name }}-admin
 data:
   admin: |
     {{- .Files.Get "admin" | nindent 4 }}

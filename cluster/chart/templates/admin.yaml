@@ -1,59 +1,59 @@
-{{- $name := print .Release.Name "-admin" }}
+{{- $name := include "lockring.fullname" . }}
 {{- $labels := include "lockring.labels" (list . "admin") }}
 {{- $generated := list }}
-{{- range $name, $token := include "lockring.tokens" . | fromJson }}
-{{- if not (or $token.sha256 $token.certificate) }}{{ $generated = append $generated $name }}{{ end }}
+{{- range $key, $token := include "lockring.tokens" . | fromJson }}
+{{- if not (or $token.sha256 $token.certificate) }}{{ $generated = append $generated $key }}{{ end }}
 {{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ $name }}
+  name: {{ $name }}-admin
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $name }}
+  name: {{ $name }}-admin
 rules:
   # Kubernetes cannot restrict these to names.
   - { apiGroups: [""], resources: [configmaps, secrets, persistentvolumeclaims, pods], verbs: [create] }
   - { apiGroups: [""], resources: [persistentvolumeclaims, pods], verbs: [get, list, watch] }
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [{{ .Release.Name }}, {{ .Release.Name }}-tls, {{ .Release.Name }}-tokens]
+    resourceNames: [{{ $name }}, {{ $name }}-tls, {{ $name }}-tokens]
     verbs: [get, patch]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [{{ .Release.Name }}-founded]
+    resourceNames: [{{ $name }}-founded]
     verbs: [get, list, watch, patch, delete]
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
-    resourceNames: [{{ range list 1 2 3 4 5 }}data-{{ $.Release.Name }}-{{ . }}, {{ end }}]
+    resourceNames: [{{ range list 1 2 3 4 5 }}data-{{ $name }}-{{ . }}, {{ end }}]
     verbs: [delete]
   - apiGroups: [""]
     resources: [pods, pods/log]
-    resourceNames: [{{ .Release.Name }}-check, {{ .Release.Name }}-restore, {{ .Release.Name }}-recover]
+    resourceNames: [{{ $name }}-check, {{ $name }}-restore, {{ $name }}-recover]
     verbs: [get, delete]
   - apiGroups: [""]
     resources: [pods]
-    resourceNames: [{{ range list 1 2 3 4 5 }}{{ $.Release.Name }}-{{ . }}, {{ end }}]
+    resourceNames: [{{ range list 1 2 3 4 5 }}{{ $name }}-{{ . }}, {{ end }}]
     verbs: [delete]
   - apiGroups: [apps]
     resources: [statefulsets, statefulsets/scale]
-    resourceNames: [{{ .Release.Name }}]
+    resourceNames: [{{ $name }}]
     verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $name }}
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+  name: {{ $name }}-admin
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-admin }
 subjects:
-  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }} }
+  - { kind: ServiceAccount, name: {{ $name }}-admin, namespace: {{ quote .Release.Namespace }} }
 ---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ $name }}
+  name: {{ $name }}-admin
 spec:
   strategy: { type: Recreate }
   selector: { matchLabels: {{ $labels }} }
@@ -65,7 +65,7 @@ spec:
         checksum/nodes: {{ include (print .Template.BasePath "/nodes.yaml") . | sha256sum }}
     spec:
       {{- include "lockring.pod" . | nindent 6 }}
-      serviceAccountName: {{ $name }}
+      serviceAccountName: {{ $name }}-admin
       containers:
         - name: admin
           {{- include "lockring.container" . | nindent 10 }}
@@ -73,11 +73,11 @@ spec:
           env:
             - { name: PATH, value: "/opt/lockring:/usr/local/bin:/usr/bin:/bin" }
             - { name: HOME, value: /tmp }
-            - { name: RELEASE, value: {{ quote .Release.Name }} }
+            - { name: NAME, value: {{ quote $name }} }
             - { name: NAMESPACE, value: {{ quote .Release.Namespace }} }
             - { name: NODES, value: {{ quote .Values.nodes }} }
             - name: NODE_SELECTOR
-              value: app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component=node
+              value: app.kubernetes.io/name={{ .Chart.Name }},app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component=node
             - { name: TOKENS, value: {{ join " " $generated | quote }} }
             - name: CERTIFICATE_NAMES
               value: "{{ if not .Values.tls.issuerRef }}{{ include "lockring.certificateNames" . }}{{ end }}"
@@ -96,5 +96,5 @@ spec:
             - { name: files, mountPath: /opt/lockring, readOnly: true }
             - { name: tmp, mountPath: /tmp }
       volumes:
-        - { name: files, configMap: { name: {{ $name }}, defaultMode: 0555 } }
+        - { name: files, configMap: { name: {{ $name }}-admin, defaultMode: 0555 } }
         - { name: tmp, emptyDir: { medium: Memory } }

@@ -1,8 +1,9 @@
+{{- $name := include "lockring.fullname" . }}
 {{- if .Values.backups.enabled }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ .Release.Name }}-backup
+  name: {{ $name }}-backup
 spec:
   schedule: {{ quote .Values.backups.schedule }}
   concurrencyPolicy: Forbid
@@ -34,6 +35,6 @@ spec:
                 - { name: backups, mountPath: /backups }
                 - { name: client, mountPath: /etc/lockring, readOnly: true }
           volumes:
-            - { name: backups, persistentVolumeClaim: { claimName: {{ .Release.Name }}-backups } }
+            - { name: backups, persistentVolumeClaim: { claimName: {{ $name }}-backups } }
             - {{ include "lockring.clientVolume" (list . "operator") | indent 14 | trim }}
 {{- end }}

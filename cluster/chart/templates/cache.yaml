@@ -1,9 +1,10 @@
+{{- $name := include "lockring.fullname" . }}
 {{- if .Values.cache.nodes }}
 {{- $labels := include "lockring.labels" (list . "cache") }}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-cache
+  name: {{ $name }}-cache
 spec:
   selector: {{ $labels }}
   ports:
@@ -12,7 +13,7 @@ spec:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}-cache
+  name: {{ $name }}-cache
 spec:
   replicas: {{ .Values.cache.nodes }}
   # A new node joins before an old one drains, so the values stay.
@@ -39,7 +40,7 @@ spec:
             {{- include "lockring.clientEnv" . | nindent 12 }}
             - { name: ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
             - name: LOCKRING_CACHE_PASSWORD
-              valueFrom: { secretKeyRef: { name: {{ .Release.Name }}, key: cache-password } }
+              valueFrom: { secretKeyRef: { name: {{ $name }}, key: cache-password } }
           ports:
             - { name: redis, containerPort: 6379 }
             - { name: metrics, containerPort: 9121 }

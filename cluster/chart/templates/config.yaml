@@ -1,19 +1,20 @@
+{{- $name := include "lockring.fullname" . }}
 {{- $settings := .Values.settings }}
 {{- $fixed := omit (default dict $settings.cluster) "election_ms" "auto_replace" | toJson }}
-{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace .Release.Name }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace $name }}
 {{- if ne $fixed (dig "metadata" "annotations" "lockring/fixed" $fixed $installed) }}
 {{- fail "Nodes with different `settings.cluster` reject each other. To change them, run `helm uninstall`, wait for the pods to stop, and install again. The data stays." }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   annotations: { lockring/fixed: {{ quote $fixed }} }
 data:
 {{- range $id := list 1 2 3 4 5 }}
   node-{{ $id }}.toml: |
     [cluster]
-    id = "{{ $.Release.Name }}"
+    id = "{{ $name }}"
     members = [
     {{- range untilStep 1 (int (add1 (max $id $.Values.nodes))) 1 }}
     {{- $host := include "lockring.host" (list $ .) }}
@@ -36,11 +37,11 @@ data:
     certificate = "/etc/lockring/tls.crt"
     key = "/etc/lockring/tls.key"
     ca = "/etc/lockring/ca.crt"
-    {{- range $name, $token := include "lockring.tokens" $ | fromJson }}
+    {{- range $key, $token := include "lockring.tokens" $ | fromJson }}
     [[tokens]]
-    name = "{{ $name }}"
+    name = "{{ $key }}"
     {{- if not (or $token.sha256 $token.certificate) }}
-    file = "/etc/lockring/{{ $name }}"
+    file = "/etc/lockring/{{ $key }}"
     {{- end }}
     {{- include "lockring.toml" (omit $token "rules") | indent 4 }}
     {{- range $token.rules }}
@@ -54,9 +55,9 @@ data:
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ $.Release.Name }}
+  name: {{ $name }}
 spec:
-  secretName: {{ $.Release.Name }}-tls
+  secretName: {{ $name }}-tls
   issuerRef: {{ toJson . }}
   dnsNames: {{ include "lockring.certificateNames" $ | splitList "," | toJson }}
   usages: [digital signature, server auth, client auth]

@@ -1,9 +1,10 @@
+{{- $name := include "lockring.fullname" . }}
 {{- if .Values.monitoring.enabled }}
-{{- $job := printf "%s/%s" .Release.Namespace .Release.Name }}
+{{- $job := printf "%s/%s" .Release.Namespace $name }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
   selector: { matchLabels: {{ include "lockring.labels" (list . "node") }} }
@@ -11,10 +12,10 @@ spec:
     - port: api
       scheme: https
       tlsConfig:
-        serverName: {{ .Release.Name }}
-        ca: { secret: { name: {{ .Release.Name }}-tls, key: ca.crt } }
+        serverName: {{ $name }}
+        ca: { secret: { name: {{ $name }}-tls, key: ca.crt } }
       authorization:
-        credentials: { name: {{ .Release.Name }}-tokens, key: prometheus }
+        credentials: { name: {{ $name }}-tokens, key: prometheus }
       relabelings:
         - { targetLabel: job, replacement: lockring }
         - { targetLabel: release, replacement: {{ quote $job }} }
@@ -23,12 +24,12 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
   {{- .Files.Get "alerts.yaml" | replace `{job="lockring"}` (printf `{job="lockring",release=%q}` $job) | trim | nindent 2 }}
     {{- if .Values.backups.enabled }}
-    {{- $backup := printf `{namespace=%q,cronjob="%s-backup"}` .Release.Namespace .Release.Name }}
+    {{- $backup := printf `{namespace=%q,cronjob="%s-backup"}` .Release.Namespace $name }}
     - name: lockring-backups
       rules:
         - alert: LockringBackupIsOld
@@ -37,6 +38,6 @@ spec:
             > {{ .Values.monitoring.backupAgeHoursMax }} * 3600
           annotations:
             summary: No backup of {{ $job }} has succeeded for {{ .Values.monitoring.backupAgeHoursMax }} hours
-            action: Read the log of the last job of the CronJob {{ .Release.Name }}-backup.
+            action: Read the log of the last job of the CronJob {{ $name }}-backup.
     {{- end }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- $name := include "lockring.fullname" . }}
 {{- if .Values.networkPolicy.enabled }}
 {{- $ports := dict "node" (list 7420 7422) "cache" (list 6379 9121) }}
 {{- range $component, $ports := $ports }}
@@ -5,7 +6,7 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ $.Release.Name }}-{{ $component }}
+  name: {{ $name }}-{{ $component }}
 spec:
   podSelector: { matchLabels: {{ include "lockring.labels" (list $ $component) }} }
   policyTypes: [Ingress]

@@ -1,9 +1,15 @@
+{{- $name := include "lockring.fullname" . }}
 {{- $labels := include "lockring.labels" (list . "node") }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- if and (deepEqual .spec.selector.matchLabels (fromYaml $labels)) (ne .metadata.name $name) }}
+{{- fail (printf "The name %s would found a second cluster. Set `fullnameOverride` to %s." $name .metadata.name) }}
+{{- end }}
+{{- end }}
 # For clients: the nodes that are ready.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
 spec:
   selector: {{ $labels }}
   ports:
@@ -19,11 +25,11 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $.Release.Name }}-{{ . }}
+  name: {{ $name }}-{{ . }}
   labels: {{ $labels }}
 spec:
   publishNotReadyAddresses: true
-  selector: { statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-{{ . }} }
+  selector: { statefulset.kubernetes.io/pod-name: {{ $name }}-{{ . }} }
   ports:
     - { name: api, port: 7420 }
     - { name: peer, port: 7421 }
@@ -35,7 +41,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
 spec:
   maxUnavailable: 1
   selector: { matchLabels: {{ $labels }} }
@@ -45,9 +51,9 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
 spec:
-  serviceName: {{ .Release.Name }}-nodes
+  serviceName: {{ $name }}-nodes
   # The id of a node is the number of its pod.
   ordinals: { start: 1 }
   # No node is ready without the others.
@@ -75,9 +81,9 @@ spec:
             - { name: LOCKRING_CONFIG, value: /etc/lockring/node-$(LOCKRING_ID).toml }
             - { name: LOCKRING_LOG_FORMAT, value: json }
             - name: LOCKRING_SECRET
-              valueFrom: { secretKeyRef: { name: {{ .Release.Name }}, key: secret } }
+              valueFrom: { secretKeyRef: { name: {{ $name }}, key: secret } }
             - name: LOCKRING_PREVIOUS_SECRET
-              valueFrom: { secretKeyRef: { name: {{ .Release.Name }}, key: previous-secret, optional: true } }
+              valueFrom: { secretKeyRef: { name: {{ $name }}, key: previous-secret, optional: true } }
           ports:
             - { name: api, containerPort: 7420 }
             - { name: peer, containerPort: 7421 }
