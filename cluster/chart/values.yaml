@@ -3,7 +3,11 @@
 fullnameOverride: ""
 
 # The image of cluster/Dockerfile.
-image: lockring:0.1.0
+image:
+  repository: lockring
+  # The default is the `appVersion` of the chart.
+  tag: ""
+  pullPolicy: IfNotPresent
 imagePullSecrets: []
 
 # 3 or 5. Three nodes tolerate the loss of one, five the loss of two.
@@ -20,6 +24,12 @@ tokens:
     permissions: [read, lock, operate]
   # billing:
   #   rules: [{ locks: "billing/*", allow: [read, lock] }]
+
+# A Secret of your own, in place of the generated passwords. Its keys are `secret` for the nodes,
+# `cache-password` if there are cache nodes, and the name of each token that would be generated.
+# These include `prometheus` with monitoring, and `cache` with cache nodes. To set or remove this
+# after the installation, first copy the present values.
+existingSecret: ""
 
 # Other settings of cluster/node.toml, by section. A change restarts one node after the other. In
 # `cluster`, only `election_ms` and `auto_replace` can change after the installation.
@@ -40,11 +50,13 @@ redis:
 cache:
   # The number of cache nodes, at NAME-cache:6379. They use no TLS with their clients or with
   # each other. Their password is `cache-password` in the Secret NAME. Restart them if you
-  # replace it, or the token `cache`.
+  # replace it.
   nodes: 0
   memory: 256MiB
+  # The limit must be at least twice `memory`.
   resources:
     requests: { cpu: 100m, memory: 512Mi }
+    limits: { memory: 1Gi }
 
 backups:
   enabled: true
@@ -71,11 +83,43 @@ networkPolicy:
 # The volume of each node. This cannot change after the installation.
 storage: { size: 10Gi, className: null }
 
+# For each node, and for the pod of a restore or recovery.
 resources:
   requests: { cpu: 250m, memory: 256Mi }
   limits: { memory: 2Gi }
 
-# These apply to all pods. Nodes also prefer different zones and machines.
+admin:
+  # For the admin pod and the pod of a backup, which loads all data to check it.
+  resources:
+    requests: { cpu: 10m, memory: 64Mi }
+    limits: { memory: 2Gi }
+
+# These apply to the nodes, which also prefer different zones and machines.
+affinity: {}
+extraEnv: []
+#  - { name: LOCKRING_LOG, value: debug }
+
+# For all services.
+service:
+  labels: {}
+  annotations: {}
+
+# The rest applies to all pods.
+podLabels: {}
+podAnnotations: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+
+# `null` removes a field, or a whole context. Remove `fsGroup` if your platform assigns it, as
+# OpenShift does.
+podSecurityContext:
+  runAsNonRoot: true
+  fsGroup: 10001
+  # Otherwise each start changes the permissions of all files in the volume.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }

@@ -14,6 +14,28 @@
 { app.kubernetes.io/name: {{ (first .).Chart.Name }}, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }} }
 {{- end }}
 
+{{/* For (list $ COMPONENT ANNOTATIONS). The labels of the chart win, because selectors use them. */}}
+{{- define "lockring.podMetadata" -}}
+{{- $values := (first .).Values -}}
+labels: {{ merge (include "lockring.labels" (initial .) | fromYaml) (default dict $values.podLabels) | toJson }}
+annotations: {{ merge (last .) (default dict $values.podAnnotations) | toJson }}
+{{- end }}
+
+{{/* For (list $ COMPONENT). */}}
+{{- define "lockring.serviceMetadata" -}}
+{{- $service := (first .).Values.service -}}
+labels: {{ merge (include "lockring.labels" . | fromYaml) (default dict $service.labels) | toJson }}
+annotations: {{ toJson (default dict $service.annotations) }}
+{{- end }}
+
+{{- define "lockring.secret" -}}
+{{ default (include "lockring.fullname" .) .Values.existingSecret }}
+{{- end }}
+
+{{- define "lockring.tokenSecret" -}}
+{{ default (print (include "lockring.fullname" .) "-tokens") .Values.existingSecret }}
+{{- end }}
+
 {{/* The host name of a node, for (list $ ID). It works in all namespaces. */}}
 {{- define "lockring.host" -}}
 {{ include "lockring.fullname" (first .) }}-{{ last . }}.{{ (first .).Release.Namespace }}.svc
@@ -58,12 +80,7 @@
 {{- define "lockring.pod" -}}
 # Otherwise Kubernetes adds variables such as LOCKRING_PORT, which look like settings.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  fsGroup: 10001
-  # Otherwise each start changes the permissions of all files in the volume.
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: { type: RuntimeDefault }
+securityContext: {{ toJson (default dict .Values.podSecurityContext) }}
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
@@ -71,11 +88,9 @@ priorityClassName: {{ quote .Values.priorityClassName }}
 {{- end }}
 
 {{- define "lockring.container" -}}
-image: {{ quote .Values.image }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: { drop: [ALL] }
+image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext: {{ toJson (default dict .Values.securityContext) }}
 {{- end }}
 
 {{/* Prefers other zones and machines than those of the other pods, for (list $ COMPONENT). */}}
@@ -96,7 +111,7 @@ projected:
   sources:
     - configMap: { name: {{ include "lockring.fullname" . }} }
     - secret: { name: {{ include "lockring.fullname" . }}-tls }
-    - secret: { name: {{ include "lockring.fullname" . }}-tokens }
+    - secret: { name: {{ include "lockring.tokenSecret" . }} }
 {{- end }}
 
 {{/* The files of a client, for (list $ TOKEN). */}}
@@ -105,7 +120,7 @@ name: client
 projected:
   sources:
     - secret: { name: {{ include "lockring.fullname" (first .) }}-tls, items: [{ key: ca.crt, path: ca.crt }] }
-    - secret: { name: {{ include "lockring.fullname" (first .) }}-tokens, items: [{ key: {{ last . }}, path: token }] }
+    - secret: { name: {{ include "lockring.tokenSecret" (first .) }}, items: [{ key: {{ last . }}, path: token }] }
 {{- end }}
 
 {{- define "lockring.clientEnv" -}}

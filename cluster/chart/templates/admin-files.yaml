@@ -5,7 +5,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "lockring.fullname" $root }}-{{ index . 1 }}
-  labels: {{ include "lockring.labels" (list $root "task") }}
+  {{- include "lockring.podMetadata" (list $root "task" dict) | nindent 2 }}
 spec:
   {{- include "lockring.pod" $root | nindent 2 }}
   automountServiceAccountToken: false

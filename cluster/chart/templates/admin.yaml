@@ -1,5 +1,8 @@
 {{- $name := include "lockring.fullname" . }}
 {{- $labels := include "lockring.labels" (list . "admin") }}
+{{- if eq $name (toString .Values.existingSecret) }}
+{{- fail (printf "The chart keeps its CA in the Secret %s. Give `existingSecret` another name." $name) }}
+{{- end }}
 {{- $generated := list }}
 {{- range $key, $token := include "lockring.tokens" . | fromJson }}
 {{- if not (or $token.sha256 $token.certificate) }}{{ $generated = append $generated $key }}{{ end }}
@@ -21,6 +24,9 @@ rules:
     resources: [secrets]
     resourceNames: [{{ $name }}, {{ $name }}-tls, {{ $name }}-tokens]
     verbs: [get, patch]
+  {{- with .Values.existingSecret }}
+  - { apiGroups: [""], resources: [secrets], resourceNames: [{{ quote . }}], verbs: [get] }
+  {{- end }}
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [{{ $name }}-founded]
@@ -59,10 +65,9 @@ spec:
   selector: { matchLabels: {{ $labels }} }
   template:
     metadata:
-      labels: {{ $labels }}
-      annotations:
-        checksum/files: {{ include (print .Template.BasePath "/admin-files.yaml") . | sha256sum }}
-        checksum/nodes: {{ include (print .Template.BasePath "/nodes.yaml") . | sha256sum }}
+      {{- $files := include (print .Template.BasePath "/admin-files.yaml") . | sha256sum }}
+      {{- $nodes := include (print .Template.BasePath "/nodes.yaml") . | sha256sum }}
+      {{- include "lockring.podMetadata" (list . "admin" (dict "checksum/files" $files "checksum/nodes" $nodes)) | nindent 6 }}
     spec:
       {{- include "lockring.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}-admin
@@ -79,6 +84,7 @@ spec:
             - name: NODE_SELECTOR
               value: app.kubernetes.io/name={{ .Chart.Name }},app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component=node
             - { name: TOKENS, value: {{ join " " $generated | quote }} }
+            - { name: EXISTING_SECRET, value: {{ default "" .Values.existingSecret | quote }} }
             - name: CERTIFICATE_NAMES
               value: "{{ if not .Values.tls.issuerRef }}{{ include "lockring.certificateNames" . }}{{ end }}"
             # Not the service for clients, because it has no endpoints without a leader.
@@ -90,8 +96,7 @@ spec:
             exec: { command: [test, -e, /tmp/ready] }
             periodSeconds: 5
             timeoutSeconds: 5
-          resources:
-            requests: { cpu: 10m, memory: 64Mi }
+          resources: {{ toJson .Values.admin.resources }}
           volumeMounts:
             - { name: files, mountPath: /opt/lockring, readOnly: true }
             - { name: tmp, mountPath: /tmp }

@@ -14,7 +14,7 @@ spec:
       activeDeadlineSeconds: 1800
       template:
         metadata:
-          labels: {{ include "lockring.labels" (list . "backup") }}
+          {{- include "lockring.podMetadata" (list . "backup" dict) | nindent 10 }}
         spec:
           {{- include "lockring.pod" . | nindent 10 }}
           automountServiceAccountToken: false
@@ -31,6 +31,7 @@ spec:
                   rm -f *.part $(ls *.backup | head -n -{{ .Values.backups.keep }})
               env:
                 {{- include "lockring.clientEnv" . | nindent 16 }}
+              resources: {{ toJson .Values.admin.resources }}
               volumeMounts:
                 - { name: backups, mountPath: /backups }
                 - { name: client, mountPath: /etc/lockring, readOnly: true }

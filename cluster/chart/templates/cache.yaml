@@ -5,6 +5,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-cache
+  {{- include "lockring.serviceMetadata" (list $ "cache") | nindent 2 }}
 spec:
   selector: {{ $labels }}
   ports:
@@ -21,7 +22,7 @@ spec:
   selector: { matchLabels: {{ $labels }} }
   template:
     metadata:
-      labels: {{ $labels }}
+      {{- include "lockring.podMetadata" (list . "cache" dict) | nindent 6 }}
     spec:
       {{- include "lockring.pod" . | nindent 6 }}
       {{- include "lockring.spread" (list . "cache") | nindent 6 }}
@@ -40,7 +41,7 @@ spec:
             {{- include "lockring.clientEnv" . | nindent 12 }}
             - { name: ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
             - name: LOCKRING_CACHE_PASSWORD
-              valueFrom: { secretKeyRef: { name: {{ $name }}, key: cache-password } }
+              valueFrom: { secretKeyRef: { name: {{ include "lockring.secret" . }}, key: cache-password } }
           ports:
             - { name: redis, containerPort: 6379 }
             - { name: metrics, containerPort: 9121 }

@@ -15,7 +15,7 @@ spec:
         serverName: {{ $name }}
         ca: { secret: { name: {{ $name }}-tls, key: ca.crt } }
       authorization:
-        credentials: { name: {{ $name }}-tokens, key: prometheus }
+        credentials: { name: {{ include "lockring.tokenSecret" . }}, key: prometheus }
       relabelings:
         - { targetLabel: job, replacement: lockring }
         - { targetLabel: release, replacement: {{ quote $job }} }

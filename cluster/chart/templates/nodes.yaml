@@ -10,6 +10,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
+  {{- include "lockring.serviceMetadata" (list $ "clients") | nindent 2 }}
 spec:
   selector: {{ $labels }}
   ports:
@@ -26,7 +27,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-{{ . }}
-  labels: {{ $labels }}
+  {{- include "lockring.serviceMetadata" (list $ "node") | nindent 2 }}
 spec:
   publishNotReadyAddresses: true
   selector: { statefulset.kubernetes.io/pod-name: {{ $name }}-{{ . }} }
@@ -63,12 +64,14 @@ spec:
   selector: { matchLabels: {{ $labels }} }
   template:
     metadata:
-      labels: {{ $labels }}
-      annotations:
-        checksum/settings: {{ pick .Values "settings" "leaderPriority" "redis" | toJson | sha256sum }}
+      {{- $settings := pick .Values "settings" "leaderPriority" "redis" | toJson | sha256sum }}
+      {{- include "lockring.podMetadata" (list . "node" (dict "checksum/settings" $settings)) | nindent 6 }}
     spec:
       {{- include "lockring.pod" . | nindent 6 }}
       {{- include "lockring.spread" (list . "node") | nindent 6 }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       automountServiceAccountToken: false
       # On SIGTERM a node transfers leadership, completes requests and closes its log.
       terminationGracePeriodSeconds: 40
@@ -81,9 +84,12 @@ spec:
             - { name: LOCKRING_CONFIG, value: /etc/lockring/node-$(LOCKRING_ID).toml }
             - { name: LOCKRING_LOG_FORMAT, value: json }
             - name: LOCKRING_SECRET
-              valueFrom: { secretKeyRef: { name: {{ $name }}, key: secret } }
+              valueFrom: { secretKeyRef: { name: {{ include "lockring.secret" . }}, key: secret } }
             - name: LOCKRING_PREVIOUS_SECRET
-              valueFrom: { secretKeyRef: { name: {{ $name }}, key: previous-secret, optional: true } }
+              valueFrom: { secretKeyRef: { name: {{ include "lockring.secret" . }}, key: previous-secret, optional: true } }
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             - { name: api, containerPort: 7420 }
             - { name: peer, containerPort: 7421 }
