@@ -19,6 +19,7 @@ leaderPriority: []
 # Access tokens by name, with the settings of [[tokens]] in cluster/node.toml. Unless a token has
 # `sha256` or `certificate`, it is generated, and stored under its name in the Secret
 # NAME-tokens. To replace a token, delete its key there. Changes need no restart.
+# A token that you remove here stops working. If you add its name again, it works again.
 tokens:
   operator:
     permissions: [read, lock, operate]
