@@ -5,6 +5,11 @@
 {{- if ne $fixed (dig "metadata" "annotations" "lockring/fixed" $fixed $installed) }}
 {{- fail "Nodes with different `settings.cluster` reject each other. To change them, run `helm uninstall`, wait for the pods to stop, and install again. The data stays." }}
 {{- end }}
+{{- /* Old pods read these files too, when a node restarts. So invalid settings must not get here. */}}
+{{- $connections := dig "limits" "connections_max" 16384 $settings | int }}
+{{- if gt (dig "limits" "connections_per_address_max" 1 $settings | int) $connections }}
+{{- fail (printf "`connections_per_address_max` must be at most `connections_max`, which is %d." $connections) }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
