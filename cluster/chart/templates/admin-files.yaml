@@ -14,6 +14,8 @@ spec:
     - name: task
       {{- include "lockring.container" $root | nindent 6 }}
       command: [sh, -ec, {{ index . 2 | toJson }}, -, "@ARGUMENT@"]
+      stdin: true
+      stdinOnce: true
       resources: {{ toJson $root.Values.resources }}
       volumeMounts:
         - { name: config, mountPath: /etc/lockring, readOnly: true }
@@ -29,10 +31,15 @@ spec:
     {{- end }}
 {{- end }}
 
-{{- /* Lists the backups, restores one on trial, and prints its name. */}}
+{{- /* Receives a backup or lists them, restores one on trial, and prints its name. */}}
 {{- define "lockring.check" -}}
 cd /backups
-echo Backups: *.backup
+if [ "$1" = - ]; then
+    cat >upload
+    set upload
+else
+    echo Backups: *.backup
+fi
 backup=${1:-$(ls *.backup | tail -n 1)}
 lockring restore "$backup" --trial --data-dir /tmp/trial --cluster-id trial --id 1 \
     --member 1=http://127.0.0.1:1,127.0.0.1:2 --insecure
@@ -56,9 +63,11 @@ data:
   check.yaml: |
     {{- $volumes = dict "/backups" $backups }}
     {{- include "lockring.task" (list . "check" (include "lockring.check" .) $volumes) | indent 4 }}
+  rehearse.yaml: |
+    {{- $script := `lockring restore "/backups/$1" --keep-sessions --config /etc/lockring/node-1.toml` }}
+    {{- include "lockring.task" (list . "rehearse" (print $script " --data-dir /tmp/data") $volumes) | indent 4 }}
   restore.yaml: |
     {{- $volumes = dict "/backups" $backups "/var/lib/lockring" (print $data 1) }}
-    {{- $script := `lockring restore "/backups/$1" --keep-sessions --config /etc/lockring/node-1.toml` }}
     {{- include "lockring.task" (list . "restore" $script $volumes) | indent 4 }}
   data.yaml: |
     apiVersion: v1

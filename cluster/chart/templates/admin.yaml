@@ -37,8 +37,9 @@ rules:
     verbs: [delete]
   - apiGroups: [""]
     resources: [pods, pods/log]
-    resourceNames: [{{ $name }}-check, {{ $name }}-restore, {{ $name }}-recover]
+    resourceNames: [{{ $name }}-check, {{ $name }}-rehearse, {{ $name }}-restore, {{ $name }}-recover]
     verbs: [get, delete]
+  - { apiGroups: [""], resources: [pods/attach], resourceNames: [{{ $name }}-check], verbs: [get, create] }
   - apiGroups: [""]
     resources: [pods]
     resourceNames: [{{ range list 1 2 3 4 5 }}{{ $name }}-{{ . }}, {{ end }}]
