@@ -90,6 +90,8 @@ spec:
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
+          # The admin pod reads why a node does not start.
+          terminationMessagePolicy: FallbackToLogsOnError
           ports:
             - { name: api, containerPort: 7420 }
             - { name: peer, containerPort: 7421 }
