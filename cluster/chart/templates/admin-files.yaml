@@ -35,7 +35,8 @@ spec:
 {{- define "lockring.check" -}}
 cd /backups
 if [ "$1" = - ]; then
-    cat >upload
+    # Unread input would block kubectl.
+    cat >upload || { cat >/dev/null; exit 1; }
     set upload
 else
     echo Backups: *.backup
