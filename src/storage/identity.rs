@@ -110,7 +110,8 @@ pub enum IdentityError {
 
 const COPIED: &str = "it is a copy, and may lack data that the node acknowledged after the copy \
                       was made. If the node was stopped before you copied the directory, and has \
-                      not run since, start it once with --adopt-data";
+                      not run since, start it once with --adopt-data. With the Helm chart, \
+                      follow the log of the admin pod instead";
 
 impl IdentityFile {
     /// Reads the identity of a directory, or creates one with this `incarnation` if the directory
