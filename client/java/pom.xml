@@ -6,6 +6,15 @@
   <packaging>pom</packaging>
   <description>lockring for Java</description>
   <url>https://github.com/lockring/lockring</url>
+  <scm>
+    <url>https://github.com/lockring/lockring</url>
+    <connection>scm:git:https://github.com/lockring/lockring.git</connection>
+  </scm>
+  <developers>
+    <developer>
+      <name>The lockring authors</name>
+    </developer>
+  </developers>
   <licenses>
     <license>
       <name>MIT</name>

@@ -131,6 +131,16 @@ def idle_sessions_fill_the_quota(cluster):
         program.lock("a", ttl_ms=LONG_TTL + more, wait_ms=0).release()
 
 
+def callers_exceed_the_quota(cluster):
+    """Callers that wait for a session do not block those that have one."""
+    (file,) = cluster.add_tokens("small", quota="sessions_max = 2")
+    program = cluster.start_program(LOCKRING_TOKEN_FILE=file)
+    settings = dict(ttl_ms=LONG_TTL, wait_ms=0)
+    locks = [program.request(f"lock-{nth}", **settings) for nth in range(100)]
+    until(lambda: any(lock.is_answered() and "fence" in lock.answer() for lock in locks))
+    assert "fence" in next(iter(program.answers.values())), "the others had to give up first"
+
+
 def holder_gives_up(cluster):
     """The history shows that a holder has given up a session that had not expired."""
 

@@ -151,7 +151,9 @@ final class Call {
 
   private void retry(Node node, Throwable error) {
     onRetry.accept(error);
-    cluster.failed(node, error);
+    if (!RefusedException.hasCode(error, "limit")) {
+      cluster.failed(node, error);
+    }
     failures.put(node, error);
     if (cluster.nodes.stream().allMatch(it -> failures.get(it) instanceof OtherClusterException)) {
       result.completeExceptionally(error);
@@ -164,10 +166,23 @@ final class Call {
   }
 
   private String explain() {
+    for (var error : failures.values()) {
+      if (RefusedException.hasCode(error, "limit")) {
+        return "the cluster keeps refusing the request: " + error.getMessage();
+      }
+    }
     var text = new StringBuilder("no node has served the request in time;");
     text.append(" check the endpoints, and that most nodes of the cluster run");
-    failures.forEach(
-        (node, error) -> text.append("; ").append(node.url).append(": ").append(error));
+    failures.forEach((node, error) -> text.append("; " + node.url + ": " + describe(error)));
     return text.toString();
+  }
+
+  /** For an unknown host and a closed port, HttpClient throws the same exception without a text. */
+  private static String describe(Throwable error) {
+    var root = error;
+    while (root.getMessage() == null && root.getCause() != null) {
+      root = root.getCause();
+    }
+    return root == error ? error.toString() : error + " (" + root + ")";
   }
 }

@@ -3,13 +3,13 @@ package io.github.lockring;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.gson.JsonParser;
+import java.net.ConnectException;
 import java.net.URI;
 import java.net.http.HttpRequest;
 import java.net.http.HttpRequest.BodyPublishers;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.regex.Pattern;
 
@@ -47,8 +47,9 @@ final class Cluster {
 
   /** Lets the next requests begin at another node. */
   void failed(Node node, Throwable error) {
-    if (error instanceof TimeoutException) {
-      // A load balancer that has forgotten one connection has forgotten the idle ones, too.
+    // A load balancer that has forgotten one connection has forgotten the idle ones, too. And an
+    // HttpClient whose thread has died fails each request. A refused connection shows neither.
+    if (!(error instanceof LockringException || error instanceof ConnectException)) {
       node.dropIdleConnections();
     }
     synchronized (this) {

@@ -27,9 +27,13 @@ import javax.net.ssl.SSLContext;
 final class Connections {
   record Response(int status, HttpHeaders headers, String body) {}
 
+  /** An HttpClient that has never got an answer is kept this long, because each has a thread. */
+  private static final long TRIED_FOR = Duration.ofSeconds(30).toNanos();
+
   private final SSLContext tls;
   private final Threads.Senders threads;
   private HttpClient http;
+  private long created;
   private volatile boolean mayHaveIdle;
 
   Connections(SSLContext tls, Threads.Senders threads) {
@@ -76,7 +80,7 @@ final class Connections {
 
   /** Lets later requests use new connections. Those in progress go on. */
   synchronized void dropIdle() {
-    if (http == null || !mayHaveIdle) {
+    if (http == null || (!mayHaveIdle && Clock.now() - created < TRIED_FOR)) {
       return;
     }
     try {
@@ -114,6 +118,7 @@ final class Connections {
 
   private synchronized HttpClient http() {
     if (http == null) {
+      created = Clock.now();
       http =
           HttpClient.newBuilder()
               // With HTTP/2, a new attempt would not get a new connection.

@@ -47,6 +47,8 @@ public final class Lease implements AutoCloseable {
   private final Session session;
   private final LockRequest request;
   private final Map<String, Long> fences;
+  private final CompletableFuture<String> lost;
+  private final CompletableFuture<Revocation> revoked;
   private final Interrupter interrupter = new Interrupter();
   private final AtomicBoolean isClosed = new AtomicBoolean();
   private final Cleaner.Cleanable cleanable;
@@ -57,7 +59,9 @@ public final class Lease implements AutoCloseable {
     this.request = request;
     fences = session.fences();
     // These callbacks must not refer to this object, or it would never be collected.
-    session.lost.thenRun(interrupter::interruptAll);
+    lost = session.lost.thenApplyAsync(reason -> reason, Threads.NOTICES);
+    revoked = session.revoked.thenApplyAsync(revocation -> revocation, Threads.NOTICES);
+    session.lost.thenRunAsync(interrupter::interruptAll, Threads.INTERRUPTS);
     session.lost.thenAccept(reason -> Threads.warn(describeLoss(request, reason)));
     cleanable =
         CLEANER.register(
@@ -95,21 +99,22 @@ public final class Lease implements AutoCloseable {
   }
 
   /**
-   * Returns a new future that completes with the reason when the lease is lost, or its client is
-   * closed. It never completes if the lease is closed first.
+   * Returns the future that completes with the reason when the lease is lost, or its client is
+   * closed. It never completes if the lease is closed first. All callers share it, so make a {@code
+   * copy} before you cancel it or give it a timeout.
    *
    * <p>Callbacks that block delay the futures of other leases. Give them an executor.
    */
   public CompletableFuture<String> lost() {
-    return session.lost.thenApplyAsync(reason -> reason, Threads.NOTICES);
+    return lost;
   }
 
   /**
-   * Returns a new future that completes when the client learns that an operator has revoked the
+   * Returns the future that completes when the client learns that an operator has revoked the
    * lease. Finish your work, and close it. Callbacks run as those of {@link #lost}.
    */
   public CompletableFuture<Revocation> revoked() {
-    return session.revoked.thenApplyAsync(revocation -> revocation, Threads.NOTICES);
+    return revoked;
   }
 
   /**
@@ -134,7 +139,7 @@ public final class Lease implements AutoCloseable {
       throwIfLost(e);
       throw e;
     } finally {
-      interrupter.leave(block);
+      block.leave();
       Reference.reachabilityFence(this);
     }
     throwIfLost(null);

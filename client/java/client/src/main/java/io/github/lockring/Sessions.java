@@ -3,6 +3,7 @@ package io.github.lockring;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.gson.JsonObject;
@@ -32,6 +33,9 @@ final class Sessions {
   private final String owner;
   private final Renewer renewer;
 
+  /** At the quota, these are all taken. The sessions that fill it must still get their locks. */
+  private final Turns openTurns = new Turns(32);
+
   /** Also has the sessions that are idle, or are being closed. */
   private final Set<Session> all = ConcurrentHashMap.newKeySet();
 
@@ -57,7 +61,7 @@ final class Sessions {
     return new Call(cluster, Request.post("/v1/sessions", body), wait)
         .unless(isAbandoned)
         .onRetry(this::freeQuota)
-        .start(cluster.requestTurns)
+        .start(openTurns)
         .thenApply(
             answer -> {
               long expires = answer.deadline(answer.body().get("expires_in_ms"));
@@ -219,7 +223,8 @@ final class Sessions {
   private synchronized Session add(Session session) {
     all.add(session);
     if (!isTicking) {
-      scheduleTick();
+      Threads.named("tick").newThread(this::tickWhileNeeded).start();
+      isTicking = true;
     }
     return session;
   }
@@ -231,18 +236,23 @@ final class Sessions {
     }
   }
 
-  private synchronized void scheduleTick() {
+  private synchronized boolean needsTick() {
     isTicking = !all.isEmpty();
-    if (isTicking) {
-      Threads.after(TICK, this::tick);
-    }
+    return isTicking;
   }
 
-  private void tick() {
-    scheduleTick();
-    all.forEach(Session::watch);
-    renewer.renewDue(all);
-    closeIdleBefore(Clock.now() - IDLE_MAX);
+  /** A loop in a thread of its own, because a timer could not even be set with a full heap. */
+  private void tickWhileNeeded() {
+    while (needsTick()) {
+      try {
+        NANOSECONDS.sleep(TICK);
+        all.forEach(Session::watch);
+        renewer.renewDue(all);
+        closeIdleBefore(Clock.now() - IDLE_MAX);
+      } catch (InterruptedException | RuntimeException | Error e) {
+        // The next tick does all of it again. If that keeps failing, the leases are lost in time.
+      }
+    }
   }
 
   private void closeIdleBefore(long time) {

@@ -29,6 +29,9 @@ final class Threads {
   /** Tells the program of losses and revocations. */
   static final Executor NOTICES = pool("notice", 2, new LinkedBlockingQueue<>());
 
+  /** An interrupt can block: it closes the channel that its thread waits for. */
+  static final Executor INTERRUPTS = pool("interrupt", 2, new LinkedBlockingQueue<>());
+
   static final Senders REQUESTS = new Senders("request", 18);
   static final Senders RENEWALS = new Senders("renewal", 4);
 

@@ -4,6 +4,7 @@ import static java.util.concurrent.TimeUnit.SECONDS;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -22,6 +23,7 @@ import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.locks.LockSupport;
 import java.util.function.Predicate;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
@@ -121,12 +123,68 @@ class LeaseTest {
             lease.interruptOnLoss(
                 () -> {
                   client.close();
-                  assertTrue(Thread.currentThread().isInterrupted());
+                  awaitInterrupt();
                 }));
     assertFalse(Thread.interrupted());
     var hasRun = new AtomicBoolean();
     assertThrows(LockLostException.class, () -> lease.interruptOnLoss(() -> hasRun.set(true)));
     assertFalse(hasRun.get());
+  }
+
+  @Test
+  void innerBlockDoesNotSwallowTheLossOfTheOuterOne() throws Exception {
+    var first = node.client();
+    var second = node.client();
+    var outer = first.lock(A);
+    var inner = second.lock("b");
+    Lease.Work<RuntimeException> loseBoth =
+        () -> {
+          second.close();
+          awaitInterrupt();
+          first.close();
+        };
+    Lease.Work<RuntimeException> goOn =
+        () -> {
+          assertThrows(LockLostException.class, () -> inner.interruptOnLoss(loseBoth));
+          Thread.sleep(30_000);
+        };
+    var loss = assertThrows(LockLostException.class, () -> outer.interruptOnLoss(goOn));
+    assertInstanceOf(InterruptedException.class, loss.getCause());
+    assertFalse(Thread.interrupted());
+  }
+
+  /** An interrupt closes the channel that a thread waits for, which blocks if its disk hangs. */
+  @Test
+  void interruptThatBlocksDelaysNoOtherLease() throws Exception {
+    var client = node.client();
+    var lease = client.lock(A.withMaxHold(Duration.ofSeconds(2)));
+    var other = client.lock(LockRequest.of("b").withMaxHold(Duration.ofSeconds(3)));
+    var gate = new Semaphore(0);
+    var work =
+        new FutureTask<>(
+            () -> {
+              lease.interruptOnLoss(gate::acquire);
+              return null;
+            });
+    new Thread(work) {
+      @Override
+      public void interrupt() {
+        gate.acquireUninterruptibly();
+      }
+    }.start();
+    try {
+      other.lost().get(30, SECONDS);
+    } finally {
+      gate.release(2);
+    }
+  }
+
+  @Test
+  void pollingForALossTakesNoMemory() throws Exception {
+    try (var lease = node.client().lock(A)) {
+      assertSame(lease.lost(), lease.lost());
+      assertSame(lease.revoked(), lease.revoked());
+    }
   }
 
   @Test
@@ -164,6 +222,12 @@ class LeaseTest {
       assertThrows(LockLostException.class, lease::close);
     }
     assertThrows(IllegalStateException.class, () -> node.breakLock(name));
+  }
+
+  private static void awaitInterrupt() {
+    while (!Thread.currentThread().isInterrupted()) {
+      LockSupport.park();
+    }
   }
 
   private void awaitQueue(int length) throws Exception {
