@@ -1,6 +1,7 @@
 //! The settings that may differ between nodes.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -65,7 +66,7 @@ pub struct TlsFiles {
 pub struct Token {
     /// The name of its user. Tokens with the same name can use the same sessions.
     pub name: String,
-    /// SHA-256 of the token.
+    /// SHA-256 of the token. `None` if it has only a certificate, or its file does not exist yet.
     pub sha256: Option<[u8; 32]>,
     /// A host name. A client certificate for it has the same effect as the token.
     pub certificate: Option<String>,
@@ -370,6 +371,10 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
         (None, Some(path)) => match std::fs::read_to_string(path).as_deref().map(str::trim) {
             Ok("") => return invalid(format!("{} is empty", path.display())),
             Ok(text) => Some(Sha256::digest(text).into()),
+            // A node that restarts before a new token has arrived must still serve the others.
+            Err(error) if error.kind() == ErrorKind::NotFound && token.certificate.is_none() => {
+                None
+            }
             Err(error) => return invalid(format!("cannot read {}: {error}", path.display())),
         },
         (None, None) if token.certificate.is_some() => None,

@@ -179,6 +179,9 @@ impl Node {
                 "there are no [[tokens]]; turning access control off needs a restart".into(),
             );
         }
+        if let Some(name) = missing_tokens(node).next() {
+            return Err(format!("the file of token {name:?} does not exist"));
+        }
         match (&self.tls, &node.tls) {
             (Some(tls), Some(files)) => {
                 check_certificates(files, cluster, node)
@@ -342,7 +345,16 @@ fn peer_limits(cluster: &ClusterConfig) -> network::PeerLimits {
     }
 }
 
+/// The names of the tokens that no client can show.
+fn missing_tokens(node: &NodeConfig) -> impl Iterator<Item = &String> {
+    let is_missing = |it: &&config::Token| it.sha256.is_none() && it.certificate.is_none();
+    node.tokens.iter().filter(is_missing).map(|it| &it.name)
+}
+
 fn log_started(node: &NodeConfig, incarnation: u64) {
+    for token in missing_tokens(node) {
+        warn!(token, "the token does not work until its file exists");
+    }
     info!(
         node = node.id,
         api = %node.api_listen,

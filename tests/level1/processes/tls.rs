@@ -339,3 +339,22 @@ async fn certificate_is_loaded_when_it_becomes_valid() {
         .unwrap();
     assert!(cluster.log_tail(1).matches("cannot reload").count() <= 1);
 }
+
+/// An upgrade of the Helm chart can name a token before it exists.
+#[tokio::test]
+async fn node_restarts_before_the_file_of_a_new_token_exists() {
+    let ours = Authority::new();
+    let mut cluster = ours.three_nodes().await;
+    let (path, file) = (cluster.config_path(1), ours.files.path().join("new"));
+    let new = format!("[[tokens]]\nname = 'new'\nfile = {file:?}\npermissions = ['lock']\n");
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + &new).unwrap();
+    cluster.kill(1).unwrap();
+    cluster.restart(1).unwrap();
+    cluster.wait_ready(1).await.unwrap();
+    let api = cluster.api(1).with_token("token-that-is-late");
+    assert_eq!(acquire(&api, "job").await.0, 401);
+    std::fs::write(&file, "token-that-is-late").unwrap();
+    let granted = async || (acquire(&api, "job").await.0 == 200).then_some(());
+    let granted = jepsen_lite::wait_for("the new token", TIMEOUT, granted);
+    granted.await.unwrap();
+}
