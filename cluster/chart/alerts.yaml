@@ -19,8 +19,8 @@ groups:
         expr: sum(lockring_leader{job="lockring"}) == 0
         for: 30s
         annotations:
-          summary: No node leads a majority, so no lock is granted
-          action: Start the nodes that are down, or see "Recover from a lost majority" in docs/operating.
+          summary: No node leads a quorum, so no lock is granted
+          action: Start the nodes that are down, or see "Recover from a lost quorum" in docs/operating.
       - alert: LockringStatesDiffer
         expr: lockring_differing_replicas{job="lockring"} > 0
         annotations:

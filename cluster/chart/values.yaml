@@ -1,11 +1,13 @@
 # The names of all objects begin with this; it is NAME below. It cannot change after the
 # installation. The default is RELEASE-lockring, or RELEASE if that contains "lockring".
 fullnameOverride: ""
+# In place of "lockring" in that default.
+nameOverride: ""
 
 # The image of cluster/Dockerfile.
 image:
   repository: lockring
-  # The default is the `appVersion` of the chart.
+  # The default is the `appVersion` of the chart. Quote a number, or use --set-string.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -51,7 +53,7 @@ redis:
 cache:
   # The number of cache nodes, at NAME-cache:6379. They use no TLS with their clients or with
   # each other. Their password is `cache-password` in the Secret NAME. Restart them if you
-  # replace it.
+  # replace it. Replacing the token `cache` interrupts the cache until all pods have the new one.
   nodes: 0
   memory: 256MiB
   # The limit must be at least twice `memory`.
@@ -63,7 +65,9 @@ backups:
   enabled: true
   schedule: "0 * * * *"
   # How many are kept in the volume NAME-backups. Copy them to another place as well.
+  # If there are more, each new backup deletes the oldest two.
   keep: 24
+  # This applies only when the volume is created. To correct it, edit or delete the claim.
   storage: { size: 10Gi, className: null }
 
 monitoring:
@@ -95,7 +99,8 @@ admin:
     requests: { cpu: 10m, memory: 64Mi }
     limits: { memory: 2Gi }
 
-# These apply to the nodes, which also prefer different zones and machines.
+# These apply to the nodes, which also prefer different zones and machines. `nodeAffinity` also
+# applies to the other pods with volumes.
 affinity: {}
 extraEnv: []
 #  - { name: LOCKRING_LOG, value: debug }
@@ -113,7 +118,8 @@ tolerations: []
 priorityClassName: ""
 
 # `null` removes a field, or a whole context. Remove `fsGroup` if your platform assigns it, as
-# OpenShift does.
+# OpenShift does. In the values.yaml of a parent chart, where Helm can ignore `null`, write
+# `fsGroup: false`.
 podSecurityContext:
   runAsNonRoot: true
   fsGroup: 10001

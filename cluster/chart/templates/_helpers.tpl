@@ -1,6 +1,7 @@
 {{/* The name of the cluster, with which the names of all objects begin. */}}
 {{- define "lockring.fullname" -}}
-{{- $name := ternary .Release.Name (print .Release.Name "-" .Chart.Name) (contains .Chart.Name .Release.Name) }}
+{{- $name := default .Chart.Name .Values.nameOverride }}
+{{- $name = ternary .Release.Name (print .Release.Name "-" $name) (contains $name .Release.Name) }}
 {{- $name = default $name .Values.fullnameOverride }}
 {{- /* The name of the CronJob can have 52 characters. */}}
 {{- if gt (len $name) 45 }}
@@ -80,7 +81,8 @@ annotations: {{ toJson (default dict $service.annotations) }}
 {{- define "lockring.pod" -}}
 # Otherwise Kubernetes adds variables such as LOCKRING_PORT, which look like settings.
 enableServiceLinks: false
-securityContext: {{ toJson (default dict .Values.podSecurityContext) }}
+{{- $context := default dict .Values.podSecurityContext }}
+securityContext: {{ ternary (omit $context "fsGroup") $context (kindIs "bool" $context.fsGroup) | toJson }}
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}

@@ -8,6 +8,10 @@ metadata:
   {{- include "lockring.podMetadata" (list $root "task" dict) | nindent 2 }}
 spec:
   {{- include "lockring.pod" $root | nindent 2 }}
+  {{- /* A restore decides where the volume of node 1 is. */}}
+  {{- with (default dict $root.Values.affinity).nodeAffinity }}
+  affinity: { nodeAffinity: {{ toJson . }} }
+  {{- end }}
   automountServiceAccountToken: false
   restartPolicy: Never
   containers:

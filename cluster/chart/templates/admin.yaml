@@ -29,7 +29,7 @@ rules:
   {{- end }}
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [{{ $name }}-founded]
+    resourceNames: [{{ $name }}-created]
     verbs: [get, list, watch, patch, delete]
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
@@ -92,7 +92,7 @@ spec:
             - { name: LOCKRING_ENDPOINTS, value: {{ include "lockring.endpoints" . | quote }} }
             - { name: LOCKRING_CACERT, value: /tmp/ca.crt }
             - { name: LOCKRING_TOKEN_FILE, value: /tmp/token }
-          # `helm --wait` returns when the cluster is founded, has its size, and is up to date.
+          # `helm --wait` returns when the cluster is created, has its size, and is up to date.
           readinessProbe:
             exec: { command: [test, -e, /tmp/ready] }
             periodSeconds: 5

@@ -17,6 +17,10 @@ spec:
           {{- include "lockring.podMetadata" (list . "backup" dict) | nindent 10 }}
         spec:
           {{- include "lockring.pod" . | nindent 10 }}
+          {{- /* The pod of a restore needs this volume beside that of a node. */}}
+          {{- with (default dict .Values.affinity).nodeAffinity }}
+          affinity: { nodeAffinity: {{ toJson . }} }
+          {{- end }}
           automountServiceAccountToken: false
           restartPolicy: Never
           containers:
@@ -28,7 +32,8 @@ spec:
                 - -ec
                 - |
                   lockring backup --output "$(date --utc +%Y-%m-%dT%H%M%SZ).backup"
-                  rm -f *.part $(ls *.backup | head -n -{{ .Values.backups.keep }})
+                  # At most two, so that an upgrade that forgets `keep` leaves time for a rollback.
+                  rm -fv *.part $(ls *.backup | head -n -{{ .Values.backups.keep }} | head -n 2)
               env:
                 {{- include "lockring.clientEnv" . | nindent 16 }}
               resources: {{ toJson .Values.admin.resources }}

@@ -44,7 +44,7 @@ def copied_volumes():
     wait_for_voters(3)
     replace_with_copies(1, 2, 3)
     # As in a namespace to which only volumes and secrets were copied.
-    run("kubectl delete configmap lockring-founded")
+    run("kubectl delete configmap lockring-created")
     wait_for_advice("volume of lockring-2 is a copy.*delete nothing")
     documented("admin recover 2")
     wait_for_voters(3)
@@ -111,7 +111,8 @@ def restore_in_a_new_namespace():
         assert reason in (said := run(command, check=False)), said
         assert field("pvc", "..uid") == volumes
 
-    assert_refused(wrong.replace("--replace new/shop-lockring", ""), "the cluster works")
+    assert_refused(wrong.replace("--replace new/shop-lockring", ""), "new/shop-lockring -`")
+    assert_refused(wrong.replace("- < damaged", "</dev/null"), "name a backup")
     assert_refused(wrong.replace("new/", "lockring/"), "this cluster is new/shop-lockring")
     assert_refused(wrong, "Nothing was changed: the backup")
     assert next(WORK.glob("volumes/*/upload")).read_bytes() == damaged

@@ -51,7 +51,7 @@ def usual_values():
         "podLabels": labels,
         "podAnnotations": annotations,
         "service": {"labels": labels, "annotations": annotations},
-        "affinity": {"nodeAffinity": {}},
+        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}},
         "podSecurityContext": {"fsGroup": None},
         "securityContext": None,
         "cache": {"nodes": 1},
@@ -73,7 +73,9 @@ def usual_values():
         assert (container["image"], container["imagePullPolicy"]) == ("ours:7", "Always")
         assert container["resources"]["limits"]["memory"]
         assert not container["securityContext"] and "fsGroup" not in pod["spec"]["securityContext"]
-        assert ("affinity" in pod["spec"]) == (container["name"] == "lockring")
+        assert ("affinity" in pod["spec"]) == (container["name"] not in ("admin", "cache"))
+    assert '"fsGroup"' not in run(f"{TEMPLATE} --set podSecurityContext.fsGroup=false")
+    assert "name: shop-locks-admin" in run(f"{TEMPLATE} --set nameOverride=locks")
     assert "45 characters" in run(f"{TEMPLATE} --set fullnameOverride={'a' * 46}", check=False)
     assert "another name" in run(f"{TEMPLATE} --set existingSecret=shop-lockring", check=False)
 

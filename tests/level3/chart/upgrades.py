@@ -1,8 +1,11 @@
 """Bad upgrades, most with a second fault. `helm rollback` alone must repair each."""
 
+import json
 import time
 
 from release import (
+    CA,
+    WORK,
     admin,
     admin_log,
     client,
@@ -86,11 +89,17 @@ def invalid_setting():
 
 
 def no_such_image():
-    """The admin pod has the same image, so it cannot start either."""
+    """The admin pod has the same image, so it cannot start either, nor create the new token."""
     before, admin_pod = good_pods(), "pods --selector app.kubernetes.io/component=admin"
     with without_gaps(writers=1):
-        begin_upgrade("--set image.tag=missing")
+        begin_upgrade("--set 'image.tag=missing,tokens.new.permissions={read}'")
         until("the failure", lambda: "ImagePull" in field(admin_pod, "..waiting.reason"))
+        config = "kubectl exec lockring-2 -- cat /etc/lockring/node-2.toml"
+        until("the new configuration", lambda: 'name = "new"' in run(config))
+        signal(2, "KILL")
+        log = "kubectl logs lockring-2"
+        until("the restart", lambda: field("pod/lockring-2", "..restartCount") != "0")
+        until("the warning", lambda: "does not work until" in run(log, check=False))
         rollback()
     assert good_pods() == before
 
@@ -122,7 +131,10 @@ def forgotten_values():
 def certificate_of_another_issuer():
     """What remains of cert-manager if an upgrade forgets `tls.issuerRef`."""
     before = secret("lockring-tls", "tls.crt")
-    run("""kubectl patch secret lockring-tls --patch '{"data": {"issued": null}}'""")
+    # With both CAs, the clients of this test go on working.
+    run(f"$LOCKRING cert --dir {WORK}/other other")
+    patch = {"stringData": {"ca.crt": (WORK / "other/ca.pem").read_text() + CA.read_text()}}
+    run(f"kubectl patch secret lockring-tls --patch '{json.dumps(patch)}'")
     wait_for_advice("another issuer")
     assert secret("lockring-tls", "tls.crt") == before
     documented("delete secret lockring-tls")
