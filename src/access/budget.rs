@@ -128,7 +128,8 @@ impl Budget {
             if self.is_stream.load(Relaxed) {
                 queue = Queue::Streams;
             }
-            let now = slices.wait(is_shared, queue).await;
+            let has_buffers = account.bytes.iter().any(|it| it.load(Relaxed) > 0);
+            let now = slices.wait(is_shared, has_buffers, queue).await;
             *self.step_begun.lock() = now;
             let polled = poll!(&mut task);
             queue = slices.charge_step(now, ran.replace(now).filter(|_| !is_shared));

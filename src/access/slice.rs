@@ -8,8 +8,9 @@
 //! of their own while other tasks run. That costs throughput, because fewer requests share a log
 //! entry. So there are two cases:
 //!
-//! - While clients with different tokens use the node, slices are short, and each client gets at
-//!   most a third of the time. It really pauses, so that the consensus gets a CPU for its commands.
+//! - While clients with different tokens use the node, slices are short. With heavy work (long
+//!   steps, streams or large buffers), a client gets at most a third of the time. It really pauses,
+//!   so that the consensus gets a CPU for the commands of the others.
 //! - A client that is alone waits only if its connections together have kept the consensus waiting
 //!   for a long slice, and only until the other tasks have run once.
 //!
@@ -82,18 +83,19 @@ impl Scheduler {
 
 impl Slices {
     /// Waits until a connection may run. Returns the time.
-    pub(super) async fn wait(&self, is_shared: bool, queue: Queue) -> Instant {
+    pub(super) async fn wait(&self, is_shared: bool, has_buffers: bool, queue: Queue) -> Instant {
         let length = if is_shared { SHARED_SLICE } else { ALONE_SLICE };
+        let pauses = is_shared && (has_buffers || !matches!(queue, Queue::Short));
         let queue = &self.queues[queue as usize];
         let is_first = queue.get().is_none_or(|it| it.available_permits() > 0);
         if !is_first || self.current.lock().used >= length {
-            self.wait_in(queue, length).await;
+            self.wait_in(queue, length, pauses).await;
         }
         Instant::now()
     }
 
     /// Waits in the queue. The first connection in it begins the next slice.
-    async fn wait_in(&self, queue: &OnceLock<Semaphore>, length: Duration) {
+    async fn wait_in(&self, queue: &OnceLock<Semaphore>, length: Duration, pauses: bool) {
         let threads = Handle::current().metrics().num_workers();
         let queue = queue.get_or_init(|| Semaphore::new(threads));
         let _first = queue.acquire().await;
@@ -102,7 +104,7 @@ impl Slices {
             return;
         }
         let (end, now) = (begun + used.mul_f64(3.0 / threads as f64), Instant::now());
-        if length == ALONE_SLICE {
+        if !pauses {
             yield_now().await;
         } else if end > now {
             sleep_until(end.min(now + PAUSE_MAX)).await;

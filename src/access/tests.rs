@@ -7,10 +7,12 @@ use std::sync::{Arc, mpsc};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Duration, timeout};
+use tokio::time::{Duration, Instant, timeout};
 
 use super::Phase::{self, Receiving, Sending, Working};
 use super::budget::{Account, Budget, Charge, Lane, Resources};
+use super::slice::Queue::{Long, Short};
+use super::slice::Slices;
 use crate::step::STEP;
 
 fn connect(node: &Arc<Resources>, account: &Arc<Account>) -> Arc<Budget> {
@@ -66,6 +68,19 @@ async fn client_with_many_busy_connections_lets_other_tasks_run() {
 async fn request_does_not_wait_for_all_streams_of_its_client() {
     let steps = steps_meanwhile(&Arc::default(), &Arc::default(), true).await;
     assert!(steps <= 140, "{steps}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_heavy_work_pauses_beside_another_token() {
+    for (has_buffers, queue, pauses) in [
+        (false, Short, false),
+        (true, Short, true),
+        (false, Long, true),
+    ] {
+        let (slices, begun) = (Slices::default(), Instant::now());
+        slices.charge(STEP);
+        assert_eq!(slices.wait(true, has_buffers, queue).await > begun, pauses);
+    }
 }
 
 type Holder = (Arc<Budget>, Charge);

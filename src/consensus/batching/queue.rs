@@ -7,7 +7,8 @@
 //! command of another token would wait for these.
 //!
 //! Credit grows with time. So on a fast network entries are small, and on a slow one they are full:
-//! the round trip does not limit a token. A token that is alone needs no credit.
+//! the round trip does not limit a token. A token that is alone needs no credit. Nor does a short
+//! queue of small commands, which is soon done: ordinary clients can use all that the others leave.
 //!
 //! The queue needs no limit. A command leaves it when its caller gives up, and until then it counts
 //! for the memory of its client.
@@ -25,6 +26,11 @@ pub(crate) const ENTRY_COST: u32 = 512;
 /// twice as much, `jepsen-lite isolation` showed a p99 of 30 ms for other tokens.
 const QUANTUM: i64 = 32;
 pub(crate) const CREDIT_EVERY: Duration = Duration::from_millis(2);
+/// A command that costs at most this takes no credit, if at most [`SHORT_QUEUE`] others follow it.
+/// Without the first condition, `jepsen-lite isolation` showed a p99 of 100 ms for other tokens,
+/// and without the second one of 40 ms.
+const SMALL_COST: u32 = 4;
+const SHORT_QUEUE: usize = 256;
 /// So many bytes take about as long on the disks and in the network as an acquire.
 const BYTES_PER_COST: usize = 256;
 /// For how long a token counts as active after its last command.
@@ -158,9 +164,11 @@ impl<T> Share<T> {
             && let Some((_, (cost, command))) = self.commands.pop_first()
         {
             used += i64::from(cost.max(1));
+            if cost > SMALL_COST || self.commands.len() > SHORT_QUEUE {
+                self.credit -= i64::from(cost.max(1));
+            }
             entry.push(command);
         }
-        self.credit -= used;
         used
     }
 }
@@ -215,6 +223,18 @@ mod tests {
         for (ms, expected) in [(0, 32), (0, 0), (2, 32), (4, 64)] {
             leader.send("b", 1, 1);
             assert_eq!(leader.entry_after(ms), [expected, 1]);
+        }
+    }
+
+    #[test]
+    fn only_small_commands_use_what_a_quiet_token_leaves() {
+        for (cost, expected) in [(1, [256; 3]), (8, [4, 0, 0])] {
+            let mut leader = Leader::new();
+            leader.send("b", 1, 1);
+            for expected in expected {
+                leader.send("a", 256, cost);
+                assert_eq!(leader.entry_after(0)[0], expected);
+            }
         }
     }
 
