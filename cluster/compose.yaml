@@ -1,4 +1,5 @@
-# Three nodes in containers, available on the host at ports 7420, 7430 and 7440:
+# Three nodes in containers, available on the host at ports 7420, 7430 and 7440, and for Redis
+# clients at 7422, 7432 and 7442:
 #
 #   echo "LOCKRING_SECRET=$(openssl rand -hex 32)" > cluster/secret.env
 #   docker compose --file cluster/compose.yaml up --build --detach
@@ -20,6 +21,7 @@ x-environment: &environment
     1=http://node-1:7420,node-1:7421;
     2=http://node-2:7420,node-2:7421;
     3=http://node-3:7420,node-3:7421
+  LOCKRING_REDIS_LISTEN: 0.0.0.0:7422
   LOCKRING_INSECURE: "true"
 
 services:
@@ -28,17 +30,17 @@ services:
     # All three nodes use the image that is built here.
     build: { context: .., dockerfile: cluster/Dockerfile }
     environment: { <<: *environment, LOCKRING_ID: "1" }
-    ports: ["127.0.0.1:7420:7420"]
+    ports: ["127.0.0.1:7420:7420", "127.0.0.1:7422:7422"]
     volumes: ["node-1:/var/lib/lockring"]
   node-2:
     <<: *node
     environment: { <<: *environment, LOCKRING_ID: "2" }
-    ports: ["127.0.0.1:7430:7420"]
+    ports: ["127.0.0.1:7430:7420", "127.0.0.1:7432:7422"]
     volumes: ["node-2:/var/lib/lockring"]
   node-3:
     <<: *node
     environment: { <<: *environment, LOCKRING_ID: "3" }
-    ports: ["127.0.0.1:7440:7420"]
+    ports: ["127.0.0.1:7440:7420", "127.0.0.1:7442:7422"]
     volumes: ["node-3:/var/lib/lockring"]
 
 volumes:

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ pub(super) struct Layout {
     pub(super) members: Vec<Member>,
     /// The cache nodes. Their IDs continue those of the nodes.
     pub(super) caches: Vec<CacheNode>,
+    /// Where clients are accepted. Nodes talk to each other only on loopback.
+    listen: Ipv4Addr,
     /// Listeners at unused ports, which keep another `lockring dev` from choosing the same ones.
     claims: Vec<TcpListener>,
 }
@@ -59,21 +61,18 @@ pub(super) fn program() -> String {
         .unwrap_or_else(|| "lockring".to_owned())
 }
 
-impl CacheNode {
-    /// The cache node with this index, counted from 0.
-    fn new(id: u64, index: u16, port: u16) -> Self {
-        let address = |offset: u16| format!("127.0.0.1:{}", port + offset);
-        Self {
-            id,
-            member: format!("cache-{}", index + 1),
-            address: address(0),
-            metrics: address(1),
-        }
-    }
-}
-
 impl Layout {
-    pub(super) fn new(dir: &Path, nodes: u16, caches: u16, base_port: u16) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        dir: &Path,
+        nodes: u16,
+        caches: u16,
+        base: SocketAddrV4,
+    ) -> anyhow::Result<Self> {
+        let (listen, base_port) = (*base.ip(), base.port());
+        let host = match listen {
+            Ipv4Addr::UNSPECIFIED => Ipv4Addr::LOCALHOST,
+            host => host,
+        };
         let before_last_node = u32::from(PORTS_PER_NODE) * u32::from(nodes + caches - 1);
         let last = u32::from(base_port) + before_last_node + 3;
         if base_port == 0 || last > u32::from(u16::MAX) {
@@ -86,7 +85,7 @@ impl Layout {
             let api = base_port + PORTS_PER_NODE * index;
             Member {
                 id: u64::from(index) + 1,
-                api: format!("http://127.0.0.1:{api}"),
+                api: format!("http://{host}:{api}"),
                 peer: format!("127.0.0.1:{}", api + 1),
             }
         });
@@ -94,7 +93,12 @@ impl Layout {
         let caches = (0..caches).map(|index| {
             let offset = nodes + index;
             let port = base_port + PORTS_PER_NODE * offset;
-            CacheNode::new(u64::from(offset) + 1, index, port)
+            CacheNode {
+                id: u64::from(offset) + 1,
+                member: format!("cache-{}", index + 1),
+                address: format!("{host}:{port}"),
+                metrics: format!("127.0.0.1:{}", port + 1),
+            }
         });
         let caches = caches.collect();
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -103,6 +107,7 @@ impl Layout {
             dir,
             members,
             caches,
+            listen,
             claims: Vec::new(),
         })
     }
@@ -128,6 +133,12 @@ impl Layout {
             self.claims.push(TcpListener::bind(("127.0.0.1", port))?);
         }
         Ok(())
+    }
+
+    /// The address to listen on for one that is announced.
+    fn listen_for(&self, address: &str) -> String {
+        let port = address.rsplit(':').next().unwrap_or_default();
+        format!("{}:{port}", self.listen)
     }
 
     pub(super) fn config_path(&self, id: u64) -> PathBuf {
@@ -164,11 +175,12 @@ impl Layout {
             .iter()
             .map(|member| member.api.as_str())
             .collect();
-        let mut arguments = vec!["cache".to_owned()];
+        let mut arguments = vec!["cache".to_owned(), "--insecure".to_owned()];
         for (option, value) in [
             ("--endpoints", endpoints.join(",").as_str()),
             ("--member", &cache.member),
-            ("--listen", &cache.address),
+            ("--listen", &self.listen_for(&cache.address)),
+            ("--announce", &cache.address),
             ("--metrics", &cache.metrics),
         ] {
             arguments.extend([option.to_owned(), value.to_owned()]);
@@ -222,7 +234,7 @@ impl Layout {
             Ok(before) if before != cluster => {
                 let message = format!(
                     "{} contains a cluster with other nodes or ports, see {}\n\
-                     Use the same --nodes and --base-port as before, or another --data-dir.",
+                     Use the same --nodes, --base-port and --listen, or another --data-dir.",
                     self.dir.display(),
                     path.display()
                 );
@@ -232,6 +244,8 @@ impl Layout {
         }
         for member in &self.members {
             let (id, redis) = (member.id, redis_address(member).unwrap_or_default());
+            let (api, redis) = (self.listen_for(&member.api), self.listen_for(&redis));
+            let insecure = !self.listen.is_loopback();
             let data = self.dir.join(format!("node-{id}"));
             let path = self.config_path(id);
             let before = fs::read_to_string(&path).unwrap_or_default();
@@ -240,6 +254,7 @@ impl Layout {
             // The debug format of a path is quoted and escaped like a TOML string.
             let text = format!(
                 "{cluster}\n[node]\nid = {id}\ndata_dir = {data:?}\n\
+                 insecure = {insecure}\napi_listen = {api:?}\n\
                  redis_listen = {redis:?}\nredis_flush = true\n\n{KEPT_BELOW}{added}"
             );
             write_private(&path, &text)?;
@@ -302,10 +317,14 @@ mod tests {
 
     use super::*;
 
+    fn local(port: u16) -> SocketAddrV4 {
+        SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)
+    }
+
     #[test]
     fn other_users_cannot_read_the_secret_of_the_cluster() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path(), 1, 0, 7420).unwrap();
+        let layout = Layout::new(directory.path(), 1, 0, local(7420)).unwrap();
         // As an earlier version has created them.
         for file in ["cluster.toml", "node-1.toml"] {
             let path = layout.dir.join(file);
@@ -322,7 +341,7 @@ mod tests {
     #[test]
     fn access_tokens_that_the_user_has_added_are_kept() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path(), 1, 0, 7420).unwrap();
+        let layout = Layout::new(directory.path(), 1, 0, local(7420)).unwrap();
         layout.write_configs().unwrap();
         let path = layout.config_path(1);
         let mut text = fs::read_to_string(&path).unwrap();
@@ -335,7 +354,7 @@ mod tests {
     #[test]
     fn access_tokens_are_kept_if_the_configuration_cannot_be_written() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path(), 1, 0, 7420).unwrap();
+        let layout = Layout::new(directory.path(), 1, 0, local(7420)).unwrap();
         layout.write_configs().unwrap();
         let path = layout.config_path(1);
         let mut text = fs::read_to_string(&path).unwrap();
@@ -351,7 +370,8 @@ mod tests {
     #[test]
     fn free_ports_are_chosen_once_before_any_node_listens() {
         let directory = tempfile::tempdir().unwrap();
-        let choose = |_| Layout::on_free_ports(|port| Layout::new(directory.path(), 2, 0, port));
+        let choose =
+            |_| Layout::on_free_ports(|port| Layout::new(directory.path(), 2, 0, local(port)));
         let all: Vec<_> = (0..80).flat_map(choose).collect();
         let addresses = all.iter().flat_map(|it| &it.members).map(|it| &it.api);
         assert_eq!(addresses.collect::<BTreeSet<_>>().len(), 160);
@@ -360,7 +380,8 @@ mod tests {
     #[test]
     fn unusable_directory_is_not_reported_as_a_lack_of_free_ports() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let error = Layout::on_free_ports(|port| Layout::new(file.path(), 1, 0, port)).unwrap_err();
+        let error =
+            Layout::on_free_ports(|port| Layout::new(file.path(), 1, 0, local(port))).unwrap_err();
         assert!(error.to_string().starts_with("cannot create"), "{error}");
     }
 }

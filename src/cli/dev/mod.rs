@@ -11,6 +11,7 @@ mod layout;
 mod nodes;
 
 use std::env;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
@@ -57,6 +58,12 @@ pub(super) struct Dev {
     /// Port of the first node; each further node is 10 ports higher. 0 chooses free ports
     #[arg(long, default_value_t = BASE_PORT, value_name = "PORT")]
     base_port: u16,
+    /// IPv4 address on which clients are accepted, without TLS or tokens
+    ///
+    /// In a container, use 0.0.0.0, and publish each port with the same number on the host's
+    /// loopback: the nodes then still announce 127.0.0.1.
+    #[arg(long, default_value_t = Ipv4Addr::LOCALHOST, value_name = "ADDR")]
+    listen: Ipv4Addr,
     /// Directory for data and logs
     #[arg(long, default_value = "lockring-dev", value_name = "DIR")]
     data_dir: PathBuf,
@@ -111,6 +118,12 @@ struct ReadyCache {
 
 impl Dev {
     pub(super) fn run(self) -> anyhow::Result<()> {
+        if !self.listen.is_loopback() {
+            print::message(format_args!(
+                "warning: listening on {}: all who reach these ports can take and break locks",
+                self.listen
+            ));
+        }
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -139,7 +152,14 @@ impl Dev {
             Some(temporary) => temporary.path(),
             None => &self.data_dir,
         };
-        let new = |base_port| Layout::new(data_dir, self.nodes, self.cache, base_port);
+        let new = |base_port| {
+            Layout::new(
+                data_dir,
+                self.nodes,
+                self.cache,
+                SocketAddrV4::new(self.listen, base_port),
+            )
+        };
         let layout = match self.base_port {
             0 => Layout::on_free_ports(new)?,
             port => new(port)?,
@@ -321,7 +341,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn log_of_a_node_is_shown_if_the_cache_nodes_have_not_started() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = |nodes| Layout::new(directory.path(), nodes, 1, BASE_PORT).unwrap();
+        let base = SocketAddrV4::new(Ipv4Addr::LOCALHOST, BASE_PORT);
+        let layout = |nodes| Layout::new(directory.path(), nodes, 1, base).unwrap();
         // Without nodes in the layout, this starts no process.
         let mut nodes = Nodes::start(&layout(0)).unwrap();
         let layout = layout(1);
