@@ -1,13 +1,14 @@
 //! `lockring backup`
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use indicatif::HumanBytes;
 use lockring_client::wire::route;
 use lockring_client::{Client, Connection};
 use tokio::time::timeout;
@@ -38,8 +39,6 @@ pub(super) struct Backup {
     endpoints: Endpoints,
 }
 
-/// How often the progress is printed.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// Maximum time without data. A server that has lost power does not close its connections.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -71,12 +70,14 @@ impl Backup {
     ) -> anyhow::Result<()> {
         let mut backup = open(client, self.endpoints.urls.len()).await?;
         let bytes = copy(&mut backup, file).await?;
+        let progress = print::progress("checking the backup");
         file.sync_all().context("cannot write the backup")?;
         let contents = Contents::of_backup(unfinished).context("the download is damaged")?;
         self.check_replaced(&contents)?;
         fs::rename(unfinished, &self.output)
             .and_then(|()| File::open(directory(&self.output))?.sync_all())
             .with_context(|| format!("cannot create {}", self.output.display()))?;
+        drop(progress);
         print::line(format_args!(
             "saved revision {} with {} locks and {} sessions ({bytes} bytes)",
             contents.revision, contents.locks, contents.sessions,
@@ -127,6 +128,7 @@ fn directory(path: &Path) -> &Path {
 
 /// Requests the backup. If a node fails, tries the next one.
 async fn open(client: &Client, nodes: usize) -> Result<Connection, lockring_client::Error> {
+    let _progress = print::progress("waiting for a snapshot");
     let mut opened = client.open_stream(route::CLUSTER_BACKUP).await;
     for _ in 1..nodes {
         if opened.is_ok() {
@@ -137,9 +139,9 @@ async fn open(client: &Client, nodes: usize) -> Result<Connection, lockring_clie
     opened.map(|(connection, _)| connection)
 }
 
-/// Copies the backup and returns its length. Prints the progress if stderr is a terminal.
+/// Copies the backup and returns its length.
 async fn copy(backup: &mut Connection, to: &mut impl Write) -> anyhow::Result<u64> {
-    let mut progress_at = Instant::now() + PROGRESS_EVERY;
+    let progress = print::progress("downloading");
     let mut copied = 0;
     let mut bytes = Vec::new();
     loop {
@@ -155,10 +157,7 @@ async fn copy(backup: &mut Connection, to: &mut impl Write) -> anyhow::Result<u6
             to.flush().context("cannot write the backup")?;
             return Ok(copied);
         }
-        if Instant::now() >= progress_at && io::stderr().is_terminal() {
-            print::message(format_args!("{} MB", copied / 1_000_000));
-            progress_at = Instant::now() + PROGRESS_EVERY;
-        }
+        progress.set_message(format!("downloading: {}", HumanBytes(copied)));
     }
 }
 

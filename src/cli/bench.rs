@@ -72,6 +72,7 @@ impl Bench {
         let nodes = nodes.map(|url| Endpoint::parse_with(url, tls.as_ref()));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
         let time = Duration::from_secs(self.seconds);
+        let _progress = print::progress(format_args!("measuring for {time:?}"));
         let open = async |_| {
             let connection = lockring_load::connect(&nodes, token.as_deref()).await?;
             Direct::open(connection, time + TTL_RESERVE).await

@@ -320,20 +320,20 @@ fn require_majority(cluster: &wire::Cluster) -> Result<(), Exit> {
         return Ok(());
     }
     Err(unavailable(format!(
-        "only {up} of {all} voters can be reached; without a majority, the cluster grants no locks \
+        "only {up} of {all} voters can be reached; without a quorum, the cluster grants no locks \
          and repairs nothing. `lockring cluster status` shows the reasons. You have to decide: \
          start more nodes with their data, which loses nothing. Or, only if their data is lost for \
          good, continue with one node, which can lose changes: see `lockring recover --help`"
     )))
 }
 
-/// Prints the cluster after a node has joined it, and checks the node's address for clients. The
-/// other nodes do not use that address, so they would not notice an error.
-async fn print_joined(
-    cluster: &wire::Cluster,
-    id: u64,
-    options: &CallOptions,
-) -> anyhow::Result<()> {
+/// Adds a node, prints the cluster, and checks the node's address for clients. The other nodes do
+/// not use that address, so they would not notice an error.
+async fn join(node: &AddNode, options: &CallOptions) -> anyhow::Result<()> {
+    let (id, client) = (node.id, options.endpoints.client_for_long_calls()?);
+    let progress = print::progress(format_args!("waiting for node {id} to catch up"));
+    let cluster = &client.add_node(node).await?;
+    drop(progress);
     print_cluster(cluster, options.json)?;
     if let Some(node) = find(cluster, id)
         && report_of(&node.api, options).await.is_none()
@@ -349,7 +349,6 @@ async fn print_joined(
 
 impl Add {
     async fn run(self) -> anyhow::Result<()> {
-        let client = self.options.endpoints.client_for_long_calls()?;
         let cluster = any_report(&self.options, MEMBER_WITHIN).await?;
         require_majority(&cluster)?;
         if find(&cluster, self.id).is_some() {
@@ -365,13 +364,12 @@ impl Add {
             api: self.api,
             peer: self.peer,
         };
-        print_joined(&client.add_node(&node).await?, self.id, &self.options).await
+        join(&node, &self.options).await
     }
 }
 
 impl Replace {
     async fn run(self) -> anyhow::Result<()> {
-        let client = self.options.endpoints.client_for_long_calls()?;
         let cluster = any_report(&self.options, MEMBER_WITHIN).await?;
         require_majority(&cluster)?;
         let Some(node) = find(&cluster, self.id) else {
@@ -387,7 +385,7 @@ impl Replace {
             api: self.api.unwrap_or_else(|| node.api.clone()),
             peer: self.peer.unwrap_or_else(|| node.peer.clone()),
         };
-        print_joined(&client.add_node(&node).await?, self.id, &self.options).await
+        join(&node, &self.options).await
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::time::Duration;
 
+use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::exit::Exit;
@@ -26,6 +28,16 @@ pub(super) fn json(value: &impl Serialize) -> anyhow::Result<()> {
 /// Prints a message to standard error, and ignores failures to do so.
 pub(super) fn message(text: impl Display) {
     let _ = writeln!(io::stderr().lock(), "{text}");
+}
+
+/// Shows what a command does, and since when, if standard error is a terminal. Drop the result
+/// before you print.
+pub(super) fn progress(doing: impl Display) -> ProgressBar {
+    let style = ProgressStyle::with_template("{spinner} {elapsed} {msg}").expect("it is valid");
+    let progress = ProgressBar::new_spinner().with_style(style);
+    progress.enable_steady_tick(Duration::from_millis(200));
+    progress.set_message(doing.to_string());
+    progress
 }
 
 /// Shows on standard error why the client goes on waiting for a lock or a leader.

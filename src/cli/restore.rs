@@ -71,8 +71,9 @@ impl Restore {
             keep_sessions: self.keep_sessions,
             is_trial: self.trial,
         };
-        let restored = data::restore(&config, backup, options);
-        let restored = restored.map_err(with_exit_code)?;
+        let progress = print::progress("checking and restoring the backup");
+        let restored = data::restore(&config, backup, options).map_err(with_exit_code)?;
+        drop(progress);
         print::line(format_args!(
             "restored revision {}; its {} sessions were {}",
             restored.revision,

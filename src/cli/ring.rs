@@ -190,7 +190,10 @@ impl Member {
         let changed = client
             .drain_member(&self.ring, &self.member, &DrainMember::default())
             .await?;
-        let text = format!("draining, ring epoch {}", changed.epoch);
+        let text = format!(
+            "draining, ring epoch {}; `lockring ring watch {}` shows the progress",
+            changed.epoch, self.ring
+        );
         self.options.print(&changed, |_| print::line(text))
     }
 }

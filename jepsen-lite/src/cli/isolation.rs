@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::{choices, default_binary, duration, say, selection};
+use super::{choices, default_binary, duration, say, selection, show_progress};
 use crate::checker::Verdict;
 use crate::isolation::{Attack, Plan, measure};
 
@@ -46,12 +46,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
             slow_disk: args.slow_disk,
             election_ms: None,
         };
+        let name = attack.to_possible_value().unwrap_or_default();
+        show_progress(format!("{} for {:?}", name.get_name(), args.time));
         let effect = measure(&plan).await?;
         let mut sign = "ok";
         if effect.is_slow() || effect.elections > 0 || !effect.problems.is_empty() {
             (sign, verdict) = ("BROKEN", Verdict::Invalid);
         }
-        let name = attack.to_possible_value().unwrap_or_default();
         let times = [effect.p99_before, effect.p99, effect.longest];
         let times = times.map(|time| format!("{:>9.1} ms", time.as_secs_f64() * 1e3));
         say(&format!(

@@ -9,10 +9,12 @@ mod surroundings;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use clap::{Parser, Subcommand, ValueEnum};
+use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::checker::{self, Property, Verdict};
@@ -24,6 +26,12 @@ use crate::run::worst;
 
 /// The exit code if the tool itself failed, which says nothing about the cluster.
 const FAILED: u8 = 3;
+
+/// The last line on standard error, if that is a terminal.
+static PROGRESS: LazyLock<ProgressBar> = LazyLock::new(|| {
+    let style = ProgressStyle::with_template("{spinner} {elapsed} {msg}").expect("it is valid");
+    ProgressBar::new_spinner().with_style(style)
+});
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -82,7 +90,9 @@ pub fn main() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { FAILED } else { 0 });
         }
     };
-    match run(cli.command) {
+    let result = run(cli.command);
+    PROGRESS.finish_and_clear();
+    match result {
         Ok(Verdict::Valid) => ExitCode::SUCCESS,
         Ok(Verdict::Invalid) => ExitCode::from(1),
         Ok(Verdict::Unchecked | Verdict::Unknown) => ExitCode::from(2),
@@ -154,11 +164,18 @@ async fn interrupted() -> std::io::Result<&'static str> {
 
 /// Unlike `println!`, this does not panic if the reader has ended. A run must still clean up.
 fn say(text: &str) {
-    let _ = writeln!(std::io::stdout(), "{text}");
+    let _ = PROGRESS.suspend(|| writeln!(std::io::stdout(), "{text}"));
+}
+
+/// Shows what the command does from now on.
+fn show_progress(doing: String) {
+    PROGRESS.reset_elapsed();
+    PROGRESS.set_message(doing);
+    PROGRESS.enable_steady_tick(Duration::from_millis(200));
 }
 
 fn print_error(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = PROGRESS.suspend(|| writeln!(std::io::stderr(), "{text}"));
 }
 
 fn say_faults(faults: &[Fault]) {

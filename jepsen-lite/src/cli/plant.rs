@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
 
-use super::{run::say_results, say, selection};
+use super::{run::say_results, say, selection, show_progress};
 use crate::checker::Verdict;
 use crate::options::Surroundings;
 use crate::run::{self, Plan, Results, worst};
@@ -69,6 +69,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         nemeses.extend(faults.split(','));
         let of_bug = [of_clients, faults].map(|names| names.split(',').collect());
         let began = Instant::now();
+        show_progress(format!("looking for {bug}"));
         let results = attempt(&args, bug, of_bug, seconds.parse()?).await?;
         let took = began.elapsed().as_secs();
         let rules: Vec<&str> = rules.split(',').collect();
@@ -86,6 +87,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         }
     }
     ensure!(tested > 0, "unknown bugs");
+    show_progress("testing without a bug".to_owned());
     let results = attempt(&args, "none", [workloads, nemeses], 60).await?;
     if worst(&results.properties) == Verdict::Invalid {
         say("FALSE ALARM without a bug:");

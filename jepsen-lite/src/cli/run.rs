@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::ensure;
 
 use super::{
-    choices, default_binary, duration, say, say_faults, say_properties, selection, surroundings,
+    choices, default_binary, duration, say, say_faults, say_properties, selection, show_progress,
+    surroundings,
 };
 use crate::checker::Verdict;
 use crate::nemesis::Nemesis;
@@ -78,6 +79,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         out,
         plant: args.plant,
     };
+    show_progress(format!("testing for {:?}, then checking", plan.time));
     let results = run::run(&plan).await?;
     say_results(&results, seed);
     say(&format!(
