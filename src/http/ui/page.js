@@ -6,7 +6,7 @@
 import { Denied, NoAnswer, eventsOf, get, read, revision } from "./api.js";
 import { $, count, duration, h, number, percent, show, table, time } from "./elements.js";
 import { SLOTS, circle, colour, moves } from "./ring.js";
-import { describe, lockLink, modeText, soft, who } from "./words.js";
+import { describe, heldBy, lockLink, modeText, soft, who } from "./words.js";
 
 const REFRESH_MS = 2000;
 const PAGE_ROWS_MAX = 1000;
@@ -45,7 +45,7 @@ const health = ({ leader, nodes }) => {
   }
   if (answering < needed) {
     return ["bad", "No quorum", `This node reaches ${answering} of ${voters.length} voters. ` +
-      `Unless others reach ${needed}, no lock can be acquired or released, and none expires.`];
+      `Unless others reach ${needed}, no lock can be acquired or released.`];
   }
   if (!nodes.some((node) => node.id === leader && node.reachable)) {
     return ["bad", "No leader", "The nodes are electing one."];
@@ -144,25 +144,22 @@ const collect = async (name, parameters, filter) => {
   return shown;
 };
 
-const holder = ({ holders: [first], holders_total }) => first ? [
-  who(first),
-  holders_total > 1 && soft(` and ${count(holders_total - 1, "other")}`),
-  first.mode !== "exclusive" && soft(` · ${modeText(first.mode)}`),
-] : soft("nobody");
-
 const showLocks = async () => {
   const prefix = $("prefix").value;
   const filter = $("contended").checked ? (lock) => lock.queue_total > 0 : undefined;
   const locks = await collect("locks", { prefix }, filter);
+  // A free lock is in no list, but has a history.
+  show("locks-free", prefix && locks[0]?.lock !== prefix &&
+    ["See the history of ", lockLink(prefix), ", and why it was lost."]);
   if (locks.length === 0) {
-    return show("locks-rows", h("p", {}, prefix || filter ? "No lock matches." : [
+    return show("locks-rows", h("p", {}, prefix || filter ? "No held lock matches." : [
       "No lock is held. To see one: ", h("code", {}, "lockring exec demo -- sleep 60"),
     ]));
   }
   const columns = { Lock: "name", "Held by": "who", For: "number", Waiting: "number" };
   show("locks-rows", table(columns, locks.map((lock) => [
     lockLink(lock.lock),
-    holder(lock),
+    heldBy(lock),
     lock.holders.length > 0 && duration(lock.holders[0].held_ms),
     lock.queue_total > 0 && h("b", {}, number(lock.queue_total)),
   ])));

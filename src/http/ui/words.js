@@ -1,12 +1,25 @@
 // How the page names owners, modes, locks and events.
 
-import { h } from "./elements.js";
+import { count, h } from "./elements.js";
 
 export const soft = (text) => h("span", { class: "soft" }, text);
 export const modeText = (mode) =>
   typeof mode === "string" ? mode : `${mode.permits} of ${mode.of} permits`;
 export const who = ({ owner, session }) => owner || soft(`session ${session}`);
 export const lockLink = (name) => h("a", { href: `#/lock/${encodeURIComponent(name)}` }, name);
+
+/** The mode of a lock. The permits of a semaphore are those of all holders, if all are listed. */
+const usage = ({ holders, holders_total }) => {
+  const { mode } = holders[0];
+  if (typeof mode === "string") return mode;
+  if (holders.length < holders_total) return `semaphore with ${count(mode.of, "permit")}`;
+  return modeText({ ...mode, permits: holders.reduce((sum, it) => sum + it.mode.permits, 0) });
+};
+export const heldBy = (lock) => lock.holders.length === 0 ? soft("nobody") : [
+  who(lock.holders[0]),
+  lock.holders_total > 1 && soft(` and ${count(lock.holders_total - 1, "other")}`),
+  lock.holders[0].mode !== "exclusive" && h("small", {}, usage(lock)),
+];
 
 /** Descriptions of events: by the cause if a lease ended, otherwise by the kind of the event. */
 const EVENTS = {

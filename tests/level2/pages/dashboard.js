@@ -21,6 +21,7 @@ const checkLocks = async (page) => {
   // A name that looks like HTML is shown as text.
   await page.getByText("<img src=x onerror=alert(1)>").waitFor();
   assert.equal(await page.locator("img").count(), 0);
+  await page.getByText("4 of 4 permits").waitFor();
   await checkLayout(page, "locks");
 
   await page.getByRole("button", { name: "Show more" }).click();
@@ -58,6 +59,14 @@ const checkOneLock = async (page) => {
     return range.getClientRects().length === 1 && cell.scrollWidth <= cell.clientWidth;
   });
   assert.deepEqual(await dialog.locator("td.fence").evaluateAll(areWhole), Array(4).fill(true));
+  await close(page, dialog);
+};
+
+const checkFreeLock = async (page) => {
+  await page.getByPlaceholder("Name starts with").fill("counter");
+  await page.getByRole("link", { name: "counter" }).click();
+  const dialog = page.getByRole("dialog", { name: "counter" });
+  await dialog.getByText("Released").first().waitFor();
   await close(page, dialog);
 };
 
@@ -122,6 +131,7 @@ open(`${url}/`, async (page) => {
   await checkNodes(page);
   await checkLocks(page);
   await checkOneLock(page);
+  await checkFreeLock(page);
   await checkTypedAddress(page);
   await checkLeftEvents(page);
   await checkRing(page);

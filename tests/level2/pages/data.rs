@@ -1,5 +1,5 @@
 //! Fills a cluster with data for the dashboard: 300 locks, long names, names that are HTML, a
-//! queue, a broken lock, a busy one, and a ring of five members with slots that are moving.
+//! queue, a broken lock, a busy one, a full semaphore, and a ring whose slots are moving.
 
 use std::time::Duration;
 
@@ -35,8 +35,13 @@ pub(crate) async fn fill(api: &Api) -> JoinSet<()> {
     let long = "audit/".to_owned() + &"x".repeat(506);
     let odd = ["<img src=x onerror=alert(1)>".to_owned(), long];
     hold(api, "<b>bold</b>", &odd).await;
-    // With the odd names and the lock of `contend`, the cluster has `LOCKS` locks.
-    let orders: Vec<_> = (odd.len() + 1..LOCKS)
+    for permits in [1, 3] {
+        let mode = json!({ "permits": permits, "of": 4 });
+        let body = json!({ "session": session(api, "trainer").await, "mode": mode });
+        post(api, "/v1/locks/gpus/acquire", body).await;
+    }
+    // With these and the lock of `contend`, the cluster has `LOCKS` locks.
+    let orders: Vec<_> = (odd.len() + 2..LOCKS)
         .map(|n| format!("orders/{n:05}"))
         .collect();
     for (nth, names) in orders.chunks(60).enumerate() {
