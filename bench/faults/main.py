@@ -98,7 +98,10 @@ def main():
         for seed in range(1, options.seeds + 1)
         for fault in options.faults
         for system in options.systems or SYSTEMS
+        if fault in SYSTEMS[system].faults
     ]
+    if not runs:
+        parser.error("only the systems with Sentinel have the fault split, see README.md")
     with ThreadPoolExecutor(options.jobs) as pool:
         complete = all(list(pool.map(lambda run: trial(*run), runs)))
     if not options.systems:

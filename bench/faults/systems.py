@@ -18,6 +18,7 @@ LOCKRING = os.environ["LOCKRING"]
 HOSTS = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
 CONSUL_AGENT = "127.0.0.4"
 TTL = 4  # seconds. ZooKeeper accepts nothing shorter in its default configuration.
+USUAL_FAULTS = "pause", "cut_off", "kill_one", "kill_all", "clock"
 
 
 @dataclass
@@ -28,6 +29,10 @@ class Server:
     command: list
     files: dict = field(default_factory=dict)
     is_postgresql: bool = False
+
+    @property
+    def host(self):
+        return self.name.rpartition("-")[2]
 
 
 @dataclass
@@ -47,6 +52,7 @@ class System:
     library: str
     documentation: str
     adapter: list
+    faults: tuple = USUAL_FAULTS
 
 
 def lockring():
@@ -66,13 +72,31 @@ def lockring():
             redis_listen = "{host}:7422"
         """
         command = [LOCKRING, "serve", "--config", "lockring.toml"]
-        yield Server(f"lockring-{nth}", command, {"lockring.toml": config})
+        yield Server(f"lockring-{host}", command, {"lockring.toml": config})
 
 
 def redis(hosts):
     for host in hosts:
         options = ["--bind", host, "--save", "", "--appendonly", "yes", "--appendfsync", "always"]
         yield Server(f"redis-{host}", [SERVERS / "redis-server", *options])
+
+
+def redis_with_sentinel(*options):
+    """Example 2 of https://redis.io/docs/latest/operate/oss_and_stack/management/sentinel/"""
+    for server in redis(HOSTS):
+        server.command += ["--replica-announce-ip", server.host, *options]
+        if server.host != HOSTS[0]:
+            server.command += ["--replicaof", HOSTS[0], "6379"]
+        yield server
+        config = f"""
+            bind {server.host}
+            sentinel announce-ip {server.host}
+            sentinel monitor redis {HOSTS[0]} 6379 2
+            sentinel down-after-milliseconds redis 5000
+            sentinel failover-timeout redis 10000
+        """
+        command = [SERVERS / "redis-server", "sentinel.conf", "--sentinel"]
+        yield Server(f"sentinel-{server.host}", command, {"sentinel.conf": config})
 
 
 def etcd():
@@ -100,7 +124,7 @@ def zookeeper():
         )
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
         files = {"zoo.cfg": config, "data/myid": str(nth)}
-        yield Server(f"zookeeper-{nth}", [*JAVA, main, "zoo.cfg"], files)
+        yield Server(f"zookeeper-{host}", [*JAVA, main, "zoo.cfg"], files)
 
 
 def consul():
@@ -150,6 +174,17 @@ def on_both(service, library, documentation, adapter):
     }
 
 
+def redis_py_on(service, *faults):
+    documentation = "https://redis.readthedocs.io/en/stable/lock.html"
+    return System(service, "redis-py", documentation, [*PYTHON, "redis_py"], faults)
+
+
+def sentinel(title, *options):
+    servers = list(redis_with_sentinel(*options))
+    return Service(title, servers, at(26379), environment={"SENTINEL": "redis"})
+
+
+MIN_REPLICAS = "--min-replicas-to-write 1 --min-replicas-max-lag 2".split()
 SYSTEMS = {
     "lockring": System(
         Service("lockring", list(lockring()), at(7420), INIT),
@@ -157,12 +192,10 @@ SYSTEMS = {
         "../../client/python/README.md",
         [*PYTHON, "lockring"],
     ),
-    **on_both(
-        REDIS,
-        "redis-py",
-        "https://redis.readthedocs.io/en/stable/lock.html",
-        [*PYTHON, "redis_py"],
-    ),
+    "redis-py": redis_py_on(REDIS, *USUAL_FAULTS),
+    "sentinel": redis_py_on(sentinel("Sentinel"), "split"),
+    "tuned-sentinel": redis_py_on(sentinel("Sentinel, tuned", *MIN_REPLICAS), "split"),
+    "redis-py-on-lockring": redis_py_on(AS_REDIS, *USUAL_FAULTS, "split"),
     **on_both(
         REDIS,
         "Redisson",

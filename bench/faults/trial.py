@@ -19,7 +19,8 @@ import time
 from pathlib import Path
 
 import psycopg
-from systems import CONSUL_AGENT, ROOT, SERVERS, SYSTEMS, TOOLS, TTL, postgresql
+from redis.sentinel import Sentinel
+from systems import CONSUL_AGENT, HOSTS, ROOT, SERVERS, SYSTEMS, TOOLS, TTL, postgresql
 
 DATABASE = "127.0.0.9"  # where the counters are. No fault hits it.
 LOCKS = 16
@@ -78,7 +79,7 @@ class Trial:
         command = server.command
         if self.clock is not None and is_remote(server):
             command = with_clock(command, self.directory / "clock")
-        identity = NOT_ROOT if server.is_postgresql else ()
+        identity = NOT_ROOT if server.is_postgresql else marked(mark_of(server.host))
         self.launch(server.name, command, self.directory / server.name, identity)
 
     def start_database(self):
@@ -118,12 +119,8 @@ class Trial:
         }
         adapter = shlex.split(os.environ.get("ADAPTER", "")) or self.system.adapter
         for copy in range(1, COPIES + 1):
-            # The firewall recognizes the packets of a copy by its group.
-            group = 1000 + copy
-            owner = f"-m owner --gid-owner {group} ! -d {DATABASE}"
-            iptables(f"-A OUTPUT {owner} -j CONNMARK --set-mark {copy}")
             environment["COPY"] = str(copy)
-            self.launch(copy, adapter, Path.cwd(), [f"--regid={group}"], environment)
+            self.launch(copy, adapter, Path.cwd(), marked(copy), environment)
 
     def measure_delay(self):
         while True:
@@ -168,10 +165,31 @@ def cut_off(trial):
     """Drops all packets between a copy and the lock service, for twice the TTL."""
     copy = trial.busiest()
     rule = f"OUTPUT -m connmark --mark {copy} -j DROP"
-    iptables(f"-I {rule}")
+    iptables(f"-A {rule}")
     trial.hit(copy)
     time.sleep(2 * TTL)
     iptables(f"-D {rule}")
+
+
+def split(trial):
+    """Cuts off the master and one copy from the other servers and the other copy, for 6 TTLs."""
+    service, near = trial.system.service, trial.busiest()
+    sentinel = Sentinel([address.split(":") for address in service.addresses])
+    master, _ = sentinel.discover_master(service.environment["SENTINEL"])
+    rules = [
+        f"OUTPUT -m connmark --mark {mark} -m conntrack --ctorigdst {host} -j DROP"
+        for mark in [*range(1, COPIES + 1), *map(mark_of, HOSTS)]
+        for host in HOSTS
+        if (mark in (near, mark_of(master))) != (host == master)
+    ]
+    for rule in rules:
+        iptables(f"-A {rule}")
+    for _ in range(6 * TTL):
+        trial.hit()
+        time.sleep(1)
+    for rule in rules:
+        iptables(f"-D {rule}")
+    time.sleep(6 * TTL)  # The old master becomes a replica.
 
 
 def kill(trial, servers):
@@ -203,7 +221,7 @@ def clock(trial):
     time.sleep(2 * TTL)
 
 
-FAULTS = {fault.__name__: fault for fault in (pause, cut_off, kill_one, kill_all, clock)}
+FAULTS = {fault.__name__: fault for fault in (pause, cut_off, split, kill_one, kill_all, clock)}
 
 
 def is_remote(server):
@@ -224,6 +242,18 @@ def with_clock(command, file):
         # But in an emulator, a program sees the clock of the emulator.
         settings += ["qemu-x86_64", "-U", "LD_PRELOAD"]
     return ["env", *settings, program, *command[1:]]
+
+
+def mark_of(host):
+    """The mark of a server's connections. That of a copy is its number."""
+    return 10 + int(host[-1])
+
+
+def marked(mark):
+    """Options of `setpriv` for a group, by which the firewall marks a process's connections."""
+    owner = f"-m owner --gid-owner {1000 + mark} ! -d {DATABASE} -m conntrack --ctdir ORIGINAL"
+    iptables(f"-A OUTPUT {owner} -j CONNMARK --set-mark {mark}")
+    return [f"--regid={1000 + mark}"]
 
 
 def iptables(rule):

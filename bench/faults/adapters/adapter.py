@@ -23,8 +23,8 @@ def redis_py():
     """https://redis.readthedocs.io/en/stable/lock.html"""
     import redis
 
-    on_lockring = "SENTINEL" in os.environ
-    client = redis_py_on_lockring() if on_lockring else redis.Redis(HOSTS[0])
+    on_lockring = os.environ.get("SENTINEL") == "lockring"
+    client = redis_py_with_sentinel() if "SENTINEL" in os.environ else redis.Redis(HOSTS[0])
 
     @contextmanager
     def hold(name):
@@ -35,7 +35,7 @@ def redis_py():
     return hold
 
 
-def redis_py_on_lockring():
+def redis_py_with_sentinel():
     """docs/redis/libraries.md#settings"""
     from redis.backoff import ConstantBackoff, NoBackoff
     from redis.retry import Retry
@@ -47,7 +47,7 @@ def redis_py_on_lockring():
             super().send_packed_command(*arguments, **options)
 
     ask_once = {"socket_timeout": 0.5, "retry": Retry(NoBackoff(), 0)}
-    return Sentinel([(host, 7422) for host in HOSTS], sentinel_kwargs=ask_once).master_for(
+    return Sentinel([it.split(":") for it in SERVERS], sentinel_kwargs=ask_once).master_for(
         os.environ["SENTINEL"],
         socket_timeout=3,
         retry=Retry(ConstantBackoff(0.1), 100),
