@@ -3,7 +3,7 @@ module github.com/lockring/lockring/client/go/kubernetes
 go 1.26.0
 
 require (
-	github.com/lockring/lockring/client/go v0.0.0
+	github.com/lockring/lockring/client/go v0.1.0
 	k8s.io/apimachinery v0.37.2
 	k8s.io/client-go v0.37.2
 	sigs.k8s.io/controller-runtime v0.25.3
