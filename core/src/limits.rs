@@ -73,7 +73,7 @@ pub const KEYS_PER_REQUEST_MAX: usize = 2_048;
 /// Leases and waits of one session at a time.
 pub const LEASES_PER_SESSION_MAX: usize = 1_000_000;
 /// The default of the setting `cluster.outcomes_max`: how many outcomes the cluster remembers, so
-/// that a repeated call gets the same outcome.
+/// that a retried call gets the same outcome.
 pub const OUTCOMES_MAX_DEFAULT: u32 = 262_144;
 /// The lowest and highest value of the setting `cluster.outcomes_max`.
 pub const OUTCOMES_MAX_MIN: u32 = 16_384;

@@ -19,7 +19,7 @@ use super::{print, timestamp};
 
 /// Create a CA and certificates for the nodes
 ///
-/// For clusters without a certificate authority of their own. The first call creates ca.pem and
+/// For clusters without a CA of their own. The first call creates ca.pem and
 /// ca.key, later ones use them. Keep ca.key away from the nodes: it can sign certificates for new
 /// members.
 #[derive(Debug, Args)]

@@ -13,7 +13,7 @@ use crate::server::data::Survivor;
 
 /// Continue with one node after most of the others were lost
 ///
-/// Without a majority, a cluster grants no locks. If the lost nodes will not come back, this
+/// Without a quorum, a cluster grants no locks. If the lost nodes will not come back, this
 /// command turns the data of one survivor into a new cluster, of which it is the only member.
 /// Choose the survivor with the newest data. Changes that only the lost nodes had are lost. Fences
 /// continue far above all earlier ones, so none is ever granted twice.

@@ -20,7 +20,7 @@ use crate::service::{Acquired, outcome};
 ///
 /// If the lock is held, the request fails at once, or waits in the queue for up to `wait_ms`. The
 /// queue is first come, first served and survives the failure of any node. After a wait of 25 s,
-/// and when it stops or loses the other nodes, the server responds with 202: repeat the request
+/// and when it stops or loses the other nodes, the server responds with 202: retry the request
 /// with the same `Idempotency-Key` to continue to wait. If you sent no key, the response has one.
 /// The request keeps its position in the queue until `wait_ms` has passed. Closing the connection
 /// before a response cancels the wait: use an HTTP timeout of 30 s or more.
@@ -31,9 +31,9 @@ use crate::service::{Acquired, outcome};
         (status = 200, body = wire::Granted, description = "The lock was acquired.",
             headers(("lockring-fence" = String, description = "Fencing token of the lease."))),
         (status = 202, body = wire::Queued,
-            description = "Still waiting: repeat the request with the same key.",
+            description = "Still waiting: retry the request with the same key.",
             headers(("idempotency-key" = String,
-                description = "The key to repeat the request with, if you sent none."))),
+                description = "The key to retry the request with, if you sent none."))),
         error_sets::Acquires
     ),
 )]
@@ -127,7 +127,7 @@ fn wait_ms(wait_ms: Option<u64>) -> Result<u64, Failure> {
     Ok(within("wait_ms", wait_ms, 0..=limits::WAIT_MS_MAX)?.unwrap_or(0))
 }
 
-/// 202: the client has to repeat the request.
+/// 202: the client has to retry the request.
 fn queued(revision: u64, wait: &Queued, key: Option<String>) -> Success {
     let queued = wire::Queued {
         ticket: wait.ticket,

@@ -50,9 +50,9 @@ const RENDERED_BYTES_MAX: usize = 512 * 1024;
 /// For programs with many tasks: one request for all of them takes a fraction of the CPU time. It
 /// can have any requests about locks and sessions, except lists and event streams. Each has its own
 /// status, and does not depend on the others. An acquire that has to wait responds at once with
-/// 202: repeat it alone and with the same key to wait for the lock. If the responses that are
+/// 202: retry it alone and with the same key to wait for the lock. If the responses that are
 /// longer than 64 KiB have more than 16 MiB together, some of them are replaced by the error
-/// `indeterminate`. Repeat these requests alone, too.
+/// `indeterminate`. Retry these requests alone, too.
 #[utoipa::path(
     post, path = route::BATCH, tag = "sessions", request_body = wire::Batch,
     responses(
@@ -152,7 +152,7 @@ fn fit(mut response: Response, large_bytes: &AtomicU64) -> Response {
     if bytes > LARGE_BYTES
         && large_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > LARGE_BYTES_MAX
     {
-        let detail = "the responses of the batch are too large: repeat this request alone";
+        let detail = "the responses of the batch are too large: retry this request alone";
         let problem = Problem::new(ErrorCode::Indeterminate, detail);
         *response.status_mut() = StatusCode::GATEWAY_TIMEOUT;
         *response.body_mut() = to_json(&problem).into();

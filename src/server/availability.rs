@@ -101,7 +101,7 @@ fn log_outage(cluster: &ClusterView) {
             ?reachable,
             ?unreachable,
             reasons,
-            "no majority, cannot commit changes"
+            "no quorum, cannot commit changes"
         ),
     }
 }

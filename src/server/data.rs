@@ -246,7 +246,7 @@ fn check_stopped<'a>(
             "node {id} is already running at {peer}. Stop it first"
         ))),
         Some((running, peer)) => Err(DataError::Usage(format!(
-            "node {running} is running at {peer}. If the cluster still has a majority, start this \
+            "node {running} is running at {peer}. If the cluster still has a quorum, start this \
              node again, and if its data is lost, run `lockring cluster replace {id}`. Otherwise, \
              stop node {running} first"
         ))),

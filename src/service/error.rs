@@ -26,7 +26,7 @@ pub enum ServiceError {
         why: Cow<'static, str>,
     },
     /// The outcome is unknown. The call may have had an effect, or may still have one.
-    #[error("the outcome is unknown; if you sent an Idempotency-Key, repeat the request with it")]
+    #[error("the outcome is unknown; if you sent an Idempotency-Key, retry the request with it")]
     Indeterminate,
     /// It is unknown whether a change of the members or of the leader was made, or will still be.
     #[error("the outcome is unknown: {why}")]
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn indeterminate_change_of_the_members_keeps_its_reason() {
-        let why = "node 4 has not caught up yet; repeat the join";
+        let why = "node 4 has not caught up yet; retry the join";
         let error = ServiceError::from(MembershipError::Indeterminate(why.to_owned()));
         assert_eq!(error.to_string(), format!("the outcome is unknown: {why}"));
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use lockring_core::{Fence, LeaseRow, LockName, Mode, Owner, SessionId, Wants};
 
 /// How long the server keeps one acquire request open. If the request still waits then, the server
-/// responds with 202, and the client repeats the request with the same `Idempotency-Key`. Proxies
+/// responds with 202, and the client retries the request with the same `Idempotency-Key`. Proxies
 /// commonly close requests that are silent for 30 s.
 pub const POLL_WINDOW_MS: u64 = 25_000;
 
@@ -111,7 +111,7 @@ pub struct GrantedAll {
 }
 
 /// The request is still waiting in the queue, and keeps its position until `wait_ms` has passed.
-/// Repeat it with the same `Idempotency-Key` to continue to wait for the lock.
+/// Retry it with the same `Idempotency-Key` to continue to wait for the lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Queued {
@@ -119,6 +119,6 @@ pub struct Queued {
     pub ticket: u64,
     /// Number of requests ahead of this one.
     pub position: u32,
-    /// Milliseconds after which to repeat the request. 0: repeat it immediately.
+    /// Milliseconds after which to retry the request. 0: retry it immediately.
     pub retry_after_ms: u64,
 }

@@ -50,7 +50,7 @@ pub struct BatchResponse {
     pub status: u16,
     /// The header `Lockring-Revision`.
     pub revision: u64,
-    /// With status 202, if the request had no key: the key to repeat it with.
+    /// With status 202, if the request had no key: the key to retry it with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_key: Option<String>,
     /// The body: the result, or a `Problem`. `null` if there is none.

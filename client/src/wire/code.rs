@@ -127,9 +127,9 @@ error_codes! {
     /// client may have the lock. Of several locks, the session can still hold the others.
     LeaseEnded: "lease_ended", 409, Unknown, Never, "the lease that was granted has ended";
     /// The request is older than the outcomes that the cluster remembers, so it cannot be
-    /// recognized as a repetition. This attempt had no effect, but an earlier attempt may have had
+    /// recognized as a retry. This attempt had no effect, but an earlier attempt may have had
     /// an effect.
-    StaleRequest: "stale_request", 409, NoEffect, Never, "the request is too old to be repeated";
+    StaleRequest: "stale_request", 409, NoEffect, Never, "the request is too old to be retried";
     /// The path, node, ring or member does not exist, or no session has an id with these first
     /// digits.
     NotFound: "not_found", 404, NoEffect, Never, "not found";

@@ -1,10 +1,10 @@
 //! Names of the headers that lockring adds to HTTP, in lower case.
 
-/// Request: identifies a write, 1–64 visible ASCII characters. Repeating the request with the same
+/// Request: identifies a write, 1–64 visible ASCII characters. Retrying the request with the same
 /// key has no further effect.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Request: revision that the client knew before its first attempt of a write, the same in every
-/// attempt. With it the cluster detects a request that is too old to be recognized as a repetition.
+/// attempt. With it the cluster detects a request that is too old to be recognized as a retry.
 pub const SEEN: &str = "lockring-seen";
 /// Response: revision of the write, or the revision that a read reflects.
 pub const REVISION: &str = "lockring-revision";

@@ -15,7 +15,7 @@ pub struct Release {
     pub fence: Fence,
     /// For a job that runs once per period: the period, at most 366 days. The lock cannot be
     /// acquired again until this time has passed since the lease was granted. Omit it if the job
-    /// has failed, so that it can be repeated at once. If the cluster has reached the limit
+    /// has failed, so that it can be retried at once. If the cluster has reached the limit
     /// `delayed_locks_max`, the lock can be acquired again at most a minute after its release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub once_per_ms: Option<u64>,

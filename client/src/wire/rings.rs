@@ -127,7 +127,7 @@ pub struct ConfirmSlots {
 pub struct RingChanged {
     /// Epoch of the ring after the change.
     pub epoch: u64,
-    /// Number of slots that the member has taken or released. 0 if the request is repeated.
+    /// Number of slots that the member has taken or released. 0 if the request is retried.
     #[serde(default)]
     pub slots: u32,
 }

@@ -46,7 +46,7 @@ impl Parts {
         let checked = self.wait_majority(Some(id)).await;
         checked.map_err(|NoMajority { up, all }| {
             MembershipError::Refused(format!(
-                "without node {id}, the cluster would have no majority: only {up} of the other \
+                "without node {id}, the cluster would have no quorum: only {up} of the other \
                  {all} voters can be reached. Start the others first, or remove those that are lost"
             ))
         })

@@ -8,7 +8,7 @@
 //! old member (see `admission.rs`). So the old member is removed first. To commit the removal, a
 //! majority of the remaining voters must store it and all entries before it. After that, no
 //! committed entry depends on the lost disk, and the node joins like any other. `join` does all
-//! this, and can be repeated after a failure. `repair.rs` does it without an operator.
+//! this, and can be retried after a failure. `repair.rs` does it without an operator.
 //!
 //! **Without a majority**, a change would wait in the log, and take effect much later. So
 //! `majority.rs` checks first that a majority of the voters replies, before and after the change.
@@ -40,7 +40,7 @@ use crate::consensus::wire::{self, Change};
 use crate::network::{CallError, Target, Welcome};
 use crate::planted::{self, Plant};
 
-/// How long a new node may take to catch up. After that, the caller must repeat the request.
+/// How long a new node may take to catch up. After that, the caller must retry the request.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(60);
 
 /// How long a new node may take to accept the first connection.
@@ -396,7 +396,7 @@ impl Parts {
             .await
             .unwrap_or_else(|_| {
                 let why =
-                    format!("node {id} is a learner and has not caught up yet; repeat the join");
+                    format!("node {id} is a learner and has not caught up yet; retry the join");
                 Err(MembershipError::Indeterminate(why))
             })
     }

@@ -280,14 +280,14 @@ fn in_header(name: &str, description: &str, schema: Value) -> Parameter {
 }
 
 /// Description of the `Idempotency-Key` header.
-const KEY: &str = "Identifies this request. If you repeat it with the same key, it takes effect \
-    once and you get the first outcome. Repeat it soon: old keys are forgotten.";
+const KEY: &str = "Identifies this request. If you retry it with the same key, it takes effect \
+    once and you get the first outcome. Retry it soon: old keys are forgotten.";
 
 /// Description of the `Lockring-Seen` header.
 const SEEN: &str = "The highest `Lockring-Revision` that you had received before the first attempt \
     of this request. Send the same value with every attempt. If the cluster may have forgotten an \
     earlier attempt, it rejects the request with `stale_request`, so that it cannot take effect a \
-    second time. Without this header, a request that is repeated too late can take effect a second \
+    second time. Without this header, a request that is retried too late can take effect a second \
     time.";
 
 /// Description of the `Last-Event-ID` header.

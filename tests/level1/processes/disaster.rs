@@ -62,7 +62,7 @@ async fn remaining_node_continues_after_recover() {
         let output = String::from_utf8(output).unwrap();
         output.contains("only 1 of 3 voters").then_some(output)
     };
-    let status = wait_for("the lost majority", Duration::from_secs(60), status).await;
+    let status = wait_for("the lost quorum", Duration::from_secs(60), status).await;
     let status = status.unwrap();
     assert!(status.contains("down for"), "{status}");
     assert!(status.contains("lockring recover"), "{status}");

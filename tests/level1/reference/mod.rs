@@ -104,6 +104,6 @@ fn reference_of_the_errors_is_current() {
         )
     };
     let rows: String = ErrorCode::ALL.into_iter().map(row).collect();
-    let head = "| code | status | meaning | effect | repeat |\n|---|---|---|---|---|\n";
+    let head = "| code | status | meaning | effect | retry |\n|---|---|---|---|---|\n";
     compare("errors.md", &format!("{head}{rows}"));
 }
