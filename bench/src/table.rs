@@ -12,9 +12,11 @@ use crate::results::{Metric, Results, Summary, thousands};
 use crate::systems::System;
 use crate::workload::Workload;
 
+type Row = (&'static str, Workload, Metric);
+
 /// The rows of the main table. `{floor}` is what a round trip and a sync allow.
 #[rustfmt::skip]
-const ROWS: [(&str, Workload, Metric); 16] = {
+const ROWS: [Row; 17] = {
     use {Metric::*, Workload::*};
     [
         ("1 client: median acquire, ms", Clients1, Latency),
@@ -33,10 +35,17 @@ const ROWS: [(&str, Workload, Metric); 16] = {
         ("Regions, 256 clients: operations/s (floor: {floor})", Regions256, Throughput),
         ("{leases} held leases: memory of a node, MiB", Leases, Memory),
         ("Leader killed: time without a grant, ms", Failover, Gap),
+        ("Leader silent: time without a grant, ms", Silence, Gap),
     ]
 };
 
-/// The README has the main table between these lines.
+/// The rows that the README has: the first one for each of these.
+const HEADLINES: [Workload; 5] = {
+    use Workload::*;
+    [Clients1, Spread256, HotLock, Failover, Silence]
+};
+
+/// The README has its table between these lines.
 const MARKERS: [&str; 2] = [
     "<!-- Written by bench/run. -->\n",
     "<!-- End of the table. -->\n",
@@ -61,7 +70,8 @@ pub(crate) fn page(results: &Results) -> String {
     format!(
         "# Results\n\n\
          `bench/run` wrote this page on {date}. [How it measures](../README.md)\n\n\
-         The figures are medians of all rounds. Three nodes of each system ran on one machine \
+         The figures are medians of all rounds, with their range. lockring and etcd had TLS and \
+         authentication, and the others had neither. Three nodes of each system ran on one machine \
          with their clients, and synced every change to disk. An acquire and a release are two \
          operations. The last column says how many times better lockring is than etcd.\n\n\
          {main}\n\
@@ -71,11 +81,11 @@ pub(crate) fn page(results: &Results) -> String {
          takes {sync:.0} µs, and two loopback round trips take {trips:.0} µs.\n\n\
          ![Latency](latency.svg)\n![Throughput](throughput.svg)\n![CPU](cpu.svg)\n\
          ![Failover](failover.svg)\n\n\
-         ## All workloads\n\nThe lowest and the highest value of all rounds are in brackets.\n\n\
+         ## All workloads\n\n\
          {all}\n\
          ## Machine and versions\n\n{setup}",
         date = results.date,
-        main = main_table(results, &systems),
+        main = main_table(results, &systems, ROWS),
         trips = 2.0 * trip,
         all = all_workloads(results),
         setup = setup.collect::<String>(),
@@ -89,23 +99,27 @@ pub(crate) fn update_readme(results: &Results, path: &Path) -> Result<()> {
     let [start, end] = MARKERS;
     let (before, rest) = text.split_once(start).with_context(why)?;
     let (_, after) = rest.split_once(end).with_context(why)?;
-    let mut systems: Vec<System> = results.versions.keys().copied().collect();
-    systems.retain(|system| system.is_main() && *system != System::Handler);
-    let table = main_table(results, &systems);
+    let rows = HEADLINES.map(|workload| ROWS.into_iter().find(|row| row.1 == workload));
+    let systems = [System::Lockring, System::Etcd];
+    let table = main_table(results, &systems, rows.into_iter().flatten());
     fs::write(path, format!("{before}{start}{table}{end}{after}")).with_context(why)
 }
 
-fn main_table(results: &Results, systems: &[System]) -> String {
+fn main_table(
+    results: &Results,
+    systems: &[System],
+    rows: impl IntoIterator<Item = Row>,
+) -> String {
     let mut header = vec![String::new()];
     header.extend(systems.iter().map(|system| system.name().to_owned()));
     header.push("lockring : etcd".to_owned());
-    let rows = ROWS.into_iter().map(|(title, workload, metric)| {
+    let rows = rows.into_iter().map(|(title, workload, metric)| {
         let median = |system| Some(results.summary(system, workload, metric)?.median);
         let title = title.replace("{leases}", &thousands(results.leases as f64));
         let mut row = vec![title.replace("{floor}", &cell(floor(results, workload, metric)))];
         let values = systems
             .iter()
-            .map(|system| median(*system).map(|value| metric.format(value)));
+            .map(|system| with_range(results, *system, workload, metric));
         row.extend(values.map(cell));
         let ratio = times_as_good(metric, median(System::Lockring), median(System::Etcd));
         row.push(cell(ratio.map(|ratio| format!("{ratio:.1}×"))));
@@ -148,11 +162,7 @@ fn all_workloads(results: &Results) -> String {
     let mut rows = Vec::new();
     for workload in Workload::value_variants() {
         for system in results.versions.keys() {
-            let summary = |metric: Metric| {
-                let Summary { median, min, max } = results.summary(*system, *workload, metric)?;
-                let [median, min, max] = [median, min, max].map(|value| metric.format(value));
-                Some(format!("{median} ({min}–{max})"))
-            };
+            let summary = |metric| with_range(results, *system, *workload, metric);
             let cells: Option<Vec<String>> =
                 columns.iter().map(|column| summary(column.1)).collect();
             if let Some(cells) = cells {
@@ -163,6 +173,22 @@ fn all_workloads(results: &Results) -> String {
         }
     }
     markdown(&header, rows.into_iter())
+}
+
+/// The median, with the lowest and the highest value if they differ.
+fn with_range(
+    results: &Results,
+    system: System,
+    workload: Workload,
+    metric: Metric,
+) -> Option<String> {
+    let Summary { median, min, max } = results.summary(system, workload, metric)?;
+    let [median, min, max] = [median, min, max].map(|value| metric.format(value));
+    Some(if min == max {
+        median
+    } else {
+        format!("{median} ({min}–{max})")
+    })
 }
 
 fn cell(value: Option<String>) -> String {

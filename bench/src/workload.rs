@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use lockring_load::{Client, Figures, Tally, Work, memory_mib};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -62,6 +62,8 @@ pub(crate) enum Workload {
     Leases,
     /// The leader is killed while 4 clients acquire locks
     Failover,
+    /// The leader falls silent while 4 clients of the other nodes acquire locks
+    Silence,
 }
 
 /// How long to measure, and how many leases to hold.
@@ -89,7 +91,7 @@ impl Workload {
     pub(crate) fn clients(self) -> usize {
         match self {
             Self::Clients1 => 1,
-            Self::Clients4 | Self::Failover => 4,
+            Self::Clients4 | Self::Failover | Self::Silence => 4,
             Self::Clients16 | Self::HotLock => 16,
             Self::Clients64 | Self::Spread64 | Self::Reads => 64,
             Self::Leases | Self::ZonesPaced | Self::RegionsPaced => 100,
@@ -122,7 +124,7 @@ impl Workload {
 
     /// Whether it leaves a cluster that cannot be used for another workload.
     pub(crate) fn needs_own_cluster(self) -> bool {
-        matches!(self, Self::Leases | Self::Failover)
+        matches!(self, Self::Leases | Self::Failover | Self::Silence)
     }
 
     /// Runs the workload on a cluster that is ready.
@@ -146,6 +148,7 @@ impl Workload {
             Self::Leases => hold(clients().await?, servers, scale.leases).await,
             Self::ZonesPaced | Self::RegionsPaced => pace(clients().await?, servers, scale).await,
             Self::Failover => kill_leader(cluster, servers, self.clients()).await,
+            Self::Silence => silence_leader(cluster, servers, self.clients()).await,
             _ => self.repeat(clients().await?, servers, scale).await,
         }
     }
@@ -219,20 +222,53 @@ async fn kill_leader<C: Cluster>(
 ) -> Result<Figures> {
     let tally = Rc::new(Tally::new(&servers.pids)?);
     let mut tasks = JoinSet::new();
-    for nth in 0..clients {
+    for _ in 0..clients {
         let client = cluster.share(1).await?.pop().context("no client")?;
-        tasks.spawn_local(keep_acquiring(client, nth, Rc::clone(&tally)));
+        tasks.spawn_local(keep_acquiring(client, Rc::clone(&tally)));
     }
+    let leader = cluster.leader().await?;
+    let figures = measure_gap(&tally, servers, |it| it.kill(leader)).await;
+    tasks.shutdown().await;
+    figures
+}
+
+/// As [`kill_leader`], but its connections stay open. The clients use the other nodes, because a
+/// client of the leader would only measure its own timeout.
+async fn silence_leader<C: Cluster>(
+    cluster: &C,
+    servers: &mut Servers,
+    clients: usize,
+) -> Result<Figures> {
+    let (tally, leader) = (Tally::new(&servers.pids)?, cluster.leader().await?);
+    let clients = (0..clients).map(async |nth| {
+        loop {
+            let connected = timeout(ATTEMPT_TIMEOUT, cluster.connect((leader + 1 + nth % 2) % 3));
+            if let Ok(Ok(mut client)) = connected.await {
+                while attempt(&mut client, &tally).await {}
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    });
+    tokio::select! {
+        figures = measure_gap(&tally, servers, |it| it.silence(leader)) => figures,
+        _ = join_all(clients) => unreachable!("the clients do not end"),
+    }
+}
+
+async fn measure_gap(
+    tally: &Tally,
+    servers: &mut Servers,
+    fail: impl FnOnce(&mut Servers) -> Result<()>,
+) -> Result<Figures> {
     sleep(SETTLE).await;
     // Slow servers can need longer for the first operation.
     while tally.operations() == 0 {
         sleep(RETRY_PAUSE).await;
     }
-    let leader = cluster.leader().await?;
     let before = tally.figures(&servers.pids)?;
     tally.restart(&servers.pids)?;
-    servers.kill(leader)?;
-    // Responses that were sent before the kill may still arrive.
+    fail(servers)?;
+    // Responses that were sent before the failure may still arrive.
     sleep(ATTEMPT_TIMEOUT).await;
     let recovered = tally.operations() + RECOVERED_OPERATIONS;
     while tally.operations() < recovered {
@@ -241,26 +277,25 @@ async fn kill_leader<C: Cluster>(
     sleep(SETTLE).await;
     tally.finish();
     let gap_ms = tally.gap_ms();
-    tasks.shutdown().await;
     Ok(Figures { gap_ms, ..before })
 }
 
-/// Acquires and releases locks, also after errors. Each attempt uses a new lock, because a failed
-/// attempt may have acquired its lock.
-async fn keep_acquiring(mut client: impl Client, nth: usize, tally: Rc<Tally>) {
-    for attempt in 0_u64.. {
-        let lock = format!("failover-{nth}-{attempt}");
-        let began = Instant::now();
-        match timeout(ATTEMPT_TIMEOUT, client.acquire(&lock)).await {
-            Ok(Ok(())) => tally.time(began),
-            Ok(Err(_)) | Err(_) => {
-                sleep(RETRY_PAUSE).await;
-                continue;
-            }
-        }
-        let _may_fail = timeout(ATTEMPT_TIMEOUT, client.release()).await;
-        if tally.is_over() {
-            return;
+/// Acquires and releases locks, also after errors.
+async fn keep_acquiring(mut client: impl Client, tally: Rc<Tally>) {
+    while !tally.is_over() {
+        if !attempt(&mut client, &tally).await {
+            sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+/// Acquires and releases a new lock, because a failed attempt may have acquired its lock. Returns
+/// whether both have succeeded.
+async fn attempt(client: &mut impl Client, tally: &Tally) -> bool {
+    let (lock, began) = (format!("failover-{}", fastrand::u64(..)), Instant::now());
+    let Ok(Ok(())) = timeout(ATTEMPT_TIMEOUT, client.acquire(&lock)).await else {
+        return false;
+    };
+    tally.time(began);
+    matches!(timeout(ATTEMPT_TIMEOUT, client.release()).await, Ok(Ok(())))
 }

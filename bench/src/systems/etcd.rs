@@ -2,13 +2,19 @@
 //!
 //! A free lock is acquired by a transaction that creates its key. Clients that wait for a lock use
 //! the lock service that etcd offers for this.
+//!
+//! All connections have mutual TLS, as in Kubernetes. That is etcd's fastest authentication:
+//! without users and roles, it checks nothing for a request.
 
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use etcd_client::{Compare, CompareOp, LockOptions, PutOptions, Txn, TxnOp};
+use etcd_client::{
+    Certificate, Compare, CompareOp, ConnectOptions, Identity, LockOptions, PutOptions, TlsOptions,
+    Txn, TxnOp,
+};
 
-use super::{Client, Cluster, TTL};
+use super::{Client, Cluster, TLS_FILES, TTL, certify};
 use crate::servers::{Servers, free_ports};
 
 pub(super) fn program() -> String {
@@ -17,6 +23,13 @@ pub(super) fn program() -> String {
 
 pub(crate) struct Etcd {
     endpoints: [String; 3],
+    options: ConnectOptions,
+}
+
+impl Etcd {
+    async fn client(&self, endpoints: &[String]) -> Result<etcd_client::Client> {
+        Ok(etcd_client::Client::connect(endpoints, Some(self.options.clone())).await?)
+    }
 }
 
 impl Cluster for Etcd {
@@ -25,7 +38,11 @@ impl Cluster for Etcd {
 
     async fn start(servers: &mut Servers) -> Result<Self> {
         let ports: [u16; 6] = free_ports()?;
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
+        let [ca, certificate, key] = certify(servers)?;
+        let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(ca));
+        let options =
+            ConnectOptions::new().with_tls(tls.identity(Identity::from_pem(certificate, key)));
+        let url = |port: u16| format!("https://127.0.0.1:{port}");
         let peers = ports[3..]
             .iter()
             .map(|port| servers.peer_port(*port).map(url));
@@ -52,16 +69,20 @@ impl Cluster for Etcd {
             command.args(["--initial-cluster", &members, "--log-level", "error"]);
             // The default is too small for a million leases.
             command.args(["--quota-backend-bytes", "8589934592"]);
+            for (option, file) in ["trusted-ca", "cert", "key"].into_iter().zip(TLS_FILES) {
+                command.args(["", "peer-"].map(|side| format!("--{side}{option}-file={file}")));
+            }
+            command.args(["--client-cert-auth", "--peer-client-cert-auth"]);
             servers.start(&command)?;
         }
         let endpoints = [url(ports[0]), url(ports[1]), url(ports[2])];
-        Ok(Self { endpoints })
+        Ok(Self { endpoints, options })
     }
 
     async fn leader(&self) -> Result<usize> {
         let mut leader = None;
-        for (node, endpoint) in self.endpoints.iter().enumerate() {
-            let mut client = etcd_client::Client::connect([endpoint], None).await?;
+        for (node, endpoint) in self.endpoints.chunks(1).enumerate() {
+            let mut client = self.client(endpoint).await?;
             let status = client.status().await?;
             let member = status.header().context("no header")?.member_id();
             if status.leader() == member {
@@ -72,11 +93,11 @@ impl Cluster for Etcd {
     }
 
     async fn connect(&self, node: usize) -> Result<Task> {
-        Task::open(etcd_client::Client::connect([&self.endpoints[node]], None).await?).await
+        Task::open(self.client(&self.endpoints[node..=node]).await?).await
     }
 
     async fn share(&self, tasks: usize) -> Result<Vec<Task>> {
-        let task = Task::open(etcd_client::Client::connect(&self.endpoints, None).await?).await?;
+        let task = Task::open(self.client(&self.endpoints).await?).await?;
         Ok(vec![task; tasks])
     }
 }

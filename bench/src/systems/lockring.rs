@@ -1,13 +1,23 @@
-//! lockring: three nodes with the default settings.
+//! lockring: three nodes with TLS and two access tokens, and otherwise the default settings.
 
+use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use lockring_client::{Endpoint, LockGuard};
+use lockring_client::wire::InitCluster;
+use lockring_client::{Endpoint, LockGuard, Tls};
 use lockring_load::{Client, Direct};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use super::{Cluster, TTL};
-use crate::servers::{Servers, first_line, free_ports};
+use super::{Cluster, TLS_FILES, TTL, certify};
+use crate::servers::{Servers, free_ports};
+
+/// The access token of the clients that are measured, and that of a neighbour.
+const BUSY: &str = "token-of-the-clients-that-are-measured";
+const QUIET: &str = "token-of-their-quiet-neighbour";
+const QUIET_PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) fn program() -> String {
     super::program("LOCKRING", "lockring")
@@ -18,6 +28,78 @@ pub(crate) struct Lockring {
     nodes: Vec<String>,
     /// Their addresses for Redis clients.
     pub(super) redis: Vec<String>,
+    tls: Option<Tls>,
+    /// Takes five locks a second, so that the nodes have to divide their time between tokens.
+    neighbour: JoinSet<()>,
+}
+
+impl Lockring {
+    /// Starts nodes with TLS and tokens, or with neither.
+    pub(super) async fn start_with(servers: &mut Servers, tls: Option<Tls>) -> Result<Self> {
+        let (scheme, config) = match tls {
+            Some(_) => ("https", secure(servers)?),
+            None => ("http", String::new()),
+        };
+        fs::write(servers.directory().join("node.toml"), config)?;
+        let ports: [u16; 9] = free_ports()?;
+        let (ports, _) = ports.as_chunks::<3>();
+        let address = |port: u16| format!("127.0.0.1:{port}");
+        let (mut nodes, mut members) = (Vec::new(), Vec::new());
+        for (id, [api, peer, _]) in (1..).zip(ports) {
+            let (api, peer) = (address(*api), address(servers.peer_port(*peer)?));
+            members.push(format!("--member={id}={scheme}://{api},{peer}"));
+            nodes.push(format!("{scheme}://{api}"));
+        }
+        for (id, [_, peer, redis]) in (1..).zip(ports) {
+            let mut command = Command::new(program());
+            command
+                .args(["serve", "--config=node.toml", "--cluster-id=bench"])
+                .args(&members);
+            command.args([format!("--id={id}"), format!("--data-dir=data-{id}")]);
+            command.args(["--peer-listen", &address(*peer)]);
+            servers.start(command.args(["--redis-listen", &address(*redis)]))?;
+        }
+        let cluster = Self {
+            nodes,
+            redis: ports.iter().map(|[.., redis]| address(*redis)).collect(),
+            tls,
+            neighbour: JoinSet::new(),
+        };
+        let (client, init) = (
+            cluster.client(BUSY)?,
+            InitCluster {
+                single: false,
+                new_nodes: true,
+            },
+        );
+        servers
+            .wait(async || Ok(client.init_cluster(&init).await?))
+            .await?;
+        Ok(cluster)
+    }
+
+    fn client(&self, token: &str) -> Result<lockring_client::Client> {
+        let mut builder = lockring_client::Client::builder();
+        for node in &self.nodes {
+            builder = builder.endpoint(node.as_str());
+        }
+        if let Some(tls) = &self.tls {
+            builder = builder.tls(tls.clone()).token(token);
+        }
+        Ok(builder.build()?)
+    }
+}
+
+/// Writes the tokens, and returns the configuration for them and for TLS.
+fn secure(servers: &Servers) -> Result<String> {
+    let [ca, certificate, key] = TLS_FILES;
+    let mut config = format!("[tls]\nca = {ca:?}\ncertificate = {certificate:?}\nkey = {key:?}\n");
+    for (name, token) in [("busy", BUSY), ("quiet", QUIET)] {
+        fs::write(servers.directory().join(name), token)?;
+        config += &format!("[[tokens]]\nname = {name:?}\nfile = {name:?}\n");
+        config += "permissions = ['read', 'lock', 'operate']\n";
+    }
+    Ok(config)
 }
 
 impl Cluster for Lockring {
@@ -25,31 +107,20 @@ impl Cluster for Lockring {
     type SharedClient = Shared;
 
     async fn start(servers: &mut Servers) -> Result<Self> {
-        let ports: [u16; 9] = free_ports()?;
-        let (ports, _) = ports.as_chunks::<3>();
-        let address = |port: u16| format!("127.0.0.1:{port}");
-        let (mut nodes, mut members) = (Vec::new(), Vec::new());
-        for (id, [api, peer, _]) in (1..).zip(ports) {
-            let (api, peer) = (address(*api), address(servers.peer_port(*peer)?));
-            members.push(format!("--member={id}=http://{api},{peer}"));
-            nodes.push(format!("http://{api}"));
-        }
-        for (id, [_, peer, redis]) in (1..).zip(ports) {
-            let mut command = Command::new(program());
-            command.args(["serve", "--cluster-id=bench"]).args(&members);
-            command.args([format!("--id={id}"), format!("--data-dir=data-{id}")]);
-            command.args(["--peer-listen", &address(*peer)]);
-            servers.start(command.args(["--redis-listen", &address(*redis)]))?;
-        }
-        let init = ["cluster", "init", "--endpoints", &nodes[0]];
-        servers.wait(async || first_line(&program(), &init)).await?;
-        let redis = ports.iter().map(|[.., redis]| address(*redis)).collect();
-        Ok(Self { nodes, redis })
+        let [ca, ..] = certify(servers)?;
+        let mut cluster = Self::start_with(servers, Some(Tls::from_pem(Some(&ca), None)?)).await?;
+        let client = cluster.client(QUIET)?;
+        cluster.neighbour.spawn_local(async move {
+            loop {
+                drop(client.lock("neighbour").await);
+                sleep(QUIET_PAUSE).await;
+            }
+        });
+        Ok(cluster)
     }
 
     async fn leader(&self) -> Result<usize> {
-        let client = lockring_client::Client::new(self.nodes.iter().map(String::as_str))?;
-        let cluster = client.cluster().await?;
+        let cluster = self.client(BUSY)?.cluster().await?;
         let leader = cluster
             .nodes
             .iter()
@@ -60,12 +131,12 @@ impl Cluster for Lockring {
     }
 
     async fn connect(&self, node: usize) -> Result<Direct> {
-        let endpoint = Endpoint::parse(&self.nodes[node])?;
-        Direct::open(lockring_load::connect(&[endpoint], None).await?, TTL).await
+        let endpoint = Endpoint::parse_with(&self.nodes[node], self.tls.as_ref())?;
+        Direct::open(lockring_load::connect(&[endpoint], Some(BUSY)).await?, TTL).await
     }
 
     async fn share(&self, tasks: usize) -> Result<Vec<Shared>> {
-        let client = lockring_client::Client::new(self.nodes.iter().map(String::as_str))?;
+        let client = self.client(BUSY)?;
         let task = || Shared {
             client: client.clone(),
             held: None,

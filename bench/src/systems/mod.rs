@@ -95,7 +95,11 @@ impl System {
             Self::ZooKeeper => true,
             // Redlock has no leader, and does not define how to read who holds a lock.
             Self::Redlock => {
-                !workload.is_spread() && !matches!(workload, Workload::Reads | Workload::Failover)
+                !workload.is_spread()
+                    && !matches!(
+                        workload,
+                        Workload::Reads | Workload::Failover | Workload::Silence
+                    )
             }
             Self::Redis | Self::RedisProtocol | Self::Handler => workload.is_basic(),
         }
@@ -106,6 +110,17 @@ impl System {
     pub(crate) fn is_main(self) -> bool {
         !matches!(self, Self::Redis | Self::RedisProtocol)
     }
+}
+
+/// The files of a CA, of a certificate for all nodes, and of its key.
+const TLS_FILES: [&str; 3] = ["ca.pem", "127.0.0.1.pem", "127.0.0.1.key"];
+
+/// Creates [`TLS_FILES`] in the directory of the servers, and returns their contents.
+fn certify(servers: &Servers) -> Result<[Vec<u8>; 3]> {
+    let directory = format!("--dir={}", servers.directory().display());
+    first_line(&lockring::program(), &["cert", "127.0.0.1", &directory])?;
+    let [ca, certificate, key] = TLS_FILES.map(|it| std::fs::read(servers.directory().join(it)));
+    Ok([ca?, certificate?, key?])
 }
 
 /// The path in an environment variable, or the name of the program.

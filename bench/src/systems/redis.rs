@@ -68,7 +68,7 @@ impl<const SERVERS: usize> Cluster for Redis<SERVERS> {
     }
 }
 
-/// Three nodes of lockring, with clients that use the Redis protocol.
+/// Three nodes of lockring, with clients that use the Redis protocol. As Redis, they have no TLS.
 pub(crate) struct RedisProtocol {
     lockring: Lockring,
     nodes: Vec<redis::Client>,
@@ -79,7 +79,7 @@ impl Cluster for RedisProtocol {
     type SharedClient = Task;
 
     async fn start(servers: &mut Servers) -> Result<Self> {
-        let lockring = Lockring::start(servers).await?;
+        let lockring = Lockring::start_with(servers, None).await?;
         let nodes = lockring.redis.iter();
         let nodes = nodes.map(|address| redis::Client::open(format!("redis://{address}")));
         Ok(Self {

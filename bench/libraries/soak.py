@@ -1,0 +1,211 @@
+"""Runs a mixed load with faults. Fails if something keeps growing, or a guarantee is violated."""
+
+import argparse
+import itertools
+import json
+import random
+import select
+import sys
+import threading
+import time
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from statistics import median
+
+import redis
+from deployment import LOCKRING, PROGRAMS, Deployment, Failed
+from matplotlib import pyplot
+
+# With small bounds, all that may grow is full within the first minutes.
+SETTINGS = """
+outcomes_max = 16384
+[history]
+events_max = 10000
+[snapshots]
+every_entries = 10000
+"""
+# The figures, and the growth from one quarter to the next that is only noise, beyond 3 %.
+MEMORY, DESCRIPTORS, DISK, LATENCY = "memory, MiB", "descriptors", "disk, MiB", "p99, ms"
+NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 8, LATENCY: 10}
+SAMPLES, FAULTS = 240, 40
+
+
+class Soak:
+    def __init__(self, deployment, rate):
+        self.deployment = deployment
+        self.rate = rate
+        self.is_over = threading.Event()
+        self.counts = Counter()
+        #: The highest fence that each program has reported.
+        self.fences = dict.fromkeys(PROGRAMS, 0)
+        #: The seconds of each program's pairs since the last sample.
+        self.times = defaultdict(list)
+        #: Pairs of a minute and a value, by figure and process.
+        self.series = {figure: defaultdict(list) for figure in NOISE}
+        self.members = (f"cache-{nth}" for nth in itertools.count())
+
+    def turns(self):
+        for nth in itertools.count():
+            if self.is_over.wait(random.expovariate(self.rate)):
+                return
+            yield nth
+
+    def at_redis_port(self, owner, *command):
+        """Sends a command on a new connection with the second token, until a node answers."""
+        deployment = self.deployment
+        access = dict(password=deployment.tokens[1], ssl=True, ssl_ca_certs=deployment.ca)
+        for port in random.choices(deployment.redis_ports, k=100):
+            client = redis.Redis("127.0.0.1", port, client_name=owner, retry=None, **access)
+            with suppress(redis.RedisError), client:
+                return client.execute_command(*command)
+            time.sleep(0.2)
+        raise TimeoutError(f"no node has answered {command}")
+
+    def take_locks(self, program):
+        """Each lock has a new name, some have a new owner, and a Redis client holds some first."""
+        answers = self.deployment.processes[program].stdout
+        for nth in self.turns():
+            name, is_held = f"{program}-{nth // 100}/{nth}", nth % 50 == 49
+            newest = max(self.fences.values())
+            if is_held:
+                self.at_redis_port(name, "SET", name, "token", "NX", "EX", 60)
+            self.deployment.request(program, f"{name} {name}" if nth % 10 == 0 else name)
+            is_early = is_held and select.select([answers], [], [], 0.1)[0]
+            if is_held:
+                self.at_redis_port(name, "DELEX", name, "IFEQ", "token")
+            assert select.select([answers], [], [], 120)[0], f"{name} is not granted"
+            try:
+                self.fences[program], seconds = self.deployment.answer(program)
+            except Failed as error:
+                self.counts["errors"] += 1
+                print(error, file=sys.stderr)
+                continue
+            assert not is_early, f"{name} was granted while a Redis client held it"
+            assert self.fences[program] > newest, f"the fence of {name} has not risen"
+            self.counts["pairs"] += 1
+            if not is_held:
+                self.times[program].append(seconds)
+
+    def start_cache(self, name):
+        options = f"--json --listen 127.0.0.1:0 --memory 1MiB --member {next(self.members)}"
+        process = self.deployment.start(name, [LOCKRING, "cache", *options.split()])
+        return json.loads(process.stdout.readline())["address"]
+
+    def use_cache(self, address):
+        client = redis.from_url(f"redis://{address}", socket_timeout=30)
+        for nth in self.turns():
+            old, new = random.randbytes(1000), random.randbytes(1000)
+            try:
+                *_, found = client.set(nth, old), client.set(nth, new), client.get(nth)
+            except redis.RedisError:
+                self.counts["errors"] += 1
+                continue
+            assert found in (new, None), "the cache has returned an old value"
+            self.counts["values"] += 1
+
+    def pause(self, name):
+        self.deployment.processes[name].suspend()
+        time.sleep(3)
+        self.deployment.processes[name].resume()
+
+    def faults(self):
+        """Most processes are never restarted, because that would hide their growth."""
+        deployment = self.deployment
+        while True:
+            yield self.pause(f"node {deployment.leader()}")
+            deployment.processes["node 3"].kill()
+            deployment.processes["node 3"].wait()
+            yield deployment.start_node(3)
+            yield self.pause(random.choice(sorted(self.times)))
+            deployment.processes["cache 2"].terminate()
+            deployment.processes["cache 2"].wait()
+            yield self.start_cache("cache 2")
+
+    def sample(self, minute):
+        for name, process in self.deployment.processes.items():
+            assert process.poll() is None, f"{name} has ended"
+            values = {MEMORY: process.memory_info().rss / 2**20, DESCRIPTORS: process.num_fds()}
+            with suppress(FileNotFoundError):  # A node can delete a file at any time.
+                if files := list((self.deployment.folder / name).rglob("*")):
+                    values[DISK] = sum(file.stat().st_blocks for file in files) / 2048
+            if times := sorted(self.times.get(name, ())):
+                values[LATENCY] = 1000 * times[len(times) * 99 // 100]
+                self.times[name].clear()
+            for figure, value in values.items():
+                self.series[figure][name].append((minute, value))
+
+    def run(self, minutes, programs):
+        for program in programs:
+            self.deployment.start(program, PROGRAMS[program])
+        address, _ = self.start_cache("cache 1"), self.start_cache("cache 2")
+        begun, faults = time.monotonic(), self.faults()
+        with ThreadPoolExecutor(len(programs) + 1) as threads:
+            loads = [threads.submit(self.take_locks, program) for program in programs]
+            loads.append(threads.submit(self.use_cache, address))
+            try:
+                for nth in range(1, SAMPLES + 1):
+                    time.sleep(max(0, begun + 60 * minutes * nth / SAMPLES - time.monotonic()))
+                    if any(load.done() for load in loads):
+                        break
+                    self.sample(minute := (time.monotonic() - begun) / 60)
+                    if nth % (SAMPLES // FAULTS) == 0:
+                        next(faults)
+                        print(f"minute {minute:.0f} of {minutes}: {dict(self.counts)}", flush=True)
+            finally:
+                self.is_over.set()
+        for load in loads:
+            load.result()
+
+
+def keeps_growing(values, noise):
+    """Whether the median rises from the second quarter to the third, and on to the fourth.
+
+    >>> keeps_growing(range(100), 1), keeps_growing([*range(40), *[40] * 60], 1)
+    (True, False)
+    """
+    size = len(values) // 4
+    medians = [median(values[nth * size : (nth + 1) * size]) for nth in (1, 2, 3)]
+    return all(later > 1.03 * earlier + noise for earlier, later in itertools.pairwise(medians))
+
+
+def plot(series, path):
+    pyplot.rcParams["svg.fonttype"] = "none"
+    picture, plots = pyplot.subplots(len(series), sharex=True, figsize=(9, 10))
+    colors = {name: f"C{nth}" for nth, name in enumerate(series[MEMORY])}
+    for axes, (figure, lines) in zip(plots, series.items()):
+        for name, points in lines.items():
+            axes.plot(*zip(*points), label=name, color=colors[name], linewidth=1)
+        axes.set(ylabel=figure, **({"yscale": "log"} if figure == LATENCY else {"ylim": 0}))
+    plots[0].legend(ncols=5, loc="lower center", bbox_to_anchor=(0.5, 1))
+    plots[-1].set_xlabel("minutes")
+    picture.savefig(path, bbox_inches="tight")
+
+
+def main():
+    parser = argparse.ArgumentParser("bench/libraries/run soak", description=__doc__)
+    parser.add_argument("--minutes", type=int, default=120, help="default: 120")
+    parser.add_argument("--rate", type=float, default=50, help="locks/s of a client; default: 50")
+    parser.add_argument("--only", nargs="+", choices=PROGRAMS, default=PROGRAMS, help="languages")
+    out = Path("target/libraries/soak.svg")
+    parser.add_argument("--out", type=Path, default=out, help=f"the plot; default: {out}")
+    options = parser.parse_args()
+    with Deployment(SETTINGS) as deployment:
+        soak = Soak(deployment, options.rate)
+        try:
+            soak.run(options.minutes, options.only)
+        finally:
+            plot(soak.series, options.out)
+            print(f"The plot is in {options.out}")
+    growing = [
+        f"This keeps growing in {name}: {figure}"
+        for figure, lines in soak.series.items()
+        for name, points in lines.items()
+        if keeps_growing([value for _, value in points], NOISE[figure])
+    ]
+    sys.exit("\n".join(growing) or None)
+
+
+if __name__ == "__main__":
+    main()
