@@ -135,10 +135,9 @@ def callers_exceed_the_quota(cluster):
     """Callers that wait for a session do not block those that have one."""
     (file,) = cluster.add_tokens("small", quota="sessions_max = 2")
     program = cluster.start_program(LOCKRING_TOKEN_FILE=file)
-    settings = dict(ttl_ms=LONG_TTL, wait_ms=0)
-    locks = [program.request(f"lock-{nth}", **settings) for nth in range(100)]
-    until(lambda: any(lock.is_answered() and "fence" in lock.answer() for lock in locks))
-    assert "fence" in next(iter(program.answers.values())), "the others had to give up first"
+    program.lock("first").release()  # From now on, no caller gives up.
+    locks = [program.request(f"a{nth}", others=[f"b{nth}"], ttl_ms=LONG_TTL) for nth in range(100)]
+    until(lambda: sum(it.is_answered() and "fence" in it.answer() for it in locks) == 2)
 
 
 def holder_gives_up(cluster):
