@@ -146,7 +146,7 @@ impl Node {
             tokio::spawn(watch_disk(disk, replica.clone(), was_full)),
             tokio::spawn(warn_daily(tls.clone(), node.tls.clone())),
         ];
-        let access = Access::new(Tokens::new(node.tokens.clone()), node.limits.clone());
+        let access = Access::new(tokens(&node), node.limits.clone());
         let api = Api::new(service.clone(), access.clone(), Timeouts::default());
         let expiry = CertificateExpiry(tls.clone());
         api.register(|metrics| metrics.register_collector(Box::new(expiry)));
@@ -179,9 +179,6 @@ impl Node {
                 "there are no [[tokens]]; turning access control off needs a restart".into(),
             );
         }
-        if let Some(name) = missing_tokens(node).next() {
-            return Err(format!("the file of token {name:?} does not exist"));
-        }
         match (&self.tls, &node.tls) {
             (Some(tls), Some(files)) => {
                 check_certificates(files, cluster, node)
@@ -192,7 +189,7 @@ impl Node {
             _ => return Err("adding or removing [tls] needs a restart".to_owned()),
         }
         self.service.set_founders(founders(cluster));
-        self.access.set_tokens(Tokens::new(node.tokens.clone()));
+        self.access.set_tokens(tokens(node));
         let tokens: Vec<_> = node.tokens.iter().map(|token| &token.name).collect();
         info!(?tokens, "reloaded the access tokens and the certificates");
         Ok(())
@@ -345,16 +342,15 @@ fn peer_limits(cluster: &ClusterConfig) -> network::PeerLimits {
     }
 }
 
-/// The names of the tokens that no client can show.
-fn missing_tokens(node: &NodeConfig) -> impl Iterator<Item = &String> {
+fn tokens(node: &NodeConfig) -> Tokens {
     let is_missing = |it: &&config::Token| it.sha256.is_none() && it.certificate.is_none();
-    node.tokens.iter().filter(is_missing).map(|it| &it.name)
+    for token in node.tokens.iter().filter(is_missing) {
+        warn!(token.name, "the token does not work until its file exists");
+    }
+    Tokens::new(node.tokens.clone())
 }
 
 fn log_started(node: &NodeConfig, incarnation: u64) {
-    for token in missing_tokens(node) {
-        warn!(token, "the token does not work until its file exists");
-    }
     info!(
         node = node.id,
         api = %node.api_listen,

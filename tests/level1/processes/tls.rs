@@ -347,7 +347,12 @@ async fn node_restarts_before_the_file_of_a_new_token_exists() {
     let mut cluster = ours.three_nodes().await;
     let (path, file) = (cluster.config_path(1), ours.files.path().join("new"));
     let new = format!("[[tokens]]\nname = 'new'\nfile = {file:?}\npermissions = ['lock']\n");
-    std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + &new).unwrap();
+    let never = "[[tokens]]\nname = 'never'\nfile = '/absent'\npermissions = ['lock']\n";
+    std::fs::write(
+        &path,
+        std::fs::read_to_string(&path).unwrap() + &new + never,
+    )
+    .unwrap();
     cluster.kill(1).unwrap();
     cluster.restart(1).unwrap();
     cluster.wait_ready(1).await.unwrap();
