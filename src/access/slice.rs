@@ -9,8 +9,8 @@
 //! entry. So there are two cases:
 //!
 //! - While clients with different tokens use the node, slices are short. With heavy work (long
-//!   steps, streams or large buffers), a client gets at most a third of the time. It really pauses,
-//!   so that the consensus gets a CPU for the commands of the others.
+//!   steps, computations, streams or large buffers), a client gets at most a third of the time. It
+//!   really pauses, so that the consensus gets a CPU for the commands of the others.
 //! - A client that is alone waits only if its connections together have kept the consensus waiting
 //!   for a long slice, and only until the other tasks have run once.
 //!
@@ -55,12 +55,17 @@ pub(super) enum Queue {
 struct Slice {
     begun: Instant,
     used: Duration,
+    /// Whether a part of it was used on another thread.
+    has_computed: bool,
 }
 
 impl Default for Slice {
     fn default() -> Self {
-        let (begun, used) = (Instant::now(), Duration::ZERO);
-        Self { begun, used }
+        Self {
+            begun: Instant::now(),
+            used: Duration::ZERO,
+            has_computed: false,
+        }
     }
 }
 
@@ -85,26 +90,30 @@ impl Slices {
     /// Waits until a connection may run. Returns the time.
     pub(super) async fn wait(&self, is_shared: bool, has_buffers: bool, queue: Queue) -> Instant {
         let length = if is_shared { SHARED_SLICE } else { ALONE_SLICE };
-        let pauses = is_shared && (has_buffers || !matches!(queue, Queue::Short));
+        let is_heavy = has_buffers || !matches!(queue, Queue::Short);
         let queue = &self.queues[queue as usize];
         let is_first = queue.get().is_none_or(|it| it.available_permits() > 0);
         if !is_first || self.current.lock().used >= length {
-            self.wait_in(queue, length, pauses).await;
+            self.wait_in(queue, length, is_heavy).await;
         }
         Instant::now()
     }
 
     /// Waits in the queue. The first connection in it begins the next slice.
-    async fn wait_in(&self, queue: &OnceLock<Semaphore>, length: Duration, pauses: bool) {
+    async fn wait_in(&self, queue: &OnceLock<Semaphore>, length: Duration, is_heavy: bool) {
         let threads = Handle::current().metrics().num_workers();
         let queue = queue.get_or_init(|| Semaphore::new(threads));
         let _first = queue.acquire().await;
-        let Slice { begun, used } = *self.current.lock();
+        let Slice {
+            begun,
+            used,
+            has_computed,
+        } = *self.current.lock();
         if used < length {
             return;
         }
         let (end, now) = (begun + used.mul_f64(3.0 / threads as f64), Instant::now());
-        if !pauses {
+        if length == ALONE_SLICE || !(is_heavy || has_computed) {
             yield_now().await;
         } else if end > now {
             sleep_until(end.min(now + PAUSE_MAX)).await;
@@ -135,6 +144,8 @@ impl Slices {
 
     /// Counts time on another thread.
     pub(super) fn charge(&self, used: Duration) {
-        self.current.lock().used += used;
+        let mut slice = self.current.lock();
+        slice.used += used;
+        slice.has_computed = true;
     }
 }

@@ -72,15 +72,18 @@ async fn request_does_not_wait_for_all_streams_of_its_client() {
 
 #[tokio::test(start_paused = true)]
 async fn only_heavy_work_pauses_beside_another_token() {
-    for (has_buffers, queue, pauses) in [
-        (false, Short, false),
-        (true, Short, true),
-        (false, Long, true),
-    ] {
-        let (slices, begun) = (Slices::default(), Instant::now());
-        slices.charge(STEP);
-        assert_eq!(slices.wait(true, has_buffers, queue).await > begun, pauses);
-    }
+    let pauses = async |slices: &Slices, has_buffers, queue| {
+        let begun = Instant::now();
+        tokio::time::advance(STEP).await;
+        slices.charge_step(begun, None);
+        slices.wait(true, has_buffers, queue).await > begun + STEP
+    };
+    let slices = Slices::default();
+    assert!(pauses(&slices, true, Short).await);
+    assert!(pauses(&slices, false, Long).await);
+    slices.charge(STEP);
+    assert!(pauses(&slices, false, Short).await);
+    assert!(!pauses(&slices, false, Short).await);
 }
 
 type Holder = (Arc<Budget>, Charge);
