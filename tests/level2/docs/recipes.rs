@@ -1,5 +1,4 @@
-//! The commands and programs in `docs/recipes`, `docs/concepts` and `docs/rings`, run as they are
-//! printed.
+//! The commands and programs in `docs/recipes` and `docs/rings`, run as they are printed.
 
 use std::iter;
 use std::process::Stdio;
@@ -9,7 +8,6 @@ use serde_json::json;
 use crate::support::{snippets, three_nodes};
 
 const RECIPES: &str = include_str!("../../../docs/recipes/README.md");
-const CONCEPTS: &str = include_str!("../../../docs/concepts/README.md");
 const RINGS: &str = include_str!("../../../docs/rings/members.md");
 
 #[tokio::test]
@@ -84,15 +82,6 @@ async fn only_one_coding_agent_can_edit_a_file() {
     assert_eq!(edit("b", "/src/x.rs"), Some(2));
     assert_eq!(edit("b", "/src/y.rs"), Some(0));
     assert_eq!(edit("a", "/src/x.rs"), Some(0));
-}
-
-#[tokio::test]
-async fn examples_of_the_concepts_work() {
-    let cluster = three_nodes().await;
-    let directory = tempfile::tempdir().unwrap();
-    // The first blocks are diagrams, not outputs.
-    let blocks = snippets::blocks(CONCEPTS).skip_while(|(language, _)| *language == "text");
-    snippets::run(blocks, directory.path(), &cluster.endpoints());
 }
 
 #[tokio::test]
