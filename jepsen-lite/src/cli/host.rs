@@ -20,9 +20,7 @@ use lockring_client::Endpoint;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
-use super::{
-    choices, default_binary, duration, interrupted, print_error, say, selection, show_progress,
-};
+use super::{choices, default_binary, duration, interrupted, print_error, say, selection};
 use crate::api::Api;
 use crate::checker::Verdict;
 use crate::cluster::Cluster;
@@ -235,10 +233,10 @@ async fn host(
             ENDLESS
         }
     };
-    show_progress(match time {
-        ENDLESS => "injecting faults".to_owned(),
-        _ => format!("injecting faults for {time:?}"),
-    });
+    // The programs write to the same terminal, so this cannot be a line that changes.
+    if time != ENDLESS {
+        print_error(&format!("Injecting faults for {time:?}."));
+    }
     let injected = inject(&target, &nemeses, args.seed, PAUSE_MS, time);
     let Some(recorder) = recorder else {
         return programs.supervise(&target, injected).await;

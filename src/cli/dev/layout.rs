@@ -215,7 +215,7 @@ impl Layout {
                 Exit::usage(format!(
                     "cannot listen on {address}: {error}\n\
                      Is another `lockring dev` running? Stop it, or choose other ports with \
-                     --base-port."
+                     --base-port. --listen must be an address of this machine."
                 ))
             })?;
         }

@@ -150,7 +150,7 @@ const showLocks = async () => {
   const locks = await collect("locks", { prefix }, filter);
   // A free lock is in no list, but has a history.
   show("locks-free", prefix && locks[0]?.lock !== prefix &&
-    ["See the history of ", lockLink(prefix), ", and why it was lost."]);
+    ["Open ", lockLink(prefix), " to see its history, even if it is free."]);
   if (locks.length === 0) {
     return show("locks-rows", h("p", {}, prefix || filter ? "No held lock matches." : [
       "No lock is held. To see one: ", h("code", {}, "lockring exec demo -- sleep 60"),
