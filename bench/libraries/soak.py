@@ -5,6 +5,7 @@ import itertools
 import json
 import random
 import select
+import shutil
 import sys
 import threading
 import time
@@ -26,7 +27,7 @@ events_max = 10000
 [snapshots]
 every_entries = 10000
 """
-# The figures, and the growth from one quarter to the next that is only noise, beyond 3 %.
+# The figures, and the growth in half of the run that is only noise, beyond 3 %.
 MEMORY, DESCRIPTORS, DISK, LATENCY = "memory, MiB", "descriptors", "disk, MiB", "p99, ms"
 NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 8, LATENCY: 10}
 SAMPLES, FAULTS = 240, 40
@@ -38,6 +39,7 @@ class Soak:
         self.rate = rate
         self.is_over = threading.Event()
         self.counts = Counter()
+        self.last_success = {}
         #: The highest fence that each program has reported.
         self.fences = dict.fromkeys(PROGRAMS, 0)
         #: The seconds of each program's pairs since the last sample.
@@ -45,6 +47,10 @@ class Soak:
         #: Pairs of a minute and a value, by figure and process.
         self.series = {figure: defaultdict(list) for figure in NOISE}
         self.members = (f"cache-{nth}" for nth in itertools.count())
+
+    def succeed(self, load, what):
+        self.counts[what] += 1
+        self.last_success[load] = time.monotonic()
 
     def turns(self):
         for nth in itertools.count():
@@ -84,7 +90,7 @@ class Soak:
                 continue
             assert not is_early, f"{name} was granted while a Redis client held it"
             assert self.fences[program] > newest, f"the fence of {name} has not risen"
-            self.counts["pairs"] += 1
+            self.succeed(program, "pairs")
             if not is_held:
                 self.times[program].append(seconds)
 
@@ -103,7 +109,8 @@ class Soak:
                 self.counts["errors"] += 1
                 continue
             assert found in (new, None), "the cache has returned an old value"
-            self.counts["values"] += 1
+            if found:
+                self.succeed("cache", "values")
 
     def pause(self, name):
         self.deployment.processes[name].suspend()
@@ -124,6 +131,8 @@ class Soak:
             yield self.start_cache("cache 2")
 
     def sample(self, minute):
+        for load, at in self.last_success.items():
+            assert time.monotonic() < at + 60, f"{load} has not worked for a minute"
         for name, process in self.deployment.processes.items():
             assert process.poll() is None, f"{name} has ended"
             values = {MEMORY: process.memory_info().rss / 2**20, DESCRIPTORS: process.num_fds()}
@@ -141,6 +150,7 @@ class Soak:
             self.deployment.start(program, PROGRAMS[program])
         address, _ = self.start_cache("cache 1"), self.start_cache("cache 2")
         begun, faults = time.monotonic(), self.faults()
+        self.last_success = dict.fromkeys([*programs, "cache"], begun)
         with ThreadPoolExecutor(len(programs) + 1) as threads:
             loads = [threads.submit(self.take_locks, program) for program in programs]
             loads.append(threads.submit(self.use_cache, address))
@@ -160,14 +170,13 @@ class Soak:
 
 
 def keeps_growing(values, noise):
-    """Whether the median rises from the second quarter to the third, and on to the fourth.
+    """Whether the median of the last quarter is higher than that of the second.
 
-    >>> keeps_growing(range(100), 1), keeps_growing([*range(40), *[40] * 60], 1)
+    >>> keeps_growing(range(100), 1), keeps_growing([*range(20), *[20] * 80], 1)
     (True, False)
     """
     size = len(values) // 4
-    medians = [median(values[nth * size : (nth + 1) * size]) for nth in (1, 2, 3)]
-    return all(later > 1.03 * earlier + noise for earlier, later in itertools.pairwise(medians))
+    return median(values[-size:]) > 1.03 * median(values[size : 2 * size]) + noise
 
 
 def plot(series, path):
@@ -197,7 +206,9 @@ def main():
             soak.run(options.minutes, options.only)
         finally:
             plot(soak.series, options.out)
-            print(f"The plot is in {options.out}")
+            for log in deployment.folder.glob("*.log"):
+                shutil.copy(log, out.parent)
+            print(f"The plot is in {options.out}, and the logs are in {out.parent}")
     growing = [
         f"This keeps growing in {name}: {figure}"
         for figure, lines in soak.series.items()

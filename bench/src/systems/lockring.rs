@@ -97,7 +97,7 @@ fn secure(servers: &Servers) -> Result<String> {
     for (name, token) in [("busy", BUSY), ("quiet", QUIET)] {
         fs::write(servers.directory().join(name), token)?;
         config += &format!("[[tokens]]\nname = {name:?}\nfile = {name:?}\n");
-        config += "permissions = ['read', 'lock', 'operate']\n";
+        config += "permissions = ['read', 'lock', 'operate']\nstored_mib_max = 512\n";
     }
     Ok(config)
 }
