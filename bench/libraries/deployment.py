@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
@@ -90,7 +90,12 @@ class Deployment(ExitStack):
         return subprocess.check_output(command, cwd=self.folder, env=self.environment)
 
     def leader(self):
-        return json.loads(self.run(LOCKRING, "cluster", "status", "--json"))["leader"]
+        for _ in range(100):
+            with suppress(subprocess.CalledProcessError):
+                if id := json.loads(self.run(LOCKRING, "cluster", "status", "--json"))["leader"]:
+                    return id
+            time.sleep(0.2)
+        raise TimeoutError("the cluster has no leader")
 
     def start(self, name, command, **variables):
         """Starts a process that ends with the calling thread at the latest."""

@@ -31,6 +31,8 @@ every_entries = 10000
 MEMORY, DESCRIPTORS, DISK, LATENCY = "memory, MiB", "descriptors", "disk, MiB", "p99, ms"
 NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 8, LATENCY: 10}
 SAMPLES, FAULTS = 240, 40
+# In a shorter run, the warm-up looks like growth.
+MINUTES_MIN = 60
 
 
 class Soak:
@@ -209,6 +211,9 @@ def main():
             for log in deployment.folder.glob("*.log"):
                 shutil.copy(log, out.parent)
             print(f"The plot is in {options.out}, and the logs are in {out.parent}")
+    if options.minutes < MINUTES_MIN:
+        print(f"No guarantee was violated. Growth is judged only after {MINUTES_MIN} minutes.")
+        return
     growing = [
         f"This keeps growing in {name}: {figure}"
         for figure, lines in soak.series.items()
