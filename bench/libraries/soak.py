@@ -3,6 +3,7 @@
 import argparse
 import itertools
 import json
+import os
 import random
 import select
 import shutil
@@ -203,6 +204,8 @@ def main():
     parser.add_argument("--out", type=Path, default=out, help=f"the plot; default: {out}")
     options = parser.parse_args()
     with Deployment(SETTINGS) as deployment:
+        # Otherwise, each connection of redis-py would load all the CAs of the system.
+        os.environ["SSL_CERT_FILE"] = deployment.ca
         soak = Soak(deployment, options.rate)
         try:
             soak.run(options.minutes, options.only)

@@ -223,9 +223,10 @@ impl History {
     /// # Errors
     /// The database has failed.
     pub fn sync(&self) -> Result<u64, HistoryError> {
-        let store = self.store_with_all_records()?;
-        store.flush().map_err(|error| self.failed(&error))?;
-        Ok(store.last())
+        // Records that arrive after this line may miss the flush.
+        let last = self.store_with_all_records()?.last();
+        self.run_job(Job::Flush)?;
+        self.shared.check().map(|()| last)
     }
 
     /// Writes the queued records, makes them durable and ends the thread. If the thread hangs on a

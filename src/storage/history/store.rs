@@ -397,7 +397,10 @@ impl Store {
         gaps.above(after)
     }
 
+    /// Only for the thread that writes. Any other would keep a buffer of 512 KiB each time, because
+    /// sled frees the garbage of a thread only when it has 64 pieces.
     pub(super) fn flush(&self) -> Result<(), StoreError> {
+        debug_assert_eq!(std::thread::current().name(), Some("history"));
         self.db.flush()?;
         Ok(())
     }

@@ -46,6 +46,8 @@ pub(super) enum Job {
     Record(Recorded),
     /// Write all records before this one, then reply.
     Write(SyncSender<()>),
+    /// Make all that is written durable, then reply.
+    Flush(SyncSender<()>),
     /// Write all records before this one, reply, and end the thread.
     Close(SyncSender<()>),
 }
@@ -194,6 +196,10 @@ impl Worker {
                     // The caller may have timed out.
                     let _gone = done.send(());
                 }
+                Ok(Job::Flush(done)) => {
+                    self.flush();
+                    let _gone = done.send(());
+                }
                 Err(RecvTimeoutError::Timeout) => self.write(),
                 Ok(Job::Close(done)) => break Some(done),
                 Err(RecvTimeoutError::Disconnected) => break None,
@@ -279,12 +285,16 @@ impl Worker {
         self.restart = (clock::instant() + pause, RESTART_PAUSE_MAX.min(pause * 2));
     }
 
-    fn end(self) {
+    fn flush(&self) {
         if let Ok(store) = self.shared.store()
             && let Err(error) = store.flush()
         {
             self.shared.fail(&error);
         }
+    }
+
+    fn end(self) {
+        self.flush();
         let state = std::mem::replace(
             &mut *self.shared.state.lock(),
             State::Failed(HistoryError::closed(), Cause::Other),
