@@ -1,6 +1,6 @@
 //! Nodes that listen for Redis clients, and connections to them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, Options, Wiring};
@@ -35,10 +35,7 @@ impl Nodes {
     /// As [`Self::apart`], with the optimized build, which `tests/run --all` makes. With a test
     /// build, the processors would limit the latency.
     pub(crate) async fn optimized(delay: Duration) -> Self {
-        let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
-        let release = debug.with_file_name("../release/lockring");
-        assert!(release.exists(), "run `cargo build --release`");
-        Self::of(&release, delay).await
+        Self::of(&optimized_binary(), delay).await
     }
 
     async fn of(binary: &Path, delay: Duration) -> Self {
@@ -90,4 +87,12 @@ pub(crate) fn token(name: &str, rights: &str) -> String {
     let hash = Sha256::digest(name);
     let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("[[tokens]]\nname = {name:?}\nsha256 = {hash:?}\n{rights}\n")
+}
+
+/// The program that `cargo build --release` has built.
+pub(crate) fn optimized_binary() -> PathBuf {
+    let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
+    let release = debug.with_file_name("../release/lockring");
+    assert!(release.exists(), "run `cargo build --release`");
+    release
 }

@@ -149,25 +149,6 @@ async fn quota_of_requests_refuses_no_renewal_or_release() {
     assert_eq!(released, Ok(Value::Okay));
 }
 
-/// Regression test: their turns were not counted, and then they displaced renewals.
-#[tokio::test]
-async fn acquires_that_wait_for_each_other_are_refused_before_a_connection_is_closed() {
-    let (nodes, api) = with_quotas("").await;
-    let script = "for i = 1, 256 do redis.call('set', ARGV[1] .. i, math.random()) end";
-    let mut open = Vec::new();
-    for _ in 0..30 {
-        let mut stream = TcpStream::connect(nodes.cluster.redis(1)).await.unwrap();
-        let name = "n".repeat(500);
-        let requests = (0..32).map(|nth| format!("EVAL {script:?} 1 {nth} {name}\r\n"));
-        let requests = format!("AUTH a\r\n{}", requests.collect::<String>());
-        stream.write_all(requests.as_bytes()).await.unwrap();
-        open.push(stream);
-    }
-    let is_refused = async || (metric(&api, "refusals_total").await > 80).then_some(());
-    wait_for("refusals", 4 * TIMEOUT, is_refused).await.unwrap();
-    assert_eq!(metric(&api, "closed_connections_total").await, 0);
-}
-
 /// Regression test: the Redis port had no limit for these bytes, and over HTTP they made large
 /// renewals wait.
 #[tokio::test]

@@ -105,7 +105,10 @@ async fn changes_of_a_collection_at_the_same_time_are_all_made() {
         let mut client = nodes.connect(id).await;
         counting.push(tokio::spawn(async move {
             for _ in 0..25 {
-                send(&mut client, "HINCRBY h n 1").await.unwrap();
+                // On a busy machine, a follower can lose against the leader until it gives up.
+                while let Err(error) = send(&mut client, "HINCRBY h n 1").await {
+                    assert_eq!(error.code(), Some("TRYAGAIN"));
+                }
             }
         }));
     }
