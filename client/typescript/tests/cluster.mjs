@@ -75,7 +75,9 @@ export async function startProxy(node, respond, certificates) {
       const { method, url: path } = request;
       const headers = { ...request.headers, host: new URL(node).host };
       const forwarded = http.request(node, { method, path, headers }).end(content);
-      const [answer] = await once(forwarded, "response");
+      // The wait of a client that is gone can last until the cluster stops.
+      const failed = (error) => (request.socket.destroyed ? silence() : Promise.reject(error));
+      const [answer] = await once(forwarded, "response").catch(failed);
       return { status: answer.statusCode, headers: answer.headers, body: await buffer(answer) };
     };
     const answer = await respond(request, forward);
