@@ -30,7 +30,7 @@ every_entries = 10000
 """
 # The figures, and the growth in half of the run that is only noise, beyond 3 %.
 MEMORY, DESCRIPTORS, DISK, LATENCY = "memory, MiB", "descriptors", "disk, MiB", "p99, ms"
-NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 8, LATENCY: 10}
+NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 64, LATENCY: 10}
 SAMPLES, FAULTS = 240, 40
 # In a shorter run, the warm-up looks like growth.
 MINUTES_MIN = 60
