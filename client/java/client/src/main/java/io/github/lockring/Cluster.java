@@ -119,7 +119,7 @@ final class Cluster {
 
   void close() {
     isClosed = true;
-    nodes.forEach(Node::dropIdleConnections);
+    nodes.forEach(Node::close);
   }
 
   private synchronized void checkIdentity(String id, long generation) {

@@ -32,7 +32,7 @@ final class Connections {
 
   private final SSLContext tls;
   private final Threads.Senders threads;
-  private HttpClient http;
+  private SharedHttpClient http;
   private long created;
   private volatile boolean mayHaveIdle;
 
@@ -64,7 +64,7 @@ final class Connections {
 
   /** Sends a request whose failure fails {@code result}, and the other way round. */
   void sendAsync(HttpRequest request, BodyHandler<?> handler, CompletableFuture<?> result) {
-    CompletableFuture.supplyAsync(() -> http().sendAsync(request, handler), threads.async())
+    CompletableFuture.supplyAsync(() -> http(result).sendAsync(request, handler), threads.async())
         .thenCompose(
             exchange -> {
               abortOnFailure(result, exchange);
@@ -80,13 +80,15 @@ final class Connections {
 
   /** Lets later requests use new connections. Those in progress go on. */
   synchronized void dropIdle() {
-    if (http == null || (!mayHaveIdle && Clock.now() - created < TRIED_FOR)) {
-      return;
+    if (mayHaveIdle || Clock.now() - created >= TRIED_FOR) {
+      close();
     }
-    try {
-      HttpClient.class.getMethod("shutdown").invoke(http);
-    } catch (ReflectiveOperationException e) {
-      // Before Java 21, only the garbage collector can close an HttpClient.
+  }
+
+  /** Closes the present connections, once the requests in progress have ended. */
+  synchronized void close() {
+    if (http != null) {
+      http.release();
     }
     http = null;
     mayHaveIdle = false;
@@ -94,7 +96,7 @@ final class Connections {
 
   private void sendBlocking(HttpRequest request, CompletableFuture<Response> result) {
     try {
-      var response = http().send(request, BodyHandlers.ofString(UTF_8));
+      var response = http(result).send(request, BodyHandlers.ofString(UTF_8));
       deliver(result, new Response(response.statusCode(), response.headers(), response.body()));
     } catch (IOException | InterruptedException | RuntimeException e) {
       // In another thread, because the failure interrupts this one.
@@ -116,18 +118,18 @@ final class Connections {
         });
   }
 
-  private synchronized HttpClient http() {
+  private synchronized HttpClient http(CompletableFuture<?> result) {
     if (http == null) {
       created = Clock.now();
-      http =
+      var builder =
           HttpClient.newBuilder()
               // With HTTP/2, a new attempt would not get a new connection.
               .version(HttpClient.Version.HTTP_1_1)
               .connectTimeout(Duration.ofNanos(Node.TIMEOUT))
               .sslContext(tls)
-              .executor(threads.async())
-              .build();
+              .executor(threads.async());
+      http = new SharedHttpClient(builder);
     }
-    return http;
+    return http.useUntil(result);
   }
 }

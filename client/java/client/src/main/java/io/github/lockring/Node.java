@@ -41,6 +41,11 @@ final class Node {
     renewals.dropIdle();
   }
 
+  void close() {
+    requests.close();
+    renewals.close();
+  }
+
   private void check(CompletableFuture<?> response) {
     probe()
         .whenComplete(
