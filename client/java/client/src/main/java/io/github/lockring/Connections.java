@@ -34,6 +34,7 @@ final class Connections {
   private final Threads.Senders threads;
   private SharedHttpClient http;
   private long created;
+  private boolean isClosed;
   private volatile boolean mayHaveIdle;
 
   Connections(SSLContext tls, Threads.Senders threads) {
@@ -81,12 +82,17 @@ final class Connections {
   /** Lets later requests use new connections. Those in progress go on. */
   synchronized void dropIdle() {
     if (mayHaveIdle || Clock.now() - created >= TRIED_FOR) {
-      close();
+      drop();
     }
   }
 
-  /** Closes the present connections, once the requests in progress have ended. */
+  /** Fails later requests. Those in progress go on. */
   synchronized void close() {
+    isClosed = true;
+    drop();
+  }
+
+  private void drop() {
     if (http != null) {
       http.release();
     }
@@ -119,6 +125,9 @@ final class Connections {
   }
 
   private synchronized HttpClient http(CompletableFuture<?> result) {
+    if (isClosed) {
+      throw Client.closed();
+    }
     if (http == null) {
       created = Clock.now();
       var builder =

@@ -11,7 +11,7 @@ import java.util.concurrent.atomic.AtomicInteger;
  *
  * <p>Before Java 21, an HttpClient has no method for that. Its thread and its descriptors stay
  * until the garbage collector finds it, and a program can run for months without a collection of
- * its old objects. But that thread closes everything when it is interrupted.
+ * its old objects. But that thread closes the pool and ends when it is interrupted.
  */
 final class SharedHttpClient {
   private final HttpClient http;

@@ -41,6 +41,15 @@ class ConnectionsTest {
     }
   }
 
+  @Test
+  void requestThatRacesWithCloseOpensNothing() throws Exception {
+    var connections = new Connections(SSLContext.getDefault(), Threads.REQUESTS);
+    connections.close();
+    var request = HttpRequest.newBuilder(URI.create("http://127.0.0.1:1")).build();
+    var error = connections.send(request, Clock.FOREVER).handle((response, it) -> it).get();
+    assertEquals(Client.closed().getMessage(), error.getMessage());
+  }
+
   private static Socket acceptRequest(ServerSocket server) throws IOException {
     server.setSoTimeout(60_000);
     var socket = server.accept();
