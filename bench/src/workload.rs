@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use futures_util::future::{join_all, try_join_all};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use lockring_load::{Client, Figures, Tally, Work, memory_mib};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -138,7 +139,9 @@ impl Workload {
         let clients = async || {
             let node = |nth| if self.is_spread() { nth % 3 } else { leader };
             let clients = (0..self.clients()).map(|nth| cluster.connect(node(nth)));
-            try_join_all(clients).await.context("cannot connect")
+            // In a debug build, hundreds of TLS handshakes at once would time out.
+            let clients = stream::iter(clients).buffered(16).try_collect::<Vec<_>>();
+            clients.await.context("cannot connect")
         };
         match self {
             Self::SharedClient => {
