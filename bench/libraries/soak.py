@@ -172,14 +172,19 @@ class Soak:
             load.result()
 
 
-def keeps_growing(values, noise):
-    """Whether the median of the last quarter is higher than that of the second.
+def keeps_growing(figure, values):
+    """Whether the last quarter is higher than the second.
 
-    >>> keeps_growing(range(100), 1), keeps_growing([*range(20), *[20] * 80], 1)
+    >>> keeps_growing(MEMORY, range(100)), keeps_growing(MEMORY, [*range(20), *[20] * 80])
+    (True, False)
+
+    A node has more connections while it leads. Only a leak raises their minimum.
+
+    >>> keeps_growing(DESCRIPTORS, range(100)), keeps_growing(DESCRIPTORS, [24] * 80 + [32] * 20)
     (True, False)
     """
-    size = len(values) // 4
-    return median(values[-size:]) > 1.03 * median(values[size : 2 * size]) + noise
+    size, level = len(values) // 4, min if figure == DESCRIPTORS else median
+    return level(values[-size:]) > 1.03 * level(values[size : 2 * size]) + NOISE[figure]
 
 
 def plot(series, path):
@@ -221,7 +226,7 @@ def main():
         f"This keeps growing in {name}: {figure}"
         for figure, lines in soak.series.items()
         for name, points in lines.items()
-        if keeps_growing([value for _, value in points], NOISE[figure])
+        if keeps_growing(figure, [value for _, value in points])
     ]
     sys.exit("\n".join(growing) or None)
 
