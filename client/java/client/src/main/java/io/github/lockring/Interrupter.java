@@ -32,6 +32,7 @@ final class Interrupter {
     private void interruptIfLost() {
       synchronized (Interrupter.this) {
         // An interrupt that is already pending is not this block's, and must not be cleared.
+        // But a wait such as CompletableFuture.join hides it until it ends, and then it is lost.
         if (isLost && !thread.isInterrupted()) {
           wasInterrupted = true;
           thread.interrupt();

@@ -119,7 +119,8 @@ public final class Lease implements AutoCloseable {
 
   /**
    * Runs work in this thread, and interrupts it if the lease is lost meanwhile. That interrupt
-   * never outlasts this method: it is cleared, and becomes the exception.
+   * never outlasts this method: it is cleared, and becomes the exception. A thread has only one
+   * flag, so a loss can also clear an interrupt of your own.
    *
    * @throws LockLostException if the lease is lost before the work has ended
    * @throws InterruptedException if the work was interrupted for another reason

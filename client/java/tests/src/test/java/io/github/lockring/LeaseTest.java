@@ -198,17 +198,21 @@ class LeaseTest {
   }
 
   @Test
-  void interruptOfTheProgramIsKept() throws Exception {
-    var client = node.client();
-    var lease = client.lock(A);
-    assertThrows(
-        LockLostException.class,
-        () ->
-            lease.interruptOnLoss(
-                () -> {
-                  Thread.currentThread().interrupt();
-                  client.close();
-                }));
+  void interruptOfTheProgramIsKeptWithoutALoss() throws Exception {
+    try (var lease = node.client().lock(A)) {
+      lease.interruptOnLoss(Thread.currentThread()::interrupt);
+      assertTrue(Thread.interrupted());
+    }
+  }
+
+  /** Without a client, because waiting for its {@code close} would hide the flag. */
+  @Test
+  void interruptOfTheProgramIsKeptIfTheLossSeesIt() {
+    var interrupter = new Interrupter();
+    var block = interrupter.enter();
+    Thread.currentThread().interrupt();
+    interrupter.interruptAll();
+    block.leave();
     assertTrue(Thread.interrupted());
   }
 
