@@ -8,8 +8,8 @@ use lockring_client::{Client, Error, Fence, SessionId};
 use crate::fake::{Act, Fake, Request};
 
 const TASKS: u64 = 200;
-/// The fence of the only release that is rejected. This release is sent in a batch, because only
-/// the first eight are sent alone.
+/// The fence of the only release that is rejected. Its first attempt is in a batch, because only
+/// the first eight are sent alone. A retry can be sent in either way.
 const STALE_FENCE: u64 = 77;
 
 const BATCH: &str = "POST /v1/batch";
@@ -17,10 +17,13 @@ const RELEASED: &str = r#"{"released":true,"replayed":false}"#;
 
 /// Responds like the server, to a batch or to a single release.
 fn respond(request: &Request) -> Act {
-    if request.line != BATCH {
-        return Act::ok(RELEASED);
-    }
     let stale = format!(r#""fence":{STALE_FENCE}}}"#);
+    if request.line != BATCH {
+        return match request.body.contains(&stale) {
+            true => Act::code(ErrorCode::FenceStale),
+            false => Act::ok(RELEASED),
+        };
+    }
     respond_to_batch(request, |release| match release.contains(&stale) {
         true => rejected(&Problem::new(ErrorCode::FenceStale, "ended")),
         false => format!(r#"{{"status":200,"revision":7,"body":{RELEASED}}}"#),
