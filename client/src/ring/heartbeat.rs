@@ -25,6 +25,8 @@ pub(super) struct Heartbeat {
     renewals: Arc<Renewals>,
     /// The end of the countdown: [`BootTime`] in nanoseconds.
     end: AtomicU64,
+    /// Dropping the last clone waits for `session`, so this one is dropped after it.
+    _client: Client,
 }
 
 impl Heartbeat {
@@ -45,6 +47,7 @@ impl Heartbeat {
             end: AtomicU64::new(session.end.nanos()),
             renewals: Renewals::new(client.transport()),
             session,
+            _client: client.clone(),
         }))
     }
 

@@ -212,7 +212,12 @@ impl MembershipBuilder {
             addresses: Addresses::parse(self.addresses).map_err(|why| invalid("addresses", why))?,
             ring: self.ring,
         };
-        let session = joining.join_first().await?;
+        let mut work = joining.ring.client().sessions().begin_work();
+        let session = tokio::select! {
+            biased;
+            () = work.stopped() => return Err(Error::Closed),
+            session = joining.join_first() => session?,
+        };
         let shared = Arc::new(Shared {
             ring: joining.ring.clone(),
             member: joining.member.clone(),
@@ -223,7 +228,7 @@ impl MembershipBuilder {
             drains: watch::Sender::new(false),
         });
         let mut task = JoinSet::new();
-        let (mut work, own) = (shared.ring.client().sessions().begin_work(), shared.clone());
+        let own = shared.clone();
         let keeper = Keeper::new(joining, shared.clone(), handler);
         task.spawn(async move {
             let closed = async {

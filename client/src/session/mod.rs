@@ -104,7 +104,7 @@ impl Sessions {
             return;
         }
         self.is_closed.send_replace(true);
-        // The work of a ring member does not end while its runtime hangs.
+        // The session of a ring member does not end while its runtime or a request hangs.
         let (work, within) = (self.is_closed.clone(), self.transport.timeouts.call);
         let ended = async move { timeout(within, work.closed()).await };
         let _ = self.background.runtime.spawn(ended).await;
@@ -132,14 +132,11 @@ impl Sessions {
         let (sessions, work) = (self.clone(), self.begin_work());
         self.check_open()?;
         let (caller, opened) = oneshot::channel();
-        self.spawn(async move {
-            drop(caller.send(sessions.send_open(&open).await));
-            drop(work);
-        });
+        self.spawn(async move { drop(caller.send(sessions.send_open(&open, work).await)) });
         opened.await.unwrap_or(Err(Error::Closed))
     }
 
-    async fn send_open(self: Arc<Self>, open: &OpenSession) -> Result<Session, Error> {
+    async fn send_open(self: Arc<Self>, open: &OpenSession, work: Work) -> Result<Session, Error> {
         let (transport, path) = (&self.transport, route::SESSIONS.to_owned());
         let mut request = transport.request(Method::Post, path, to_json(open));
         let answer = transport.call(&mut request, from_json::<Opened>).await?;
@@ -151,6 +148,7 @@ impl Sessions {
             life: self.lives.enter(transport, id, ttl).await.map(Arc::new),
             on_drop: OnDrop::Close,
             sessions: self,
+            _work: work,
         })
     }
 
@@ -185,6 +183,8 @@ pub(crate) struct Session {
     pub(crate) end: BootTime,
     pub(crate) life: Option<Arc<Life>>,
     on_drop: OnDrop,
+    /// Closing the client waits for the session itself, which can outlive the task that opened it.
+    _work: Work,
 }
 
 #[derive(Debug)]

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use lockring_client::{Client, MembershipState};
+use lockring_client::{Client, Error, LeftCause, MembershipState};
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::fake::{Act, Fake};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE: &str = "DELETE /v1/sessions/00000000000000000000000000000007";
 
 /// The ring `r` in an epoch. The last of these members serves all slots.
 fn ring(epoch: u64, members: &[&str]) -> Value {
@@ -106,6 +107,61 @@ async fn member_without_slots_leaves_if_an_operator_drains_it() {
     let mut states = member.watch();
     let left = states.wait_for(|state| *state == MembershipState::Left);
     timeout(TIMEOUT, left).await.unwrap().unwrap();
+}
+
+/// Regression test: `close` waited for the task of a member, which its session can outlive.
+#[tokio::test]
+async fn closing_waits_for_a_session_that_a_request_still_uses() {
+    let fake = Fake::start(|request| match &*request.line {
+        "PUT /v1/rings/r/members/m" => Act::ok(r#"{"epoch":2}"#),
+        line if line.starts_with("GET /v1/rings/r/watch") => stream(&ring(2, &["m"])),
+        _ => healthy(request),
+    })
+    .await;
+    let client = Client::new([&*fake.url]).unwrap();
+    let ring = client.follow_ring("r").await.unwrap();
+    let member = ring.member("m").join(()).await.unwrap();
+    let served = async {
+        loop {
+            match member.serve(b"k") {
+                Ok(guard) => return guard,
+                Err(_) => sleep(Duration::from_millis(1)).await,
+            }
+        }
+    };
+    let guard = timeout(TIMEOUT, served).await.unwrap();
+    let request = async {
+        assert_eq!(member.left().await, LeftCause::Closed);
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(fake.seen().count(CLOSE), 0, "closed during the request");
+        drop(guard);
+    };
+    let close = async {
+        client.close().await;
+        assert_ne!(fake.seen().count(CLOSE), 0, "the session is still open");
+    };
+    tokio::join!(request, close);
+}
+
+/// Regression test: the session was renewed until the table arrived.
+#[tokio::test]
+async fn closing_ends_a_join_that_waits_for_its_table() {
+    const JOIN: &str = "PUT /v1/rings/r/members/m";
+    let fake = Fake::start(|request| match &*request.line {
+        JOIN => Act::ok(r#"{"epoch":3}"#),
+        line if line.starts_with("GET /v1/rings/r/watch") => stream(&ring(2, &["other"])),
+        _ => healthy(request),
+    })
+    .await;
+    let client = Client::new([&*fake.url]).unwrap();
+    let ring = client.follow_ring("r").await.unwrap();
+    let close = async {
+        fake.until("the join", |seen| seen.count(JOIN) > 0).await;
+        client.close().await;
+        assert_ne!(fake.seen().count(CLOSE), 0, "the session is still open");
+    };
+    let (joined, ()) = tokio::join!(timeout(TIMEOUT, ring.member("m").join(())), close);
+    assert!(matches!(joined, Ok(Err(Error::Closed))), "{joined:?}");
 }
 
 /// Regression test: the client requested the table again without a pause.
