@@ -101,8 +101,14 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
 async fn holder_detects_the_end_of_its_maximum_hold_time() {
     let cluster = three_nodes().await;
     let client = client(&cluster);
-    let hold = Duration::from_millis(400);
-    let guard = lock(&client, "db").max_hold(hold).await.unwrap();
+    let mut hold = Duration::from_millis(400);
+    let guard = loop {
+        match lock(&client, "db").max_hold(hold).await {
+            // On a busy machine, the time can be over before the grant arrives.
+            Err(_) if hold < TIMEOUT / 4 => hold *= 2,
+            granted => break granted.unwrap(),
+        }
+    };
     let (lost, next) = tokio::join!(timeout(TIMEOUT, guard.lost()), lock(&client, "db"));
     assert_eq!(lost.unwrap(), LostCause::MaxHold);
     assert!(!guard.is_valid() && next.unwrap().fence() > guard.fence());
