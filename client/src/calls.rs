@@ -179,6 +179,7 @@ impl Client {
     /// [`Error`].
     #[doc(hidden)]
     pub async fn renew_session(&self, session: SessionId) -> Result<Renewed, Error> {
+        self.sessions().check_open()?;
         // A renewal needs no idempotency key, because repeating it does no harm.
         let mut request = self
             .transport()
@@ -190,6 +191,7 @@ impl Client {
     /// dropped, the session may get the lease anyway.
     #[doc(hidden)]
     pub async fn acquire_lock(&self, lock: &str, acquire: &Acquire) -> Result<Granted, Error> {
+        self.sessions().check_open()?;
         let (transport, path) = (self.transport(), route::acquire(valid(lock)?));
         let mut request = transport.request(Method::Post, path, to_json(acquire));
         let wait = Duration::from_millis(acquire.wait_ms.unwrap_or(0));
@@ -206,6 +208,7 @@ impl Client {
     /// Sends a GET request without retries, and returns the connection with its response.
     #[doc(hidden)]
     pub async fn open_stream(&self, path: &str) -> Result<(Connection, Option<u64>), Error> {
+        self.sessions().check_open()?;
         let server = self.transport().endpoints.pick();
         self.transport().open_stream_at(&server, path).await
     }

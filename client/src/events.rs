@@ -106,6 +106,7 @@ impl Events {
     /// # Errors
     /// As [`Self::next`].
     pub async fn connect(&mut self) -> Result<(), Error> {
+        self.client.sessions().check_open()?;
         self.stream.connect().await
     }
 

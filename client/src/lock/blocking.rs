@@ -65,7 +65,7 @@ impl MultiGuard {
 }
 
 impl Client {
-    /// As [`Self::close`], but blocks.
+    /// As [`Self::close`], but blocks. Ring members cannot leave while this blocks their runtime.
     pub fn blocking_close(&self) {
         block_on(self.close());
     }

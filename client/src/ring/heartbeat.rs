@@ -23,7 +23,7 @@ pub(super) struct Heartbeat {
     pub(super) id: SessionId,
     session: Session,
     renewals: Arc<Renewals>,
-    /// The end of the countdown: [`BootTime`] in nanoseconds.
+    /// The end of the countdown: [`BootTime`] in nanoseconds, or 0 after [`Self::stop`].
     end: AtomicU64,
     /// Dropping the last clone waits for `session`, so this one is dropped after it.
     _client: Client,
@@ -56,7 +56,7 @@ impl Heartbeat {
         BootTime::now().nanos() < self.end.load(Ordering::Acquire)
     }
 
-    /// Ends the countdown, because the member stops for another reason.
+    /// Ends the countdown for good, because the member stops for another reason.
     pub(super) fn stop(&self) {
         self.end.store(0, Ordering::Release);
     }
@@ -69,7 +69,8 @@ impl Heartbeat {
             match renewal.next().await {
                 Ok(answer) => {
                     let end = countdown_end(answer.sent, lifetime(answer.body.expires_in_ms));
-                    self.end.fetch_max(end.nanos(), Ordering::AcqRel);
+                    let extend = |old| (old != 0).then(|| end.nanos().max(old));
+                    let _ = (self.end).fetch_update(Ordering::AcqRel, Ordering::Acquire, extend);
                 }
                 Err(error) => {
                     if let Some(cause) = error.session_lost() {

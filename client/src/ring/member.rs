@@ -295,9 +295,8 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn set_state(&self, new: MembershipState) {
         self.state.send_if_modified(|state| {
-            let is_changed = *state != new;
-            *state = new;
-            is_changed
+            // `Left` is final, although an aborted renewal may still run on another thread.
+            *state != MembershipState::Left && std::mem::replace(state, new) != new
         });
         if new != MembershipState::Joined {
             self.gates.closing.notify_waiters();

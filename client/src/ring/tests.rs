@@ -5,15 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockring_core::{
     Addresses, Close, ClusterTime, Command, Entry, Machine, MemberName, NewSession, Op, Outcome,
     Owner, Renew, RingName, RingOp, RingTable, SLOTS, SessionId, SlotsOf, TokenId, Ttl, Weight,
 };
 
+use super::heartbeat::Heartbeat;
 use super::owned_slots::{HandlerCall, OwnedSlots, Step};
 use super::slot_gates::SlotGates;
-use crate::tests::Rng;
+use crate::tests::{Rng, scripted};
 
 const MEMBERS: usize = 4;
 const STEPS: usize = 800;
@@ -396,4 +398,14 @@ fn two_members_never_serve_the_same_slot() {
     ring.settle();
     let servers: BTreeSet<_> = ring.served.values().map(|(nth, _)| nth).collect();
     assert!(servers.len() > 1, "only {servers:?} served");
+}
+
+/// Regression test: a task that is aborted still finishes its poll, on another thread.
+#[tokio::test(start_paused = true)]
+async fn late_renewal_does_not_revive_a_member_that_has_stopped() {
+    let (client, ttl) = (scripted::start(), Duration::from_millis(TTL_MS));
+    let session = Heartbeat::open(&client, ttl, "m").await.unwrap();
+    session.stop();
+    let renewed = tokio::time::timeout(ttl, session.keep(|| ())).await;
+    assert!(renewed.is_err() && !session.is_valid());
 }

@@ -108,6 +108,7 @@ impl Client {
     /// # Errors
     /// [`Error`] if the cluster does not respond, or refuses the request.
     pub async fn follow_ring(&self, name: impl Into<String>) -> Result<RingView, Error> {
+        self.sessions().check_open()?;
         let name = name.into();
         let mut stream = EventStream::new(self.transport(), route::ring_part(&name, "watch"), None);
         let first = snapshot(&stream.next().await?.data, None);

@@ -217,16 +217,15 @@ impl Drop for Session {
             OnDrop::Nothing => return,
         };
         let (sessions, life) = (self.sessions.clone(), self.life.take());
-        let (mut work, expiry) = (Some(sessions.begin_work()), BootTime::now().plus(self.ttl));
+        let (work, expiry) = (sessions.begin_work(), BootTime::now().plus(self.ttl));
         self.sessions.spawn(async move {
             while let Err(error) = sessions.send_end(path.clone(), life.as_deref()).await
                 && error.is_temporary()
                 && BootTime::now() < expiry
             {
-                // Closing the client waits only for the first call.
-                work.take();
                 sleep(PAUSE).await;
             }
+            drop(work);
         });
     }
 }

@@ -231,6 +231,35 @@ async fn waits_that_cannot_succeed_end() {
     ));
 }
 
+#[tokio::test(start_paused = true)]
+async fn closed_client_sends_nothing() {
+    let client = start();
+    let session = client.lock("db").await.unwrap().session();
+    client.close().await;
+    let errors = [
+        client.follow_ring("r").await.err(),
+        client.events().subscribe().connect().await.err(),
+        client.open_stream("/v1/events").await.err(),
+        client.renew_session(session).await.err(),
+        client.acquire_lock("db", &Acquire::default()).await.err(),
+    ];
+    let is_closed = |error: &_| matches!(error, Some(Error::Closed));
+    assert!(errors.iter().all(is_closed), "{errors:?}");
+}
+
+/// Regression test: `close` waited only for the first call that ends a session.
+#[tokio::test(start_paused = true)]
+async fn closing_after_an_outage_waits_for_the_release() {
+    let client = start();
+    let guard = client.lock("db").ttl(600 * SECOND).await.unwrap();
+    inject(ALWAYS, "", Refuse(ErrorCode::Unready));
+    drop(guard);
+    pass(60_000).await;
+    heal();
+    client.close().await;
+    assert_eq!(sessions(), 0);
+}
+
 /// Each write waits until the test reads it.
 struct Log(mpsc::SyncSender<String>);
 

@@ -29,7 +29,7 @@ mod found;
 mod http;
 mod locks;
 mod reuse;
-mod scripted;
+pub(crate) mod scripted;
 mod program;
 mod simulation;
 

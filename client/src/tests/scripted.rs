@@ -58,7 +58,7 @@ pub(super) async fn pass(ms: u64) {
 }
 
 /// Starts a new cluster.
-pub(super) fn start() -> Client {
+pub(crate) fn start() -> Client {
     let mut cluster = Cluster::new(100);
     cluster.start_leader(0);
     SCRIPT.set(Some(Script {
