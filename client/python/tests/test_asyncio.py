@@ -145,8 +145,9 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         with self.assertRaises(asyncio.CancelledError):
             async with self.client.lock("both", ttl=1):
                 reason = {"reason": "test"}
-                await asyncio.to_thread(call, "POST", "/v1/locks/both/break", reason)
                 try:
+                    # The loss can cancel this task before the answer has arrived.
+                    await asyncio.to_thread(call, "POST", "/v1/locks/both/break", reason)
                     await asyncio.sleep(60)
                 finally:
                     task = asyncio.current_task()
