@@ -1,3 +1,5 @@
+mod limits;
+
 use lockring_core::{
     ClusterTime, Fence, LeaseEnd, LeaseTimes, Mode, Owner, SessionEndCause, SessionId, Ttl, What,
 };
