@@ -16,9 +16,9 @@ use crate::program::this_program;
 /// A node that takes longer to shut down is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The settings of a single node. Each node has its own in its file, but the container image sets
-/// some of them for all.
-const OF_ONE_NODE: [&str; 7] = [
+/// Variables that the nodes must not inherit.
+const NOT_INHERITED: &[&str] = &[
+    // Each node has these settings in its file, but the container image sets some of them for all.
     "LOCKRING_CLUSTER_ID",
     "LOCKRING_MEMBERS",
     "LOCKRING_ID",
@@ -26,6 +26,10 @@ const OF_ONE_NODE: [&str; 7] = [
     "LOCKRING_PEER_LISTEN",
     "LOCKRING_REDIS_LISTEN",
     "LOCKRING_DATA_DIR",
+    // These are for another cluster: cache nodes connect to this one without TLS.
+    "LOCKRING_CACERT",
+    "LOCKRING_CERT",
+    "LOCKRING_KEY",
 ];
 
 /// A running node.
@@ -66,7 +70,7 @@ impl Nodes {
         let log = File::options().create(true).append(true).open(&path);
         let log = log.with_context(|| format!("cannot write {}", path.display()))?;
         let mut command = Command::from(this_program());
-        for name in OF_ONE_NODE {
+        for name in NOT_INHERITED {
             command.env_remove(name);
         }
         let mut process = command
