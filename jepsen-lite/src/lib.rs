@@ -16,6 +16,7 @@ pub mod cli;
 mod client;
 mod clock;
 mod cluster;
+mod environment;
 pub mod history;
 mod hostile;
 pub mod isolation;
@@ -33,6 +34,7 @@ mod workload;
 
 pub use api::{Api, ApiResponse};
 pub use cluster::Cluster;
+pub use environment::isolated_command;
 pub use options::{Options, Public, Surroundings, TOKEN, Wiring};
 pub use ports::ReservedPort;
 pub use wait::{Progress, wait_for, wait_with_progress};

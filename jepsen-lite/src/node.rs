@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use anyhow::Context;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 
 use crate::Api;
+use crate::environment::isolated_command;
 
 /// How many of the last log lines are kept in memory.
 const TAIL_LINES: usize = 40;
@@ -90,15 +91,11 @@ impl Node {
         // `fill_disk` sets a file-size limit of 0. By default, the signal XFSZ kills a process that
         // exceeds its limit. The shell ignores this signal, and the node inherits that. So a write
         // of the node fails with an error instead.
-        let mut process = Command::new("sh")
+        let mut process = isolated_command("sh")
             .args(["-c", &format!("trap '' XFSZ; exec {slowly} \"$0\" \"$@\"")])
             .arg(&self.binary)
             .args(["serve", "--exit-with-parent", "--config"])
             .arg(self.config_path())
-            // The container image sets these for a single node.
-            .env_remove("LOCKRING_API_LISTEN")
-            .env_remove("LOCKRING_PEER_LISTEN")
-            .env_remove("LOCKRING_DATA_DIR")
             .envs(self.environment.iter().cloned())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

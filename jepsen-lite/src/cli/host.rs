@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use lockring_client::Endpoint;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio::time::sleep;
 
 use super::{choices, default_binary, duration, interrupted, print_error, say, selection};
@@ -25,10 +25,10 @@ use crate::api::Api;
 use crate::checker::Verdict;
 use crate::cluster::Cluster;
 use crate::nemesis::{Faults, Nemesis, Target, inject, sections};
-use crate::options::{Options, Public, TOKEN, Wiring};
+use crate::options::{Options, Public, Wiring};
 use crate::wait::wait_for;
 use crate::{clock, random};
-use programs::Programs;
+use programs::{Programs, client_command};
 use recorder::Recorder;
 use verdict::Findings;
 
@@ -322,10 +322,9 @@ async fn start_cluster(args: &Args, nemeses: &[Nemesis]) -> anyhow::Result<Clust
 
 /// Starts `lockring witness`, so that the locks of a killed copy are free at once.
 fn report_deaths(args: &Args, cluster: &Cluster) -> anyhow::Result<Child> {
-    Command::new(args.binary.clone().unwrap_or_else(default_binary))
+    client_command(args.binary.clone().unwrap_or_else(default_binary))
         .args(["witness", "--log", "warn", "--endpoints"])
         .arg(cluster.endpoints().join(","))
-        .env("LOCKRING_TOKEN", TOKEN)
         .kill_on_drop(true)
         .spawn()
         .context("cannot start the witness")

@@ -17,6 +17,7 @@ use super::Plan;
 use crate::client::{CLIENTS_EACH, Spec, WORKERS_EACH};
 use crate::clock;
 use crate::cluster::Cluster;
+use crate::environment::isolated_command;
 use crate::history::{Event, Kind};
 use crate::nemesis::{CacheNode, ClientProcess};
 use crate::resource::{self, Sets};
@@ -56,7 +57,8 @@ impl Processes {
         let mut caches = Vec::new();
         for nth in 1..=callers(&plan.workloads) - workers {
             let servers: Vec<String> = urls(workers + nth).collect();
-            let (name, mut command) = (format!("cache-{nth}"), Command::new(&plan.binary));
+            let name = format!("cache-{nth}");
+            let mut command = Command::from(isolated_command(&plan.binary));
             command.args(["cache", "--servers", &servers.join(",")]);
             command.args(["--ttl", &format!("{}ms", plan.ttl.as_millis())]);
             command.envs(plan.plant.iter().map(|plant| ("LOCKRING_PLANT", plant)));
@@ -119,7 +121,7 @@ impl Processes {
     }
 
     fn start_worker(&mut self, spec: &Spec) -> anyhow::Result<()> {
-        let mut process = Command::new(std::env::current_exe()?)
+        let mut process = Command::from(isolated_command(std::env::current_exe()?))
             .arg("worker")
             .arg(serde_json::to_string(spec)?)
             .stdin(Stdio::piped())

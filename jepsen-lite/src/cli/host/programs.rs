@@ -1,5 +1,6 @@
 //! Runs the copies of the program, and the load.
 
+use std::ffi::OsStr;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -36,6 +37,19 @@ struct Program {
     process: Child,
 }
 
+/// A command with the credentials of the test's cluster, in place of those in the user's shell. It
+/// inherits all other variables, which the user's program may need.
+pub(super) fn client_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command
+        .env("LOCKRING_TOKEN", TOKEN)
+        .env_remove("LOCKRING_TOKEN_FILE")
+        .env_remove("LOCKRING_CACERT")
+        .env_remove("LOCKRING_CERT")
+        .env_remove("LOCKRING_KEY");
+    command
+}
+
 impl Programs {
     pub(super) fn set_cluster(&mut self, cluster: &Cluster) {
         let api: Vec<String> = cluster.ids().map(|id| cluster.url_for(0, id)).collect();
@@ -61,11 +75,10 @@ impl Programs {
 
     fn spawn(&self, nth: u64, command: &[String]) -> anyhow::Result<Child> {
         let (program, arguments) = command.split_first().context("missing program")?;
-        Command::new(program)
+        client_command(program)
             .args(arguments)
             .envs(self.variables.iter().map(|(name, value)| (name, value)))
             .env("LOCKRING_COPY", nth.to_string())
-            .env("LOCKRING_TOKEN", TOKEN)
             .stdin(Stdio::null())
             .process_group(0)
             .kill_on_drop(true)
