@@ -11,6 +11,8 @@ pub(crate) fn replay(corpus: &str, mutations: u32, target: fn(&[u8])) {
     let mut paths: Vec<_> = fs::read_dir(corpus)
         .unwrap()
         .map(|file| file.unwrap().path())
+        // An editor's lock file is a dangling link. Any other file is as good an input as ours.
+        .filter(|path| path.is_file())
         .collect();
     paths.sort();
     let inputs: Vec<Vec<u8>> = paths.iter().map(|path| fs::read(path).unwrap()).collect();

@@ -2,9 +2,9 @@
 //! examples in the pages of these clients.
 
 use std::path::Path;
-use std::process::Command;
 
 use futures_util::{StreamExt, stream};
+use jepsen_lite::isolated_command;
 use parking_lot::Mutex;
 
 use crate::support::three_nodes;
@@ -15,7 +15,7 @@ fn run(client: &str, command: &str) {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let tests = Command::new("bash")
+    let tests = isolated_command("bash")
         .args(["-ec", command])
         .current_dir(root.join("client").join(client))
         .env("LOCKRING", env!("CARGO_BIN_EXE_lockring"))
@@ -54,7 +54,8 @@ fn tests_of_the_node_client_pass() {
 async fn tests_of_the_python_client_pass() {
     let files = std::fs::read_dir("client/python/tests").unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
-    let mut names: Vec<_> = names.filter(|name| name.starts_with("test_")).collect();
+    let is_test = |name: &String| name.starts_with("test_") && name.ends_with(".py");
+    let mut names: Vec<_> = names.filter(is_test).collect();
     assert!(!names.is_empty());
     names.sort();
     // The tests wait most of the time.
@@ -68,15 +69,17 @@ async fn run_python(file: String) {
     let pids: Vec<String> = pids.collect();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     // `tests/setup` has installed gevent, pytest and uvicorn there.
-    let tests = tokio::process::Command::new(root.join("target/tools/python/bin/python"))
-        .args(["-B", "-m", "unittest", "discover", "tests", &file])
-        .current_dir(root.join("client/python"))
-        .env("PYTHONPATH", "src")
-        .env("LOCKRING_ENDPOINTS", cluster.endpoints().join(","))
-        .env("LOCKRING_PROGRAM", env!("CARGO_BIN_EXE_lockring"))
-        .env("LOCKRING_PIDS", pids.join(","))
-        .kill_on_drop(true)
-        .output();
+    let tests = tokio::process::Command::from(isolated_command(
+        root.join("target/tools/python/bin/python"),
+    ))
+    .args(["-B", "-m", "unittest", "discover", "tests", &file])
+    .current_dir(root.join("client/python"))
+    .env("PYTHONPATH", "src")
+    .env("LOCKRING_ENDPOINTS", cluster.endpoints().join(","))
+    .env("LOCKRING_PROGRAM", env!("CARGO_BIN_EXE_lockring"))
+    .env("LOCKRING_PIDS", pids.join(","))
+    .kill_on_drop(true)
+    .output();
     let tests = tests.await.unwrap();
     let errors = String::from_utf8_lossy(&tests.stderr);
     assert!(tests.status.success(), "{file}: {errors}");

@@ -15,4 +15,5 @@ mod pages;
 mod redis;
 mod slow_disks;
 mod stores;
+mod tidy;
 mod vectors;

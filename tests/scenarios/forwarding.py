@@ -84,7 +84,7 @@ def slow_upload_holds_no_slot(ring):
 def request_is_forwarded_unchanged(ring):
     """The owner gets the target, the body and the end-to-end headers, and no proxy is used."""
     proxies = dict.fromkeys(["http_proxy", "HTTP_PROXY"], "http://127.0.0.1:1")
-    peer, member = ring.second_member(**proxies)
+    peer, member = ring.second_member(**proxies, no_proxy="", NO_PROXY="")
     key, target = ring.table().key("peer"), "/a%2Fb//../c%20d?x=%26&y=+;z"
     kept = {"Host": "shop.test", "Authorization": "Bearer secret", "Cookie": "a=b"}
     hops = {"Connection": "X-Hop", "X-Hop": "1", "Keep-Alive": "5", "Proxy-Authorization": "x"}

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::{ReservedPort, wait_for};
+use jepsen_lite::{ReservedPort, isolated_command, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
@@ -50,7 +50,7 @@ impl Server {
             ];
         }
         let data = dir.path().join("data");
-        let made = Command::new("setpriv")
+        let made = isolated_command("setpriv")
             .args(&as_user)
             .arg(bin.join("initdb"))
             .args([
@@ -70,7 +70,7 @@ impl Server {
             String::from_utf8_lossy(&made.stderr)
         );
         Self::start(dir, Signal::QUIT, |port, dir| {
-            let mut command = Command::new("setpriv");
+            let mut command = isolated_command("setpriv");
             // `--pdeathsig` ends the server even if the test is killed.
             command
                 .args(&as_user)
@@ -105,7 +105,7 @@ impl Server {
             let (uid, gid) = ids_of("mysql");
             std::os::unix::fs::chown(dir.path(), Some(uid), Some(gid)).unwrap();
         }
-        let made = Command::new("mariadb-install-db")
+        let made = isolated_command("mariadb-install-db")
             .args([
                 "--no-defaults",
                 "--auth-root-authentication-method=normal",
@@ -122,7 +122,7 @@ impl Server {
             String::from_utf8_lossy(&made.stderr)
         );
         Self::start(dir, Signal::KILL, |port, dir| {
-            let mut command = Command::new("setpriv");
+            let mut command = isolated_command("setpriv");
             command
                 .args(["--pdeathsig", "KILL", "mariadbd", "--no-defaults", user])
                 .args(["--bind-address=127.0.0.1", &format!("--port={port}")])
@@ -138,7 +138,7 @@ impl Server {
 
     /// Starts Redis without persistence.
     pub(crate) async fn redis() -> Self {
-        let found = Command::new("redis-server").arg("--version").output();
+        let found = isolated_command("redis-server").arg("--version").output();
         assert!(
             found.is_ok(),
             "Redis is not installed: apt-get install -y redis-server"
@@ -148,7 +148,7 @@ impl Server {
             .tempdir()
             .unwrap();
         Self::start(dir, Signal::TERM, |port, dir| {
-            let mut command = Command::new("setpriv");
+            let mut command = isolated_command("setpriv");
             command
                 .args(["--pdeathsig", "KILL", "redis-server", "--bind", "127.0.0.1"])
                 .args(["--port", &port.to_string(), "--save", "", "--dir"])

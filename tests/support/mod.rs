@@ -14,10 +14,16 @@ pub(crate) mod snippets;
 pub(crate) mod storm;
 
 use std::net::{TcpListener, TcpStream};
+use std::process::Command;
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options, TOKEN};
+use jepsen_lite::{Cluster, Options, TOKEN, isolated_command};
 use lockring_client::{Call, Connection, Endpoint};
+
+/// The binary under test, without the user's settings.
+pub(crate) fn lockring_command() -> Command {
+    isolated_command(env!("CARGO_BIN_EXE_lockring"))
+}
 
 /// Starts a cluster of three nodes with the binary under test.
 pub(crate) async fn three_nodes() -> Cluster {

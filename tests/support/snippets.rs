@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use jepsen_lite::isolated_command;
+
 /// The code blocks of a page: their languages and their text.
 pub(crate) fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     let blocks = page.split("```").skip(1).step_by(2);
@@ -51,7 +53,7 @@ pub(crate) fn command(endpoints: &[String]) -> Command {
     let binary = Path::new(env!("CARGO_BIN_EXE_lockring")).parent().unwrap();
     let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("client/python/src");
     let path = std::env::var("PATH").unwrap();
-    let mut command = Command::new("bash");
+    let mut command = isolated_command("bash");
     command
         .env("PATH", format!("{}:{path}", binary.display()))
         .env("PYTHONPATH", client)

@@ -1,6 +1,7 @@
 """The cluster of the tests, which has three nodes.
 
 LOCKRING_ENDPOINTS has their API addresses, and LOCKRING_PIDS their process ids.
+`tests/run --test level2 python_client` starts the nodes, and sets both.
 """
 
 import json
@@ -10,6 +11,10 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Callable, Optional
+
+if "LOCKRING_PIDS" not in os.environ:
+    # Then LOCKRING_ENDPOINTS is the user's, and can name a real cluster.
+    raise RuntimeError("run these tests with `tests/run --test level2 python_client`")
 
 ROOT = Path(__file__).absolute().parents[3]
 ENDPOINTS = os.environ["LOCKRING_ENDPOINTS"].split(",")

@@ -240,7 +240,9 @@ fn stored_logs_of_all_versions_have_the_same_results() {
         let text = decisions(&logs).join("\n") + "\n";
         fs::write(folder.join("decisions.txt"), text).unwrap();
     }
-    for folder in fs::read_dir(formats).unwrap().map(|it| it.unwrap().path()) {
+    let versions = fs::read_to_string(formats.join("versions.txt")).unwrap();
+    for version in versions.lines() {
+        let folder = formats.join(version);
         let bytes = fs::read(folder.join("logs.bin")).unwrap();
         let logs: Vec<StoredLog> = postcard::from_bytes(&bytes).unwrap();
         let known = fs::read_to_string(folder.join("decisions.txt")).unwrap();

@@ -77,8 +77,15 @@ fn files() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let rows = fs::read_dir(folder).unwrap();
     let mut files: Vec<_> = rows.map(|row| row.unwrap().path()).collect();
+    files.retain(|file| is_script(file));
     files.sort();
     files
+}
+
+/// Editors leave files such as `grant.txt~` and `.#grant.txt` beside a script.
+fn is_script(file: &Path) -> bool {
+    let name = file.file_name().unwrap().to_string_lossy();
+    name.ends_with(".txt") && !name.starts_with('.')
 }
 
 /// The script with the results of this run.

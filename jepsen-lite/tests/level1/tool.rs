@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use jepsen_lite::history::{Event, History};
+use jepsen_lite::isolated_command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -127,7 +128,7 @@ fn failures_of_the_tool_exit_with_3() {
     // With a file-size limit of 0, and without the signal for it (XFSZ), all writes fail, as on a
     // full disk. The tool notices this before it starts the nodes.
     let line = "trap '' XFSZ; ulimit -f 0; exec \"$0\" run --binary \"$1\" --out \"$2\"";
-    let mut full = Command::new("sh");
+    let mut full = isolated_command("sh");
     full.args(["-c", line, env!("CARGO_BIN_EXE_jepsen-lite")]);
     let full = full.arg(lockring()).arg(dir.path().join("full")).output();
     exits_with(&full.unwrap(), 3, "cannot write to");

@@ -1,7 +1,8 @@
 //! A Python program that shares no code with the exporter can read the export of a run.
 
 use std::fs;
-use std::process::Command;
+
+use jepsen_lite::isolated_command;
 
 use crate::support::program::{exits_with, lockring, run_until, tool};
 
@@ -23,7 +24,7 @@ fn export_has_the_calls_of_the_history() {
     let [history, export] = ["history.jsonl", "porcupine.json"].map(|name| dir.path().join(name));
     let exported = tool().arg("export").arg(&history).output().unwrap();
     fs::write(&export, &exported.stdout).unwrap();
-    let mut read = Command::new("python3");
+    let mut read = isolated_command("python3");
     read.arg("tests/level2/read_export.py")
         .args([export, history]);
     exits_with(&read.output().expect("run tests/setup"), 0, "");

@@ -3,7 +3,8 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Command;
+
+use jepsen_lite::isolated_command;
 
 use crate::support::installed::Server;
 use crate::support::program::{lockring, printed};
@@ -58,7 +59,7 @@ async fn tutorial_has_the_documented_results() {
     .unwrap();
     symlink(root.join("docs"), clone.path().join("docs")).unwrap();
     symlink(root.join("client"), clone.path().join("client")).unwrap();
-    let ran = Command::new("bash")
+    let ran = isolated_command("bash")
         .args(["-c", &script(database.port)])
         .current_dir(&clone)
         .output()

@@ -90,8 +90,6 @@ impl Database {
     pub(crate) async fn host(&self, args: &[&str]) -> Host<'_> {
         let mut tool = Command::from(self.tool());
         tool.args(["--nemesis", "none"]).args(args);
-        // The container image sets this for a single node.
-        tool.env("LOCKRING_API_LISTEN", "0.0.0.0:7420");
         tool.stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = tool.spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.as_mut().unwrap()).lines();

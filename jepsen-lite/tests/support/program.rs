@@ -4,8 +4,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::OnceLock;
 
+use jepsen_lite::isolated_command;
+
+/// The tool, with settings for another cluster, which it must not pass on.
 pub(crate) fn tool() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_jepsen-lite"))
+    let mut tool = isolated_command(env!("CARGO_BIN_EXE_jepsen-lite"));
+    tool.env("LOCKRING_MEMBERS", "1=http://127.0.0.1:1,127.0.0.1:2")
+        .env("LOCKRING_DATA_DIR", "/dev/null")
+        .env("LOCKRING_TOKEN_FILE", "/nonexistent/token")
+        .env("LOCKRING_CACERT", "/nonexistent/ca.pem");
+    tool
 }
 
 /// The server binary of this workspace. It is built if it is missing or outdated.
@@ -14,7 +22,7 @@ pub(crate) fn lockring() -> PathBuf {
     let built = BUILT.get_or_init(|| {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-        let mut build = Command::new(cargo);
+        let mut build = isolated_command(cargo);
         // Use the same targets and features as the test run, so that nothing is compiled again.
         build.args(["test", "--quiet", "--workspace", "--no-run"]);
         if cfg!(feature = "planted") {

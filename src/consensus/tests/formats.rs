@@ -352,10 +352,13 @@ fn formats_of_stored_and_sent_data_are_unchanged() {
             std::fs::write(root.join(file), bytes).unwrap();
         }
     }
-    for folder in std::fs::read_dir(formats).unwrap() {
-        let folder = folder.unwrap();
-        let known = std::fs::read_to_string(folder.path().join("messages.txt")).unwrap();
-        let of = folder.file_name().into_string().unwrap();
+    let versions = std::fs::read_to_string(formats.join("versions.txt")).unwrap();
+    assert!(
+        versions.lines().any(|listed| listed == version),
+        "add {version} to tests/formats/versions.txt"
+    );
+    for of in versions.lines() {
+        let known = std::fs::read_to_string(formats.join(of).join("messages.txt")).unwrap();
         for line in known.lines() {
             let name = line.split(':').next().unwrap();
             assert!(

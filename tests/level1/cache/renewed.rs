@@ -1,14 +1,13 @@
 //! A cache node follows the files with its certificate and its access token.
 
 use std::fs;
-use std::process::Command;
 
 use jepsen_lite::{TOKEN, wait_for};
 use lockring_client::{Connection, Endpoint, Tls};
 
 use crate::support::cache::{CacheNode, TIMEOUT, settled};
 use crate::support::redis::token;
-use crate::support::with_sections;
+use crate::support::{lockring_command, with_sections};
 
 #[tokio::test]
 async fn node_loads_a_renewed_certificate_and_token() {
@@ -16,7 +15,7 @@ async fn node_loads_a_renewed_certificate_and_token() {
     let (cluster, dir) = (with_sections(&old).await, tempfile::tempdir().unwrap());
     let file = |name: &str| dir.path().join(name);
     let certify = || {
-        let mut cert = Command::new(env!("CARGO_BIN_EXE_lockring"));
+        let mut cert = lockring_command();
         let made = cert.args(["cert", "127.0.0.1"]).current_dir(&dir).output();
         assert!(made.unwrap().status.success());
         Tls::from_pem(Some(&fs::read(file("ca.pem")).unwrap()), None).unwrap()

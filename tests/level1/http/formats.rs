@@ -221,8 +221,9 @@ async fn clients_of_earlier_versions_are_served() {
         fs::create_dir_all(&own).unwrap();
         fs::write(own.join("http.txt"), &text).unwrap();
     }
-    for version in fs::read_dir(formats).unwrap() {
-        let version = version.unwrap().path();
+    let versions = fs::read_to_string(formats.join("versions.txt")).unwrap();
+    for version in versions.lines() {
+        let version = formats.join(version);
         let known = fs::read_to_string(version.join("http.txt")).unwrap();
         let known_fields = known.lines().map(|line| {
             let (place, facts) = line.split_once(" = ").unwrap();

@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use super::node::Node;
 use super::raw::TIMEOUT;
 use super::stream::Stream;
+use crate::support::lockring_command;
 
 const RING: &str = "/v1/rings/cache";
 
@@ -274,7 +275,7 @@ async fn resumed_watch_receives_the_newest_table() {
 
 /// Runs `lockring ring` against this node.
 async fn lockring(node: &Node, arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let output = Command::from(lockring_command())
         .arg("ring")
         .args(arguments)
         .args(["--endpoints", &format!("http://{}", node.at)])

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, Options, wait_for};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{metrics, snippets};
+use crate::support::{lockring_command, metrics, snippets};
 
 const SECURITY: &str = include_str!("../../../docs/security/README.md");
 
@@ -58,7 +58,7 @@ async fn denied_requests_and_operators_are_in_the_audit_log() {
 
     let token = cluster.dir().join("token");
     fs::write(&token, "secret\n").unwrap();
-    let broken = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let broken = lockring_command()
         .args([
             "break",
             "db",
@@ -172,7 +172,7 @@ async fn redis_client_that_deletes_the_lock_of_another_is_in_the_audit_log() {
 async fn node_serves_and_stops_although_nobody_reads_its_log() {
     let mut cluster = start("", "info").await;
     cluster.kill(1).unwrap();
-    let mut node = tokio::process::Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let mut node = tokio::process::Command::from(lockring_command())
         .args([
             "serve",
             "--exit-with-parent",

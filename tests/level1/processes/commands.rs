@@ -12,13 +12,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::support::calls::Caller;
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates a `lockring` command for a cluster, with arguments separated by spaces.
 fn lockring(cluster: &Cluster, arguments: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     command
         .args(arguments.split(' '))
         .env("LOCKRING_ENDPOINTS", cluster.endpoints().join(","))
@@ -96,7 +96,7 @@ fn closed_output_is_not_a_failure() {
     // As in `lockring completions bash | head -1`.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     let ran = command.args(["completions", "bash"]).stdout(writer);
     let ran = ran.output().unwrap();
     assert!(ran.status.success() && ran.stderr.is_empty(), "{ran:?}");

@@ -3,7 +3,7 @@
 
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use jepsen_lite::link::{End, Flow};
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::support::calls::{Caller, LONG};
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 /// A client that does not notice the fault waits for at least the 25 s after which a node answers a
 /// waiting request. The simulation checks that clients learn of a change in 5 s.
@@ -40,7 +40,7 @@ fn urls(cluster: &Cluster, ids: &[u64]) -> Vec<String> {
 
 /// Starts a subcommand that writes to `file` when it has the lock.
 fn start(arguments: &[&str], urls: &[String], file: &Path) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     command.args(arguments).stdin(Stdio::null());
     command.env("LOCKRING_ENDPOINTS", urls.join(","));
     command.stdout(std::fs::File::create(file).unwrap());

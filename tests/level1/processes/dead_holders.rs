@@ -1,13 +1,13 @@
 //! The locks of a dead process are free at once, and not only when their TTL has passed.
 
-use std::process::{Child, Command};
+use std::process::Child;
 
 use jepsen_lite::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::guardian::{Exec, acquire_after_end, pid_in};
 use crate::support::calls::Caller;
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 /// Longer than [`acquire_after_end`] waits for the lock.
 const TTL: &str = "10m";
@@ -24,7 +24,7 @@ pub(crate) struct Witness(Child);
 
 impl Witness {
     pub(crate) fn start(cluster: &Cluster) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+        let mut command = lockring_command();
         command.args(["witness", "--endpoints", &cluster.endpoints().join(",")]);
         Self(command.spawn().unwrap())
     }

@@ -10,7 +10,7 @@ use jepsen_lite::{Api, wait_for};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
-use crate::support::base_port;
+use crate::support::{base_port, lockring_command};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -21,7 +21,7 @@ struct Dev {
 }
 
 fn command(base_port: u16, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     command
         .args(["dev", "--json", "--base-port"])
         .arg(base_port.to_string())

@@ -2,16 +2,16 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, wait_for};
 
 use crate::support::calls::Caller;
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 fn lockring(arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     command.args(arguments).output().unwrap()
 }
 

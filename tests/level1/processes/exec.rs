@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, wait_for};
+use jepsen_lite::{Cluster, isolated_command, wait_for};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::support::calls::{Caller, nth_grant};
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// In the script, `$0` is the file. The exit codes from 120 to 127 are listed in
 /// `lockring exec --help`.
 fn exec(cluster: &Cluster, arguments: &[&str], script: &str, file: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     command.args(["exec", "job"]);
     if !arguments.contains(&"--ttl") {
         command.args(["--ttl", "10m"]);
@@ -134,7 +134,7 @@ async fn command_ignores_the_signals_that_exec_ignores() {
     let files = tempfile::tempdir().unwrap();
     let exec = exec(&cluster, &[], "kill -HUP $$; exit 7", files.path());
     // `nohup` ignores SIGHUP, and some daemons ignore SIGCHLD.
-    let mut ignoring = Command::new("env");
+    let mut ignoring = isolated_command("env");
     ignoring
         .arg("--ignore-signal=HUP,CHLD")
         .arg(exec.get_program());
@@ -148,7 +148,7 @@ async fn exec_ends_with_its_command_if_sigchld_is_blocked() {
     let files = tempfile::tempdir().unwrap();
     let exec = exec(&cluster, &[], "exit 7", files.path());
     // Processes inherit the blocked signals of their parents.
-    let mut blocking = Command::new("env");
+    let mut blocking = isolated_command("env");
     blocking.arg("--block-signal=CHLD").arg(exec.get_program());
     blocking.args(exec.get_args()).stdin(Stdio::null());
     assert_eq!(run(blocking).await.code(), Some(7));
@@ -164,7 +164,7 @@ async fn command_runs_after_the_program_file_was_deleted() {
     let program = files.path().join("lockring");
     std::fs::hard_link(env!("CARGO_BIN_EXE_lockring"), &program).unwrap();
     let exec = exec(&cluster, &["--wait", "30s"], "exit 7", files.path());
-    let mut waiting = Command::new(&program);
+    let mut waiting = isolated_command(&program);
     let waiting = waiting.args(exec.get_args()).stdin(Stdio::null());
     let process = waiting.spawn().unwrap();
     // An upgrade also deletes the old file.

@@ -5,10 +5,10 @@
 //! `src/cli/exec/mod.rs`.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, wait_for};
+use jepsen_lite::{Cluster, isolated_command, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tempfile::TempDir;
@@ -48,7 +48,7 @@ impl Exec {
         let dir = tempfile::tempdir().unwrap();
         // `exec` does not forward signals that it ignores. The tests may run under `nohup`, which
         // ignores SIGHUP, so `env` makes `exec` start without ignored signals.
-        let process = Command::new("env")
+        let process = isolated_command("env")
             .args(["--default-signal", env!("CARGO_BIN_EXE_lockring")])
             .args(["exec", "job", "--ttl", ttl, "--endpoints"])
             .arg(cluster.endpoints().join(","))

@@ -7,10 +7,10 @@
 //! events.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, wait_for};
+use jepsen_lite::{Cluster, isolated_command, wait_for};
 use lockring_client::Client;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::time::{ClockId, clock_gettime};
@@ -98,7 +98,7 @@ impl Holder {
             cluster.endpoints().join(","),
             report.display()
         );
-        let process = Command::new(std::env::current_exe().unwrap())
+        let process = isolated_command(std::env::current_exe().unwrap())
             .args(["--exact", TEST])
             .env(HOLDER, arguments)
             .stdin(Stdio::null())

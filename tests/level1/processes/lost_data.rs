@@ -2,13 +2,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use jepsen_lite::{Cluster, wait_for};
+use jepsen_lite::{Cluster, isolated_command, wait_for};
 
 use crate::support::calls::Caller;
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 /// Starts a node that must reject its data directory, and returns its log.
 async fn rejected(cluster: &mut Cluster, id: u64) -> String {
@@ -43,7 +42,10 @@ async fn copied_data_directory_is_rejected() {
     let mut cluster = three_nodes().await;
     cluster.kill(3).unwrap();
     let (data, copy) = (cluster.data_dir(3), cluster.dir().join("copy"));
-    let copied = Command::new("cp").arg("-a").args([&data, &copy]).status();
+    let copied = isolated_command("cp")
+        .arg("-a")
+        .args([&data, &copy])
+        .status();
     assert!(copied.unwrap().success());
     cluster.restart(3).unwrap();
     cluster.wait_ready(3).await.unwrap();
@@ -65,7 +67,7 @@ async fn copy_that_is_written_over_the_data_directory_is_rejected() {
     cluster.kill(3).unwrap();
     let (data, copy) = (cluster.data_dir(3), cluster.dir().join("copy"));
     let run = |from: &Path, to: &Path| {
-        let copied = Command::new("cp").arg("-rf").args([from, to]).status();
+        let copied = isolated_command("cp").arg("-rf").args([from, to]).status();
         assert!(copied.unwrap().success());
     };
     run(&data, &copy);
@@ -108,7 +110,7 @@ async fn node_can_get_another_address() {
     }
 
     let replace = async || {
-        let replaced = Command::new(env!("CARGO_BIN_EXE_lockring"))
+        let replaced = lockring_command()
             .args(["cluster", "replace", "3", "--peer", &new, "--endpoints"])
             .arg(cluster.api(1).url())
             .output()

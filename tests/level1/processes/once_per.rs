@@ -1,17 +1,17 @@
 //! `lockring exec --once-per`: a job that runs once per period, on whichever machine is first.
 
 use std::fs;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
 use jepsen_lite::Cluster;
 
 use super::commands::run;
 use crate::support::calls::Caller;
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 fn exec(cluster: &Cluster, arguments: &[&str], script: &str) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_lockring"))
+    lockring_command()
         .args(["exec", "job", "--endpoints", &cluster.endpoints().join(",")])
         .args(arguments)
         .args(["--", "sh", "-c", script])

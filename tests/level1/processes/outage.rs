@@ -1,17 +1,17 @@
 //! What operators see while the cluster has no majority.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use jepsen_lite::{ReservedPort, wait_for};
 
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a command that will fail.
 fn start(arguments: &str, endpoints: &str) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     command.args(arguments.split(' '));
     command.env("LOCKRING_ENDPOINTS", endpoints);
     command.stderr(Stdio::piped()).spawn().unwrap()
@@ -80,7 +80,7 @@ async fn reason_why_a_node_cannot_be_reached_is_shown() {
     let reason = "node 2: rejected: the nodes have different secrets";
     let logged = async || cluster.log_tail(1).contains(reason).then_some(());
     wait_for(reason, TIMEOUT, logged).await.unwrap();
-    let status = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let status = lockring_command()
         .args(["cluster", "status", "--endpoints", cluster.api(1).url()])
         .output()
         .unwrap();

@@ -1,6 +1,6 @@
 //! A holder is paused until its lease has expired, and then continues.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use jepsen_lite::wait_for;
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::support::calls::{Caller, Granted};
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 #[tokio::test]
 async fn paused_holder_is_rejected_after_its_lease_has_expired() {
@@ -19,7 +19,7 @@ async fn paused_holder_is_rejected_after_its_lease_has_expired() {
     // `exec` renews the lease in a process of its own, which can be paused.
     let script = "echo \"$LOCKRING_SESSION $LOCKRING_FENCE\" > \"$0.new\" && mv \"$0.new\" \"$0\"; \
                   exec sleep 600";
-    let mut holder = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let mut holder = lockring_command()
         .args(["exec", "job", "--ttl", "5s", "--endpoints"])
         .arg(cluster.endpoints().join(","))
         .args(["--", "sh", "-c", script])

@@ -4,14 +4,13 @@
 //! log, and two leaders could be elected. So it is rejected, and must join again as a new node.
 
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
 use jepsen_lite::{Api, ApiResponse, Cluster, Options, wait_for};
 use serde_json::{Value, json};
 
 use crate::support::calls::Caller;
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 #[tokio::test]
 async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
@@ -35,7 +34,7 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
 
     // An operator may use the endpoint of this node, too.
     let endpoints = [api.url(), cluster.api(leader).url()].join(",");
-    let replace = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let replace = lockring_command()
         .args(["cluster", "replace", &lost.to_string(), "--endpoints"])
         .arg(endpoints)
         .output()
@@ -81,7 +80,7 @@ async fn cluster_that_began_with_one_node_is_not_created_again() {
     let api = cluster.api(1);
     first_response(&api).await;
     for single in [true, false] {
-        let mut init = Command::new(env!("CARGO_BIN_EXE_lockring"));
+        let mut init = lockring_command();
         init.args(["cluster", "init", "--endpoints", api.url()]);
         let init = init.args(single.then_some("--single")).output().unwrap();
         let error = String::from_utf8(init.stderr).unwrap();
@@ -220,7 +219,7 @@ async fn add_waits_for_a_member_instead_of_believing_an_empty_node() {
     let (member, new) = (cluster.api(1), cluster.api(id));
     first_response(&new).await;
     cluster.kill(1).unwrap();
-    let mut add = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let mut add = lockring_command()
         .args(["cluster", "add", "2", new.url(), cluster.peer(id)])
         .env("LOCKRING_ENDPOINTS", [new.url(), member.url()].join(","))
         .spawn()

@@ -5,14 +5,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, Options, wait_for};
 use serde_json::json;
 
 use crate::support::calls::{Caller, nth_grant};
-use crate::support::snippets;
+use crate::support::{lockring_command, snippets};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -85,15 +84,16 @@ async fn data_in_earlier_formats_can_be_opened() {
         fs::create_dir_all(&folder).unwrap();
         write(&folder).await;
     }
-    for version in fs::read_dir(formats).unwrap() {
-        let folder = version.unwrap().path();
+    let versions = fs::read_to_string(formats.join("versions.txt")).unwrap();
+    for version in versions.lines() {
+        let folder = formats.join(version);
         let mut cluster = one_node().await;
         cluster.kill(1).unwrap();
         cluster.wipe(1).unwrap();
         let unpack = "mkdir $data; tar -xJf data.tar.xz -C $data";
         run(&cluster, &folder, unpack);
         // The directory is a copy, which a node only accepts with `--adopt-data`.
-        let mut node = Command::new(env!("CARGO_BIN_EXE_lockring"))
+        let mut node = lockring_command()
             .args(["serve", "--adopt-data", "--config"])
             .arg(cluster.config_path(1))
             .spawn()

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 use std::time::{Duration, SystemTime};
 
 use jepsen_lite::{Api, Cluster, Options};
@@ -11,6 +11,8 @@ use rcgen::{CertificateParams, Issuer, KeyPair};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
+
+use crate::support::lockring_command;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const WORKER: &str = "token-of-a-worker";
@@ -26,7 +28,7 @@ struct Authority {
 impl Authority {
     fn new() -> Self {
         let files = tempfile::tempdir().unwrap();
-        let made = Command::new(env!("CARGO_BIN_EXE_lockring"))
+        let made = lockring_command()
             .args(["cert", "127.0.0.1", "--dir"])
             .arg(files.path())
             .output()
@@ -117,7 +119,7 @@ async fn cluster_with_tls_and_tokens_serves_only_allowed_requests() {
 #[test]
 fn certificate_of_a_host_named_ca_does_not_replace_the_ca() {
     let ours = Authority::new();
-    let refused = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let refused = lockring_command()
         .args(["cert", "ca", "--dir"])
         .arg(ours.files.path())
         .output()
@@ -129,7 +131,7 @@ fn certificate_of_a_host_named_ca_does_not_replace_the_ca() {
 
 #[test]
 fn secret_of_random_bytes_is_rejected() {
-    let serve = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let serve = lockring_command()
         .arg("serve")
         .env("LOCKRING_SECRET", OsStr::from_bytes(&[0xff; 32]))
         .output()
@@ -144,7 +146,7 @@ async fn running_cluster_with_tls_is_not_replaced_by_a_new_one() {
     let ours = Authority::new();
     let mut cluster = ours.three_nodes().await;
     cluster.kill(1).unwrap();
-    let refused = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let refused = lockring_command()
         .args(["recover", "--yes", "--data-dir"])
         .arg(cluster.data_dir(1))
         .output()
@@ -155,7 +157,7 @@ async fn running_cluster_with_tls_is_not_replaced_by_a_new_one() {
 
 /// Runs `lockring` with a subcommand and options, in the directory with the CA files.
 fn lockring(cluster: &Cluster, dir: &Path, subcommand: &[&str], options: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     command
         .args(subcommand)
         .args(["--endpoints", &cluster.endpoints().join(",")])
@@ -198,7 +200,7 @@ async fn command_line_uses_the_given_ca_and_token() {
     std::fs::copy(dir.join("ca.pem"), dir.join("system.pem")).unwrap();
     expect_code(0, run(&["locks"], &["--token", WORKER]));
     // A client certificate replaces the token.
-    let mut issue = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut issue = lockring_command();
     issue.args(["cert", "watcher", "--dir"]).arg(dir);
     expect_code(0, issue.output().unwrap());
     let identity = ["--cert", "watcher.pem", "--key", "watcher.key"];
@@ -287,7 +289,7 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
     let narrowed = config.replace(r#"["read", "lock"]"#, r#"["read"]"#);
     let (narrowed, _) = narrowed.rsplit_once("[[tokens]]").unwrap();
     std::fs::write(&path, narrowed).unwrap();
-    let renewed = Command::new(env!("CARGO_BIN_EXE_lockring"))
+    let renewed = lockring_command()
         .args(["cert", "127.0.0.1", "--dir"])
         .arg(ours.files.path())
         .status();

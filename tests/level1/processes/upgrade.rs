@@ -4,12 +4,11 @@
 //! sets that of a release. There is no next version yet. A test build behaves like one if
 //! `LOCKRING_PLANT` is set to `next-level`.
 
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options, wait_for};
+use jepsen_lite::{Cluster, Options, isolated_command, wait_for};
 use lockring_client::Client;
 
 use crate::support::calls::LONG;
@@ -94,7 +93,7 @@ async fn old_version_is_refused(cluster: &mut Cluster) {
     cluster.wipe(3).unwrap();
     cluster.restart(3).unwrap();
     let replace = async || {
-        let replaced = Command::new(NEW)
+        let replaced = isolated_command(NEW)
             .args([
                 "cluster",
                 "replace",

@@ -1,14 +1,14 @@
 //! The page about metrics, generated from the responses of a node and of a cache node.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, wait_for};
 use serde_json::Value;
 
 use crate::support::calls::Caller;
-use crate::support::{metrics, with_sections};
+use crate::support::{lockring_command, metrics, with_sections};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,7 +48,7 @@ struct Cache {
 
 impl Cache {
     fn start(cluster: &Cluster) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+        let mut command = lockring_command();
         command.args(["cache", "--json", "--member", "a", "--ttl", "1h"]);
         for option in ["--listen", "--metrics"] {
             command.args([option, "127.0.0.1:0"]);

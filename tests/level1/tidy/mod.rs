@@ -11,7 +11,9 @@ mod restricted;
 mod style;
 mod pages;
 
-use tree::{File, rust_files, workspace};
+use std::fs;
+
+use tree::{File, Tree, rust_files, workspace};
 
 /// Reports all errors at once.
 fn assert_none(errors: impl IntoIterator<Item = String>) {
@@ -21,8 +23,9 @@ fn assert_none(errors: impl IntoIterator<Item = String>) {
 
 #[test]
 fn modules_import_only_from_lower_layers() {
-    let exports = layers::exports(&workspace().read("src/lib.rs"));
-    let core_exports = layers::exports(&workspace().read("core/src/lib.rs"));
+    let tree = workspace();
+    let exports = layers::exports(&tree.read("src/lib.rs"));
+    let core_exports = layers::exports(&tree.read("core/src/lib.rs"));
     let files = rust_files();
     assert_none(files.iter().flat_map(|file| layers::check(file, &exports)));
     assert_none(
@@ -34,10 +37,11 @@ fn modules_import_only_from_lower_layers() {
 
 #[test]
 fn files_import_only_from_those_before_them() {
+    let tree = workspace();
     let files = rust_files();
     let roots = layers::ORDERED.iter().map(|it| format!("src/{it}/mod.rs"));
     let roots = roots.chain(["cache/src/lib.rs".to_owned()]);
-    let roots = roots.map(|path| File::new(&path, &workspace().read(&path)));
+    let roots = roots.map(|path| File::new(&path, &tree.read(&path)));
     assert_none(roots.flat_map(|root| {
         let errors = files.iter().map(|file| layers::check_order(&root, file));
         errors.flatten().collect::<Vec<_>>()
@@ -61,6 +65,11 @@ fn every_module_of_the_server_belongs_to_a_layer() {
 #[test]
 fn external_crates_are_used_only_where_allowed() {
     assert_none(rust_files().iter().flat_map(restricted::check_crates));
+}
+
+#[test]
+fn tests_start_only_isolated_processes() {
+    assert_none(rust_files().iter().filter_map(restricted::check_commands));
 }
 
 #[test]
@@ -145,4 +154,42 @@ fn every_top_level_folder_has_a_readme() {
             .filter(|readme| !tree.exists(readme))
             .map(|readme| format!("there is no {readme}")),
     );
+}
+
+/// Regression test: the tests failed after `lockring dev` had created its folder.
+#[test]
+fn files_of_the_user_are_not_checked() {
+    let copy = tempfile::tempdir().unwrap();
+    let write = |path: &str, content: &[u8]| {
+        let path = copy.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    };
+    let original = workspace();
+    for file in original.files(|_| true) {
+        write(&file.path, file.text.as_bytes());
+    }
+    for path in [
+        "lockring-dev/node-1.log",
+        "jepsen-lite-7/report.html",
+        "venv/lib/package/README.md",
+        "client/python/venv/lib/package/tests/test_all.py",
+        "shop/src/main.rs",
+        "client/shop/src/utils.rs",
+        "client/examples/mine.rs",
+        "NOTES.md",
+        "docs/notes.md",
+        "src/.#lib.rs",
+        "src/lib copy.rs",
+    ] {
+        write(path, b"not even UTF-8: \xff");
+    }
+
+    let used = Tree::open(copy.path());
+    let paths = |tree: &Tree| -> Vec<String> {
+        let files = tree.files(|_| true);
+        files.into_iter().map(|file| file.path).collect()
+    };
+    assert_eq!(paths(&used), paths(&original));
+    assert_eq!(used.top_folders(), original.top_folders());
 }

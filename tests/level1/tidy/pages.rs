@@ -25,7 +25,8 @@ const CARGO_COMMANDS: &[&str] = &[
 ];
 
 pub(crate) fn check(page: &File, tree: &impl Lookup) -> Vec<String> {
-    let dead = links(&page.text)
+    let dead = page
+        .links()
         .into_iter()
         .filter(|link| is_dead(link, page, tree));
     let dead = dead.map(|link| format!("the link {link:?} is broken"));
@@ -46,23 +47,6 @@ pub(crate) fn has_code(page: &File) -> bool {
         .any(|line| languages.iter().any(|start| line == start))
 }
 
-/// The targets of `[text](target)` outside code blocks.
-fn links(text: &str) -> Vec<String> {
-    let mut links = Vec::new();
-    let mut in_block = false;
-    for line in text.lines() {
-        in_block ^= line.trim_start().starts_with("```");
-        if in_block {
-            continue;
-        }
-        for part in line.split("](").skip(1) {
-            let target = part.split([')', ' ']).next().unwrap_or_default();
-            links.push(target.to_owned());
-        }
-    }
-    links
-}
-
 fn is_dead(link: &str, page: &File, tree: &impl Lookup) -> bool {
     if link.contains("://") || link.starts_with("mailto:") {
         return false;
@@ -71,18 +55,10 @@ fn is_dead(link: &str, page: &File, tree: &impl Lookup) -> bool {
     if path.is_empty() {
         return !has_heading(&page.text, heading);
     }
-    let folder = page.path.rsplit_once('/').map_or("", |(folder, _)| folder);
-    let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
-    for part in path.trim_end_matches('/').split('/') {
-        match part {
-            "." => {}
-            // A link to a file outside the repository is broken for everyone who clones it.
-            ".." if parts.pop().is_none() => return true,
-            ".." => {}
-            part => parts.push(part),
-        }
-    }
-    let target = parts.join("/");
+    // A link to a file outside the repository is broken for everyone who clones it.
+    let Some(target) = page.resolve(path) else {
+        return true;
+    };
     let has_headings = !heading.is_empty() && target.ends_with(".md");
     !tree.exists(&target) || has_headings && !has_heading(&tree.read(&target), heading)
 }

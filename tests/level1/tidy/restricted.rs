@@ -1,4 +1,4 @@
-//! Crates that only some folders may use.
+//! Crates and functions that only some folders may use.
 
 use super::code::{code, paths};
 use super::tree::File;
@@ -91,9 +91,24 @@ pub(crate) fn check_crates(file: &File) -> Vec<String> {
     errors
 }
 
+/// A process that inherits the user's variables can reach the user's cluster.
+pub(crate) fn check_commands(file: &File) -> Option<String> {
+    let folders = ["tests/", "jepsen-lite/tests/"];
+    let is_test = folders.iter().any(|folder| file.path.starts_with(folder));
+    let inherits = is_test && code(&file.text).contains("Command::new(");
+    inherits.then(|| format!("{} must use isolated_command, not Command::new", file.path))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn process_that_inherits_all_variables_is_found() {
+        let text = "tokio::process::Command::new(program)";
+        assert!(check_commands(&File::new("tests/level1/exec.rs", text)).is_some());
+        assert!(check_commands(&File::new("src/program.rs", text)).is_none());
+    }
 
     #[test]
     fn every_use_of_a_crate_is_found() {

@@ -1,10 +1,10 @@
 //! One unmodified lock library for each language: what works with it, and whether they exclude each
 //! other while leaders are killed.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use futures_util::future::join_all;
-use jepsen_lite::{Cluster, Options};
+use jepsen_lite::{Cluster, Options, isolated_command};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
@@ -71,7 +71,10 @@ async fn redisson_works_with_tls_and_a_token_for_a_prefix() {
         &format!("\"$0\" cert 127.0.0.1 && {KEYTOOL}"),
         lockring,
     ];
-    let created = Command::new("sh").args(create).current_dir(&files).status();
+    let created = isolated_command("sh")
+        .args(create)
+        .current_dir(&files)
+        .status();
     assert!(created.unwrap().success());
     let names = ["127.0.0.1.pem", "127.0.0.1.key", "ca.pem", "ca.p12"];
     let [certificate, key, ca, store] = names.map(|name| files.path().join(name));

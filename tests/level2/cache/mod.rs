@@ -7,6 +7,7 @@ mod tls;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use jepsen_lite::isolated_command;
 use tokio::process::Command;
 
 /// The path of a client that `tests/setup` has installed.
@@ -24,7 +25,7 @@ fn installed(what: &str) -> PathBuf {
 
 /// Runs a program to its end. Returns its standard output.
 async fn run(program: &Path, arguments: &[&str]) -> String {
-    let mut command = Command::new(program);
+    let mut command = Command::from(isolated_command(program));
     command
         .args(arguments)
         .current_dir(env!("CARGO_MANIFEST_DIR"))

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, wait_for};
+use jepsen_lite::{Cluster, isolated_command, wait_for};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -92,11 +92,11 @@ async fn curl_examples_run_in_the_order_of_the_documentation() {
         };
         script += &format!("RESPONSE={}\n{example}\n", file(operation).display());
     }
-    let mut shell = Command::new("bash");
+    let mut shell = isolated_command("bash");
     shell.arg("-c").arg(script).current_dir(folder.path());
     run(shell).await;
 
-    let mut metrics = Command::new("curl");
+    let mut metrics = isolated_command("curl");
     metrics.args(["-s", &format!("{}/metrics", cluster.api(1).url())]);
     let metrics = String::from_utf8(run(metrics).await.stdout).unwrap();
     for operation in operations {
@@ -124,7 +124,7 @@ async fn python_example_takes_a_lock() {
     let example = introduction.split("```python\n").nth(1).unwrap();
     let example = example.split("```").next().unwrap();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools");
-    let mut python = Command::new(folder.join("python/bin/python"));
+    let mut python = isolated_command(folder.join("python/bin/python"));
     let url = cluster.api(1).url().to_owned();
     let example = example.replace("http://127.0.0.1:7420", &url);
     python.arg("-c").arg(example);

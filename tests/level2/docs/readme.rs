@@ -1,7 +1,6 @@
 //! The examples of the README, run as they are printed.
 
-use std::process::Command;
-
+use jepsen_lite::isolated_command;
 use lockring_client::Client;
 
 use crate::support::cache::dev::Dev;
@@ -38,7 +37,7 @@ async fn shell_examples_of_the_readme_work() {
                 &format!("-u redis://{cache}"),
             );
         }
-        let mut shell = Command::new("sh");
+        let mut shell = isolated_command("sh");
         shell.env("LOCKRING_ENDPOINTS", api(0));
         let ran = shell.args(["-euc", &script]).output().unwrap();
         let output = String::from_utf8(ran.stdout).unwrap();

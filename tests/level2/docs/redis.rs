@@ -1,7 +1,8 @@
 //! The examples in `docs/redis`, run as they are printed.
 
 use std::path::Path;
-use std::process::Command;
+
+use jepsen_lite::isolated_command;
 
 use crate::support::redis::Nodes;
 
@@ -24,7 +25,7 @@ async fn examples_of_the_page_work() {
     }
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/python/bin");
     let path = std::env::var("PATH").unwrap();
-    let ran = Command::new("bash")
+    let ran = isolated_command("bash")
         .args(["-c", &script])
         .env("PATH", format!("{}:{path}", tools.display()))
         .output()

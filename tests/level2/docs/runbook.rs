@@ -1,7 +1,8 @@
 //! The commands of `docs/operating`, run as they are printed, and the alert rules.
 
 use std::path::Path;
-use std::process::Command;
+
+use jepsen_lite::isolated_command;
 
 use crate::support::{metrics, three_nodes};
 
@@ -26,7 +27,7 @@ fn commands_of_the_runbook_work() {
     let directory = tempfile::tempdir().unwrap();
     let binary = Path::new(env!("CARGO_BIN_EXE_lockring")).parent().unwrap();
     let path = format!("{}:{}", binary.display(), std::env::var("PATH").unwrap());
-    let ran = Command::new("bash")
+    let ran = isolated_command("bash")
         .args(["-c", &script])
         .current_dir(&directory)
         .env("PATH", path)
@@ -50,7 +51,7 @@ fn commands_of_the_runbook_work() {
 
 #[tokio::test]
 async fn alerts_use_metrics_that_exist() {
-    let checked = Command::new("promtool")
+    let checked = isolated_command("promtool")
         .args(["check", "rules", "cluster/chart/alerts.yaml"])
         .output()
         .unwrap();

@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::time::Duration;
 
-use jepsen_lite::wait_for;
+use jepsen_lite::{isolated_command, wait_for};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::support::base_port;
@@ -67,7 +67,7 @@ async fn tutorial_works() {
     let output = directory.path().join("output");
     let path = directory.path().join("target/debug").display().to_string();
     let path = format!("{path}:{}", std::env::var("PATH").unwrap());
-    let mut shell = Command::new("bash");
+    let mut shell = isolated_command("bash");
     shell
         .args(["-euc", start])
         .current_dir(&directory)

@@ -1,9 +1,9 @@
 //! The OpenAPI document is valid, and clients generated from it work.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 
-use jepsen_lite::Cluster;
+use jepsen_lite::{Cluster, isolated_command};
 use tempfile::TempDir;
 
 use crate::support::one_node;
@@ -33,7 +33,7 @@ async fn run(folder: &TempDir, program: &str, arguments: &[&str]) -> String {
         "{0}/python/bin:{0}/node_modules/.bin:{path}",
         tools.display()
     );
-    let mut command = Command::new(program);
+    let mut command = isolated_command(program);
     command
         .args(arguments)
         .env("PATH", path)

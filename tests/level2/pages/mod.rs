@@ -8,7 +8,7 @@ mod data;
 use std::path::Path;
 use std::process::Stdio;
 
-use jepsen_lite::{Cluster, Options};
+use jepsen_lite::{Cluster, Options, isolated_command};
 use sha2::{Digest, Sha256};
 use tokio::process::Command;
 
@@ -17,7 +17,7 @@ use crate::support::one_node;
 /// Runs a script of this folder.
 async fn check(script: &str, arguments: &[&str]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let output = Command::new("node")
+    let output = Command::from(isolated_command("node"))
         .arg(folder.join("tests/level2/pages").join(script))
         .args(arguments)
         .current_dir(folder)

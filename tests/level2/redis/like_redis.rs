@@ -5,7 +5,7 @@
 
 use std::process::Stdio;
 
-use jepsen_lite::{Cluster, Options};
+use jepsen_lite::{Cluster, Options, isolated_command};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -72,7 +72,7 @@ impl Both {
     async fn start() -> Self {
         let directory = TempDir::new().unwrap();
         let socket = directory.path().join("redis");
-        let redis = Command::new("redis-server")
+        let redis = Command::from(isolated_command("redis-server"))
             .args(["--port", "0", "--save", "", "--unixsocket"])
             .arg(&socket)
             .stdout(Stdio::null())

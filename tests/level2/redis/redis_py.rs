@@ -2,6 +2,7 @@
 
 use std::process::Stdio;
 
+use jepsen_lite::isolated_command;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -26,7 +27,7 @@ async fn http_client_gets_the_lock_after_redis_py_has_released_it() {
         env!("CARGO_MANIFEST_DIR"),
         "/target/tools/python/bin/python"
     );
-    let mut holder = Command::new(python)
+    let mut holder = Command::from(isolated_command(python))
         .args(["-c", HOLDER, &nodes.port(2).to_string()])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -1,10 +1,10 @@
 //! The SQL files in `docs/fences`, with real databases, Django and SQLAlchemy.
 
 use std::io::Write;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::wait_for;
+use jepsen_lite::{isolated_command, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
@@ -64,7 +64,7 @@ async fn total_after_a_pause(is_protected: bool) -> i32 {
     }
     let cluster = one_node().await;
     let start = |amount: &str, pauses: &str| {
-        let mut command = Command::new("target/tools/python/bin/python");
+        let mut command = isolated_command("target/tools/python/bin/python");
         command
             .args(["tests/level2/stores/invoices.py", &cluster.endpoints()[0]])
             .args([&server.port.to_string(), amount, pauses, protection])
@@ -158,7 +158,7 @@ async fn mariadb_refuses_transactions_that_have_not_entered() {
     let server = Server::mariadb().await;
     let port = server.port.to_string();
     let run = |sql: &str| {
-        let mut command = Command::new("mariadb");
+        let mut command = isolated_command("mariadb");
         command
             .args(["--no-defaults", "--host=127.0.0.1", "--user=root"])
             .args(["--port", &port, "--force", "--skip-column-names"])
@@ -201,7 +201,7 @@ fn assert_python_tests_pass(kind: &str, server: &Server) {
         "sqlalchemy_blocks.py",
         "applications.py",
     ] {
-        let status = Command::new("target/tools/python/bin/python")
+        let status = isolated_command("target/tools/python/bin/python")
             .args(["-B", &format!("tests/level2/stores/{file}")])
             .args([kind, &server.port.to_string()])
             .env("LOCKRING", env!("CARGO_BIN_EXE_lockring"))

@@ -8,10 +8,10 @@
 //! environment variable [`HOLDER`].
 
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::wait_for;
+use jepsen_lite::{isolated_command, wait_for};
 use lockring_client::fence::Stale;
 use lockring_client::{Client, Fence};
 use rustix::process::{Pid, Signal, kill_process};
@@ -115,7 +115,7 @@ pub(crate) async fn run(
     let endpoints = cluster.endpoints().join(",");
     let dir = tempfile::tempdir().unwrap();
     let words = format!("{endpoints} {address} {}", dir.path().display());
-    let holder = Command::new(std::env::current_exe().unwrap())
+    let holder = isolated_command(std::env::current_exe().unwrap())
         .args([test, "--exact", "--nocapture"])
         .env(HOLDER, words)
         .stdin(Stdio::null())

@@ -11,7 +11,7 @@ use crate::support::cache::values::outlast_a_silent_cluster;
 use crate::support::event_streams::{STREAMS, Streams};
 use crate::support::failover::{kill_leader_under_load, pause_leader};
 use crate::support::storm::{TTL, hold_all};
-use crate::support::three_nodes;
+use crate::support::{lockring_command, three_nodes};
 
 /// The longest allowed time without a grant after the leader was killed. Usually, it is less than a
 /// second. It must be less than the 5 s after which a node gives up a request.
@@ -97,7 +97,7 @@ async fn latency_of_the_return_lets_all_nodes_keep_their_values() {
 
 /// The report of `lockring bench` with these options.
 async fn bench(cluster: &Cluster, options: &str) -> Value {
-    let mut bench = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut bench = Command::from(lockring_command());
     bench.args(["bench", "--json"]).args(options.split(' '));
     bench.args(["--endpoints", &cluster.endpoints().join(",")]);
     let output = bench.output().await.unwrap();

@@ -1,13 +1,14 @@
 //! Runs `lockring dev --cache 3`.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use jepsen_lite::Api;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::settled;
+use crate::support::lockring_command;
 
 /// A cluster of three nodes with three cache nodes. It is stopped on drop.
 pub(crate) struct Dev {
@@ -19,8 +20,10 @@ pub(crate) struct Dev {
 impl Dev {
     /// Starts the cluster, with sessions that do not expire on a slow machine.
     pub(crate) fn start() -> Self {
-        let mut process = Command::new(env!("CARGO_BIN_EXE_lockring"))
+        let mut process = lockring_command()
             .env("LOCKRING_CACHE_TTL", "1h")
+            // The user's shell can have this for another cluster.
+            .env("LOCKRING_CACERT", "/nonexistent/ca.pem")
             .args(["dev", "--cache", "3", "--ephemeral", "--json"])
             .args(["--base-port", "0"])
             .stdout(Stdio::piped())

@@ -16,6 +16,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::three_nodes;
+use crate::support::lockring_command;
 
 /// Tests fail if nothing has progressed for this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,7 +36,7 @@ pub(crate) fn command(cluster: &Cluster, member: &str) -> Command {
 
 /// The command that starts a cache node at this address.
 pub(crate) fn command_at(cluster: &Cluster, member: &str, address: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut command = lockring_command();
     let endpoints = cluster.endpoints().join(",");
     command.args(["cache", "--json", "--servers", &endpoints]);
     command.args(["--member", member, "--listen", address]);

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jepsen_lite::{Progress, wait_with_progress};
+use jepsen_lite::{Progress, isolated_command, wait_with_progress};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -119,7 +119,7 @@ impl Library {
             "phpredis" => &["php", "tests/support/libraries/php.php"],
             _ => &["node", "tests/support/libraries/node.cjs"],
         };
-        let mut command = Command::new(program[0]);
+        let mut command = Command::from(isolated_command(program[0]));
         command
             .args(&program[1..])
             .args([self.name, &contenders.to_string()])
@@ -272,7 +272,10 @@ pub(crate) async fn contend(
 
 /// The program for a scenario of `Redissons.java`. It runs in the directory of the cluster.
 pub(crate) fn redisson(nodes: &Nodes, scenario: &str) -> Command {
-    let (mut command, root) = (Command::new("java"), env!("CARGO_MANIFEST_DIR"));
+    let (mut command, root) = (
+        Command::from(isolated_command("java")),
+        env!("CARGO_MANIFEST_DIR"),
+    );
     command
         .args(["-cp", &format!("{root}/target/tools/java/*")])
         .args([

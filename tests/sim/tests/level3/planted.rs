@@ -3,7 +3,7 @@
 //! A planted bug affects a whole process, so each test starts its own. `seeds.rs` checks that there
 //! are no violations without a planted bug.
 
-use std::process::Command;
+use jepsen_lite::isolated_command;
 
 /// How many seeds are tried. Each test starts with a seed that has found its bug before, so most
 /// tests need only one or two.
@@ -12,7 +12,7 @@ const SEEDS: u32 = 30;
 /// Runs seeds, beginning with `first`, until one has violations. Returns the output.
 fn found(plant: &str, first: u32) -> String {
     let seeds = format!("{first}..{}", first + SEEDS);
-    let ran = Command::new(env!("CARGO_BIN_EXE_lockring-sim"))
+    let ran = isolated_command(env!("CARGO_BIN_EXE_lockring-sim"))
         .args(["sim", "--first", "--seeds", &seeds])
         .env("LOCKRING_PLANT", plant)
         .output()
@@ -176,7 +176,7 @@ fn finds_a_slow_sync_that_counts_for_ever() {
 }
 
 fn finds_with(command: &str, plant: &str, rule: &str) {
-    let ran = Command::new(env!("CARGO_BIN_EXE_lockring-sim"))
+    let ran = isolated_command(env!("CARGO_BIN_EXE_lockring-sim"))
         .args([command, "--seeds", "0..300"])
         .env("LOCKRING_PLANT", plant)
         .output()
@@ -187,7 +187,7 @@ fn finds_with(command: &str, plant: &str, rule: &str) {
 
 #[test]
 fn rejects_an_unknown_bug() {
-    let ran = Command::new(env!("CARGO_BIN_EXE_lockring-sim"))
+    let ran = isolated_command(env!("CARGO_BIN_EXE_lockring-sim"))
         .args(["sim", "--seeds", "0..1"])
         .env("LOCKRING_PLANT", "off-by-one")
         .output()
