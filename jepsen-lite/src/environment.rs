@@ -8,8 +8,11 @@ use std::env;
 use std::ffi::OsStr;
 use std::process::Command;
 
-/// Like [`Command::new`], but the process does not inherit the variables of lockring, of
-/// OpenTelemetry, or of HTTP proxies. It does get those that you set on the command.
+/// The prefixes of the variables of lockring, of OpenTelemetry, and of database clients.
+const PREFIXES: &[&str] = &["LOCKRING_", "OTEL_", "PG", "MYSQL_", "REDISCLI_"];
+
+/// Like [`Command::new`], but the process does not inherit the variables that can name a real
+/// cluster, collector, database or proxy. It does get those that you set on the command.
 pub fn isolated_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in env::vars_os() {
@@ -17,6 +20,8 @@ pub fn isolated_command(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
+    // A proxy can also be set in a file, such as `~/.curlrc`.
+    command.env("no_proxy", "*");
     command
 }
 
@@ -26,5 +31,5 @@ fn is_user_setting(name: &str) -> bool {
         return false;
     }
     let is_proxy = name.to_ascii_lowercase().ends_with("_proxy");
-    is_proxy || name.starts_with("LOCKRING_") || name.starts_with("OTEL_")
+    is_proxy || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }

@@ -1,5 +1,6 @@
 //! Runs the examples of the client crate with a real cluster.
 
+use std::os::unix::fs::symlink;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -175,9 +176,26 @@ async fn batch_jobs_in_opposite_orders_lose_no_updates() {
     assert_eq!(left.collect::<Vec<_>>(), [1_000; 3]);
 }
 
+/// `TestCluster` passes all variables on to its program, so a script removes them.
+fn isolated_test_cluster() -> TestCluster {
+    let script = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/level1/processes/no-settings"
+    );
+    let links = tempfile::tempdir().unwrap();
+    let program = links.path().join("no-settings");
+    symlink(script, &program).unwrap();
+    symlink(
+        env!("CARGO_BIN_EXE_lockring"),
+        links.path().join("lockring"),
+    )
+    .unwrap();
+    TestCluster::start_program(program).unwrap()
+}
+
 #[tokio::test]
 async fn batch_job_counts_the_steps_that_were_finished_before_its_session_ended() {
-    let cluster = TestCluster::start_program(env!("CARGO_BIN_EXE_lockring")).unwrap();
+    let cluster = isolated_test_cluster();
     let client = cluster.client();
     let apply = async |guards: &MultiGuard, (.., amount): batch_job::Step| {
         // Only the second step has the amount 0. The session ends during this step.
@@ -195,7 +213,7 @@ async fn batch_job_counts_the_steps_that_were_finished_before_its_session_ended(
 
 #[tokio::test]
 async fn throw_away_cluster_serves_and_ends() {
-    let cluster = TestCluster::start_program(env!("CARGO_BIN_EXE_lockring")).unwrap();
+    let cluster = isolated_test_cluster();
     own_tests::test(&cluster).await.unwrap();
     let address = cluster.endpoint().trim_start_matches("http://").to_owned();
     drop(cluster);

@@ -272,10 +272,8 @@ pub(crate) async fn contend(
 
 /// The program for a scenario of `Redissons.java`. It runs in the directory of the cluster.
 pub(crate) fn redisson(nodes: &Nodes, scenario: &str) -> Command {
-    let (mut command, root) = (
-        Command::from(isolated_command("java")),
-        env!("CARGO_MANIFEST_DIR"),
-    );
+    let mut command = Command::from(isolated_command("java"));
+    let root = env!("CARGO_MANIFEST_DIR");
     command
         .args(["-cp", &format!("{root}/target/tools/java/*")])
         .args([
