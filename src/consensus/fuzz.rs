@@ -3,8 +3,7 @@
 use lockring_core::{Command, Entry, Machine, Reply, limits};
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
 use super::batching::batcher::Failure;
@@ -21,7 +20,7 @@ pub fn message(input: &[u8]) {
     let _ = decode::<Change>(input);
     let _ = decode::<SnapshotMeta>(input);
     let _ = decode::<Result<VoteResponse<Types>, String>>(input);
-    let _ = decode::<Result<AppendEntriesResponse<Types>, String>>(input);
+    let _ = decode::<Result<StreamAppendResult<Types>, String>>(input);
     let _ = decode::<StreamAppendResult<Types>>(input);
     let _ = decode::<Result<Reply, Failure>>(input);
     let _ = decode::<Option<ReadPoint>>(input);

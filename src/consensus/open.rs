@@ -186,7 +186,7 @@ async fn start(
     };
     let mut others = JoinSet::new();
     others.spawn(own().watch_join_status());
-    others.spawn(own().finish_changes());
+    others.spawn(own().watch_level());
     others.spawn(own().confirm_reads());
     others.spawn(own().check_contact(Arc::downgrade(&role)));
     others.spawn(own().compare_states(states));

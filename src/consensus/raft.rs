@@ -1,4 +1,14 @@
 //! The types and settings for openraft.
+//!
+//! Before an update of openraft, check that these still hold:
+//!
+//! - With [`config`], it begins an election only on request, or for a transfer of leadership.
+//! - A vote request that names the voter's own vote overrides the leader lease (`serve`). So
+//!   neither a commit nor a read may rely on that lease.
+//! - A restarted leader does not continue its term. It may have sent entries that its disk has
+//!   lost, and would use their log ids for others.
+//! - Adding or removing one voter takes a single entry, without joint consensus (`membership`).
+//! - The bytes of its messages and entries stay the same (`tests/formats`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -89,19 +99,17 @@ pub(super) struct NoMajority {
 }
 
 /// Checks that the voters for which `is_up` returns `true` are a majority, if `without` is not
-/// counted. During a change of voters, the old and the new ones both need a majority.
+/// counted.
 pub(super) fn check_majority(
     members: &Membership,
     without: Option<NodeId>,
     is_up: impl Fn(NodeId) -> bool,
 ) -> Result<(), NoMajority> {
-    for voters in members.membership().get_joint_config() {
-        let voters = voters.iter().filter(|id| Some(**id) != without);
-        let up = voters.clone().filter(|id| is_up(**id)).count();
-        let all = voters.count();
-        if up * 2 <= all {
-            return Err(NoMajority { up, all });
-        }
+    let voters = || members.voter_ids().filter(|id| Some(*id) != without);
+    let up = voters().filter(|id| is_up(*id)).count();
+    let all = voters().count();
+    if up * 2 <= all {
+        return Err(NoMajority { up, all });
     }
     Ok(())
 }
@@ -195,8 +203,13 @@ pub(super) fn config(settings: &RaftSettings) -> openraft::Config {
         election_timeout_min: 60_000,
         election_timeout_max: 120_000,
         enable_elect: false,
-        // A restarted leader must be elected again, because it has to apply its log first.
+        // Otherwise a restarted leader campaigns without a pre-vote, and can depose its successor.
         enable_leader_restore: Some(false),
+        // We elect inside the leader lease, so a leader with a valid lease may have been deposed.
+        // `barrier` confirms each read with a majority instead.
+        enable_local_lease_read: Some(false),
+        // A relaxed read is valid only on the leader, and makes the followers apply entries later.
+        enable_relaxed_read: Some(false),
         max_payload_entries: 256,
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(settings.snapshot_entries),
         max_in_snapshot_log_to_keep: settings.kept_entries,

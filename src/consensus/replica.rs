@@ -314,7 +314,6 @@ impl Parts {
             leader,
             term: metrics.current_term,
             applied_index: metrics.last_applied.index().unwrap_or(0),
-            changing: membership.get_joint_config().len() > 1,
             members: membership.nodes().map(member).collect(),
         }
     }

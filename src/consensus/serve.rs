@@ -5,7 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use lockring_core::{Command, NodeId};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendResult, StreamAppendResult, TransferLeaderRequest, VoteRequest,
+};
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -19,8 +21,8 @@ use super::raft::{Member, Runtime, Types};
 use super::replica::Parts;
 use super::wire;
 use crate::network::{
-    Certificate, Confirmed, ConnectedPeer, FrameReceiver, FrameStream, Hello, PeerHandler, Purpose,
-    Rejection,
+    Certificate, Confirmed, ConnectedPeer, Frame, FrameReceiver, FrameStream, Hello, PeerHandler,
+    Purpose, Rejection,
 };
 use crate::storage::wal::Wal;
 use crate::{random, trace};
@@ -52,13 +54,13 @@ impl Parts {
         let mut replies = std::pin::pin!(replies.fuse());
         while let Some(Ok(reply)) = replies.next().await {
             let mut last = reply.is_err();
-            if sender.feed(reply_frame(&reply)).await.is_err() {
+            if sender.feed(reply_frame(reply)).await.is_err() {
                 return;
             }
             // Replies that are ready already are sent with the same flush.
             while !last && let Some(Some(Ok(reply))) = replies.next().now_or_never() {
                 last = reply.is_err();
-                if sender.feed(reply_frame(&reply)).await.is_err() {
+                if sender.feed(reply_frame(reply)).await.is_err() {
                     return;
                 }
             }
@@ -103,7 +105,8 @@ impl Parts {
             wire::HEARTBEAT => {
                 let request: AppendEntriesRequest<Types> = wire::decode(&body)?;
                 self.role.borrow().check_term(&request.vote)?;
-                Ok(reply(self.raft.append_entries(request).await))
+                let appended = self.raft.append_entries(request).await;
+                Ok(reply(appended.map(serializable)))
             }
             wire::TRANSFER => {
                 let request: TransferLeaderRequest<Types> = wire::decode(&body)?;
@@ -147,9 +150,11 @@ impl Parts {
             let (candidate, term) = (from, request.vote.leader_id.term);
             self.decide(Event::Election { candidate, term });
         }
-        // Without this, openraft would reject candidates for as long as its own timers run. A
-        // majority has agreed already that the leader is lost, see `leadership`.
-        request.leadership_transfer = true;
+        // openraft rejects candidates during its leader lease, unless the leader of this node has
+        // handed over. A majority has agreed already that the leader is lost, see `leadership`, so
+        // every election counts as such a transfer.
+        let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await;
+        request.leadership_transfer_from = own_vote.ok();
         Ok(reply(self.raft.vote(request).await))
     }
 
@@ -162,8 +167,13 @@ impl Parts {
     }
 }
 
-fn reply_frame(reply: &openraft::raft::StreamAppendResult<Types>) -> crate::network::Frame {
-    crate::network::Frame::new(wire::APPEND, wire::encode(reply))
+/// Drops the hint of a conflict, so the leader finds the last common entry by binary search.
+fn serializable(reply: AppendResult<Types>) -> StreamAppendResult<Types> {
+    reply.map_err(Into::into)
+}
+
+fn reply_frame(reply: AppendResult<Types>) -> Frame {
+    Frame::new(wire::APPEND, wire::encode(&serializable(reply)))
 }
 
 /// The requests on a log stream, until it is closed or a request is invalid.

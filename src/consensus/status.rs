@@ -137,9 +137,6 @@ pub struct ClusterStatus {
     pub leader: Option<NodeId>,
     pub term: u64,
     pub applied_index: u64,
-    /// Whether a change of voters is incomplete. Until it is finished, each commit needs a majority
-    /// of the old voters and a majority of the new ones.
-    pub changing: bool,
     pub members: Vec<MemberStatus>,
 }
 

@@ -97,11 +97,7 @@ impl Parts {
     }
 
     /// Whether no change of the members is in progress.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.is_committed() && !self.status().changing
-    }
-
-    fn is_committed(&self) -> bool {
+    pub(crate) fn is_committed(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         *metrics.membership_config.log_id() <= metrics.local_committed

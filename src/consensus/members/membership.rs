@@ -13,12 +13,8 @@
 //! **Without a majority**, a change would wait in the log, and take effect much later. So
 //! `majority.rs` checks first that a majority of the voters replies, before and after the change.
 //!
-//! **If the leader fails during a change:** a change of voters consists of two entries. Between
-//! them, each commit needs a majority of the old voters and a majority of the new ones. The call
-//! that requested the change writes both entries. If the leader fails in between, the second one is
-//! missing: the cluster would need both majorities from then on, and three healthy nodes of five
-//! might not be enough. So every new leader writes a missing second entry
-//! ([`Parts::finish_changes`]), and every later change of members does this first.
+//! **Each entry adds or removes at most one voter.** These are Raft's single-server changes, which
+//! need no joint consensus. So a leader that fails leaves nothing for its successor to finish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,8 +46,8 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(200);
 /// How long a change may take, including the time to catch up.
 const CHANGE_WITHIN: Duration = Duration::from_secs(75);
 
-/// How often a leader checks for an unfinished change.
-const FINISH_EVERY: Duration = Duration::from_millis(250);
+/// How often a leader checks whether it can raise the feature level.
+const LEVEL_CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// How long a former leader may take to report the result of a change.
 const REPORT_WITHIN: Duration = Duration::from_secs(5);
@@ -123,7 +119,7 @@ impl Parts {
         let change_permit = self.change_permit.acquire().await;
         let _permit = change_permit.expect("the semaphore is never closed");
         if changes_members {
-            self.finish_change().await?;
+            self.wait_committed().await?;
             // That change may have removed this node. The next leader makes the new change.
             if self.links.member(id).is_none() {
                 return Err(MembershipError::Unready);
@@ -146,18 +142,12 @@ impl Parts {
         })
     }
 
-    /// Finishes incomplete changes and enables new features while this node leads. Runs until the
-    /// replica stops.
-    pub(crate) async fn finish_changes(self: Arc<Self>) {
+    /// Enables new features while this node leads. Runs until the replica stops.
+    pub(crate) async fn watch_level(self: Arc<Self>) {
         let mut role = self.role.clone();
         while role.wait_for(|role| role.leads).await.is_ok() {
-            sleep(FINISH_EVERY).await;
+            sleep(LEVEL_CHECK_EVERY).await;
             self.raise_level().await;
-            let change_permit = self.change_permit.acquire().await;
-            let _permit = change_permit.expect("the semaphore is never closed");
-            if let Err(error) = self.finish_change().await {
-                tracing::debug!(%error, "cannot finish an incomplete change of members yet");
-            }
         }
     }
 
@@ -172,20 +162,6 @@ impl Parts {
         {
             tracing::info!(level = common, "all members support a newer feature level");
         }
-    }
-
-    /// Finishes an earlier change of members, if it is incomplete.
-    async fn finish_change(&self) -> Result<(), MembershipError> {
-        self.wait_committed().await?;
-        if !self.status().changing {
-            return Ok(());
-        }
-        tracing::info!("finishing an incomplete change of members");
-        // Any change makes openraft write the missing entry, also one that adds no voter. If the
-        // incomplete change removes a voter, the second argument `false` removes it completely, as
-        // in `drop_member`. With `true`, it would remain as a learner.
-        let no_voters = ChangeMembers::AddVoterIds(BTreeSet::new());
-        self.change_members(no_voters, false).await
     }
 
     async fn join(&self, id: NodeId, api: String, peer: String) -> Result<(), MembershipError> {
@@ -262,12 +238,12 @@ impl Parts {
         }
         let learner = ChangeMembers::AddNodes(BTreeMap::from([(id, joining)]));
         let change = self.with_rejoining(learner, id, None);
-        self.change_members(change, true).await
+        self.change_members(change).await
     }
 
     pub(crate) async fn promote(&self, id: NodeId) -> Result<(), MembershipError> {
         let voter = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-        self.change_members(voter, true).await
+        self.change_members(voter).await
     }
 
     /// See [`Member::rejoining`].
@@ -314,7 +290,7 @@ impl Parts {
             false => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
         };
         let change = self.with_rejoining(removal, id, returns_at);
-        self.change_members(change, false).await
+        self.change_members(change).await
     }
 
     async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
@@ -354,14 +330,14 @@ impl Parts {
         Err(MembershipError::Unready)
     }
 
-    /// Changes the membership. `retain` keeps removed voters as learners.
+    /// Changes the membership.
     pub(crate) async fn change_members(
         &self,
         change: ChangeMembers<NodeId, Member>,
-        retain: bool,
     ) -> Result<(), MembershipError> {
+        let retain_as_learner = false;
         let changed = tokio::select! {
-            changed = self.raft.change_membership(change, retain) => changed,
+            changed = self.raft.change_membership(change, retain_as_learner) => changed,
             () = self.majority_lost() => {
                 let why = "a majority of the voters no longer replies; when it does again, the \
                            change may still take effect";

@@ -50,7 +50,7 @@ impl Parts {
         // would wait in the log, and take effect when the member returns with its data.
         let permit = || {
             let permit = self.change_permit.try_acquire().ok();
-            let can_commit = self.is_settled() && self.links.has_majority();
+            let can_commit = self.is_committed() && self.links.has_majority();
             permit.filter(|_| self.links.membership() == before && can_commit)
         };
         // A learner that lags does not delay the others: it may never catch up.

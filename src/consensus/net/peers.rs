@@ -23,7 +23,7 @@ use openraft::entry::RaftEntry;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, stream_append_sequential, v2::RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory};
@@ -62,7 +62,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const REPLY_TIMEOUT_MAX: Duration = Duration::from_secs(48);
 const GROWN_FOR: Duration = Duration::from_secs(300);
 
-type Appended = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type Appended = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// Creates openraft's connections.
 #[derive(Debug)]
@@ -199,8 +199,9 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        self.call(wire::HEARTBEAT, request, option).await
+    ) -> Appended {
+        let reply: StreamAppendResult<Types> = self.call(wire::HEARTBEAT, request, option).await?;
+        Ok(reply.map_err(Into::into))
     }
 
     fn stream_append<'s, S>(
@@ -215,18 +216,10 @@ impl RaftNetworkV2<Types> for Peer {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            let stream = self.idle.get_mut().take();
-            if let Some(stream) = stream {
-                return Ok(self.replies(stream, input));
-            }
-            // After a failure, openraft pauses by delaying the next item of the input. So wait for
-            // this item before connecting again.
-            let mut input = input;
-            let Some(first) = input.next().await else {
-                return Ok(stream::empty().boxed());
+            let stream = match self.idle.get_mut().take() {
+                Some(stream) => stream,
+                None => self.dial().await.map_err(rpc_error)?,
             };
-            let stream = self.dial().await.map_err(rpc_error)?;
-            let input = stream::iter([first]).chain(input);
             Ok(self.replies(stream, input))
         })
     }
@@ -388,7 +381,9 @@ async fn receive(
 }
 
 fn decode_reply(frame: &Frame) -> Appended {
-    wire::decode(&frame.body).map_err(|why| RPCError::Network(NetworkError::from_string(why)))
+    let reply: StreamAppendResult<Types> =
+        wire::decode(&frame.body).map_err(NetworkError::from_string)?;
+    Ok(reply.map_err(Into::into))
 }
 
 fn unreachable(why: impl ToString) -> RPCError<Types> {

@@ -4,10 +4,10 @@
 //! knows the last committed entry, and it must first confirm that it still leads, with a round of
 //! pings to a majority (ReadIndex). Then the replica waits until it has applied that entry.
 //!
-//! **Why openraft's own round is not used:** it also counts replies on the log stream. Such a reply
-//! may have been sent before another leader was elected, and arrive afterwards. A deposed leader
-//! could then return old data. Here, a node counts only if it answers a ping that was sent after
-//! the read began, and has stored no vote for a later term. So a read waits for no disk, either.
+//! **Why openraft does not confirm it:** its leader lease proves nothing, because `leadership`
+//! elects inside that lease. And its own round consists of heartbeats, which wait for the disks of
+//! the followers. Here, a node counts if it answers a ping that was sent after the read began, and
+//! has stored no vote for a later term.
 //!
 //! One round serves all reads that were waiting when it began, and reads that arrive during a round
 //! share the next one. On long links, rounds overlap. A follower sends one request to the leader

@@ -55,10 +55,6 @@ impl Parts {
         if !self.links.is_member() || !voters.contains(&id) {
             return Err(format!("node {id} is not a voter"));
         }
-        // Until then, the old voters still need a majority of their own, without this node.
-        if self.status().changing {
-            return Err("a change of the voters is not finished".to_owned());
-        }
         let health = &self.links.health;
         let misses_this_node = |other: &NodeId| {
             let leads = role.leader == Some(*other);

@@ -165,9 +165,7 @@ async fn acknowledged_grants_survive_a_restart_of_all_nodes() {
     cluster.stop_all().await;
 }
 
-/// Before a fix, a leader used a whole core to open the log stream to a stopped node thousands of
-/// times a second. openraft pauses between attempts by delaying the next item of the stream's
-/// input, but the leader connected without waiting for that item.
+/// Regression test: a leader used a whole core to open the log stream to a stopped node.
 #[tokio::test]
 async fn stopped_node_is_dialed_with_pauses() {
     let mut cluster = Cluster::three().await;

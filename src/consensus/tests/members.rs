@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockring_core::level;
+use openraft::{EntryPayload, RaftLogReader};
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, TIMEOUT, certificate, eventually, granted, open_session, peer};
@@ -77,6 +78,30 @@ async fn nodes_join_and_leave() {
     })
     .await;
     cluster.agree().await;
+    cluster.stop_all().await;
+}
+
+/// Nothing would end a joint consensus whose leader has failed.
+#[tokio::test]
+async fn voters_change_without_joint_consensus() {
+    let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
+    for id in 2..=5 {
+        cluster.start(id).await;
+        cluster.join(1, id).await;
+    }
+    for id in 2..=5 {
+        cluster.nodes[&1].remove(id).await.unwrap();
+    }
+    let mut journal = cluster.nodes[&1].parts.journal.clone();
+    let mut sizes = Vec::new();
+    for entry in journal.try_get_log_entries(..).await.unwrap() {
+        if let EntryPayload::Membership(members) = entry.payload {
+            assert_eq!(members.get_joint_config().len(), 1);
+            sizes.push(members.voter_ids().count());
+        }
+    }
+    sizes.dedup();
+    assert_eq!(sizes, [1, 2, 3, 4, 5, 4, 3, 2, 1]);
     cluster.stop_all().await;
 }
 
@@ -167,7 +192,6 @@ async fn change_without_a_majority_fails_at_once_and_has_no_effect() {
     })
     .await;
     let started_at = std::time::Instant::now();
-    // Without the other node, the remaining one would be a majority. But the removal needs both.
     let removed = replica.remove(down).await;
     let moved = replica.join(down, "http://moved".into(), "moved".into());
     let added = replica.join(3, "http://node-3".into(), peer(3));
@@ -187,16 +211,19 @@ async fn change_without_a_majority_fails_at_once_and_has_no_effect() {
 
 #[tokio::test]
 async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_effect() {
-    let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
-    let (leader, down) = (cluster.leader().await, cluster.follower().await);
+    let mut cluster = Cluster::three().await;
+    let leader = cluster.leader().await;
+    let down = leader % 3 + 1;
+    let removed = down % 3 + 1;
     cluster.stop(down).await;
+    cluster.stop(removed).await;
     let replica = &cluster.nodes[&leader];
-    // As if the node had stopped after the check for a majority.
-    let removal = openraft::ChangeMembers::RemoveVoters([down].into());
-    let first = replica.parts.change_members(removal, false).await;
+    // As if the nodes had stopped after the check for a majority.
+    let removal = openraft::ChangeMembers::RemoveVoters([removed].into());
+    let first = replica.parts.change_members(removal).await;
     let first = first.unwrap_err();
     // The caller repeats its request.
-    let second = replica.remove(down).await.unwrap_err();
+    let second = replica.remove(removed).await.unwrap_err();
     for error in [first, second] {
         assert!(
             matches!(error, MembershipError::Indeterminate(_)),
@@ -205,7 +232,7 @@ async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_ef
     }
     cluster.start(down).await;
     eventually("the node is removed", || {
-        (roles(&cluster, leader) == [(leader, MemberRole::Leader)]).then_some(())
+        (roles(&cluster, down).len() == 2).then_some(())
     })
     .await;
     cluster.stop_all().await;

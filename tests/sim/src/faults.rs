@@ -390,12 +390,11 @@ pub fn add_again(world: &mut World) {
     let join_status = process.replica.join_status().borrow().clone();
     let caught_up = by.replica.view(|it| it.revision()) == process.replica.view(|it| it.revision());
     let leads = leader == at;
-    // During a membership change, the old voters must still agree too, so the change must be
-    // finished. It is not enough that the leader has the last entry, because its disk may be next.
+    // It is not enough that the leader has the entry, because its disk may be next.
     let voter = [by, process].iter().all(|process| {
         let status = process.replica.status();
         let row = status.members.iter().find(|row| row.id == lost);
-        !status.changing && row.is_some_and(|row| row.role != MemberRole::Learner)
+        row.is_some_and(|row| row.role != MemberRole::Learner)
     });
     if join_status == lockring::consensus::JoinStatus::Member && voter && (caught_up || leads) {
         world.damaged_node = None;

@@ -8,9 +8,8 @@ use lockring_core::{
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 
@@ -26,13 +25,7 @@ use crate::network::{Identity, Position, Purpose, Rejection, Target, Welcome, he
 /// Samples of the messages of openraft, which another version of it could change.
 pub(super) fn raft() -> Vec<(&'static str, Vec<u8>)> {
     let (vote, last) = (Vote::new(3, 1), Some(log_id()));
-    let replies: [Result<AppendEntriesResponse<Types>, String>; 5] = [
-        Ok(AppendEntriesResponse::Success),
-        Ok(AppendEntriesResponse::PartialSuccess(last)),
-        Ok(AppendEntriesResponse::Conflict),
-        Ok(AppendEntriesResponse::HigherVote(vote)),
-        Err("why".to_owned()),
-    ];
+    let replies: [Result<StreamAppendResult<Types>, _>; 2] = [Ok(Ok(last)), Err("why")];
     let vote_reply: Result<_, String> = Ok(VoteResponse::<Types>::new(vote, last, true));
     let stream_replies: [StreamAppendResult<Types>; 3] = [
         Ok(last),
@@ -56,8 +49,13 @@ pub(super) fn raft() -> Vec<(&'static str, Vec<u8>)> {
         entries: vec![LogEntry::new(log_id(), EntryPayload::Blank)],
         leader_commit: last,
     };
+    let vote_request = VoteRequest::<Types> {
+        vote,
+        last_log_id: last,
+        leadership_transfer_from: Some(Vote::new_committed(2, 2)),
+    };
     vec![
-        sample("vote request", &VoteRequest::<Types>::new(vote, last)),
+        sample("vote request", &vote_request),
         sample("vote reply", &vote_reply),
         sample("append", &append),
         sample("append replies", &replies),

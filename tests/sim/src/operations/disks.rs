@@ -88,8 +88,7 @@ impl Operator {
         let at = *self.rng.pick(&followers);
         let id = self.nodes[at].id;
         self.restart_empty(at);
-        let is_changing = |it: &Self| it.replica(leader).is_some_and(|it| it.status().changing);
-        self.until(|it| is_changing(it) || !it.members(leader).contains(&id));
+        self.until(|it| !it.members(leader).contains(&id));
         let ms = self.rng.between(0, 40);
         self.run_for(ms);
         self.nodes[leader].kill();

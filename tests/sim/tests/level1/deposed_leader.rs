@@ -1,9 +1,7 @@
 //! Reads from a deposed leader that has not noticed its deposition yet.
 //!
-//! A follower's reply says up to which entry its log matches that of the leader. openraft counts it
-//! as a reply to all messages without later entries, also to newer messages that only announce a
-//! commit. So a reply that was sent before an election can count as a reply to a message that was
-//! sent after it. Reads that relied on such replies returned old data.
+//! A follower's reply on the log stream can be sent before an election, and arrive after it. It
+//! must not confirm a read, and neither must openraft's leader lease, which is still valid then.
 
 use lockring::consensus::RaftSettings;
 use lockring_core::{

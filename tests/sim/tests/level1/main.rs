@@ -4,7 +4,6 @@
 
 mod conditions;
 mod deposed_leader;
-mod half_change;
 mod liveness;
 mod out_of_touch;
 mod seeds;
