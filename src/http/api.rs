@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::FromRef;
+use axum::http::header::CONNECTION;
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
 use lockring_client::wire::header;
@@ -89,7 +90,13 @@ impl Api {
             self.metrics.count_problem(code.as_str());
             response = problem;
         }
+        // Behind a load balancer, only a new connection leads to another node. The status is not
+        // enough to tell, because that of a batch is 200.
+        let has_failed = response.status().is_server_error();
         let headers = response.headers_mut();
+        if has_failed || !self.role.borrow().in_touch {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
         let revision = headers.entry(REVISION);
         revision.or_insert_with(|| HeaderValue::from(self.service.revision()));
         if let Some(leader) = self.leader() {

@@ -392,6 +392,7 @@ async fn only_stale_reads_work_without_a_majority() {
     for answer in [write, read] {
         answer.problem(503, "unready");
         assert_eq!(answer.header("retry-after"), Some("1"));
+        assert_eq!(answer.header("connection"), Some("close"));
         assert_eq!(answer.revision(), 0);
     }
     let stale = node.get("/v1/locks/x?consistency=stale").await;

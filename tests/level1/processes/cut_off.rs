@@ -10,6 +10,8 @@ use jepsen_lite::link::{End, Flow};
 use jepsen_lite::{Cluster, Options, Wiring};
 use lockring_client::wire::{Addresses, JoinRing, OpenSession, Reason, Revoke};
 use lockring_client::{Client, LockGuard, Notice};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -187,6 +189,18 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
 
     let status = cluster.api(leader).get("/v1/cluster").await.unwrap();
     assert!(status.body["leader"].is_null(), "{}", status.body);
+
+    // Even a response with status 200 ends its connection.
+    let mut stream = TcpStream::connect(cluster.api(leader).address())
+        .await
+        .unwrap();
+    let request = b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n";
+    stream.write_all(request).await.unwrap();
+    let mut response = String::new();
+    told("close", stream.read_to_string(&mut response))
+        .await
+        .unwrap();
+    assert!(response.contains("connection: close"), "{response}");
     cluster.mesh().heal();
 }
 
