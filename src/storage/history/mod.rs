@@ -223,10 +223,8 @@ impl History {
     /// # Errors
     /// The database has failed.
     pub fn sync(&self) -> Result<u64, HistoryError> {
-        // Records that arrive after this line may miss the flush.
-        let last = self.store_with_all_records()?.last();
-        self.run_job(Job::Flush)?;
-        self.shared.check().map(|()| last)
+        self.shared.check()?;
+        self.run_job(Job::Sync)?
     }
 
     /// Writes the queued records, makes them durable and ends the thread. If the thread hangs on a
@@ -250,7 +248,7 @@ impl History {
     }
 
     /// Sends a job to the thread and waits until it is done.
-    fn run_job(&self, job: fn(SyncSender<()>) -> Job) -> Result<(), HistoryError> {
+    fn run_job<T>(&self, job: fn(SyncSender<T>) -> Job) -> Result<T, HistoryError> {
         let (send, receive) = sync_channel(1);
         let mut job = job(send);
         let mut waited = Duration::ZERO;
@@ -268,7 +266,7 @@ impl History {
         }
         self.worker.unpark();
         match receive.recv_timeout(REPLY_TIMEOUT) {
-            Ok(()) => Ok(()),
+            Ok(reply) => Ok(reply),
             Err(RecvTimeoutError::Disconnected) => Err(self.ended()),
             Err(RecvTimeoutError::Timeout) => Err(self.shared.fail_unresponsive()),
         }

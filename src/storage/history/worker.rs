@@ -46,8 +46,9 @@ pub(super) enum Job {
     Record(Recorded),
     /// Write all records before this one, then reply.
     Write(SyncSender<()>),
-    /// Make all that is written durable, then reply.
-    Flush(SyncSender<()>),
+    /// Make all records before this one durable, then reply with the last revision. A failure is
+    /// part of the reply, because the history may have started again when the caller wakes up.
+    Sync(SyncSender<Result<u64, HistoryError>>),
     /// Write all records before this one, reply, and end the thread.
     Close(SyncSender<()>),
 }
@@ -196,16 +197,14 @@ impl Worker {
                     // The caller may have timed out.
                     let _gone = done.send(());
                 }
-                Ok(Job::Flush(done)) => {
-                    self.flush();
-                    let _gone = done.send(());
+                Ok(Job::Sync(done)) => {
+                    let _gone = done.send(self.sync());
                 }
                 Err(RecvTimeoutError::Timeout) => self.write(),
                 Ok(Job::Close(done)) => break Some(done),
                 Err(RecvTimeoutError::Disconnected) => break None,
             }
         };
-        self.write();
         self.end();
         // The caller may have timed out.
         let _gone = done.map(|done| done.send(()));
@@ -285,16 +284,15 @@ impl Worker {
         self.restart = (clock::instant() + pause, RESTART_PAUSE_MAX.min(pause * 2));
     }
 
-    fn flush(&self) {
-        if let Ok(store) = self.shared.store()
-            && let Err(error) = store.flush()
-        {
-            self.shared.fail(&error);
-        }
+    fn sync(&mut self) -> Result<u64, HistoryError> {
+        self.write();
+        let store = self.shared.store()?;
+        store.flush().map_err(|error| self.shared.fail(&error))?;
+        Ok(store.last())
     }
 
-    fn end(self) {
-        self.flush();
+    fn end(mut self) {
+        let _logged = self.sync();
         let state = std::mem::replace(
             &mut *self.shared.state.lock(),
             State::Failed(HistoryError::closed(), Cause::Other),

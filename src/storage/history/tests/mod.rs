@@ -1,5 +1,7 @@
 mod limits;
 
+use std::sync::atomic::AtomicUsize;
+
 use lockring_core::{
     ClusterTime, Fence, LeaseEnd, LeaseTimes, Mode, Owner, SessionEndCause, SessionId, Ttl, What,
 };
@@ -372,6 +374,32 @@ fn until_up(history: &History, repair: impl Fn()) {
         repair();
         std::thread::sleep(Duration::from_millis(10));
     }
+}
+
+#[test]
+fn sync_reports_its_failure_although_the_history_has_started_again() {
+    /// Fails when it is written, which is its third use.
+    struct Failing(Arc<Shared>, AtomicUsize);
+    impl AsRef<[Event]> for Failing {
+        fn as_ref(&self) -> &[Event] {
+            if self.1.fetch_add(1, Relaxed) == 2 {
+                self.0.fail(&store::StoreError::Format("a test"));
+            }
+            &[]
+        }
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let history = open(&dir, test_options());
+    let blocked = block(&history);
+    let failing = Failing(Arc::clone(&history.shared), AtomicUsize::new(0));
+    history.record(1, 2, Arc::new(failing));
+    let (done, synced) = sync_channel(1);
+    history.jobs.send(Job::Sync(done)).unwrap();
+    drop(blocked);
+    history.run_job(Job::Write).unwrap();
+    until_up(&history, || ());
+    assert!(synced.recv().unwrap().is_err());
 }
 
 #[test]
