@@ -8,6 +8,7 @@ mod support;
 
 mod alone;
 mod cache;
+mod chart;
 mod clients;
 mod docs;
 mod generated;

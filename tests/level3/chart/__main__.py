@@ -14,7 +14,12 @@ import rendering
 import upgrades
 from release import client, node_logs, run, step
 
-WITHOUT_A_RELEASE = [rendering.other_software, rendering.usual_values, rendering.ranges_of_settings]
+WITHOUT_A_RELEASE = [
+    rendering.other_software,
+    rendering.usual_values,
+    rendering.ranges_of_settings,
+    upgrades.corrected_installation,
+]
 # A client holds a lock through all of these.
 WITH_A_MAJORITY = [
     operations.redis_clients,
@@ -35,6 +40,7 @@ THE_REST = [
     upgrades.too_much_cpu,
     upgrades.more_than_the_quota,
     upgrades.invalid_setting,
+    upgrades.pod_that_runs_but_is_never_ready,
     # After this, another tool owns the fields, and Helm cannot change them.
     operations.rendered_again,
     disasters.copied_volumes,

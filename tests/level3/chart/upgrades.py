@@ -1,5 +1,6 @@
 """Bad upgrades, most with a second fault. `helm rollback` alone must repair each."""
 
+import contextlib
 import json
 import time
 
@@ -10,6 +11,7 @@ from release import (
     admin_log,
     client,
     documented,
+    enter_namespace,
     field,
     is_accepted,
     run,
@@ -21,6 +23,9 @@ from release import (
     wait_for_voters,
     without_gaps,
 )
+
+# The pod runs, but no other node reaches it.
+WRONG_PORT = "--set 'extraEnv[0].name=LOCKRING_PEER_LISTEN,extraEnv[0].value=0.0.0.0:7999'"
 
 
 def begin_upgrade(options):
@@ -85,6 +90,34 @@ def invalid_setting():
     halt_and_stall(f"--set-string '{variable}'", lambda: have_crashed(3))
     run("kubectl delete pod --wait=false lockring-1 lockring-2")
     until("three bad pods", lambda: have_crashed(1, 2, 3))
+    rollback()
+
+
+def corrected_installation():
+    enter_namespace("corrected")
+    cpu = "--set resources.requests.cpu=50m"
+    run(f"helm install lockring cluster/chart {cpu} {WRONG_PORT}")
+    wait_for_advice("connection refused")
+    run(f"helm upgrade lockring cluster/chart --reset-values --wait {cpu}")
+    wait_for_voters(3)
+    run("helm uninstall lockring --wait")
+
+
+def pod_that_runs_but_is_never_ready():
+    def is_in_backoff():
+        if field("pod/lockring-2", ".status.containerStatuses[0].started") == "true":
+            # The status can be older than the last signal.
+            with contextlib.suppress(AssertionError):
+                signal(2, "KILL")
+        return "2 old stuck, 3 new running" in admin_log() or good_pods() != before
+
+    before = good_pods()
+    begin_upgrade(WRONG_PORT)
+    wait_for_advice("rollout waits.* 3 new running")
+    until("the crash loop", is_in_backoff)
+    assert good_pods() == before
+    run("kubectl delete pod --wait=false lockring-2")
+    wait_for_advice("rollout waits.* 2 new running, 3 new running")
     rollback()
 
 
