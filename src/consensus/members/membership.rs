@@ -2,7 +2,8 @@
 //!
 //! The leader makes all changes, one at a time; other nodes forward them. A new node joins as a
 //! *learner*, which receives the log but has no vote. It becomes a voter when it has caught up, so
-//! a join never adds a voter that cannot reply yet.
+//! a join never adds a voter that cannot reply yet. Other changes go on while a join waits for
+//! its node.
 //!
 //! **A member that has lost its data directory** gets a new incarnation, and must not vote as the
 //! old member (see `admission.rs`). So the old member is removed first. To commit the removal, a
@@ -31,7 +32,7 @@ use super::transfer::TRANSFER_WITHIN;
 use crate::clock::now;
 use crate::consensus::raft::{Addresses, Member};
 use crate::consensus::replica::{Parts, Replica};
-use crate::consensus::status::MembershipError;
+use crate::consensus::status::{MemberRole, MembershipError};
 use crate::consensus::wire::{self, Change};
 use crate::network::{CallError, Target, Welcome};
 use crate::planted::{self, Plant};
@@ -112,34 +113,40 @@ impl Parts {
         if !self.role.borrow().leads {
             return Err(MembershipError::Unready);
         }
-        let changes_members = !matches!(change, Change::Transfer { .. });
-        if changes_members {
+        if !matches!(change, Change::Transfer { .. }) {
             self.check_majority().await?;
         }
-        let change_permit = self.change_permit.acquire().await;
-        let _permit = change_permit.expect("the semaphore is never closed");
-        if changes_members {
-            self.wait_committed().await?;
-            // That change may have removed this node. The next leader makes the new change.
-            if self.links.member(id).is_none() {
-                return Err(MembershipError::Unready);
+        match change {
+            Change::Join { id: new, api, peer } => self.join(new, api, peer).await.map(|()| id),
+            Change::Remove { id: removed } if removed == id => {
+                self.exclusively(self.remove_self()).await
+            }
+            Change::Remove { id: removed } => {
+                self.exclusively(self.remove(removed)).await.map(|()| id)
+            }
+            Change::Transfer { to } => {
+                let _permit = self.change_permit.acquire().await;
+                self.transfer(to).await
             }
         }
+    }
+
+    /// Runs a step that changes the members, while no other change is in progress.
+    async fn exclusively<T>(
+        &self,
+        step: impl Future<Output = Result<T, MembershipError>>,
+    ) -> Result<T, MembershipError> {
+        let _permit = self.change_permit.acquire().await;
+        self.wait_committed().await?;
+        // The change before may have deposed or removed this node.
+        if !self.role.borrow().leads || self.links.member(self.id).is_none() {
+            return Err(MembershipError::Unready);
+        }
         let before = self.links.membership();
-        let made = match change {
-            Change::Join { id: new, api, peer } => self.join(new, api, peer).await.map(|()| id),
-            Change::Remove { id: removed } if removed == id => self.remove_self().await,
-            Change::Remove { id: removed } => self.remove(removed).await.map(|()| id),
-            Change::Transfer { to } => self.transfer(to).await,
-        };
-        made.map_err(|error| match error {
-            MembershipError::Indeterminate(_) => error,
-            // Most changes consist of several entries, and the first may be committed.
-            _ if self.links.membership() != before => {
-                MembershipError::Indeterminate(format!("the change is incomplete: {error}"))
-            }
-            _ => error,
-        })
+        match step.await {
+            Err(error) if self.links.membership() != before => Err(incomplete(error)),
+            made => made,
+        }
     }
 
     /// Enables new features while this node leads. Runs until the replica stops.
@@ -183,14 +190,46 @@ impl Parts {
             }
         };
         let welcome = welcome.map_err(|error| cannot_join(id, &peer, &error))?;
-        self.check_level(id, &welcome)?;
-        let addresses = Addresses { api, peer };
-        self.enlist(id, addresses, welcome.incarnation).await?;
-        if !self.links.voters().contains(&id) {
-            self.wait_caught_up(id).await?;
-            self.promote(id).await?;
+        let enlist = async {
+            self.check_level(id, &welcome)?;
+            self.enlist(id, Addresses { api, peer }, welcome.incarnation)
+                .await
+        };
+        self.exclusively(enlist).await?;
+        self.promote_when_caught_up(id).await
+    }
+
+    async fn promote_when_caught_up(&self, id: NodeId) -> Result<(), MembershipError> {
+        let deadline = now() + CATCH_UP_WITHIN;
+        while now() < deadline {
+            match self.exclusively(self.try_promote(id)).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => sleep(CHECK_EVERY).await,
+                // Not indeterminate, because a retry would undo the removal.
+                Err(MembershipError::NotFound(_)) => {
+                    let why = format!("node {id} was removed while it joined");
+                    return Err(MembershipError::Refused(why));
+                }
+                Err(error) => return Err(incomplete(error)),
+            }
         }
-        Ok(())
+        let why = format!("node {id} is a learner and has not caught up yet; retry the join");
+        Err(MembershipError::Indeterminate(why))
+    }
+
+    /// Promotes a learner if it has caught up. Returns whether the node is a voter now.
+    async fn try_promote(&self, id: NodeId) -> Result<bool, MembershipError> {
+        let mut members = self.status().members.into_iter();
+        let member = members.find(|member| member.id == id);
+        let member = member.ok_or(MembershipError::NotFound(id))?;
+        if member.role != MemberRole::Learner {
+            return Ok(true);
+        }
+        if !member.has_caught_up() {
+            return Ok(false);
+        }
+        self.promote(id).await?;
+        Ok(true)
     }
 
     pub(crate) fn check_level(&self, id: NodeId, welcome: &Welcome) -> Result<(), MembershipError> {
@@ -352,29 +391,13 @@ impl Parts {
             error => MembershipError::Indeterminate(error.to_string()),
         })
     }
+}
 
-    async fn wait_caught_up(&self, id: NodeId) -> Result<(), MembershipError> {
-        let caught_up = async {
-            loop {
-                if !self.role.borrow().leads {
-                    return Err(MembershipError::Unready);
-                }
-                let mut members = self.status().members.into_iter();
-                let member = members.find(|member| member.id == id);
-                let member = member.ok_or(MembershipError::NotFound(id))?;
-                if member.has_caught_up() {
-                    return Ok(());
-                }
-                sleep(CHECK_EVERY).await;
-            }
-        };
-        timeout(CATCH_UP_WITHIN, caught_up)
-            .await
-            .unwrap_or_else(|_| {
-                let why =
-                    format!("node {id} is a learner and has not caught up yet; retry the join");
-                Err(MembershipError::Indeterminate(why))
-            })
+/// The error of a change that has already written an entry, which may be committed.
+fn incomplete(error: MembershipError) -> MembershipError {
+    match error {
+        MembershipError::Indeterminate(_) => error,
+        _ => MembershipError::Indeterminate(format!("the change is incomplete: {error}")),
     }
 }
 

@@ -436,8 +436,7 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
         .await;
         // Once this entry is committed, so is the earlier one that adds the learner.
         granted(replica, session, "after").await;
-        let trigger = replica.parts.raft.trigger();
-        trigger.transfer_leader(next).await.unwrap();
+        replica.transfer(Some(next)).await.unwrap();
     };
     let join = replica.join(4, "http://node-4".into(), peer(4));
     let both = async { tokio::join!(join, transfer) };
