@@ -70,7 +70,10 @@ impl Parts {
                 }
             }
             Action::GiveUp(leader) => {
-                tracing::warn!(leader, "the leader answers, but this node gets no commits");
+                tracing::warn!(
+                    leader,
+                    "the leader answers, but this node gets no commits in time"
+                );
             }
             Action::HandOver(to) => {
                 let _permit = self.change_permit.try_acquire().ok()?;

@@ -127,6 +127,9 @@ impl Parts {
             .map(|(id, _)| *id)
             .filter(|id| *id != self.id);
         let matched = links.confirmed().positions.into_iter();
+        let voters: Vec<_> = members.voter_ids().filter(|id| *id != self.id).collect();
+        let round_trip = |id: &NodeId| Some((*id, links.health.round_trip(*id)?.median));
+        let in_touch = self.role.borrow().in_touch;
         View {
             id: self.id,
             tick: links.health.tick(),
@@ -137,10 +140,13 @@ impl Parts {
             is_elected: self.is_elected(),
             is_voter: self.is_voter(),
             has_majority: links.has_majority(),
+            in_touch,
+            contact_limit: self.settings.contact_limit(),
             last_log_id: self.journal.last(),
             snapshot_bytes: self.snapshots.received_bytes.load(Relaxed),
             own: self.pong(),
-            voters: members.voter_ids().filter(|id| *id != self.id).collect(),
+            round_trips: voters.iter().filter_map(round_trip).collect(),
+            voters,
             peers: others.map(|id| (id, links.peer(id))).collect(),
             matched_ends: matched.map(|(id, at)| (id, at.log_end)).collect(),
         }

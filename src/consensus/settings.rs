@@ -35,6 +35,12 @@ impl RaftSettings {
     pub(super) const fn tick(&self) -> Duration {
         Duration::from_millis(self.election_ms / 3)
     }
+
+    /// How long the read barriers of this node may fail before it sends its clients away. A shorter
+    /// limit would make them change their node at each election.
+    pub(super) fn contact_limit(&self) -> Duration {
+        Duration::from_millis(6 * self.election_ms).max(Duration::from_secs(2))
+    }
 }
 
 impl Default for RaftSettings {

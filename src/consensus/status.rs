@@ -120,7 +120,7 @@ pub struct NodeReport {
     pub leader_priority: u8,
     /// The members to which it cannot open a connection that it needs, with the reasons.
     pub cannot_connect: Vec<(NodeId, String)>,
-    /// A leader that answers, but from which it gets no commits.
+    /// A leader that answers, but from which it gets no commits in time.
     pub stuck_leader: Option<NodeId>,
 }
 

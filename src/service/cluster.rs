@@ -39,11 +39,21 @@ impl ClusterView {
                 }
             }
             if let Some(leader) = report.stuck_leader {
-                obstacles.push(format!("node {id} gets no commits from node {leader}"));
+                obstacles.push(format!(
+                    "node {id} gets no commits in time from node {leader}"
+                ));
             }
             if report.sync.max >= SYNC_REPORTED {
                 let seconds = report.sync.max.as_secs();
                 obstacles.push(format!("node {id} has waited {seconds} s for its disk"));
+            }
+        }
+        for node in self.nodes.iter().filter(|node| node.report.is_some()) {
+            let round_trip = node.round_trip.unwrap_or_default().median;
+            if round_trip >= ROUND_TRIP_REPORTED {
+                let id = node.status.id;
+                let ms = round_trip.as_millis();
+                obstacles.push(format!("a round trip to node {id} takes {ms} ms"));
             }
         }
         obstacles
@@ -72,6 +82,8 @@ const REPORT_WITHIN: Duration = Duration::from_millis(500);
 
 /// A sync that takes this long is an obstacle.
 const SYNC_REPORTED: Duration = Duration::from_secs(2);
+/// From this round trip on, barriers can time out with the default settings.
+const ROUND_TRIP_REPORTED: Duration = Duration::from_millis(500);
 
 /// How long writing a snapshot may take.
 const BACKUP_WITHIN: Duration = Duration::from_secs(300);

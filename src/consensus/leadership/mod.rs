@@ -7,7 +7,7 @@
 //! ones make every failover slow. So `raft::config` turns them off, and these rules apply:
 //!
 //! 1. **The leader is lost** if it has been silent for [`SILENT_TICKS`], if its process has ended,
-//!    or if its entries make no `progress`. Each follower judges that by itself.
+//!    or if this node makes no `progress` through it. Each follower judges that by itself.
 //! 2. **A majority must agree** before the term rises. This is Raft's pre-vote. A voter agrees if
 //!    it has lost the leader as well, its log is not ahead, and its disk works. Of two nodes that
 //!    ask at the same time, only the one with the higher [`Rank`] goes on, so that votes are rarely
@@ -245,7 +245,7 @@ impl Leadership {
             return self.priorities.preferred(view).map(Action::HandOver);
         }
         if let Some((leader, pong)) = view.claim() {
-            self.progress.tick(pong, view);
+            self.progress.tick(leader, pong, view);
             if self.leader() == Some(leader) && self.progress.is_stuck(pong.term, view) {
                 self.state = State::Leaderless;
                 return Some(Action::GiveUp(leader));

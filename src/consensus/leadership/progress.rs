@@ -1,13 +1,15 @@
-//! Notices a leader that answers, but commits nothing.
+//! Notices a leader that answers, but commits nothing, or is too far away to work through it.
 
 use std::time::Duration;
+
+use lockring_core::NodeId;
 
 use super::view::View;
 use crate::consensus::net::health::SILENT_TICKS;
 use crate::consensus::wire::Pong;
 use crate::planted::{self, Plant};
 
-/// For how long a leader may have pending entries without any progress, in addition to the slack.
+/// For how long a leader may be of no use. A new one needs some of that for its first barrier.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// The progress of the newest leader, as far as it reaches this node.
@@ -20,12 +22,20 @@ pub(super) struct Progress {
     snapshot_bytes: u64,
     /// For how many ticks entries have been pending, and nothing of the above has changed.
     stalled_ticks: u64,
+    /// For how many ticks this node has been out of touch since the leader became distant. A late
+    /// barrier does not reset this, because the next one fails again.
+    distant_ticks: u64,
 }
 
 impl Progress {
     /// Counts a tick in which the leader is up and reaches a majority. Other ticks do not count, so
     /// a leader is not stuck just because it has been cut off.
-    pub(super) fn tick(&mut self, leader: Pong, view: &View) {
+    pub(super) fn tick(&mut self, id: NodeId, leader: Pong, view: &View) {
+        if leader.term != self.term || !view.is_distant(id) {
+            self.distant_ticks = 0;
+        } else if !view.in_touch {
+            self.distant_ticks += 1;
+        }
         let applied_end = leader.applied_end.min(view.own.applied_end);
         let now = (leader.term, applied_end, view.snapshot_bytes);
         let has_moved = now != (self.term, self.applied_end, self.snapshot_bytes);
@@ -38,7 +48,10 @@ impl Progress {
 
     /// Whether the leader of this term has had its time.
     pub(super) fn is_stuck(&self, term: u64, view: &View) -> bool {
-        let ticks_max = view.ticks_in(STUCK_AFTER).max(SILENT_TICKS) + view.ticks_in(view.slack);
-        self.term == term && self.stalled_ticks >= ticks_max && !planted::is(Plant::TrustsPings)
+        let ticks_max = view.ticks_in(STUCK_AFTER).max(SILENT_TICKS);
+        let is_stalled = self.stalled_ticks >= ticks_max + view.ticks_in(view.slack);
+        // Without the slack, which grows with the distance of the leader.
+        let is_too_far = self.distant_ticks >= ticks_max;
+        self.term == term && (is_stalled || is_too_far) && !planted::is(Plant::TrustsPings)
     }
 }

@@ -52,6 +52,9 @@ impl Node {
             term: 1,
             is_voter: true,
             has_majority: true,
+            in_touch: true,
+            contact_limit: Duration::from_secs(2),
+            round_trips: [1, 3].map(|id| (id, Duration::ZERO)).into(),
             peers: [1, 3].map(|id| (id, PeerState::Up(pong("")))).into(),
             voters: vec![1, 3],
             ..View::default()
@@ -99,6 +102,12 @@ impl Node {
             "alone" => view.voters.clear(),
             "learner" => view.is_voter = false,
             "no-majority" => view.has_majority = false,
+            "in-touch" => view.in_touch = true,
+            "out-of-touch" => view.in_touch = false,
+            "round-trip" => {
+                let length = Duration::from_millis(field(line, "ms").unwrap());
+                view.round_trips.insert(number, length);
+            }
             "jitter" => view.jitter = number,
             "sync-ms" => view.own.sync.max = Duration::from_millis(number),
             "slack-ms" => view.slack = Duration::from_millis(number),
@@ -161,6 +170,11 @@ fn only_one_node_becomes_a_candidate() {
 #[test]
 fn progress_is_the_sign_of_life() {
     check(include_str!("scripts/progress.txt"));
+}
+
+#[test]
+fn distant_leader_is_replaced_by_a_near_one() {
+    check(include_str!("scripts/distance.txt"));
 }
 
 #[test]

@@ -17,6 +17,11 @@ const ELECTION_SYNCS: u32 = 3;
 /// Limits by how much a single disk prolongs an election that fails.
 const SLOWEST_SYNC_MAX: Duration = Duration::from_secs(1);
 
+/// A follower stays in touch if two barriers, of two round trips each, fit into its limit.
+const CONTACT_ROUND_TRIPS: u32 = 4;
+/// How many times nearer than a distant node a majority is.
+const DISTANT_FACTOR: u32 = 3;
+
 /// What a node knows at one moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
@@ -36,6 +41,9 @@ pub(crate) struct View {
     pub(crate) is_voter: bool,
     /// Whether the voters that are up are a majority.
     pub(crate) has_majority: bool,
+    /// Whether its read barriers succeed, and the time that they have; see `contact`.
+    pub(crate) in_touch: bool,
+    pub(crate) contact_limit: Duration,
     pub(crate) last_log_id: Option<LogId>,
     /// How many bytes of snapshots it has received since its start.
     pub(crate) snapshot_bytes: u64,
@@ -44,6 +52,8 @@ pub(crate) struct View {
     /// The other members, and those of them that vote.
     pub(crate) peers: BTreeMap<NodeId, PeerState>,
     pub(crate) voters: Vec<NodeId>,
+    /// The median round trips to the other voters.
+    pub(crate) round_trips: BTreeMap<NodeId, Duration>,
     /// The index after the last entry that each member has confirmed to this leader.
     pub(crate) matched_ends: BTreeMap<NodeId, u64>,
 }
@@ -87,11 +97,33 @@ impl View {
             .max_by_key(|(_, pong)| pong.term)
     }
 
-    /// Whether another voter could take over from this node: it can lead, and its disk is not much
-    /// slower.
+    /// Whether a voter is so far away that barriers through it can time out, although this node
+    /// reaches a majority much faster without it.
+    pub(super) fn is_distant(&self, id: NodeId) -> bool {
+        let Some(&round_trip) = self.round_trips.get(&id) else {
+            return false;
+        };
+        if round_trip * CONTACT_ROUND_TRIPS < self.contact_limit {
+            return false;
+        }
+        let nearer = self
+            .round_trips
+            .iter()
+            .filter(|(other, _)| self.pong(**other).is_some())
+            .filter(|(_, trip)| **trip * DISTANT_FACTOR <= round_trip)
+            .count();
+        let own_vote = usize::from(self.is_voter);
+        2 * (nearer + own_vote) > self.voters.len() + own_vote
+    }
+
+    /// Whether another voter could take over from this node: it can lead, its disk is not much
+    /// slower, and it is not distant.
     pub(super) fn is_fit(&self, id: NodeId) -> bool {
+        let Some(other) = self.pong(id) else {
+            return false;
+        };
         let sync_max = self.own.sync.max * 2 + SYNC_MARGIN;
-        (self.pong(id)).is_some_and(|other| other.can_lead && other.sync.max <= sync_max)
+        other.can_lead && other.sync.max <= sync_max && !self.is_distant(id)
     }
 
     /// The next leader among the eligible voters that are not down: one that is fit, then the one

@@ -25,9 +25,6 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// How long this node counts as current after a barrier that has succeeded, at least. An election
 /// usually takes less.
 const CURRENT_FOR_MIN: Duration = Duration::from_secs(1);
-/// How long the barriers may fail, at least. A shorter limit would make clients change their node
-/// at each election.
-const LIMIT_MIN: Duration = Duration::from_secs(2);
 
 impl Replica {
     /// Waits until the others can count on this node, so that one of them may stop. The error says
@@ -76,7 +73,8 @@ impl Parts {
     /// when openraft has stopped.
     pub(crate) async fn check_contact(self: Arc<Self>, role: Weak<watch::Sender<Role>>) {
         let election = Duration::from_millis(2 * self.settings.election_ms);
-        let (limit, current_for) = (LIMIT_MIN.max(3 * election), CURRENT_FOR_MIN.max(election));
+        let current_for = CURRENT_FOR_MIN.max(election);
+        let limit = self.settings.contact_limit();
         let mut roles = self.role.clone();
         let mut next_at = clock::now();
         let mut failing_until = None;

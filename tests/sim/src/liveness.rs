@@ -32,6 +32,8 @@ const SETTLED_MS: u64 = 4_000;
 const WATCHED_MS: u64 = 4_000;
 /// Long enough for a fault to hit a sync.
 const SYNC_MS: u64 = 2;
+/// The round trip of a node whose links become slow.
+const ROUND_TRIP_MS_MAX: u64 = 5_000;
 const FOR_EVER_MS: u64 = 1 << 40;
 
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +46,7 @@ enum Change {
 struct Run {
     world: World,
     rng: Rng,
+    founders: u64,
     /// The nodes that vote before or after the change.
     voters: Vec<NodeId>,
     change: Change,
@@ -55,6 +58,9 @@ struct Run {
 #[must_use]
 pub fn live(seed: u64) -> Operated {
     let mut run = Run::new(seed);
+    if seed % 8 == 7 && run.founders > 2 {
+        return run.slow_down_one_node();
+    }
     let (healthy, faulty) = run.draw_majority();
     for _ in 0..run.rng.between(0, 2) {
         let victim = *run.rng.pick(&run.voters);
@@ -108,6 +114,7 @@ impl Run {
         Self {
             world,
             rng,
+            founders,
             voters,
             change,
             story,
@@ -131,6 +138,36 @@ impl Run {
         let draw = |_| healthy.remove(self.rng.between(0, healthy.len() as u64 - 1) as usize);
         let faulty = (0..(fewest - 1) / 2).map(draw).collect();
         (healthy, faulty)
+    }
+
+    /// Lets the round trips of one node grow, usually those of the leader.
+    fn slow_down_one_node(mut self) -> Operated {
+        let any = self.rng.between(1, self.founders);
+        let leader = self
+            .world
+            .leader()
+            .map_or(any, |at| self.world.nodes[at].id);
+        let slow = *self.rng.pick(&[leader, any]);
+        let shorter_ms = self.rng.between(700, ROUND_TRIP_MS_MAX);
+        let round_trip_ms = *self.rng.pick(&[shorter_ms, ROUND_TRIP_MS_MAX]);
+        self.world.grow_round_trips(&[slow], round_trip_ms);
+        self.note(&format!(
+            "node {slow} has round trips of {round_trip_ms} ms"
+        ));
+        let healthy: Vec<_> = (1..=self.founders).filter(|id| *id != slow).collect();
+        // A slow leader may still grant a lock now and then, so it must be replaced first.
+        let has_healthy_leader =
+            |world: &mut World| world.leader().is_some_and(|at| at != index(slow));
+        let within_ms = 2 * GRANT_MS_MAX + round_trip_ms;
+        let is_replaced = self.world.until(within_ms, has_healthy_leader);
+        if !is_replaced || self.world.grant_ms(&healthy, GRANT_MS_MAX).is_none() {
+            self.violate("a healthy majority grants a lock: not beside a slow node");
+        }
+        self.watch_leader(&healthy);
+        Operated {
+            violations: self.world.violations,
+            counts: BTreeMap::from([("slow nodes", 1)]),
+        }
     }
 
     /// Gives a node a fault that does not end by itself.
@@ -279,6 +316,18 @@ impl World {
             replies.any(|reply| matches!(reply.outcome, Outcome::Granted(_)))
         });
         is_granted.then_some(self.now_ms - began_ms)
+    }
+
+    /// Lets the round trips on all links of these nodes grow, as when a queue fills. That takes
+    /// five times as long as the final round trip, so no node is ever silent.
+    pub fn grow_round_trips(&mut self, nodes: &[NodeId], round_trip_ms: u64) {
+        let links = links_where(&ids(self), |from, _| nodes.contains(&from));
+        for one_way_ms in (0..=round_trip_ms / 2).step_by(10) {
+            for (from, to) in &links {
+                self.net.set_distance(*from, *to, one_way_ms);
+            }
+            self.run_coarsely_for(100);
+        }
     }
 
     /// Whether a node waits for its disk.

@@ -2,10 +2,11 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use lockring::consensus::{MemberRole, RaftSettings, Replica};
+use futures_util::FutureExt;
+use lockring::consensus::{MemberRole, MembershipError, RaftSettings, Replica};
 use lockring_sim::faults::links_where;
 use lockring_sim::liveness::{GRANT_MS_MAX, live};
-use lockring_sim::net::LinkFault;
+use lockring_sim::net::{LinkFault, address};
 use lockring_sim::node::{HANGS, Process};
 use lockring_sim::panics::on_simulation_thread;
 use lockring_sim::rng::Rng;
@@ -67,8 +68,8 @@ fn obstacles(world: &mut World) -> Vec<String> {
         std::sync::mpsc::channel(),
     );
     let ask = async move { said.send(service.cluster().await.body.obstacles()) };
-    process(world, 0).runtime.spawn(ask);
-    world.run_for(100);
+    let asked = process(world, 0).runtime.spawn(ask);
+    world.until(GRANT_MS_MAX, |_| asked.is_finished());
     heard.try_recv().unwrap()
 }
 
@@ -86,7 +87,7 @@ fn stuck_leader_that_cannot_be_replaced_is_named() {
     world.run_coarsely_for(GRANT_MS_MAX);
     assert_eq!(
         obstacles(&mut world)[0],
-        "node 1 gets no commits from node 2"
+        "node 1 gets no commits in time from node 2"
     );
 }
 
@@ -103,6 +104,35 @@ fn stuck_leader_is_replaced_with_the_vote_of_a_slow_disk() {
 fn two_leaders_that_cannot_connect_do_not_take_turns_for_ever() {
     let mut world = with_leader_that_cannot_connect(5, &[2, 3]);
     assert!(world.grant_ms(&[1, 4, 5], 3 * GRANT_MS_MAX).is_some());
+}
+
+fn term(world: &World, at: usize) -> u64 {
+    replica(world, at).role().borrow().term
+}
+
+/// Regression test: the leader refused all commands, so it had none pending, and was never stuck.
+#[test]
+fn leader_whose_links_become_slow_is_replaced_once() {
+    for round_trip_ms in [700, 2_000] {
+        let mut world = cluster(3);
+        let before = term(&world, 1);
+        world.grow_round_trips(&[1], round_trip_ms);
+        world.run_coarsely_for(2 * GRANT_MS_MAX);
+        assert!(world.grant_ms(&[2, 3], 100).is_some(), "{round_trip_ms} ms");
+        assert_eq!(term(&world, 1), before + 1);
+    }
+}
+
+#[test]
+fn distant_leader_stays_if_it_works_or_no_other_is_nearer() {
+    for (nodes, round_trip_ms) in [(&[1][..], 540), (&[1, 2, 3], 1_000)] {
+        let mut world = cluster(3);
+        let before = term(&world, 1);
+        world.grow_round_trips(nodes, round_trip_ms);
+        world.run_coarsely_for(2 * GRANT_MS_MAX);
+        assert_eq!(term(&world, 1), before, "{round_trip_ms} ms");
+        assert!(obstacles(&mut world)[0].starts_with("a round trip to node 2 takes"));
+    }
 }
 
 #[test]
@@ -173,4 +203,39 @@ fn learner_that_never_catches_up_does_not_block_the_repair_of_others() {
     }
     assert_eq!(roles(&world)[3..], [MemberRole::Learner, MemberRole::Voter]);
     assert!(world.grant_ms(&[5], GRANT_MS_MAX).is_some());
+}
+
+/// Regression test: a join kept all other changes waiting while its node did not catch up.
+#[test]
+fn join_that_cannot_finish_delays_no_other_change() {
+    let mut world = cluster(5);
+    world.nodes[3].sync_ms.store(HANGS, Relaxed);
+    restart_without_data(&mut world, 3);
+    // Node 9 does not exist.
+    let [lagging, _absent] = [4, 9].map(|id| {
+        let leader = replica(&world, 0);
+        let join = async move {
+            leader
+                .join(id, format!("http://node-{id}"), address(id))
+                .await
+        };
+        process(&world, 0).runtime.spawn(join)
+    });
+    world.run_coarsely_for(1_000);
+    restart_without_data(&mut world, 4);
+    world.run_coarsely_for(3_000);
+    assert!(world.grant_ms(&[5], 100).is_some());
+    assert_eq!(roles(&world)[3..], [MemberRole::Learner, MemberRole::Voter]);
+
+    let leader = replica(&world, 0);
+    process(&world, 0)
+        .runtime
+        .spawn(async move { leader.remove(4).await });
+    world.run_coarsely_for(1_000);
+    // A client would retry an unknown outcome, and so undo the removal.
+    let joined = lagging.now_or_never().unwrap().unwrap();
+    assert!(
+        matches!(joined, Err(MembershipError::Refused(_))),
+        "{joined:?}"
+    );
 }
