@@ -3,6 +3,7 @@ package lockring
 import (
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 )
 
@@ -64,9 +65,10 @@ func isFinal(err error) bool {
 	if !isRefusal {
 		return err == nil
 	}
-	switch refusal.Status {
-	case 429, 502, 503, 504:
-		return false
-	}
-	return true
+	return refusal.Status != http.StatusTooManyRequests && !cannotServe(refusal.Status)
+}
+
+// cannotServe reports whether a status says that the request needs another node.
+func cannotServe(status int) bool {
+	return status >= http.StatusBadGateway && status <= http.StatusGatewayTimeout
 }

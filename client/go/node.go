@@ -71,8 +71,8 @@ func newNode(endpoint string, config *tls.Config) (*node, error) {
 	return &node{url: endpoint, requests: transport(), renewals: transport()}, nil
 }
 
-// closeIdle closes the idle connections. A load balancer can forget connections without closing
-// them. So after one timeout, each of the others would probably cost another one.
+// closeIdle closes the idle connections after one has failed. Behind a load balancer, the others
+// would probably fail, too: it has forgotten them, or they lead to the node that cannot serve.
 func (n *node) closeIdle() {
 	n.requests.CloseIdleConnections()
 	n.renewals.CloseIdleConnections()
@@ -131,8 +131,11 @@ func (c *cluster) attempt(ctx context.Context, n *node, r *request) error {
 	}}
 	response, err := c.send(httptrace.WithClientTrace(ctx, &trace), n, r)
 	if err == nil {
-		defer response.Body.Close()
 		err = r.read(response, timeout)
+		response.Body.Close()
+		if cannotServe(response.StatusCode) {
+			n.closeIdle()
+		}
 	}
 	if isFinal(err) || ctx.Err() == nil {
 		return err

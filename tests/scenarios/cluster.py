@@ -209,6 +209,10 @@ class Proxy:
         self.known = set()
         threading.Thread(target=self.accept, daemon=True).start()
 
+    def switch_to(self, node):
+        """Forwards new connections to this node. The present ones stay where they are."""
+        self.target = node["api"].split("//")[1].split(":")
+
     def forget(self):
         """Drops all further data of the present connections, without closing them."""
         self.known = set()

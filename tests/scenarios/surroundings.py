@@ -27,6 +27,42 @@ def connections_are_forgotten(cluster):
     lock.release()
 
 
+def node_behind_balancer_is_cut_off(cluster):
+    """Clients with one address leave a node that cannot serve, despite their idle connections."""
+    delay = 0
+
+    def change(data):
+        time.sleep(delay)
+        return data
+
+    cluster.add_proxies()
+    leader = cluster.leader()
+    follower = next(node for node in cluster.nodes if node != leader)
+    balancer = cluster.start_balancer(change)
+    balancer.switch_to(follower)
+    holder, waiter, idle = (cluster.start_program([balancer.url]) for _ in range(3))
+    lock = holder.lock("a", ttl_ms=15_000)
+    wait = waiter.wait_for("a", action="campaign", value="next", ttl_ms=LONG_TTL)
+    observation = waiter.send("observe", name="a", value="next")
+    # Slow requests overlap, so each of them leaves an idle connection.
+    delay = 0.2
+    for each in [idle.request(f"short-{n}", ttl_ms=LONG_TTL) for n in range(32)]:
+        each.granted().send("release")
+    delay = 0
+    until(lambda: len(cluster.sessions()) == 2)
+    with cluster.cut_off(follower):
+        time.sleep(6)  # A Service of Kubernetes takes this long to notice.
+        balancer.switch_to(leader)
+        next_lock = idle.request("c", wait_ms=0)
+        time.sleep(10)  # the rest of the TTL
+        assert lock.is_valid()
+        next_lock.granted().release()
+        lock.release()
+        wait.granted()
+        assert "error" not in waiter.answer(observation)
+        wait.release()
+
+
 def answers_are_late(cluster):
     """A holder keeps its lock while each renewal takes longer than the client waits for it."""
 

@@ -215,10 +215,8 @@ impl Endpoints {
         state.servers.push_front(leader);
     }
 
-    /// Records that a server did not respond. Closes its idle connections, because they may be
-    /// broken, too. Otherwise each of them could cost the next requests a timeout.
+    /// Records that a server did not respond.
     pub(crate) fn failed(&self, server: &Server) {
-        server.close_idle();
         self.skip(server);
         let now = Instant::now();
         let mut state = locked(&self.state);
@@ -284,7 +282,11 @@ impl Endpoints {
     }
 
     /// Uses another server next, because this one cannot serve requests at the moment.
+    ///
+    /// Closes its idle connections. They may be broken, and behind a load balancer, only a new one
+    /// can lead to another node.
     pub(crate) fn skip(&self, server: &Server) {
+        server.close_idle();
         let mut state = locked(&self.state);
         if state.servers[0].endpoint.url() == server.endpoint.url()
             && let Some(first) = state.servers.pop_front()

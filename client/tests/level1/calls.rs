@@ -53,6 +53,18 @@ async fn temporary_failures_are_retried_with_the_same_key() {
 }
 
 #[tokio::test]
+async fn node_that_cannot_serve_is_left_although_there_is_one_address() {
+    for code in [ErrorCode::Unready, ErrorCode::Indeterminate] {
+        let opened = Act::Reply(201, String::new(), OPENED.to_owned());
+        let fake = Fake::script([Act::code(code), opened]).await;
+        let client = client(&fake);
+        client.open_session(&OpenSession::default()).await.unwrap();
+        let requests = fake.seen().requests;
+        assert_ne!(requests[0].connection, requests[1].connection);
+    }
+}
+
+#[tokio::test]
 async fn timeout_does_not_hide_the_failure_before_it() {
     let unready = Problem::new(ErrorCode::Unready, "the real cause");
     let fake = Fake::script([Act::problem(&unready), Act::Hang]).await;

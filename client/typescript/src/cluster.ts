@@ -14,7 +14,7 @@ import type { SecureContextOptions } from "node:tls";
 import { keepAlive } from "./clock.js";
 import { Timeout } from "./connector.js";
 import { ClusterChangedError, RefusedError, UnavailableError } from "./errors.js";
-import { ATTEMPT_MS, Node, type Request, type Response } from "./node.js";
+import { ATTEMPT_MS, CANNOT_SERVE, Node, type Request, type Response } from "./node.js";
 import { pause, type Signals, throwIfAborted, Turns } from "./waiting.js";
 
 /** How long a request is repeated. */
@@ -132,7 +132,7 @@ export class Cluster {
           // The cluster stores such a refusal with the key. All calls of this package can be sent
           // as new ones without harm, even if an earlier attempt has had an effect.
           if (error.code === "stale_request" || error.status === 429) request = undefined;
-          else if (![502, 503, 504].includes(error.status)) throw error;
+          else if (!CANNOT_SERVE.includes(error.status)) throw error;
         }
         // A timeout does not say what is wrong, and the last attempt has almost no time.
         if (!(error instanceof Timeout && failures.has(node))) failures.set(node, error as Error);

@@ -17,6 +17,8 @@ import { abortable, pause, type Signals, throwIfAborted } from "./waiting.js";
 
 /** How long a node can take to answer, and how long a request waits for a connection before. */
 export const ATTEMPT_MS = 3_000;
+/** After these statuses, the request needs another node. */
+export const CANNOT_SERVE = [502, 503, 504];
 /** Idle connections are closed after this time, because a firewall may have dropped them. */
 const IDLE_MS_MAX = 30_000;
 const IDLE_CONNECTIONS_MAX = 64;
@@ -99,6 +101,7 @@ export class Node {
     const headers = { ...request.headers, host: this.#host };
     const sent = http.request({ method, path: this.#prefix + request.path, headers, agent });
     let fail!: (error: unknown) => void;
+    let cannotServe = false;
     let cancelTimeout = (): void => undefined;
     const limit = (ms: number, why: string): void => {
       cancelTimeout();
@@ -120,6 +123,7 @@ export class Node {
       });
       sent.on("response", (body) => {
         const { statusCode: status = 0, headers } = body;
+        cannotServe = CANNOT_SERVE.includes(status);
         let content = "";
         body.setEncoding("utf8").on("error", reject);
         try {
@@ -144,12 +148,16 @@ export class Node {
       if (error instanceof Timeout) this.closeIdle();
       throw error;
     } finally {
+      if (cannotServe) this.closeIdle();
       cancelTimeout();
       this.#waiting.delete(fail);
     }
   }
 
-  /** A load balancer that has forgotten one connection has forgotten all idle ones. */
+  /**
+   * If one connection through a load balancer has failed, the idle ones would probably fail, too:
+   * it has forgotten them, or they lead to the node that cannot serve.
+   */
   closeIdle(): void {
     this.#requests.closeIdle();
     this.renewals.closeIdle();

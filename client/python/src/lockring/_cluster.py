@@ -142,12 +142,11 @@ class Cluster:
                         raise Refused(answer.body)
                     return answer
                 failures[node] = describe(node, Refused(answer.body))
-                self.skip(node)
             except FAILURES as error:
                 # A timeout does not say what is wrong, and the last attempt has almost no time.
                 if node not in failures or not isinstance(error, TimeoutError):
                     failures[node] = describe(node, error)
-                self.give_up_on(node)
+            self.give_up_on(node)
             on_repeat()
             await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), end - time.monotonic()))
             pause = min(pause * 2, _PAUSE_MAX)
@@ -218,15 +217,14 @@ class Cluster:
             self.give_up_on(node)
             raise Unavailable(f"GET {path}: {describe(node, error)}") from error
 
-    def skip(self, node: Node) -> None:
-        """Lets all requests go to the next node. Most have no time to try this one, too."""
+    def give_up_on(self, node: Node) -> None:
+        """Lets all requests go to the next node. Most have no time to try this one, too.
+
+        Behind a load balancer, only a new connection can lead to another node.
+        """
+        node.close_idle()
         if self.preferred is node:
             self.preferred = self.nodes[(self.nodes.index(node) + 1) % len(self.nodes)]
-
-    def give_up_on(self, node: Node) -> None:
-        """Skips a node that has not answered. If one connection is dead, the idle ones may be."""
-        node.close_idle()
-        self.skip(node)
 
     def _check_cluster(self, node: Node, headers: dict[str, str]) -> None:
         """Fails if the node belongs to another cluster, or to one from before a recovery.

@@ -49,7 +49,9 @@ final class Cluster {
   void failed(Node node, Throwable error) {
     // A load balancer that has forgotten one connection has forgotten the idle ones, too. And an
     // HttpClient whose thread has died fails each request. A refused connection shows neither.
-    if (!(error instanceof LockringException || error instanceof ConnectException)) {
+    boolean isBroken = !(error instanceof LockringException || error instanceof ConnectException);
+    // Behind a load balancer, only a new connection can lead to another node.
+    if (isBroken || RefusedException.hasCode(error, "unready", "indeterminate")) {
       node.dropIdleConnections();
     }
     synchronized (this) {

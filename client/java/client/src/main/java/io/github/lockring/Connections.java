@@ -25,9 +25,17 @@ import javax.net.ssl.SSLContext;
  * from the body handler, and need the common pool only to learn of an error before their timeout.
  */
 final class Connections {
-  record Response(int status, HttpHeaders headers, String body) {}
+  record Response(int status, HttpHeaders headers, String body) {
+    /** A node that cannot serve closes each connection, but a proxy can hide that header. */
+    boolean isFromServingNode() {
+      return status < 500 && !headers.firstValue("Connection").orElse("").equalsIgnoreCase("close");
+    }
+  }
 
-  /** An HttpClient that has never got an answer is kept this long, because each has a thread. */
+  /**
+   * Only a new HttpClient has an empty pool, and each has a thread. So one that no node has served
+   * is kept this long. Otherwise each attempt during an outage would create another one.
+   */
   private static final long TRIED_FOR = Duration.ofSeconds(30).toNanos();
 
   private final SSLContext tls;
@@ -111,7 +119,9 @@ final class Connections {
   }
 
   private boolean deliver(CompletableFuture<Response> result, Response response) {
-    mayHaveIdle = true;
+    if (response.isFromServingNode()) {
+      mayHaveIdle = true;
+    }
     return result.complete(response);
   }
 

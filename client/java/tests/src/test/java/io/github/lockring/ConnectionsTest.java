@@ -42,6 +42,26 @@ class ConnectionsTest {
   }
 
   @Test
+  void outageBehindProxyDoesNotReplaceThePoolForEachAttempt() throws Exception {
+    var connections = new Connections(SSLContext.getDefault(), Threads.REQUESTS);
+    try (var server = new ServerSocket(0, 50, InetAddress.getByName("127.0.0.1"))) {
+      var url = URI.create("http://127.0.0.1:" + server.getLocalPort());
+      var request = HttpRequest.newBuilder(url).build();
+      var refused = connections.send(request, Clock.FOREVER);
+      var socket = acceptRequest(server);
+      String response = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 2\r\n\r\n{}";
+      socket.getOutputStream().write(response.getBytes(UTF_8));
+      refused.get();
+
+      connections.dropIdle();
+      var retry = connections.send(request, Clock.FOREVER);
+      assertEquals('G', socket.getInputStream().read());
+      retry.cancel(false);
+      connections.close();
+    }
+  }
+
+  @Test
   void requestThatRacesWithCloseOpensNothing() throws Exception {
     var connections = new Connections(SSLContext.getDefault(), Threads.REQUESTS);
     connections.close();
