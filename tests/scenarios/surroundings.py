@@ -41,6 +41,7 @@ def node_behind_balancer_is_cut_off(cluster):
     balancer = cluster.start_balancer(change)
     balancer.switch_to(follower)
     holder, waiter, idle = (cluster.start_program([balancer.url]) for _ in range(3))
+    idle.lock("first").release()  # From now on, no caller gives up.
     lock = holder.lock("a", ttl_ms=15_000)
     wait = waiter.wait_for("a", action="campaign", value="next", ttl_ms=LONG_TTL)
     observation = waiter.send("observe", name="a", value="next")
