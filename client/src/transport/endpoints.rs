@@ -115,6 +115,8 @@ impl Server {
                 return Some(connection);
             }
         }
+        // This runtime may be a new one. The connections of those that have ended are unusable.
+        idle.retain_mut(|one| one.connection.is_usable());
         None
     }
 

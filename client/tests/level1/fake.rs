@@ -68,6 +68,8 @@ pub(crate) struct Seen {
     pub(crate) requests: Vec<Request>,
     /// Connections that the client closed before the response or the stream had ended.
     pub(crate) closed: Vec<usize>,
+    /// Connections that the client closed between requests.
+    pub(crate) closed_idle: Vec<usize>,
 }
 
 impl Seen {
@@ -175,6 +177,7 @@ async fn serve(
             return;
         }
     }
+    log.send_modify(|seen| seen.closed_idle.push(connection));
 }
 
 /// The start of a stream, in one chunk.

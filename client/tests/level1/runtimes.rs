@@ -20,3 +20,16 @@ fn each_runtime_has_its_own_connections() {
     let connections: Vec<_> = requests.iter().map(|request| request.connection).collect();
     assert_eq!(connections, [0, 1, 0, 1]);
 }
+
+/// Regression test: each ended runtime left three descriptors behind.
+#[test]
+fn connection_of_an_ended_runtime_is_closed() {
+    let server = Runtime::new().unwrap();
+    let fake = server.block_on(Fake::script([Act::ok(r#"{"rings":[]}"#)]));
+    let client = Client::new([&*fake.url]).unwrap();
+    for _ in 0..2 {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(client.list_rings()).unwrap();
+    }
+    server.block_on(fake.until("a closed connection", |seen| seen.closed_idle == [0]));
+}
