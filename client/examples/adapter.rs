@@ -190,7 +190,7 @@ async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Co
                 let (valid, fence) = (lock.is_valid(), lock.fence(&acquire.name));
                 answer(command.id, json!({ "valid": valid, "fence": fence }));
             }
-            "drop" => return answer(command.id, json!({})),
+            "drop" => return answer(command.id, json!({ "destructor": true })),
             "release" => return answer(command.id, result(lock.release().await)),
             "complete" => {
                 let Held::Lock(guard) = lock else { return };

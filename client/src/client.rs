@@ -223,9 +223,9 @@ impl Client {
     /// Closes this client and its clones for good, and waits until the cluster has confirmed that,
     /// for at most its [timeout](ClientBuilder::timeout).
     ///
-    /// Its guards are lost, and their locks are released. Its ring members stop serving, and leave
-    /// without a drain as soon as their [`SlotGuard`](crate::SlotGuard)s are dropped. Acquisitions
-    /// and joins that wait, and all later calls, fail with [`Error::Closed`].
+    /// Its guards are lost, and their locks are released with a warning. Its ring members stop
+    /// serving, and leave without a drain as soon as their [`SlotGuard`](crate::SlotGuard)s are
+    /// dropped. Acquisitions and joins that wait, and all later calls, fail with [`Error::Closed`].
     ///
     /// So the calling task should first drop its own slot guards, and the futures of this client
     /// that it no longer polls. Otherwise, this can wait for the whole timeout.

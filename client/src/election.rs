@@ -113,10 +113,14 @@ impl Observer {
     pub async fn next(&mut self) -> Result<Option<Leader>, Error> {
         loop {
             // The stream is opened before the leader is read, so that no later change is missed.
-            // If that fails, the leader is read regularly.
-            let _ = timeout(OBSERVER_TIMEOUT, self.events.connect()).await;
+            // If that fails, the leader is read regularly. The first call waits for no change.
+            if self.last.is_some() {
+                let _ = timeout(OBSERVER_TIMEOUT, self.events.connect()).await;
+            }
             let leader = match self.client.leader(&self.lock).await {
-                Err(error) if error.is_temporary() => {
+                Err(error)
+                    if error.is_temporary() && self.client.transport().has_ever_answered() =>
+                {
                     tracing::warn!(election = self.lock, %error, "leader unknown, still waiting");
                     sleep(OBSERVER_TIMEOUT).await;
                     continue;

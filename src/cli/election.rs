@@ -105,8 +105,6 @@ impl Election {
 impl ElectionName {
     async fn observe(self) -> anyhow::Result<()> {
         let client = self.options.client()?;
-        // The observer would also wait for a cluster that has never answered.
-        client.leader(&self.name).await?;
         let mut observer = client.observe(&self.name);
         loop {
             print_leader(observer.next().await?.as_ref(), self.options.json)?;

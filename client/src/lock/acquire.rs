@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockring_core::SessionId;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::validity::Validity;
 use crate::countdown::{BootTime, countdown_end, millis};
@@ -14,12 +14,13 @@ use crate::log::log;
 use crate::session::{LockSession, SessionPool, Settings};
 use crate::transport::Transport;
 use crate::transport::acquire::Grant;
-use crate::transport::answer::from_json;
+use crate::transport::answer::{from_json, no_answer};
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
 use crate::transport::retry::Backoff;
 use crate::wire::{
-    Acquire, AcquireAll, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode, Wants, route,
+    Acquire, AcquireAll, Certainty, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode, Wants,
+    route,
 };
 
 /// The longest wait that the server accepts.
@@ -71,8 +72,19 @@ impl Acquisition {
     }
 
     pub(super) async fn acquire(&self) -> Result<(LockSession, Acquired), Error> {
+        // Each request has a timeout, but those of several requests would add up.
+        let wait = self.options.wait.unwrap_or(Duration::MAX);
+        let within = wait.saturating_add(self.transport().timeouts.call);
+        let acquired = timeout(within, self.attempt_repeatedly(wait)).await;
+        acquired.unwrap_or_else(|_| {
+            let server = self.transport().endpoints.pick();
+            Err(no_answer(&server, within, "timed out", Certainty::Unknown))
+        })
+    }
+
+    async fn attempt_repeatedly(&self, wait: Duration) -> Result<(LockSession, Acquired), Error> {
         let begun = BootTime::now();
-        let end = begun.plus(self.options.wait.unwrap_or(Duration::MAX));
+        let end = begun.plus(wait);
         if end == begun {
             self.wait_for_dropped_guards().await;
         }
@@ -108,8 +120,7 @@ impl Acquisition {
                 ) => end.max(begun.plus(self.transport().timeouts.call)),
                 // The wait can be longer than the server accepts.
                 (_, Some(ErrorCode::WaitTimeout)) => end,
-                // The endpoints are probably wrong.
-                _ if end == BootTime::NEVER && self.transport().revision().is_none() => begun,
+                _ if end == BootTime::NEVER && !self.transport().has_ever_answered() => begun,
                 _ if error.is_temporary() => end,
                 _ => return Err(error),
             };

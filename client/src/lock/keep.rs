@@ -80,7 +80,15 @@ impl Acquisition {
                 }
                 None => Box::pin(self.release_dropped(session, &acquired)).await,
             },
-            Some(LostCause::Closed) => drop(session),
+            Some(LostCause::Closed) => {
+                let lock = self.name();
+                log!(
+                    WARN,
+                    lock,
+                    "client closed, releasing a lock that is still held"
+                );
+                drop(session);
+            }
             Some(cause) => {
                 let (lock, fence) = (self.name(), acquired.leases[0].fence);
                 log!(WARN, lock, %fence, %cause, "lock lost");

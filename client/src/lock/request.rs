@@ -38,7 +38,8 @@ impl Client {
         }
     }
 
-    /// As [`Self::lock`], but fails with [`Error::is_held`] instead of waiting.
+    /// As [`Self::lock`], but fails with [`Error::is_held`] instead of waiting. A held lock
+    /// is an error rather than `None`, so that `?` cannot lead into the work without the lock.
     pub fn try_lock(&self, name: impl Into<String>) -> LockRequest {
         self.lock(name).wait(Duration::ZERO)
     }
@@ -46,15 +47,19 @@ impl Client {
     /// Acquires up to 128 locks, or none of them.
     ///
     /// If they are not all free, they are acquired one by one, in the order of their names. So two
-    /// such calls do not wait for each other.
+    /// such calls do not wait for each other. A name that is given twice counts once, and must have
+    /// the same mode both times.
     pub fn lock_all<L: Into<String>>(
         &self,
         locks: impl IntoIterator<Item = (L, Mode)>,
     ) -> LockRequest<MultiGuard> {
         let locks = locks.into_iter().map(|(lock, mode)| (lock.into(), mode));
+        let mut locks: Vec<(String, Mode)> = locks.collect();
+        locks.sort_by(|(one, _), (other, _)| one.cmp(other));
+        locks.dedup();
         LockRequest {
             client: self.clone(),
-            locks: locks.collect(),
+            locks,
             options: Options::default(),
             guard: MultiGuard,
         }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::scripted::Fault::{Answer, Cut, Delay, Refuse};
 use super::scripted::*;
 use crate::wire::{Acquire, ErrorCode};
-use crate::{Error, LostCause};
+use crate::{Error, LostCause, Mode};
 
 const SECOND: Duration = Duration::from_secs(1);
 const GIVE_UP: &str = "?expired=true";
@@ -207,6 +207,38 @@ async fn cluster_that_has_never_answered_is_an_error_with_its_source() {
             .unwrap()
             .is::<std::io::Error>()
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn observer_fails_if_no_node_has_ever_answered() {
+    let client = start();
+    inject(ALWAYS, "", Cut);
+    let first = timeout(10 * SECOND, client.observe("db").next()).await;
+    assert!(matches!(first, Ok(Err(Error::NoAnswer { .. }))));
+}
+
+/// Regression test: each step of the acquisition had a timeout of its own.
+#[tokio::test(start_paused = true)]
+async fn outage_adds_only_one_timeout_to_a_limited_wait() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    inject(ALWAYS, "", Refuse(ErrorCode::Unready));
+    drop(guard);
+    pass(1).await;
+    let begun = now_ms();
+    let error = client.try_lock("db").await.unwrap_err();
+    assert!(error.is_temporary() && !error.is_held(), "{error}");
+    let took_ms = now_ms() - begun;
+    assert!(took_ms <= 10_000, "{took_ms}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn name_that_is_given_twice_is_merged_unless_its_modes_differ() {
+    let client = start();
+    let same = client.lock_all([("db", Mode::Shared), ("db", Mode::Shared)]);
+    assert_eq!(same.await.unwrap().leases().len(), 1);
+    let different = client.lock_all([("db", Mode::Shared), ("db", Mode::Exclusive)]);
+    assert!(matches!(different.await, Err(Error::Invalid { .. })));
 }
 
 #[tokio::test(start_paused = true)]

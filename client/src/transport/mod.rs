@@ -107,6 +107,11 @@ impl Transport {
         }
     }
 
+    /// Whether a node has ever answered. If not, wrong endpoints are more likely than an outage.
+    pub(crate) fn has_ever_answered(&self) -> bool {
+        self.revision().is_some()
+    }
+
     /// The highest revision in any response. `None` before the first one.
     pub(crate) fn revision(&self) -> Option<u64> {
         Some(self.revision.load(Ordering::Relaxed)).filter(|revision| *revision > 0)
