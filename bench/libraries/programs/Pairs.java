@@ -1,4 +1,4 @@
-import io.github.lockring.Client;
+import io.github.lockring.LockringClient;
 import io.github.lockring.LockringException;
 import java.io.BufferedReader;
 import java.io.File;
@@ -14,7 +14,7 @@ public class Pairs {
   }
 
   static Pair withLockring() {
-    var client = Client.fromEnv();
+    var client = LockringClient.fromEnv();
     return name -> {
       try (var lease = client.lock(name)) {
         return lease.fence();

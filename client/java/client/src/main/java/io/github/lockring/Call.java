@@ -110,7 +110,7 @@ final class Call {
 
   private void send() {
     if (cluster.isClosed()) {
-      result.completeExceptionally(Client.closed());
+      result.completeExceptionally(LockringClient.closed());
     } else if (isAbandoned.getAsBoolean()) {
       result.cancel(false);
     }

@@ -136,7 +136,7 @@ final class Connections {
 
   private synchronized HttpClient http(CompletableFuture<?> result) {
     if (isClosed) {
-      throw Client.closed();
+      throw LockringClient.closed();
     }
     if (http == null) {
       created = Clock.now();

@@ -19,7 +19,7 @@ public final class LeaderObserver {
   /**
    * The holder of the lock of an election.
    *
-   * @param owner the {@linkplain Client.Builder#owner name of its client}
+   * @param owner the {@linkplain LockringClient.Builder#owner name of its client}
    * @param value what it shows to observers, or an empty string
    * @param fence the fencing token of its lease
    */

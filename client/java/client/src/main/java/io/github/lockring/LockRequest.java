@@ -77,7 +77,7 @@ public final class LockRequest {
     return new LockRequest(names, permits, lockDelay, ttl, maxHold, value);
   }
 
-  /** Replaces the {@linkplain Client.Builder#ttl TTL of the client} for this lock. */
+  /** Replaces the {@linkplain LockringClient.Builder#ttl TTL of the client} for this lock. */
   public LockRequest withTtl(Duration ttl) {
     return new LockRequest(names, mode, lockDelay, checkTtl(ttl), maxHold, value);
   }
@@ -100,7 +100,10 @@ public final class LockRequest {
     return new LockRequest(names, mode, lockDelay, ttl, maxHold, value);
   }
 
-  /** Shows a text of at most 1 KiB to {@linkplain Client#observe observers}. Only for one lock. */
+  /**
+   * Shows a text of at most 1 KiB to {@linkplain LockringClient#observe observers}. Only for one
+   * lock.
+   */
   public LockRequest withValue(String value) {
     if (names.size() > 1) {
       throw new IllegalArgumentException("a request with a value must have one lock, got " + this);

@@ -42,7 +42,7 @@ public final class RefusedException extends LockringException {
     String code = Answer.textOrEmpty(problem, "code");
     String message = code + ": " + Answer.textOrEmpty(problem, "detail");
     return code.equals("unauthenticated")
-        ? message + " (set a valid token with LOCKRING_TOKEN or Client.Builder.token)"
+        ? message + " (set a valid token with LOCKRING_TOKEN or LockringClient.Builder.token)"
         : message;
   }
 }

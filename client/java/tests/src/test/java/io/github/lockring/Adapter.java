@@ -25,7 +25,7 @@ import java.util.stream.Stream;
 /** Runs the commands of {@code tests/scenarios/README.md}. */
 final class Adapter {
   private final Gson gson = new Gson();
-  private final Client client = Client.fromEnv();
+  private final LockringClient client = LockringClient.fromEnv();
   private final Map<Integer, Future<?>> waits = new ConcurrentHashMap<>();
   private final Map<Integer, Held> held = new ConcurrentHashMap<>();
   private final ExecutorService threads = Executors.newCachedThreadPool();

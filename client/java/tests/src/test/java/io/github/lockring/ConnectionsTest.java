@@ -67,7 +67,7 @@ class ConnectionsTest {
     connections.close();
     var request = HttpRequest.newBuilder(URI.create("http://127.0.0.1:1")).build();
     var error = connections.send(request, Clock.FOREVER).handle((response, it) -> it).get();
-    assertEquals(Client.closed().getMessage(), error.getMessage());
+    assertEquals(LockringClient.closed().getMessage(), error.getMessage());
   }
 
   private static Socket acceptRequest(ServerSocket server) throws IOException {

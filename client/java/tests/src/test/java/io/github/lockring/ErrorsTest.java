@@ -27,18 +27,19 @@ class ErrorsTest {
     assertRejects("got PT744H", () -> a.withMaxHold(Duration.ofDays(31)));
     assertRejects("total of 2, got 3", () -> a.withPermits(3, 2));
     assertRejects("must have one lock", () -> LockRequest.of("a", "b").withValue("v"));
-    assertRejects("http[s]://HOST", () -> Client.builder().endpoints("node:7420").build());
-    assertRejects("without _", () -> Client.builder().endpoints("http://node_1").build());
-    assertRejects("visible ASCII", () -> Client.builder().token("a\nb"));
-    assertRejects("got /absent", () -> Client.builder().tokenFile(Path.of("/absent")));
-    assertRejects("LOCKRING_KEY", () -> Client.builder().env(Map.of("LOCKRING_CERT", "file")));
+    assertRejects("http[s]://HOST", () -> LockringClient.builder().endpoints("node:7420").build());
+    assertRejects("without _", () -> LockringClient.builder().endpoints("http://node_1").build());
+    assertRejects("visible ASCII", () -> LockringClient.builder().token("a\nb"));
+    assertRejects("got /absent", () -> LockringClient.builder().tokenFile(Path.of("/absent")));
+    assertRejects(
+        "LOCKRING_KEY", () -> LockringClient.builder().env(Map.of("LOCKRING_CERT", "file")));
   }
 
   /** These calls share a test because each takes 10 s. */
   @Test
   void callsEndWhileTheClusterIsDown() throws Exception {
     var proxy = new Proxy(node.endpoint());
-    var builder = Client.builder().endpoints(proxy.endpoint()).ttl(Duration.ofHours(1));
+    var builder = LockringClient.builder().endpoints(proxy.endpoint()).ttl(Duration.ofHours(1));
     var holder = builder.build();
     var lease = holder.lock("a");
     var job = holder.lock("b");

@@ -38,7 +38,7 @@ class PagesTest {
   void firstProgramRunsWithModules(@TempDir Path folder) throws Exception {
     var source = Files.writeString(folder.resolve("First.java"), blocks("../README.md").get(0));
     var java = Path.of(System.getProperty("java.home"), "bin", "java");
-    String modules = location(Client.class) + ":" + location(Gson.class);
+    String modules = location(LockringClient.class) + ":" + location(Gson.class);
     var command =
         new ProcessBuilder(
             java.toString(), "-p", modules, "--add-modules=io.github.lockring", source.toString());

@@ -24,7 +24,7 @@ class ShedLockTest {
 
   private static final Duration HOUR = Duration.ofHours(1);
 
-  private final Client client = node.client();
+  private final LockringClient client = node.client();
   private final LockProvider provider = new LockringLockProvider(client, "jobs/");
   private final List<Long> reports = new ArrayList<>();
 
@@ -69,7 +69,8 @@ class ShedLockTest {
   void jobThatIsCutOffLosesItsLockAfterTheTtl() throws Exception {
     var proxy = new Proxy(node.endpoint());
     // It is not closed, as in a process that dies.
-    var cutOff = Client.builder().endpoints(proxy.endpoint()).ttl(Duration.ofSeconds(3)).build();
+    var cutOff =
+        LockringClient.builder().endpoints(proxy.endpoint()).ttl(Duration.ofSeconds(3)).build();
     var job = new LockConfiguration(Instant.now(), "cut", HOUR, HOUR);
     var lock = new LockringLockProvider(cutOff, "jobs/").lock(job).orElseThrow();
     var lease = LockringLockProvider.currentLease();

@@ -4,7 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.gson.JsonParser;
-import io.github.lockring.Client;
+import io.github.lockring.LockringClient;
 import java.io.IOException;
 import java.net.URI;
 import java.net.URLEncoder;
@@ -39,7 +39,7 @@ public final class LockringNode
     implements BeforeAllCallback, BeforeEachCallback, AfterEachCallback, AfterAllCallback {
   private static final Duration TIMEOUT = Duration.ofMinutes(1);
 
-  private final List<Client> clients = new ArrayList<>();
+  private final List<LockringClient> clients = new ArrayList<>();
   private ExtensionContext scope;
   private Process process;
   private String endpoint;
@@ -57,8 +57,8 @@ public final class LockringNode
   }
 
   /** Returns a new client, which is closed with the node. */
-  public synchronized Client client() {
-    var client = Client.builder().endpoints(endpoint()).build();
+  public synchronized LockringClient client() {
+    var client = LockringClient.builder().endpoints(endpoint()).build();
     clients.add(client);
     return client;
   }
@@ -106,7 +106,7 @@ public final class LockringNode
     }
     scope = null;
     endpoint = null;
-    clients.forEach(Client::close);
+    clients.forEach(LockringClient::close);
     clients.clear();
     process.getOutputStream().close(); // This ends the program.
     if (!process.waitFor(TIMEOUT.toSeconds(), SECONDS)) {

@@ -2,9 +2,9 @@ package io.github.lockring.shedlock;
 
 import static java.util.Objects.requireNonNull;
 
-import io.github.lockring.Client;
 import io.github.lockring.Lease;
 import io.github.lockring.LockRequest;
+import io.github.lockring.LockringClient;
 import io.github.lockring.LockringException;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
@@ -34,7 +34,7 @@ public final class LockringLockProvider implements LockProvider {
 
   private static final System.Logger LOGGER = System.getLogger("io.github.lockring.shedlock");
 
-  private final Client client;
+  private final LockringClient client;
   private final String prefix;
 
   /**
@@ -42,7 +42,7 @@ public final class LockringLockProvider implements LockProvider {
    *
    * @param prefix what the names of its locks begin with, such as {@code "jobs/"}
    */
-  public LockringLockProvider(Client client, String prefix) {
+  public LockringLockProvider(LockringClient client, String prefix) {
     this.client = requireNonNull(client, "client");
     this.prefix = requireNonNull(prefix, "prefix");
   }

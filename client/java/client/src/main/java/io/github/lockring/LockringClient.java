@@ -22,7 +22,7 @@ import javax.net.ssl.SSLContext;
  * A client of a lockring cluster. Create one, and share it between your threads.
  *
  * <pre>{@code
- * try (var client = Client.fromEnv(); var lease = client.lock("invoices/7")) {
+ * try (var client = LockringClient.fromEnv(); var lease = client.lock("invoices/7")) {
  *   writeInvoice(lease.fence());
  * }
  * }</pre>
@@ -33,21 +33,21 @@ import javax.net.ssl.SSLContext;
  * <p>Calls fail with a {@link LockringException}, or with an {@link IllegalStateException} once the
  * client is closed. Warnings go to the {@link System.Logger} {@code io.github.lockring}.
  */
-public final class Client implements AutoCloseable {
+public final class LockringClient implements AutoCloseable {
   private final Cluster cluster;
   private final Sessions sessions;
   private final Duration ttl;
   private final Set<Acquisition> acquisitions = ConcurrentHashMap.newKeySet();
   private volatile boolean isClosed;
 
-  private Client(Cluster cluster, String owner, Duration ttl) {
+  private LockringClient(Cluster cluster, String owner, Duration ttl) {
     this.cluster = cluster;
     this.ttl = ttl;
     sessions = new Sessions(cluster, owner);
   }
 
   /** Creates a client with the settings of the {@linkplain Builder#env environment}. */
-  public static Client fromEnv() {
+  public static LockringClient fromEnv() {
     return builder().env(System.getenv()).build();
   }
 
@@ -263,11 +263,11 @@ public final class Client implements AutoCloseable {
     }
 
     /** Creates the client. It connects when it is first used. */
-    public Client build() {
+    public LockringClient build() {
       var context = tls == null ? defaultTls() : tls;
       var nodes = Stream.of(endpoints.split(",", -1)).map(it -> new Node(it, context)).toList();
       String name = owner == null ? host() + "/" + ProcessHandle.current().pid() : owner;
-      return new Client(new Cluster(nodes, token), name, ttl);
+      return new LockringClient(new Cluster(nodes, token), name, ttl);
     }
 
     /** HttpClient would load this slowly during the first request, which uses up a short TTL. */
