@@ -38,9 +38,21 @@ type settings struct {
 	mode                    any
 	value                   string
 	waits                   bool
+	// What the requests of a call that does not wait have used of its patience.
+	spent *time.Duration
 	// The ring member that has the session. Its session survives the end of its time: if a later
 	// renewal succeeds, no other member has got its slots.
 	member string
+}
+
+// limitRetries sets for how long a request of a call with these settings is retried.
+func (s *settings) limitRetries(r *request) {
+	if s.waits {
+		r.patience = forever
+		return
+	}
+	r.patience = patience
+	r.spent = s.spent
 }
 
 // Shared takes the lock together with others that use this option, as a reader.
@@ -77,10 +89,12 @@ func MaxHold(limit time.Duration) Option {
 }
 
 // Lock waits for a lock until ctx is done. The end of ctx does not release the lock later.
+// The error of ctx does not say that the lock is held: the cluster may be unavailable.
 //
 // Clients get the lock in the order in which they asked for it, and continue to wait during an
-// outage of any length. But if no node has ever answered this client, Lock fails after 10 s with an
-// [ErrUnavailable]. If the cluster was created anew, it fails with an [ErrOtherCluster].
+// outage of any length. But if ctx has no deadline, and no node has ever answered this client, Lock
+// fails after 10 s with an [ErrUnavailable]. If the cluster was created anew, it fails with an
+// [ErrOtherCluster].
 //
 // Each waiting call needs a connection. If these take half of the descriptors that the process may
 // open, further calls wait outside of the queue, and so in no certain order.
@@ -88,7 +102,8 @@ func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Loc
 	return c.LockAll(ctx, []string{name}, options...)
 }
 
-// TryLock takes a lock if it is free. Otherwise the error is an [ErrHeld].
+// TryLock takes a lock if it is free. Otherwise the error is an [ErrHeld]. During an outage, or
+// while a quota is used up, it fails after 10 s with an [ErrUnavailable].
 func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*Lock, error) {
 	return c.TryLockAll(ctx, []string{name}, options...)
 }
@@ -104,7 +119,7 @@ func (c *Client) LockAll(ctx context.Context, names []string, options ...Option)
 
 // TryLockAll takes 1 to 128 locks if all of them are free. Otherwise the error is an [ErrHeld].
 func (c *Client) TryLockAll(ctx context.Context, names []string, options ...Option) (*Lock, error) {
-	return c.lock(ctx, names, settings{}, options)
+	return c.lock(ctx, names, settings{spent: new(time.Duration)}, options)
 }
 
 func (c *Client) lock(
@@ -172,6 +187,9 @@ func (s *session) acquireOrClose(ctx context.Context, names []string) error {
 	// The cluster may have granted a lock in the meantime. Wait for its release, because the
 	// program may end soon, but not for long.
 	s.close(ErrUnlocked, 0)
+	if errors.Is(err, ErrUnavailable) || errors.Is(err, errExpired) {
+		return err // No node would confirm it.
+	}
 	select {
 	case <-s.closed:
 	case <-time.After(time.Second):
@@ -271,9 +289,7 @@ func (s *session) send(ctx context.Context, kind kind, name string, body map[str
 	if name != "" {
 		r.path = lockPath(name) + "/acquire"
 	}
-	if r.patience = patience; s.waits {
-		r.patience = forever
-	}
+	s.limitRetries(&r)
 	err := s.call(ctx, &r)
 	if err == nil && s.maxHold != 0 && now()-r.sent > s.maxHold/100 {
 		// The hold time counts from the request, so the wait would shorten it. A repetition with

@@ -78,18 +78,21 @@ func (c *cluster) log() *slog.Logger { return cmp.Or(c.logger, slog.Default()) }
 // attempts have the same key, so they take effect once, and a wait keeps its place in the queue.
 func (c *cluster) call(ctx context.Context, r *request) error {
 	r.key, r.copies = cmp.Or(r.key, rand.Text()), 0
-	turns, left := c.turns[r.kind], r.patience
+	turns := c.turns[r.kind]
+	spent := cmp.Or(r.spent, new(time.Duration))
 	failures := failures{}
 	var pause backoff
-	for ctx.Err() == nil && left > 0 {
+	for ctx.Err() == nil && *spent < c.patienceOf(ctx, r) {
 		if turns != nil {
-			var hasTurn bool
-			if left, hasTurn = c.await(ctx, turns, left); !hasTurn {
-				break
+			limit := c.patienceOf(ctx, r)
+			left, hasTurn := c.await(ctx, turns, limit-*spent)
+			*spent = limit - left
+			if !hasTurn {
+				continue
 			}
 		}
 		begun := now()
-		limited, cancel := context.WithTimeout(ctx, left)
+		limited, cancel := context.WithTimeout(ctx, c.patienceOf(ctx, r)-*spent)
 		isDone, err := c.try(limited, r, failures)
 		if !isDone {
 			if err == errQueued {
@@ -105,11 +108,11 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 		if turns != nil {
 			turns <- struct{}{}
 		}
+		*spent += now() - begun
 		if isDone {
 			return err
 		}
-		left -= now() - begun
-		if r.kind == kindPlain && r.patience == forever && forever-left > patience {
+		if r.kind == kindPlain && r.patience == forever && *spent > patience {
 			c.warn(failures)
 		}
 	}
@@ -235,11 +238,11 @@ func (c *cluster) id() string {
 	return c.number
 }
 
-// longPatience is for calls that outlast an outage. But if no node has ever answered, it is more
-// likely that the endpoints are wrong.
-func (c *cluster) longPatience() time.Duration {
-	if c.id() == "" {
-		return patience
+// patienceOf returns for how long a request is retried. If no node has ever answered, wrong
+// endpoints are more likely than an outage, so no call waits for ever.
+func (c *cluster) patienceOf(ctx context.Context, r *request) time.Duration {
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline && c.id() == "" {
+		return min(r.patience, patience)
 	}
-	return forever
+	return r.patience
 }

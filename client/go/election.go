@@ -59,7 +59,7 @@ func (c *Client) Observe(ctx context.Context, election string) iter.Seq2[*Holder
 		go c.follow(ctx, election, changed)
 		var last Holder
 		for isFirst := true; ; isFirst = false {
-			holders, err := c.holders(ctx, election, c.cluster.longPatience())
+			holders, err := c.holders(ctx, election, forever)
 			if err != nil {
 				yield(nil, err)
 				return

@@ -108,6 +108,7 @@ type request struct {
 	body, answer any
 	onLine       func(line []byte) // for a stream; gets nil when it begins
 	patience     time.Duration     // for all attempts together
+	spent        *time.Duration    // of the patience, if other requests share it
 	onLimit      func()            // called when a limit or a quota refuses an attempt
 
 	sent time.Duration // when the last attempt was sent

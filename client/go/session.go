@@ -56,16 +56,14 @@ func (c *Client) open(ctx context.Context, settings settings) (*session, error) 
 		Session     string
 		ExpiresInMS int64 `json:"expires_in_ms"`
 	}
-	r := request{method: "POST", path: "/v1/sessions", answer: &opened, patience: patience}
+	r := request{method: "POST", path: "/v1/sessions", answer: &opened}
 	r.body = map[string]any{
 		"owner":         cmp.Or(settings.member, c.config.Owner),
 		"ttl_ms":        milliseconds(settings.ttl),
 		"lock_delay_ms": milliseconds(settings.lockDelay),
 	}
 	r.onLimit = c.closeIdle // They count for the quota of the token.
-	if settings.waits {
-		r.patience = c.cluster.longPatience()
-	}
+	settings.limitRetries(&r)
 	if err := c.cluster.call(ctx, &r); err != nil {
 		return nil, err
 	}

@@ -23,7 +23,7 @@ from unittest import mock
 from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import CUT, NEW_ERROR, QUEUED, FaultyProxy, after_responses
 
-from lockring import Client, LockLost, LockTimeout, NotServed, Refused, Unavailable
+from lockring import Client, Closed, LockLost, LockTimeout, NotServed, Refused, Unavailable
 from lockring._background import run, soon
 
 FORK = multiprocessing.get_context("fork")
@@ -368,6 +368,27 @@ class ClientTest(unittest.TestCase):
             # A response that ends at once, as that of a node that is stopping.
             run(read(self.client._sessions().cluster.events("/v1/cluster")))
         self.assertEqual(self.client._sessions().cluster.preferred.url, ENDPOINTS[1])
+
+    def test_outage_is_not_reported_as_a_busy_lock_object(self) -> None:
+        proxy = FaultyProxy(ENDPOINTS[0])
+        proxy.is_down = True
+        lock = Client(proxy.url, timeout=2).lock("unreachable", timeout=0)
+        with ThreadPoolExecutor(2) as threads:
+            for block in [threads.submit(lock.__enter__) for _ in range(2)]:
+                self.assertIsInstance(block.exception(), Unavailable)
+
+    def test_close_ends_calls_that_wait_for_the_end_of_an_outage(self) -> None:
+        proxy = FaultyProxy(ENDPOINTS[0])
+        client = Client(proxy.url)
+        client.holders("outage")
+        proxy.is_down = True
+        with ThreadPoolExecutor(2) as threads:
+            acquisition = threads.submit(client.lock("outage").acquire)
+            observation = threads.submit(list, client.observe("outage"))
+            wait_until(lambda: proxy.connections > 5)
+            client.close()
+            self.assertIsInstance(acquisition.exception(60), Closed)
+            self.assertEqual(observation.result(60), [])
 
     def test_refusal_has_a_code(self) -> None:
         with self.assertRaises(Refused) as refused:

@@ -4,7 +4,7 @@ import os from "node:os";
 import { debuglog } from "node:util";
 
 import { bootTime, keepAlive } from "./clock.js";
-import { type Answer, isRefused, lockPath, TIMEOUT_MS } from "./cluster.js";
+import { type Answer, Deadline, isRefused, lockPath } from "./cluster.js";
 import { reserveDescriptor } from "./descriptors.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
 import { RefusedError } from "./errors.js";
@@ -51,6 +51,7 @@ export class Acquisition {
   readonly #settings: object;
   /** The end of the wait, by `performance.now()`. */
   readonly #endsAt: number;
+  readonly #deadline: Deadline;
 
   constructor(context: Context, names: readonly string[], options: LockOptions) {
     if (Number.isNaN(options.waitMs)) throw new TypeError("waitMs must be a number, got NaN");
@@ -60,19 +61,20 @@ export class Acquisition {
     const { ttlMs = 10_000, lockDelayMs = 0, owner = OWNER } = options;
     this.#settings = { ttl_ms: ttlMs, lock_delay_ms: lockDelayMs, owner };
     this.#endsAt = performance.now() + (options.waitMs ?? Infinity);
+    this.#deadline = new Deadline(context.cluster, this.#leftMs);
   }
 
   get #leftMs(): number {
     return Math.max(0, this.#endsAt - performance.now());
   }
 
-  /** Returns a session with all locks. `timeoutMs` is how long to search for a node at first. */
-  async run(timeoutMs: number): Promise<Session> {
+  /** Returns a session with all locks. */
+  async run(): Promise<Session> {
     const { cluster, pool } = this.#context;
     throwIfAborted([this.#options.signal, cluster.closed]);
     const key = JSON.stringify(this.#settings);
     for (let replacements = LATE_REPLACEMENTS_MAX, idle = pool.take(key); ; idle = undefined) {
-      const unused = idle ?? (await this.#open(key, timeoutMs));
+      const unused = idle ?? (await this.#open(key));
       const session = new Session(this.#context, this.#names, unused);
       try {
         await this.#acquireIn(session);
@@ -83,6 +85,7 @@ export class Acquisition {
         const error = explain(failure, session);
         // The cluster may have granted a lock nevertheless.
         const closed = isHeld(failure) ? session.release().catch(() => {}) : session.abandon(error);
+        if (error instanceof UnavailableError) throw error;
         if (session.leases > 0) await pause(UNDO_MS_MAX, [], closed);
         if (idle && failure instanceof RefusedError && !isHeld(failure)) {
           // The idle sessions may belong to an earlier token.
@@ -90,16 +93,15 @@ export class Acquisition {
           continue;
         }
         const isLost = error instanceof LockLostError;
-        const isLate = error instanceof LockTimeoutError || error instanceof UnavailableError;
+        const isLate = error instanceof LockTimeoutError;
         const canContinue = this.#leftMs > 0 ? isLost || isLate : isLost && replacements-- > 0;
         if (!canContinue) throw error;
         debug("replacing a session: %s", error);
       }
-      timeoutMs = Math.max(this.#leftMs, TIMEOUT_MS);
     }
   }
 
-  async #open(key: string, timeoutMs: number): Promise<Unused> {
+  async #open(key: string): Promise<Unused> {
     const { cluster, pool } = this.#context;
     try {
       const { body, sentAt } = await cluster.call<Opened>({
@@ -107,7 +109,7 @@ export class Acquisition {
         path: "/v1/sessions",
         body: () => this.#settings,
         once: true,
-        timeoutMs,
+        deadline: this.#deadline,
         signals: [this.#options.signal],
         // Idle sessions count for the quota of the token.
         onFailure: (error) => isRefused(error, "limit") && pool.clear(),
@@ -117,7 +119,7 @@ export class Acquisition {
     } catch (error) {
       if (!isRefused(error, "session_gone")) throw error;
       // The answer to an earlier attempt was lost, and its session has expired since.
-      return this.#open(key, timeoutMs);
+      return this.#open(key);
     }
   }
 
@@ -144,6 +146,7 @@ export class Acquisition {
       method: "POST",
       path: "/v1/acquire",
       body: () => ({ session: session.id, locks, max_hold_ms: maxHoldMs }),
+      deadline: this.#deadline,
       signals: this.#signals(session),
     });
     for (const { lock, fence } of body.leases) session.fences.set(lock, fence);
@@ -194,6 +197,7 @@ export class Acquisition {
       path: `${lockPath(name)}/acquire`,
       body: () => ({ ...settings, wait_ms: waitMs() }),
       waitMs: waitMs(),
+      deadline: this.#deadline,
       signals: this.#signals(session),
     });
   }

@@ -1,7 +1,7 @@
 /** The client. */
 
 import { Acquisition } from "./acquisition.js";
-import { Cluster, TIMEOUT_MS } from "./cluster.js";
+import { Cluster } from "./cluster.js";
 import { ClientClosedError } from "./errors.js";
 import { Life } from "./life.js";
 import { Lock } from "./lock.js";
@@ -41,11 +41,12 @@ export class Client {
    * Waits for a lock, which is then renewed until it is released.
    *
    * Throws a `LockTimeoutError` if the lock is not free in time, and the reason of `signal` if that
-   * aborts. If no node answers for 10 s at the start, this throws an `UnavailableError`. A later
-   * outage does not end the wait, but a `ClusterChangedError` does.
+   * aborts. During an outage, or while a quota is used up, it throws an `UnavailableError` at most
+   * 10 s after `waitMs`. Without `waitMs`, it goes on waiting, unless no node has ever answered
+   * this client: then it throws that error after 10 s.
    */
   lock(name: string, options: LockOptions = {}): Promise<Lock> {
-    return this.#acquire([name], options, TIMEOUT_MS);
+    return this.#acquire([name], options);
   }
 
   /**
@@ -53,20 +54,17 @@ export class Client {
    * same locks in another order do not wait for each other for ever.
    */
   lockAll(names: readonly string[], options: Omit<LockOptions, "value"> = {}): Promise<Lock> {
-    return this.#acquire(names, options, TIMEOUT_MS);
+    return this.#acquire(names, options);
   }
 
-  /**
-   * Takes part in an election, in which the holder of the lock is the leader. This is the same as
-   * `lock`, but an outage at the start does not end the wait either.
-   */
+  /** Takes part in an election. This is the same as `lock`: the holder is the leader. */
   campaign(election: string, options: LockOptions = {}): Promise<Lock> {
-    return this.#acquire([election], options, Math.max(options.waitMs ?? Infinity, TIMEOUT_MS));
+    return this.lock(election, options);
   }
 
   /**
    * Yields the leader of an election, or `null` if it has none: at once, and after each change. A
-   * leader that is replaced quickly can be skipped. An outage does not end the loop.
+   * leader that is replaced quickly can be skipped. It outlasts an outage as `lock` does.
    *
    * Throws the reason of `signal` if that aborts.
    */
@@ -108,8 +106,8 @@ export class Client {
     await this.close();
   }
 
-  async #acquire(names: readonly string[], options: LockOptions, timeoutMs: number): Promise<Lock> {
+  async #acquire(names: readonly string[], options: LockOptions): Promise<Lock> {
     const [first] = names;
-    return new Lock(first, await new Acquisition(this.#context, names, options).run(timeoutMs));
+    return new Lock(first, await new Acquisition(this.#context, names, options).run());
   }
 }

@@ -18,7 +18,7 @@ import { ATTEMPT_MS, CANNOT_SERVE, Node, type Request, type Response } from "./n
 import { pause, type Signals, throwIfAborted, Turns } from "./waiting.js";
 
 /** How long a request is repeated. */
-export const TIMEOUT_MS = 10_000;
+const TIMEOUT_MS = 10_000;
 export const TURNS = 32;
 /** A node answers a request that waits for a lock after this time, even if the lock is held. */
 const WAIT_MS_PER_ATTEMPT = 25_000;
@@ -34,6 +34,8 @@ export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "sign
   once?: boolean;
   /** How long the request is repeated, in addition to `waitMs`. */
   timeoutMs?: number;
+  /** Replaces these two times as the end of the retries. */
+  deadline?: Deadline;
   /** Whether the process can exit before the response has arrived. */
   background?: boolean;
   /** Requests that free locks have their own turns, and continue after the client is closed. */
@@ -51,6 +53,29 @@ export interface Answer<Body> {
 
 /** A node belongs to another cluster than the one before. */
 class Foreign extends Error {}
+
+/** When retries end: `timeoutMs` after the caller's `waitMs`. Several requests can share it. */
+export class Deadline {
+  readonly #cluster: Cluster;
+  readonly #waitMs: number;
+  #endsAt: number;
+
+  constructor(cluster: Cluster, waitMs: number, timeoutMs = TIMEOUT_MS) {
+    this.#cluster = cluster;
+    this.#waitMs = waitMs;
+    this.#endsAt = performance.now() + timeoutMs;
+  }
+
+  get leftMs(): number {
+    // If no node has ever answered, wrong endpoints are more likely than an outage.
+    const waitMs = this.#waitMs === Infinity && !this.#cluster.number ? 0 : this.#waitMs;
+    return this.#endsAt + waitMs - performance.now();
+  }
+
+  postpone(ms: number): void {
+    this.#endsAt += ms;
+  }
+}
 
 export class Cluster {
   readonly nodes: Node[];
@@ -101,21 +126,18 @@ export class Cluster {
   }
 
   async #repeat<Body>(call: Call, signals: Signals): Promise<Answer<Body>> {
-    const { waitMs = 0, timeoutMs = TIMEOUT_MS } = call;
+    const { waitMs = 0 } = call;
     const turns = waitMs ? undefined : call.frees ? this.#turnsToFree : this.#turns;
     const attemptMs = ATTEMPT_MS + Math.min(waitMs, WAIT_MS_PER_ATTEMPT);
-    let endsAt = performance.now() + waitMs + timeoutMs;
+    const deadline = call.deadline ?? new Deadline(this, waitMs, call.timeoutMs);
     let request: Request | undefined;
     // The last failure of each node.
     const failures = new Map<Node, Error>();
     const mayBeOurs = (node: Node): boolean => !(failures.get(node) instanceof Foreign);
     for (let backoffMs = PAUSE_MS_MIN; ; ) {
-      const inLineSince = performance.now();
-      await turns?.begin(signals);
-      // The time in line does not count while the cluster answers other requests.
-      endsAt += Math.max(0, this.#answeredAt - inLineSince);
+      const hasTurn = turns && (await this.#takeTurn(turns, deadline, signals));
       const node = [this.preferred, ...this.nodes].find(mayBeOurs)!;
-      const leftMs = endsAt - performance.now();
+      const leftMs = turns && !hasTurn ? 0 : deadline.leftMs;
       let pauseMs = PAUSE_MS_QUEUED;
       try {
         if (leftMs <= 0) throw new Timeout("no answer in time");
@@ -140,14 +162,23 @@ export class Cluster {
         if (!this.nodes.some(mayBeOurs)) {
           throw new ClusterChangedError("the cluster was created anew; create a new client");
         }
-        if (performance.now() + backoffMs >= endsAt) throw unavailable(failures);
+        if (backoffMs >= deadline.leftMs) throw unavailable(failures);
         pauseMs = backoffMs * (0.5 + Math.random() / 2);
         backoffMs = Math.min(2 * backoffMs, PAUSE_MS_MAX);
       } finally {
-        turns?.end();
+        if (hasTurn) turns.end();
       }
       await pause(pauseMs, signals);
     }
+  }
+
+  /** The time in line does not count while the cluster serves other requests. */
+  async #takeTurn(turns: Turns, deadline: Deadline, signals: Signals): Promise<boolean> {
+    const begunAt = performance.now();
+    const servedMs = (): number => Math.max(0, this.#answeredAt - begunAt);
+    const hasTurn = await turns.begin(signals, () => deadline.leftMs + servedMs());
+    deadline.postpone(servedMs());
+    return hasTurn;
   }
 
   /** Sends a request once, and remembers what the response says about the cluster. */
@@ -212,7 +243,8 @@ export class Cluster {
 function unavailable(failures: Map<Node, Error>): UnavailableError {
   const texts = [...failures].map(([{ url }, error]) => `${url}: ${error.message}`);
   const [cause] = failures.values();
-  return new UnavailableError(`no node has answered in time: ${texts.join("; ")}`, { cause });
+  const message = `no node has served the request in time: ${texts.join("; ")}`;
+  return new UnavailableError(message, { cause });
 }
 
 export const lockPath = (name: string): string => `/v1/locks/${encodeURIComponent(name)}`;

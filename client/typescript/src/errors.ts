@@ -33,7 +33,7 @@ export class LockReleasedError extends LockringError {
   override readonly name = "LockReleasedError";
 }
 
-/** No node has answered in time. The request may have had an effect. */
+/** No node has served the request in time. It may have had an effect. */
 export class UnavailableError extends LockringError {
   override readonly name = "UnavailableError";
 }

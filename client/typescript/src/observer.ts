@@ -6,7 +6,7 @@
  */
 
 import { keepAlive } from "./clock.js";
-import { type Call, type Cluster, lockPath } from "./cluster.js";
+import { type Call, type Cluster, Deadline, lockPath } from "./cluster.js";
 import { pause, type Signals } from "./waiting.js";
 
 const READ_INTERVAL_MS = 2_000;
@@ -43,7 +43,8 @@ export async function* observe(
   try {
     for (let last: Holder | null | undefined; ; ) {
       const changed = new Promise<void>((resolve) => (notify = resolve));
-      const [leader = null] = await readHolders(cluster, name, { signals, timeoutMs: Infinity });
+      const deadline = new Deadline(cluster, Infinity);
+      const [leader = null] = await readHolders(cluster, name, { signals, deadline });
       if (last === undefined || last?.fence !== leader?.fence || last?.value !== leader?.value) {
         yield (last = leader);
       }

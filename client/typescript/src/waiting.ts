@@ -3,6 +3,9 @@
 export type Signals = readonly (AbortSignal | undefined)[];
 type Listener = (reason: unknown) => void;
 
+/** A longer timer would fire at once. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
 /** Thousands of waits can share a signal, and `addEventListener` takes longer with each one. */
 const listeners = new WeakMap<AbortSignal, Set<Listener>>();
 
@@ -50,28 +53,39 @@ export async function pause(ms: number, signals: Signals, until?: Promise<void>)
 
 /** Limits how many tasks do something at the same time. The others wait in line. */
 export class Turns {
-  readonly #line: (() => void)[] = [];
+  readonly #line = new Set<() => void>();
   #free: number;
 
   constructor(count: number) {
     this.#free = count;
   }
 
-  /** Waits for a turn. Call `end` afterwards, unless this fails. */
-  async begin(signals: Signals): Promise<void> {
-    if (this.#free > 0) return void this.#free--;
-    const turn = new Promise<void>((resolve) => this.#line.push(resolve));
+  /** Waits for a turn while `leftMs` returns a time. Call `end` if this returns `true`. */
+  async begin(signals: Signals, leftMs: () => number): Promise<boolean> {
+    if (this.#free > 0) {
+      this.#free--;
+      return true;
+    }
+    let grant!: () => void;
+    const turn = new Promise<void>((resolve) => (grant = resolve));
+    this.#line.add(grant);
     try {
-      await abortable(turn, signals);
+      while (this.#line.has(grant) && leftMs() > 0) {
+        await pause(Math.min(leftMs(), TIMER_MS_MAX), signals, turn);
+      }
+      return !this.#line.has(grant);
     } catch (error) {
-      void turn.then(() => this.end());
+      if (!this.#line.has(grant)) this.end();
       throw error;
+    } finally {
+      this.#line.delete(grant);
     }
   }
 
   end(): void {
-    const next = this.#line.shift();
-    if (next) next();
-    else this.#free++;
+    const [grant] = this.#line;
+    if (!grant) return void this.#free++;
+    this.#line.delete(grant);
+    grant();
   }
 }

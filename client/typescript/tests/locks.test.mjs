@@ -199,14 +199,18 @@ describe("client", { concurrency: true }, () => {
     await lock.release();
   });
 
-  it("waits for a node that answers in an election, but not for a lock", async () => {
-    let isDown = true;
-    const respond = (_, forward) => (isDown ? null : forward());
+  it("ends a limited wait in an outage, also behind many calls without a limit", async () => {
+    let isSilent = false;
+    const respond = (_, forward) => (isSilent ? new Promise(() => {}) : forward());
     const own = new Client(await startProxy(endpoints[0], respond));
-    const candidate = own.campaign("elected");
-    await assert.rejects(own.lock("elected"), UnavailableError);
-    isDown = false;
-    await (await candidate).release();
+    await own.holders("outage");
+    isSilent = true;
+    // Their attempts take more than five minutes.
+    const others = Promise.allSettled(Array.from({ length: 4_000 }, () => own.lock("outage")));
+    const limited = own.lock("outage", { waitMs: 0, signal: AbortSignal.timeout(120_000) });
+    await assert.rejects(limited, UnavailableError);
+    await own.close();
+    for (const { reason } of await others) assert.ok(reason instanceof ClientClosedError);
   });
 
   it("reports a failure, although timeouts and other nodes follow", async () => {

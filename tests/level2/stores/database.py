@@ -100,7 +100,7 @@ def configure_django(default, **others):
 def example(module, **names):
     """Runs the program of the page that imports this module."""
     [program] = [p for p in re.findall(r"```python\n(.*?)```", PAGE, re.S) if module in p]
-    client = SimpleNamespace(lock=lambda name: nullcontext(lock(34, name)))
+    client = SimpleNamespace(lock=lambda name, timeout: nullcontext(lock(34, name)))
     exec(program, {"client": client, **names})
 
 

@@ -144,19 +144,20 @@ func (c command) run(ctx context.Context) {
 }
 
 func (c command) lock(ctx context.Context) (fence uint64, err error) {
-	if c.Wait != nil && *c.Wait > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, c.Wait.duration(), lockring.ErrHeld)
-		defer cancel()
-	}
 	var lock *lockring.Lock
 	switch names := append([]string{c.Name}, c.Others...); {
 	case c.Do == "campaign":
 		lock, err = client.Campaign(ctx, c.Name, c.Value, c.options()...)
-	case c.Wait != nil && *c.Wait == 0:
-		lock, err = client.TryLockAll(ctx, names, c.options()...)
-	default:
+	case c.Wait == nil:
 		lock, err = client.LockAll(ctx, names, c.options()...)
+	default:
+		limited, cancel := context.WithTimeout(ctx, c.Wait.duration())
+		defer cancel()
+		lock, err = client.LockAll(limited, names, c.options()...)
+		if errors.Is(err, context.DeadlineExceeded) {
+			// This error does not say whether the lock is held.
+			lock, err = client.TryLockAll(ctx, names, c.options()...)
+		}
 	}
 	if err != nil {
 		return 0, err

@@ -60,6 +60,7 @@ class Client:
 
         - `ttl`: without renewal, the lease ends after this time. A thread renews it.
         - `timeout`: how long to wait for the lock. `None` waits for ever, 0 tries once.
+          An outage can add the `timeout` of the client, and then raises `Unavailable`.
         - `shared`: any number of clients can hold the lock together, if all of them use this.
         - `permits`: with `(1, 3)`, each holder takes 1 of 3 permits.
         - `lock_delay`: if the lock is lost instead of released, nobody gets it for this time.
@@ -76,12 +77,8 @@ class Client:
     def campaign(
         self, name: str, value: str = "", *, ttl: float = 10.0, owner: Optional[str] = None
     ) -> Lock:
-        """The lock of an election, whose holder is the leader. `value` is shown to observers.
-
-        Unlike `lock`, it waits also if no node answers at the start.
-        """
-        terms = Terms((name,), "exclusive", ttl, None, 0.0, None, owner, value, True)
-        return Lock(self._sessions, terms)
+        """The lock of an election, whose holder is the leader. `value` is shown to observers."""
+        return self.lock(name, ttl=ttl, owner=owner, value=value)
 
     def observe(self, name: str) -> Observer:
         """The leader of an election, and then each next one, for `for` or `async for`."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import random
 import time
 import uuid
@@ -23,8 +24,10 @@ ANSWER_WITHIN = 3.0
 # A request that waits for a lock is answered after this time at the latest, also if the lock is not
 # free, and must then be repeated.
 _WAIT_MAX = 25.0
-# After errors with these statuses, the same request can succeed at another node or a moment later.
-_RETRIED = {502, 503, 504}
+# After errors with these statuses, the same request can succeed at another node.
+_CANNOT_SERVE = {502, 503, 504}
+# The status of the code `limit`. The cluster does not store it with the key of the request.
+_LIMIT = 429
 _PAUSE_MIN, _PAUSE_MAX = 0.02, 1.0
 # The pause before a request that waits for a lock is repeated. Without it, the client would send
 # too many requests to a node that is stopping, because such a node responds at once.
@@ -56,6 +59,24 @@ class Answer(NamedTuple):
     sent: float
 
 
+class Deadline:
+    """When retries end: `timeout` after the caller's `wait`. Several requests can share it."""
+
+    def __init__(self, settings: Settings, wait: float, timeout: Optional[float] = None) -> None:
+        self._settings = settings
+        self._wait = wait
+        self._end = time.monotonic() + (settings.timeout if timeout is None else timeout)
+
+    def left(self) -> float:
+        # If no node has ever answered, wrong endpoints are more likely than an outage.
+        if self._wait == math.inf and not self._settings.cluster:
+            return self._end - time.monotonic()
+        return self._end + self._wait - time.monotonic()
+
+    def postpone(self, seconds: float) -> None:
+        self._end += seconds
+
+
 def describe(node: Node, error: BaseException) -> str:
     return f"{node.url}: {str(error) or type(error).__name__}"
 
@@ -83,12 +104,15 @@ class Cluster:
         once: bool = False,
         wait: float = 0.0,
         timeout: Optional[float] = None,
+        deadline: Optional[Deadline] = None,
         on_repeat: Callable[[], None] = lambda: None,
+        on_limit: Callable[[], None] = lambda: None,
     ) -> Answer:
         """Sends a request, and repeats it at other nodes until one answers.
 
         With `once`, a change takes effect only once, even if its request is repeated. `wait` is how
-        long the request waits for a lock, in addition to the `timeout`.
+        long the request waits for a lock, in addition to the `timeout`. A `deadline` replaces both
+        as the end of the retries.
         """
         # A session with a repeated request serves no other acquisition. So it would do no harm if
         # the cluster had forgotten this key and ran the request again.
@@ -96,36 +120,40 @@ class Cluster:
         request = Request(method, path, key, "" if body is None else json.dumps(body))
         self.waits += wait > 0.0
         try:
-            timeout = self.settings.timeout if timeout is None else timeout
-            return await self._repeat(request, wait, timeout, on_repeat)
+            deadline = deadline or Deadline(self.settings, wait, timeout)
+            return await self._repeat(request, wait, deadline, on_repeat, on_limit)
         finally:
             self.waits -= wait > 0.0
 
+    def served_since(self, begun: float) -> float:
+        """The seconds from then to the last final answer.
+
+        A burst of requests is no outage, so this part of a wait for a turn counts for no timeout.
+        """
+        return max(0.0, self._succeeded - begun)
+
     async def _repeat(
-        self, request: Request, wait: float, timeout: float, on_repeat: Callable[[], None]
+        self,
+        request: Request,
+        wait: float,
+        deadline: Deadline,
+        on_repeat: Callable[[], None],
+        on_limit: Callable[[], None],
     ) -> Answer:
-        end, pause = time.monotonic() + wait + timeout, _PAUSE_MIN
+        pause = _PAUSE_MIN
         is_release = request.method == "DELETE" or request.path.endswith("/release")
         turns = self._release_turns if is_release else self._turns
         # The last failure of each node.
         failures: dict[Node, str] = {}
-
-        def left_in_line() -> float:
-            # The time in line for the first turn does not count while the cluster answers others.
-            nonlocal end
-            if not failures and not wait:
-                end = max(end, self._succeeded + timeout)
-            return end - time.monotonic()
-
-        while end > time.monotonic():
+        while deadline.left() > 0.0:
             node = self.preferred
             try:
-                if not wait and not await turns.begin(left_in_line):
+                if not wait and not await self._take_turn(turns, deadline):
                     failures.setdefault(node, f"{node.url}: no answer to earlier requests")
                     break
                 try:
                     node = self.preferred
-                    seconds = min(left_in_line(), ANSWER_WITHIN + min(wait, _WAIT_MAX))
+                    seconds = min(deadline.left(), ANSWER_WITHIN + min(wait, _WAIT_MAX))
                     self.settings.refresh_token()
                     answer = await within(seconds, self.send(node, request, waits=wait > 0.0))
                 finally:
@@ -136,22 +164,32 @@ class Cluster:
                     on_repeat()
                     await asyncio.sleep(_PAUSE_QUEUED)
                     continue
-                if answer.status not in _RETRIED:
+                if answer.status not in (*_CANNOT_SERVE, _LIMIT):
                     self._succeeded = time.monotonic()
                     if answer.status >= 400:
                         raise Refused(answer.body)
                     return answer
                 failures[node] = describe(node, Refused(answer.body))
+                if answer.status == _LIMIT:
+                    on_limit()
+                else:
+                    self.give_up_on(node)
             except FAILURES as error:
                 # A timeout does not say what is wrong, and the last attempt has almost no time.
                 if node not in failures or not isinstance(error, TimeoutError):
                     failures[node] = describe(node, error)
-            self.give_up_on(node)
+                self.give_up_on(node)
             on_repeat()
-            await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), end - time.monotonic()))
+            await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), deadline.left()))
             pause = min(pause * 2, _PAUSE_MAX)
         why = "; ".join(failures.values()) or "no time was left for an attempt"
         raise Unavailable(f"{request.method} {request.path}: {why}")
+
+    async def _take_turn(self, turns: Turns, deadline: Deadline) -> bool:
+        begun = time.monotonic()
+        has_turn = await turns.begin(lambda: deadline.left() + self.served_since(begun))
+        deadline.postpone(self.served_since(begun))
+        return has_turn
 
     async def send(
         self, node: Node, request: Request, *, pool: str = "requests", waits: bool = False

@@ -1,11 +1,12 @@
 """Observers of an election."""
 
 import asyncio
-from contextlib import suppress
+import math
 from typing import NamedTuple, Optional
 from urllib.parse import quote
 
-from ._background import Call, run
+from ._background import Call, run, unless
+from ._cluster import Deadline
 from ._errors import Unavailable
 from ._hold import path_of
 from ._sessions import Sessions
@@ -25,8 +26,8 @@ class Leader(NamedTuple):
 class Observer:
     """Yields the leader whenever it changes, or `None` while there is none.
 
-    It continues after an outage of any length, and ends when its client is closed. A caller that is
-    slow skips leaders.
+    It outlasts any outage, but raises `Unavailable` if no node has ever answered its client. It
+    ends when that client is closed. A caller that is slow skips leaders.
     """
 
     def __init__(self, sessions: Sessions, name: str) -> None:
@@ -55,21 +56,29 @@ class Observer:
         return self._leader
 
     async def _wait(self) -> bool:
-        """Reads the lock after each event, and each second. Returns whether the client is open."""
+        """Waits for a change. Returns whether the client is open."""
+        await unless(self._sessions.closed, self._follow())
+        return not self._sessions.closed.is_set()
+
+    async def _follow(self) -> None:
+        """Reads the lock after each event, and each second, until its leader has changed."""
         path = f"/v1/events?prefix={quote(self._name, safe='')}"
-        while True:
-            events = self._sessions.cluster.events(path)
-            try:
-                with suppress(Unavailable):
-                    while not self._sessions.closed.is_set() and not await self._has_changed():
-                        await events.asend(None)
-                    return not self._sessions.closed.is_set()
-            finally:
-                await events.aclose()
-            await asyncio.sleep(_PAUSE)
+        events = self._sessions.cluster.events(path)
+        try:
+            while not await self._has_changed():
+                try:
+                    await events.asend(None)
+                except Unavailable:
+                    await asyncio.sleep(_PAUSE)
+                    events = self._sessions.cluster.events(path)
+        finally:
+            await events.aclose()
 
     async def _has_changed(self) -> bool:
-        holders = (await self._sessions.cluster.call("GET", path_of(self._name))).body["holders"]
+        cluster = self._sessions.cluster
+        deadline = Deadline(cluster.settings, math.inf)
+        answer = await cluster.call("GET", path_of(self._name), deadline=deadline)
+        holders = answer.body["holders"]
         leaders = (Leader(it.get("value") or "", it["owner"], it["fence"]) for it in holders)
         self._leader = next(leaders, None)
         return self._seen != [self._leader]

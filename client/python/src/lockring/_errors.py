@@ -45,7 +45,7 @@ class Stalled(Error):
 
 
 class Unavailable(Error):
-    """No node has answered in time. The request may have had an effect."""
+    """No node has served the request in time. It may have had an effect."""
 
 
 class Refused(Error):

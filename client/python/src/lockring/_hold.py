@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 from ._background import LOGGER, Call, can_wait, create, ends_within, keep, log, soon, unless
 from ._clock import boot_time
+from ._cluster import Deadline
 from ._errors import Error, LockLost, LockTimeout, Refused, Unavailable
 from ._session import Session, SessionTerms
 from ._sessions import Sessions
@@ -50,8 +51,6 @@ class Terms(NamedTuple):
     max_hold: Optional[float]
     owner: Optional[str]
     value: str
-    #: Whether it waits also if no node answers at the start.
-    is_patient: bool = False
 
     def __str__(self) -> str:
         return "the lock " + " with ".join(map(repr, self.names))
@@ -110,7 +109,9 @@ class Hold:
         if self.has_ended:
             raise asyncio.CancelledError
         self._acquiring = asyncio.current_task()
-        end = math.inf if self.terms.timeout is None else time.monotonic() + self.terms.timeout
+        wait = math.inf if self.terms.timeout is None else self.terms.timeout
+        end = time.monotonic() + wait
+        self._deadline = Deadline(self.sessions.cluster.settings, wait)
         loop = asyncio.get_running_loop()
         warning = loop.call_later(_SUSPICIOUS_WAIT, self._warn_of_deadlock)
         timer = loop.call_later(_LONG_WAIT, lambda: create(self._log_holder()))
@@ -136,15 +137,18 @@ class Hold:
     async def _wait_at(self, gate: Turns, end: float) -> None:
         self._is_past_gate = await gate.begin(lambda: end - time.monotonic())
         if not self._is_past_gate:
+            # If an outage holds up the block before this one, report that instead.
+            with suppress(Refused):
+                path = path_of(self.terms.names[0])
+                await self.sessions.cluster.call("GET", path, deadline=self._deadline)
             raise self._not_free()
 
     async def _acquire(self, end: float) -> None:
         wanted = SessionTerms(self.terms.ttl, self.terms.owner, self.terms.lock_delay)
-        is_patient, idle = self.terms.is_patient, self.sessions.take_idle(wanted)
+        idle = self.sessions.take_idle(wanted)
+        is_replacement = False
         while True:
-            extra = max(0.0, end - time.monotonic()) if is_patient else 0.0
-            timeout = self.sessions.cluster.settings.timeout + extra
-            session = idle or await self.sessions.open(wanted, timeout=timeout)
+            session = idle or await self.sessions.open(wanted, deadline=self._deadline)
             refusal = None
             try:
                 if await self._attempt(session, end):
@@ -157,10 +161,14 @@ class Hold:
                 elif refusal not in (*_NOT_FREE, "session_gone", "lease_ended"):
                     raise
             self.sessions.check_open()
-            if end <= time.monotonic() and (refusal in _NOT_FREE or is_patient):
-                raise self._not_free()
+            if end <= time.monotonic():
+                if refusal in _NOT_FREE:
+                    raise self._not_free()
+                if is_replacement:
+                    raise Unavailable(f"the sessions that waited for {self.terms} were lost")
             # The session was lost, for example in an outage. Another one can continue to wait.
-            is_patient, idle = True, None
+            is_replacement = True
+            idle = None
 
     def _not_free(self) -> LockTimeout:
         return LockTimeout(f"{self.terms} was not free within {self.terms.timeout} s")
@@ -228,7 +236,7 @@ class Hold:
             fields["max_hold_ms"] = round(self.terms.max_hold * 1000)
         if wait > 0.0:
             fields["wait_ms"] = math.ceil(wait * 1000)
-        answer = await session.post(path, fields, wait=wait)
+        answer = await session.post(path, fields, wait=wait, deadline=self._deadline)
         if (left_ms := answer.body.get("hold_ends_in_ms")) is not None:
             if wait > 0.0 and boot_time() > answer.sent + _FRESH_WITHIN:
                 # The time counts from the request, so the wait would be a part of it.

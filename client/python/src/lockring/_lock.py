@@ -100,8 +100,7 @@ class Lock:
     def acquire(self) -> Lease:
         """Waits for the lock, or raises `LockTimeout`. Only the result can release it.
 
-        If the cluster is unavailable for a while, this continues to wait. Only if no node answers
-        at the start, it raises `Unavailable`.
+        Without a timeout, this outlasts any outage, unless no node has ever answered this client.
         """
         with self._attempt() as (hold, wait):
             wait.result()

@@ -7,8 +7,8 @@ import weakref
 from contextlib import suppress
 from typing import Optional
 
-from ._background import Notice, create, ends_within, soon
-from ._cluster import Cluster
+from ._background import Notice, create, ends_within, soon, unless
+from ._cluster import Cluster, Deadline
 from ._errors import Closed, Error, Refused
 from ._life import LifeFile, dead
 from ._renewals import Renewals
@@ -46,7 +46,7 @@ class Sessions:
             raise Closed(_CLOSED)
 
     async def open(
-        self, terms: SessionTerms, *, returns: bool = False, timeout: Optional[float] = None
+        self, terms: SessionTerms, *, returns: bool = False, deadline: Optional[Deadline] = None
     ) -> Session:
         """Opens a session."""
         _all.add(self)
@@ -54,21 +54,19 @@ class Sessions:
         owner = _default_owner() if owner is None else owner
         times = {"ttl_ms": round(ttl * 1000), "lock_delay_ms": round(lock_delay * 1000)}
         body = {**times, "owner": owner}
-        call, opened, may_make_room = self.cluster.call, None, bool(self._open)
+        opened = None
         while opened is None:
             self.check_open()
+            # Idle sessions count for the quota of the token.
+            call = self.cluster.call(
+                "POST", "/v1/sessions", body, once=True, deadline=deadline, on_limit=self.close_idle
+            )
             try:
-                opened = await call("POST", "/v1/sessions", body, once=True, timeout=timeout)
+                opened = await unless(self.closed, call)
             except Refused as refused:
                 # The response to an earlier attempt was lost, and its session has already expired.
-                if refused.code == "session_gone":
-                    continue
-                if not may_make_room:
+                if refused.code != "session_gone":
                     raise
-                # Sessions that are idle, or are being closed, count for the quota of the token.
-                may_make_room = False
-                self.close_idle()
-                await self._wait_for([it._closing for it in self._open if it._closing])
         session = Session(self, opened, terms, returns)
         self._open.add(session)
         self.renewals.add(session)
@@ -124,14 +122,11 @@ class Sessions:
         closing = [session.close() for session in self._open]
         for session in in_use:
             session.lost._set(_CLOSED)
-        await self._wait_for(closing)
-        for node in self.cluster.nodes:
-            node.close_idle()
-
-    async def _wait_for(self, closing: "list[asyncio.Task[bool]]") -> None:
         while closing:
             done, left = await asyncio.wait(closing, timeout=self.cluster.settings.timeout)
             closing = list(left) if done else []
+        for node in self.cluster.nodes:
+            node.close_idle()
 
     async def _report_deaths(self) -> None:
         with suppress(OSError):
