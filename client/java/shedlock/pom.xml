@@ -17,7 +17,7 @@
     <dependency>
       <groupId>net.javacrumbs.shedlock</groupId>
       <artifactId>shedlock-core</artifactId>
-      <version>7.10.1</version>
+      <version>${shedlock.version}</version>
     </dependency>
     <!-- The compiler needs this to read the module of ShedLock. -->
     <dependency>

@@ -67,7 +67,7 @@ final class Acquisition {
   }
 
   private void open() {
-    then(sessions.open(settings, left(), result::isDone), this::begin);
+    then(sessions.open(settings, deadline, result::isDone), this::begin);
   }
 
   private void begin(Session opened) {
@@ -170,7 +170,7 @@ final class Acquisition {
 
   private Call call(Request http) {
     var current = session;
-    return new Call(cluster, http, left()).onRetry(error -> current.isReusable = false);
+    return Call.until(cluster, http, deadline).onRetry(error -> current.isReusable = false);
   }
 
   private void finish() {

@@ -23,21 +23,28 @@ final class Call {
 
   private final Cluster cluster;
   private final Request request;
-  private final long patience;
+  private final long wait;
   private final CompletableFuture<Answer> result = new CompletableFuture<>();
   private final Map<Node, Throwable> failures = new ConcurrentHashMap<>();
   private Consumer<Throwable> onRetry = error -> {};
   private BooleanSupplier isAbandoned = () -> false;
   private boolean waitsForLock;
   private int retries;
+  private long latestEnd = Clock.FOREVER;
   private volatile long begun = Clock.now();
   private volatile CompletableFuture<?> attempt;
 
   Call(Cluster cluster, Request request, long wait) {
     this.cluster = cluster;
     this.request = request;
-    // If no node has ever answered, wrong endpoints are more likely than an outage.
-    patience = cluster.hasEverAnswered() ? wait + PATIENCE : PATIENCE;
+    this.wait = wait;
+  }
+
+  /** One of several calls whose caller waits until a deadline. They share one {@link #PATIENCE}. */
+  static Call until(Cluster cluster, Request request, long deadline) {
+    var call = new Call(cluster, request, Clock.FOREVER);
+    call.latestEnd = deadline + PATIENCE;
+    return call;
   }
 
   /** A random pause that grows with the number of retries, up to 640 ms. */
@@ -100,7 +107,11 @@ final class Call {
   }
 
   private void failWhenLate() {
-    long left = countsFrom() + patience - Clock.now();
+    // If no node has ever answered, wrong endpoints are more likely than an outage. A caller
+    // without a time limit would never learn of them.
+    boolean givesUpEarly = latestEnd >= Clock.FOREVER && !cluster.hasEverAnswered();
+    long patience = givesUpEarly ? PATIENCE : wait + PATIENCE;
+    long left = Math.min(countsFrom() + patience, latestEnd) - Clock.now();
     if (left > 0) {
       Threads.unlessDone(result, left, this::failWhenLate);
     } else {

@@ -38,6 +38,8 @@ public final class LeaderObserver {
   /**
    * Returns the leader, or nothing if there is none. Each call after the first waits for a change,
    * also during an outage. Leaders that change quickly can be skipped.
+   *
+   * @throws UnavailableException after 10 s, if no node has ever answered this client
    */
   public Optional<Leader> next() throws InterruptedException {
     while (true) {

@@ -2,7 +2,6 @@ package io.github.lockring;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
-import java.lang.ref.Cleaner;
 import java.lang.ref.Reference;
 import java.time.Duration;
 import java.time.Instant;
@@ -18,12 +17,10 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * <p>A program that was paused can write before it notices a loss. So send the {@link #fence} with
  * each write, and let the database reject one that is lower than the highest that it has seen.
  *
- * <p>Keep a reference, as {@code try} with resources does. A lease that the garbage collector finds
- * is lost.
+ * <p>A lease that is never closed lasts until its client is closed, or the process ends. If the
+ * garbage collector finds it, the client only logs a warning.
  */
 public final class Lease implements AutoCloseable {
-  private static final Cleaner CLEANER = Cleaner.create(Threads.named("cleaner"));
-
   /**
    * An operator's request to release a lock.
    *
@@ -51,7 +48,6 @@ public final class Lease implements AutoCloseable {
   private final CompletableFuture<Revocation> revoked;
   private final Interrupter interrupter = new Interrupter();
   private final AtomicBoolean isClosed = new AtomicBoolean();
-  private final Cleaner.Cleanable cleanable;
 
   Lease(Sessions sessions, Session session, LockRequest request) {
     this.sessions = sessions;
@@ -59,17 +55,11 @@ public final class Lease implements AutoCloseable {
     this.request = request;
     fences = session.fences();
     // These callbacks must not refer to this object, or it would never be collected.
-    lost = session.lost.thenApplyAsync(reason -> reason, Threads.NOTICES);
-    revoked = session.revoked.thenApplyAsync(revocation -> revocation, Threads.NOTICES);
-    session.lost.thenRunAsync(interrupter::interruptAll, Threads.INTERRUPTS);
+    lost = new Notice<>(session.lost);
+    revoked = new Notice<>(session.revoked);
+    session.lost.thenRunAsync(interrupter::interruptAll, Threads.NOTICES);
     session.lost.thenAccept(reason -> Threads.warn(describeLoss(request, reason)));
-    cleanable =
-        CLEANER.register(
-            this,
-            () -> {
-              session.lose("the program has dropped its Lease without closing it");
-              sessions.release(session, Duration.ZERO);
-            });
+    session.handOver(this);
   }
 
   /**
@@ -100,10 +90,11 @@ public final class Lease implements AutoCloseable {
 
   /**
    * Returns the future that completes with the reason when the lease is lost, or its client is
-   * closed. It never completes if the lease is closed first. All callers share it, so make a {@code
-   * copy} before you cancel it or give it a timeout.
+   * closed. It never completes if the lease is closed first.
    *
-   * <p>Callbacks that block delay the futures of other leases. Give them an executor.
+   * <p>All callers share it, so {@code cancel} and {@code complete} have no effect, and {@code
+   * orTimeout} and {@code completeOnTimeout} return a copy. A callback that blocks delays the other
+   * users of this future, but no other lease.
    */
   public CompletableFuture<String> lost() {
     return lost;
@@ -111,7 +102,7 @@ public final class Lease implements AutoCloseable {
 
   /**
    * Returns the future that completes when the client learns that an operator has revoked the
-   * lease. Finish your work, and close it. Callbacks run as those of {@link #lost}.
+   * lease. Finish your work, and close it. It is shared in the same way as {@link #lost}.
    */
   public CompletableFuture<Revocation> revoked() {
     return revoked;
@@ -141,7 +132,6 @@ public final class Lease implements AutoCloseable {
       throw e;
     } finally {
       block.leave();
-      Reference.reachabilityFence(this);
     }
     throwIfLost(null);
   }
@@ -214,8 +204,7 @@ public final class Lease implements AutoCloseable {
 
   private CompletableFuture<Void> release(Duration period) {
     var released = sessions.release(session, period);
-    Reference.reachabilityFence(this);
-    cleanable.clean(); // It has no effect on a closed session.
+    Reference.reachabilityFence(this); // Otherwise, the lease could be reported as forgotten.
     return released.thenAccept(
         wasHeld -> {
           if (!wasHeld) {

@@ -30,6 +30,10 @@ import javax.net.ssl.SSLContext;
  * <p>Threads exclude each other as processes do. Locks are not reentrant: a thread that asks for an
  * exclusive lock that it has waits for itself.
  *
+ * <p>In Spring, declare the client with {@code @Bean(destroyMethod = "")}. Otherwise Spring can
+ * {@link #close} it while a scheduler still lets its jobs finish, and another instance gets their
+ * locks.
+ *
  * <p>Calls fail with a {@link LockringException}, or with an {@link IllegalStateException} once the
  * client is closed. Warnings go to the {@link System.Logger} {@code io.github.lockring}.
  */
@@ -82,7 +86,8 @@ public final class LockringClient implements AutoCloseable {
    * Waits for a lock for a limited time, and returns nothing if it was not free.
    *
    * @param wait how long to wait for other holders; not at all if it is zero or negative
-   * @throws UnavailableException if the cluster has not answered, which can take 10 s longer
+   * @throws UnavailableException during an outage, or while a quota is used up; at most 10 s after
+   *     the end of the wait
    */
   public Optional<Lease> tryLock(LockRequest request, Duration wait) throws InterruptedException {
     return acquire(request, nanos(wait));
@@ -117,8 +122,9 @@ public final class LockringClient implements AutoCloseable {
   }
 
   /**
-   * Ends all waits, and releases all locks. For their holders, this is a loss, so stop them first.
-   * During an outage, this method gives up after 10 s without progress, and the locks expire.
+   * Ends all waits, and releases all locks. For their holders, this is a loss, which is logged as a
+   * warning. So stop them first. During an outage, this method gives up after 10 s without
+   * progress, and the locks expire.
    */
   @Override
   public void close() {
@@ -126,6 +132,7 @@ public final class LockringClient implements AutoCloseable {
     acquisitions.forEach(it -> it.result.completeExceptionally(closed()));
     sessions.close().join();
     cluster.close();
+    Threads.flushLog();
   }
 
   static IllegalStateException closed() {
@@ -265,7 +272,14 @@ public final class LockringClient implements AutoCloseable {
     /** Creates the client. It connects when it is first used. */
     public LockringClient build() {
       var context = tls == null ? defaultTls() : tls;
-      var nodes = Stream.of(endpoints.split(",", -1)).map(it -> new Node(it, context)).toList();
+      var nodes =
+          Stream.of(endpoints.split(","))
+              .filter(it -> !it.isBlank())
+              .map(it -> new Node(it, context))
+              .toList();
+      if (nodes.isEmpty()) {
+        throw new IllegalArgumentException("a client needs at least one endpoint");
+      }
       String name = owner == null ? host() + "/" + ProcessHandle.current().pid() : owner;
       return new LockringClient(new Cluster(nodes, token), name, ttl);
     }

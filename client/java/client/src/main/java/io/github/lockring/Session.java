@@ -4,6 +4,7 @@ import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
+import java.lang.ref.WeakReference;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.HashMap;
@@ -53,6 +54,11 @@ final class Session {
 
   private String limitReason;
   private volatile CompletableFuture<?> step = completedFuture(null);
+
+  /** Null until the program has the locks. The thread of a Cleaner would outlive the client. */
+  private volatile WeakReference<Lease> handle;
+
+  private boolean hasWarned;
 
   Session(String id, Settings settings, long expires) {
     this.id = id;
@@ -147,9 +153,28 @@ final class Session {
     return end(State.CLOSED, reason);
   }
 
-  /** Reports a loss, unless the session has ended before. */
-  void lose(String reason) {
-    end(State.LOST, reason);
+  /** Notes the object through which the program releases the locks. */
+  void handOver(Lease lease) {
+    handle = new WeakReference<>(lease);
+  }
+
+  /** The locks stay held: the collector can find a lease while the work under it still runs. */
+  synchronized void warnOnceIfForgotten() {
+    if (state == State.VALID && isForgotten() && !hasWarned) {
+      hasWarned = true;
+      Threads.warn(
+          "the Lease of %s was garbage collected; the lock stays held until its client is closed"
+              .formatted(String.join(", ", fences.keySet())));
+    }
+  }
+
+  /** Such a session is neither renewed nor closed. It expires. */
+  synchronized boolean isLostAndForgotten() {
+    return state == State.LOST && isForgotten();
+  }
+
+  private boolean isForgotten() {
+    return handle != null && handle.refersTo(null);
   }
 
   private State end(State next, String reason) {

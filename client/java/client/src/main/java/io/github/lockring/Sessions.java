@@ -53,12 +53,12 @@ final class Sessions {
   }
 
   CompletableFuture<Session> open(
-      Session.Settings settings, long wait, BooleanSupplier isAbandoned) {
+      Session.Settings settings, long deadline, BooleanSupplier isAbandoned) {
     var body = new JsonObject();
     body.addProperty("owner", owner);
     body.addProperty("ttl_ms", settings.ttl().toMillis());
     body.addProperty("lock_delay_ms", settings.lockDelay().toMillis());
-    return new Call(cluster, Request.post("/v1/sessions", body), wait)
+    return Call.until(cluster, Request.post("/v1/sessions", body), deadline)
         .unless(isAbandoned)
         .onRetry(this::freeQuota)
         .start(openTurns)
@@ -249,6 +249,8 @@ final class Sessions {
         all.forEach(Session::watch);
         renewer.renewDue(all);
         closeIdleBefore(Clock.now() - IDLE_MAX);
+        all.forEach(Session::warnOnceIfForgotten);
+        all.stream().filter(Session::isLostAndForgotten).forEach(this::remove);
       } catch (InterruptedException | RuntimeException | Error e) {
         // The next tick does all of it again. If that keeps failing, the leases are lost in time.
       }

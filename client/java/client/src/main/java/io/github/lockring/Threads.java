@@ -26,11 +26,12 @@ final class Threads {
   /** Completes the futures of the program's calls. */
   static final Executor RESULTS = pool("result", 4, new LinkedBlockingQueue<>());
 
-  /** Tells the program of losses and revocations. */
-  static final Executor NOTICES = pool("notice", 2, new LinkedBlockingQueue<>());
-
-  /** An interrupt can block: it closes the channel that its thread waits for. */
-  static final Executor INTERRUPTS = pool("interrupt", 2, new LinkedBlockingQueue<>());
+  /**
+   * Tells the program of losses and revocations. A callback can block, and so can an interrupt,
+   * which closes the channel that its thread waits for. So no task waits for another one. There are
+   * at most three for each lease.
+   */
+  static final Executor NOTICES = poolWithoutQueue("notice", Integer.MAX_VALUE);
 
   static final Senders REQUESTS = new Senders("request", 18);
   static final Senders RENEWALS = new Senders("renewal", 4);
@@ -50,10 +51,7 @@ final class Threads {
   /** The threads of {@link Connections}. {@code blocking} rejects a task if it has no free one. */
   record Senders(ExecutorService blocking, Executor async) {
     Senders(String name, int size) {
-      this(
-          new ThreadPoolExecutor(
-              0, size, IDLE_SECONDS, SECONDS, new SynchronousQueue<>(), named(name)),
-          pool(name + "-async", 2, new LinkedBlockingQueue<>()));
+      this(poolWithoutQueue(name, size), pool(name + "-async", 2, new LinkedBlockingQueue<>()));
     }
   }
 
@@ -74,6 +72,13 @@ final class Threads {
     LOG.execute(() -> LOGGER.log(Level.WARNING, message));
   }
 
+  /** Waits for the warnings so far, for at most a second. The JVM would exit without them. */
+  static void flushLog() {
+    var flushed = CompletableFuture.runAsync(() -> {}, LOG);
+    unlessDone(flushed, SECONDS.toNanos(1), () -> flushed.complete(null));
+    flushed.join();
+  }
+
   static ThreadFactory named(String name) {
     return task -> {
       // It must not inherit the thread-local values of the caller that happens to start it.
@@ -81,6 +86,11 @@ final class Threads {
       thread.setDaemon(true);
       return thread;
     };
+  }
+
+  private static ExecutorService poolWithoutQueue(String name, int size) {
+    return new ThreadPoolExecutor(
+        0, size, IDLE_SECONDS, SECONDS, new SynchronousQueue<>(), named(name));
   }
 
   private static ThreadPoolExecutor pool(String name, int size, BlockingQueue<Runnable> queue) {

@@ -7,6 +7,7 @@ import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
+import java.lang.ref.WeakReference;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
@@ -85,7 +86,8 @@ final class Adapter {
 
   private void lock(int id, JsonObject command) {
     String name = command.get("name").getAsString();
-    var limit = command.has("wait_ms") ? millis(command, "wait_ms") : Duration.ofDays(1_000);
+    var limit =
+        command.has("wait_ms") ? millis(command, "wait_ms") : Duration.ofNanos(Clock.FOREVER);
     var wait = client.tryLockAsync(request(name, command), limit);
     waits.put(id, wait);
     wait.whenComplete(
@@ -131,8 +133,8 @@ final class Adapter {
 
   private void drop(int id) throws InterruptedException {
     waits.remove(id);
-    var lost = held.remove(id).lease().lost();
-    while (!lost.isDone()) {
+    var lease = new WeakReference<>(held.remove(id).lease());
+    while (!lease.refersTo(null)) {
       System.gc();
       Thread.sleep(100);
     }
@@ -145,11 +147,11 @@ final class Adapter {
     }
   }
 
-  /** Blocks the common pool, and all threads in which the client runs callbacks. */
+  /** Blocks the common pool, and all threads in which the client completes calls. */
   private static void block(Duration time) throws InterruptedException {
     var gate = new Semaphore(0);
     for (int i = 0; i < 1_000; i++) {
-      for (var pool : List.of(ForkJoinPool.commonPool(), Threads.RESULTS, Threads.NOTICES)) {
+      for (var pool : List.of(ForkJoinPool.commonPool(), Threads.RESULTS)) {
         pool.execute(gate::acquireUninterruptibly);
       }
     }

@@ -4,6 +4,7 @@ import static java.util.concurrent.TimeUnit.SECONDS;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -180,10 +181,43 @@ class LeaseTest {
   }
 
   @Test
+  void callbacksThatBlockDelayNoOtherLease() throws Exception {
+    var client = node.client();
+    var told = new CountDownLatch(20);
+    var gate = new Semaphore(0);
+    for (int i = 0; i < 20; i++) {
+      client.lock("a" + i).lost().thenRun(told::countDown).thenRun(gate::acquireUninterruptibly);
+    }
+    try {
+      client.close();
+      assertTrue(told.await(60, SECONDS));
+    } finally {
+      gate.release(20);
+    }
+  }
+
+  @Test
+  void oneCallerCannotSpoilTheNoticesOfOthers() throws Exception {
+    var client = node.client();
+    var lease = client.lock(A);
+    for (var notice : List.of(lease.lost(), lease.revoked())) {
+      assertThrows(ExecutionException.class, notice.orTimeout(0, SECONDS)::get);
+      assertNull(notice.completeOnTimeout(null, 0, SECONDS).get());
+      notice.cancel(false);
+      assertFalse(notice.isDone());
+    }
+    var patient = lease.lost().orTimeout(3_600, SECONDS);
+    client.close();
+    assertEquals("its client was closed", patient.get());
+  }
+
+  @Test
   void pollingForALossTakesNoMemory() throws Exception {
     try (var lease = node.client().lock(A)) {
       assertSame(lease.lost(), lease.lost());
       assertSame(lease.revoked(), lease.revoked());
+      lease.lost().orTimeout(3_600, SECONDS).cancel(false);
+      assertEquals(0, lease.lost().getNumberOfDependents());
     }
   }
 

@@ -100,10 +100,11 @@ class PagesTest {
   void pagesShowOnlyCodeThatIsRun() throws IOException {
     var readme = blocks("../README.md");
     String tests = "src/test/java/io/github/lockring/";
-    assertHas(tests + "PagesTest.java", readme.subList(1, readme.size()));
-    assertHas(tests + "ShedLockTest.java", blocks("../../../docs/recipes/shedlock.md"));
+    String spring = tests + "SpringTest.java";
+    assertIn(readme.subList(1, readme.size()), tests + "PagesTest.java", spring);
+    assertIn(blocks("../../../docs/recipes/shedlock.md"), tests + "ShedLockTest.java", spring);
     // jepsen-lite/tests/level3 runs the tutorial.
-    assertHas("../../../docs/testing/README.md", blocks("../../../docs/fences/README.md"));
+    assertIn(blocks("../../../docs/fences/README.md"), "../../../docs/testing/README.md");
   }
 
   private void write(long fence) {
@@ -114,8 +115,12 @@ class PagesTest {
     return Path.of(type.getProtectionDomain().getCodeSource().getLocation().toURI());
   }
 
-  private static void assertHas(String file, List<String> blocks) throws IOException {
-    String text = Files.readString(Path.of(file)).replaceAll("\\s", "");
+  private static void assertIn(List<String> blocks, String... files) throws IOException {
+    var all = new StringBuilder();
+    for (String file : files) {
+      all.append(Files.readString(Path.of(file)));
+    }
+    String text = all.toString().replaceAll("\\s", "");
     assertFalse(blocks.isEmpty());
     blocks.forEach(block -> assertTrue(text.contains(block.replaceAll("\\s", "")), block));
   }
