@@ -1,26 +1,33 @@
-<project xmlns="http://maven.apache.org/POM/4.0.0">
+<project xmlns="http://maven.apache.org/POM/4.0.0" child.project.url.inherit.append.path="false">
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.github.lockring</groupId>
   <artifactId>lockring-parent</artifactId>
   <version>0.1.0</version>
   <packaging>pom</packaging>
+  <name>lockring-parent</name>
   <description>lockring for Java</description>
   <url>https://github.com/lockring/lockring</url>
-  <scm>
+  <scm child.scm.url.inherit.append.path="false"
+       child.scm.connection.inherit.append.path="false"
+       child.scm.developerConnection.inherit.append.path="false">
     <url>https://github.com/lockring/lockring</url>
     <connection>scm:git:https://github.com/lockring/lockring.git</connection>
+    <developerConnection>scm:git:ssh://git@github.com/lockring/lockring.git</developerConnection>
   </scm>
   <developers>
     <developer>
       <name>The lockring authors</name>
+      <url>https://github.com/lockring</url>
     </developer>
   </developers>
   <licenses>
     <license>
       <name>MIT</name>
+      <url>https://opensource.org/license/mit</url>
     </license>
     <license>
       <name>Apache-2.0</name>
+      <url>https://www.apache.org/licenses/LICENSE-2.0</url>
     </license>
   </licenses>
 

@@ -6,6 +6,7 @@
     <version>0.1.0</version>
   </parent>
   <artifactId>lockring-client</artifactId>
+  <name>lockring-client</name>
   <description>A client for lockring</description>
 
   <dependencies>

@@ -6,6 +6,7 @@
     <version>0.1.0</version>
   </parent>
   <artifactId>lockring-junit</artifactId>
+  <name>lockring-junit</name>
   <description>A real lockring node for tests with JUnit</description>
 
   <dependencies>

@@ -6,6 +6,7 @@
     <version>0.1.0</version>
   </parent>
   <artifactId>lockring-shedlock</artifactId>
+  <name>lockring-shedlock</name>
   <description>A lock provider for ShedLock</description>
 
   <dependencies>
