@@ -30,7 +30,7 @@ public final class Lease implements AutoCloseable {
   public record Revocation(String reason, Instant deadline) {}
 
   /**
-   * A block of code for {@link #interruptOnLoss}.
+   * A block of code for {@link #interruptOnLoss(Work)}.
    *
    * @param <E> what it can throw
    */
@@ -38,6 +38,18 @@ public final class Lease implements AutoCloseable {
   public interface Work<E extends Exception> {
     /** Does the work. */
     void run() throws E, InterruptedException;
+  }
+
+  /**
+   * A block of code with a result, for {@link #interruptOnLoss(Computation)}.
+   *
+   * @param <T> what it returns
+   * @param <E> what it can throw
+   */
+  @FunctionalInterface
+  public interface Computation<T, E extends Exception> {
+    /** Does the work. */
+    T call() throws E, InterruptedException;
   }
 
   private final Sessions sessions;
@@ -113,18 +125,21 @@ public final class Lease implements AutoCloseable {
    * never outlasts this method: it is cleared, and becomes the exception. A thread has only one
    * flag, so a loss can also clear an interrupt of your own.
    *
+   * @return the result of the work
    * @throws LockLostException if the lease is lost before the work has ended
    * @throws InterruptedException if the work was interrupted for another reason
    * @throws IllegalStateException if the lease is closed
    */
-  public <E extends Exception> void interruptOnLoss(Work<E> work) throws E, InterruptedException {
+  public <T, E extends Exception> T interruptOnLoss(Computation<T, E> work)
+      throws E, InterruptedException {
+    T result;
     var block = interrupter.enter();
     try {
       if (!isValid()) {
         throwIfLost(null);
         throw closed();
       }
-      work.run();
+      result = work.call();
     } catch (LockLostException e) {
       throw e;
     } catch (Exception e) {
@@ -134,6 +149,16 @@ public final class Lease implements AutoCloseable {
       block.leave();
     }
     throwIfLost(null);
+    return result;
+  }
+
+  /** Does the same as {@link #interruptOnLoss(Computation)} for work without a result. */
+  public <E extends Exception> void interruptOnLoss(Work<E> work) throws E, InterruptedException {
+    interruptOnLoss(
+        () -> {
+          work.run();
+          return null;
+        });
   }
 
   /**
@@ -210,7 +235,7 @@ public final class Lease implements AutoCloseable {
           if (!wasHeld) {
             String reason =
                 Objects.requireNonNullElse(session.loss(), "it had ended before its release");
-            throw new LockLostException(describeLoss(request, reason), null);
+            throw new LockLostException(describeLoss(request, reason));
           }
         });
   }

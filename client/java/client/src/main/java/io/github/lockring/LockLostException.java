@@ -4,7 +4,13 @@ package io.github.lockring;
 public final class LockLostException extends LockringException {
   private static final long serialVersionUID = 1;
 
-  LockLostException(String message, Throwable cause) {
+  /** Creates the exception, for example in a test. */
+  public LockLostException(String message) {
+    this(message, null);
+  }
+
+  /** Creates the exception with what the interrupted work has thrown, or null. */
+  public LockLostException(String message, Throwable cause) {
     super(message, cause);
   }
 }

@@ -79,7 +79,12 @@ public final class LockringClient implements AutoCloseable {
 
   /** Takes an exclusive lock if it is free, see {@link #tryLock(LockRequest, Duration)}. */
   public Optional<Lease> tryLock(String name) throws InterruptedException {
-    return tryLock(LockRequest.of(name), Duration.ZERO);
+    return tryLock(name, Duration.ZERO);
+  }
+
+  /** Waits for an exclusive lock, see {@link #tryLock(LockRequest, Duration)}. */
+  public Optional<Lease> tryLock(String name, Duration wait) throws InterruptedException {
+    return tryLock(LockRequest.of(name), wait);
   }
 
   /**
@@ -194,6 +199,7 @@ public final class LockringClient implements AutoCloseable {
     private Duration ttl = Duration.ofSeconds(10);
     private String owner;
     private Token token;
+    private Pem pem = new Pem(null, null, null);
     private SSLContext tls;
 
     private Builder() {}
@@ -221,16 +227,23 @@ public final class LockringClient implements AutoCloseable {
       read.apply("ENDPOINTS").ifPresent(this::endpoints);
       read.apply("TOKEN").ifPresent(this::token);
       read.apply("TOKEN_FILE").map(Path::of).ifPresent(this::tokenFile);
-      String ca = read.apply("CACERT").orElse(null);
-      String certificate = read.apply("CERT").orElse(null);
-      String key = read.apply("KEY").orElse(null);
-      if (ca != null || certificate != null || key != null) {
-        sslContext(Pem.context(ca, certificate, key));
+      read.apply("CACERT").map(Path::of).ifPresent(this::caFile);
+      var certificate = read.apply("CERT").map(Path::of);
+      var key = read.apply("KEY").map(Path::of);
+      if (certificate.isPresent() != key.isPresent()) {
+        throw new IllegalArgumentException("set both LOCKRING_CERT and LOCKRING_KEY, or neither");
+      }
+      if (key.isPresent()) {
+        pem = new Pem(pem.ca(), certificate.get(), key.get());
+        tls = pem.context();
       }
       return this;
     }
 
-    /** Sets the URLs of the nodes, separated by commas. Default: those of {@code lockring dev}. */
+    /**
+     * Sets the URLs, separated by commas. Name all nodes, or a load balancer. Default: those of
+     * {@code lockring dev}.
+     */
     public Builder endpoints(String endpoints) {
       this.endpoints = requireNonNull(endpoints, "endpoints");
       return this;
@@ -260,6 +273,13 @@ public final class LockringClient implements AutoCloseable {
     /** Reads the access token from a file for each request, so that it can be replaced. */
     public Builder tokenFile(Path file) {
       token = Token.inFile(file);
+      return this;
+    }
+
+    /** Trusts only the CAs in a PEM file. This replaces an earlier {@link #sslContext}. */
+    public Builder caFile(Path file) {
+      pem = new Pem(requireNonNull(file, "file"), pem.certificate(), pem.key());
+      tls = pem.context();
       return this;
     }
 

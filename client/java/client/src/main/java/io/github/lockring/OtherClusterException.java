@@ -4,7 +4,8 @@ package io.github.lockring;
 public final class OtherClusterException extends LockringException {
   private static final long serialVersionUID = 1;
 
-  OtherClusterException() {
+  /** Creates the exception, for example in a test. */
+  public OtherClusterException() {
     super("this is another cluster than before; stop all holders, and create a new client", null);
   }
 }

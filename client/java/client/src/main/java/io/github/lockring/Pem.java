@@ -18,17 +18,11 @@ import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManager;
 import javax.net.ssl.TrustManagerFactory;
 
-/** Reads the files for TLS that the environment names. */
-final class Pem {
+/** The files for TLS. Each can be null, but a certificate needs its key. */
+record Pem(Path ca, Path certificate, Path key) {
   private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)-");
 
-  private Pem() {}
-
-  /** Each path can be null. */
-  static SSLContext context(String ca, String certificate, String key) {
-    if ((certificate == null) != (key == null)) {
-      throw new IllegalArgumentException("set both LOCKRING_CERT and LOCKRING_KEY, or neither");
-    }
+  SSLContext context() {
     try {
       var context = SSLContext.getInstance("TLS");
       context.init(
@@ -36,11 +30,11 @@ final class Pem {
       return context;
     } catch (IOException | GeneralSecurityException e) {
       throw new IllegalArgumentException(
-          "LOCKRING_CACERT, LOCKRING_CERT and LOCKRING_KEY must name PEM files: " + e, e);
+          "the CA, the certificate and its key must be PEM files: " + e, e);
     }
   }
 
-  private static TrustManager[] roots(String file) throws IOException, GeneralSecurityException {
+  private static TrustManager[] roots(Path file) throws IOException, GeneralSecurityException {
     var store = emptyStore();
     for (var certificate : certificates(file)) {
       store.setCertificateEntry("root-" + store.size(), certificate);
@@ -50,9 +44,9 @@ final class Pem {
     return factory.getTrustManagers();
   }
 
-  private static KeyManager[] identity(String certificateFile, String keyFile)
+  private static KeyManager[] identity(Path certificateFile, Path keyFile)
       throws IOException, GeneralSecurityException {
-    var pem = KEY.matcher(Files.readString(Path.of(keyFile)));
+    var pem = KEY.matcher(Files.readString(keyFile));
     if (!pem.find()) {
       throw new IOException(
           keyFile + " has no unencrypted PKCS #8 key; convert it with `openssl pkey`");
@@ -68,9 +62,9 @@ final class Pem {
     return factory.getKeyManagers();
   }
 
-  private static Certificate[] certificates(String file)
+  private static Certificate[] certificates(Path file)
       throws IOException, GeneralSecurityException {
-    try (var input = new FileInputStream(file)) {
+    try (var input = new FileInputStream(file.toFile())) {
       var all = CertificateFactory.getInstance("X.509").generateCertificates(input);
       if (all.isEmpty()) {
         throw new IOException(file + " has no certificate");

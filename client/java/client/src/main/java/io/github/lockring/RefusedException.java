@@ -10,6 +10,13 @@ public final class RefusedException extends LockringException {
   private final String code;
   private final String sessionEnd;
 
+  /** Creates the exception, for example in a test. */
+  public RefusedException(String code, String message) {
+    super(message, null);
+    this.code = code;
+    sessionEnd = "";
+  }
+
   RefusedException(JsonObject problem) {
     super(message(problem), null);
     code = Answer.textOrEmpty(problem, "code");

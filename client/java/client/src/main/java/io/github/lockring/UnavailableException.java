@@ -4,7 +4,8 @@ package io.github.lockring;
 public final class UnavailableException extends LockringException {
   private static final long serialVersionUID = 1;
 
-  UnavailableException(String message) {
+  /** Creates the exception, for example in a test. */
+  public UnavailableException(String message) {
     super(message, null);
   }
 }

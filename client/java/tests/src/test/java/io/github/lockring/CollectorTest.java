@@ -31,8 +31,7 @@ class CollectorTest {
     try (var client = node.client()) {
       var lost = client.campaign("for-life", "me").lost();
       collectUntil(() -> !warnings.isEmpty());
-      assertTrue(
-          node.client().tryLock(LockRequest.of("for-life"), Duration.ofSeconds(1)).isEmpty());
+      assertTrue(node.client().tryLock("for-life", Duration.ofSeconds(1)).isEmpty());
       assertFalse(lost.isDone());
       assertEquals(1, warnings.size());
     } finally {

@@ -164,7 +164,7 @@ class LeaseTest {
     var work =
         new FutureTask<>(
             () -> {
-              lease.interruptOnLoss(gate::acquire);
+              lease.interruptOnLoss(() -> gate.acquire());
               return null;
             });
     new Thread(work) {
@@ -218,6 +218,14 @@ class LeaseTest {
       assertSame(lease.revoked(), lease.revoked());
       lease.lost().orTimeout(3_600, SECONDS).cancel(false);
       assertEquals(0, lease.lost().getNumberOfDependents());
+    }
+  }
+
+  @Test
+  void blockReturnsTheValueOfItsWork() throws Exception {
+    try (var lease = node.client().lock(A)) {
+      long fence = lease.interruptOnLoss(() -> lease.fence());
+      assertEquals(lease.fence(), fence);
     }
   }
 

@@ -75,7 +75,8 @@ class ShedLockTest {
     var lock = new LockringLockProvider(cutOff, "jobs/").lock(job).orElseThrow();
     var lease = LockringLockProvider.currentLease();
     proxy.cut();
-    assertThrows(LockLostException.class, () -> lease.interruptOnLoss(new Semaphore(0)::acquire));
+    assertThrows(
+        LockLostException.class, () -> lease.interruptOnLoss(() -> new Semaphore(0).acquire()));
     try (var next = client.lock("jobs/cut")) {
       assertTrue(next.fence() > lease.fence());
       lock.unlock();
