@@ -113,6 +113,7 @@ func (c *Client) Close() error {
 	sessions := slices.Collect(maps.Keys(c.sessions))
 	c.mu.Unlock()
 	for _, s := range sessions {
+		s.warnIfHeld("lockring: Close releases a lock that is still held")
 		s.close(ErrClosed, 0)
 	}
 	var err error

@@ -244,16 +244,19 @@ func TestCancelledWaitLeavesNoLockBehind(t *testing.T) {
 	unlock(t, take(t, client, "cancelled"))
 }
 
-func TestDroppedLockIsReleased(t *testing.T) {
+func TestDroppedLockStaysHeldUntilClose(t *testing.T) {
 	t.Parallel()
 	client := newClient(t, shared.endpoints, never)
-	take(t, client, "dropped")
-	runtime.GC()
-	unlock(t, take(t, client, "dropped"))
-	logged, err := os.ReadFile(logFile)
-	if err != nil || !bytes.Contains(logged, []byte("lock=dropped")) {
-		t.Error("no warning was logged", err)
-	}
+	work := take(t, client, "dropped").Context(t.Context())
+	until(t, "a warning is logged", func() bool {
+		runtime.GC()
+		return warnings(t, "dropped without Unlock") == 1
+	})
+	_, err := client.TryLock(t.Context(), "dropped")
+	expect(t, err, lockring.ErrHeld)
+	expect(t, client.Close(), nil)
+	<-work.Done()
+	expect(t, context.Cause(work), lockring.ErrClosed)
 }
 
 func TestBrokenLockIsLost(t *testing.T) {

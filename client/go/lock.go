@@ -11,11 +11,10 @@ import (
 
 // A Lock is held until [Lock.Unlock], or until it is lost. Goroutines can share it.
 //
-// Keep it for as long as you need the lock: when nothing refers to it any more, the garbage
-// collector releases the lock, and a warning is logged. Its context does not refer to it.
+// If nothing refers to it any more, a warning is logged, and the lock stays held until
+// [Client.Close] or the end of the process.
 type Lock struct {
 	session *session
-	label   string
 	fence   uint64
 	cleanup runtime.Cleanup
 }
@@ -23,21 +22,34 @@ type Lock struct {
 func newLock(s *session, names []string) *Lock {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.isUsed = true
-	label, log := label(names), s.client.cluster.log
+	s.label = label(names)
 	context.AfterFunc(s.held, func() {
 		if cause := context.Cause(s.held); errors.Is(cause, ErrLost) {
-			log().Warn("lockring: lost a lock", "lock", label, "error", cause)
+			s.client.cluster.log().Warn("lockring: lost a lock", "lock", s.label, "error", cause)
 		}
 	})
-	l := &Lock{session: s, label: label, fence: s.fences[names[0]]}
-	l.cleanup = runtime.AddCleanup(l, func(s *session) {
-		if s.check() == nil {
-			log().Warn("lockring: releasing a lock that was dropped without Unlock", "lock", label)
-		}
-		s.close(ErrUnlocked, 0)
-	}, s)
+	l := &Lock{session: s, fence: s.fences[names[0]]}
+	l.cleanup = runtime.AddCleanup(l, (*session).dropped, s)
 	return l
+}
+
+// dropped releases nothing: a Lock is garbage after its last use, while the work may still run.
+func (s *session) dropped() {
+	s.warnIfHeld("lockring: a lock was dropped without Unlock, and stays held until Close")
+	// After a loss, the client forgets the session when the cluster has had the time to end it.
+	context.AfterFunc(s.held, func() {
+		time.AfterFunc(s.ttl, func() { s.close(ErrUnlocked, 0) })
+	})
+}
+
+// warnIfHeld logs a message if the program has the locks of this session.
+func (s *session) warnIfHeld(message string) {
+	s.mu.Lock()
+	label := s.label
+	s.mu.Unlock()
+	if label != "" && s.check() == nil {
+		s.client.cluster.log().Warn(message, "lock", label)
+	}
 }
 
 // label names locks in errors and in the log.
@@ -117,7 +129,7 @@ func (l *Lock) Complete(period time.Duration) error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("lockring: unlock %q: %w", l.label, err)
+		return fmt.Errorf("lockring: unlock %q: %w", s.label, err)
 	}
 	return nil
 }

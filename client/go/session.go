@@ -46,7 +46,7 @@ type session struct {
 	limitCause error
 	revocation Revocation
 	timer      *time.Timer // reports the loss
-	isUsed     bool        // whether the program has got the locks
+	label      string      // names the locks, as soon as the program has got them
 	isIdle     bool        // whether no call has taken the session from the pool
 }
 
@@ -217,7 +217,7 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 			fences = nil
 		}
 		query := ""
-		if isLost && s.isUsed {
+		if isLost && s.label != "" {
 			// Without this, the loss would count as a release, and skip the lock delay.
 			query = "?expired=true"
 		}

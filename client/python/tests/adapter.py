@@ -175,6 +175,7 @@ def run(do: str, of: int, command: Fields) -> Fields:
         del leases[of]
         objects.clear()
         gc.collect()
+        return {"destructor": True}
     elif do == "complete":
         leases[of].complete(command["period_ms"] / 1000)
     elif do == "observe":
@@ -248,6 +249,7 @@ async def run_async(do: str, of: int, command: Fields) -> Fields:
         task.cancel()
         if do == "drop":
             del leases[of]
+            return {"destructor": True}
     return {}
 
 

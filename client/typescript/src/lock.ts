@@ -9,8 +9,8 @@ const forgotten = new FinalizationRegistry<Session>((session) => session.onForgo
 /**
  * A lock that this program holds, until it is released or lost.
  *
- * Keep this object for as long as you need the lock. When it is garbage-collected, the lock is
- * released, with a warning.
+ * If this object is garbage-collected, the client warns, and the lock stays held until the client
+ * is closed or the process ends.
  */
 export class Lock {
   /** After `lockAll`, `name` and `fence` belong to the first name in its list. */

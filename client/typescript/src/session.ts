@@ -16,6 +16,7 @@ import { LockLostError, LockReleasedError, LockRevokedError, UnavailableError } 
 import type { Life } from "./life.js";
 import type { SessionPool, Unused } from "./pool.js";
 import type { Renewable, Renewal, Renewer } from "./renewer.js";
+import { TIMER_MS_MAX } from "./waiting.js";
 
 const DRIFT = 0.01;
 /** How long the client tries to close a session that is lost, or that remains after an outage. */
@@ -153,15 +154,24 @@ export class Session implements Renewable {
   /** Closes the session, and aborts `signal`. This never fails. */
   async abandon(reason: unknown): Promise<void> {
     this.#isReusable = false;
-    if (!this.signal.aborted) this.#ended.abort(reason);
+    if (!this.signal.aborted) {
+      if (this.isHeld) this.#context.warn(`${this.label} is released while it is held: ${reason}`);
+      this.#ended.abort(reason);
+    }
     await this.#close().catch(() => undefined);
   }
 
-  /** Releases the locks, because the program can no longer do that. */
+  /** Releases nothing: a `Lock` is garbage after its last use, while the work may still run. */
   onForgotten(): void {
-    const why = `${this.label} is released, because nothing refers to it any more`;
-    if (!this.signal.aborted) this.#context.warn(why);
-    void this.abandon(new LockLostError(why));
+    const { signal } = this;
+    // After a loss, the client forgets the session when the cluster has had the time to end it.
+    const closeLater = (): void => {
+      const close = (): void => void this.abandon(signal.reason);
+      setTimeout(close, Math.min(this.ttlMs, TIMER_MS_MAX)).unref();
+    };
+    if (signal.aborted) return closeLater();
+    signal.addEventListener("abort", closeLater);
+    this.#context.warn(`nothing refers to ${this.label}; it stays held until the client is closed`);
   }
 
   #endEarlier(endsAt: number, error: LockLostError): void {

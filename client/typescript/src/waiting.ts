@@ -4,7 +4,7 @@ export type Signals = readonly (AbortSignal | undefined)[];
 type Listener = (reason: unknown) => void;
 
 /** A longer timer would fire at once. */
-const TIMER_MS_MAX = 2 ** 31 - 1;
+export const TIMER_MS_MAX = 2 ** 31 - 1;
 
 /** Thousands of waits can share a signal, and `addEventListener` takes longer with each one. */
 const listeners = new WeakMap<AbortSignal, Set<Listener>>();

@@ -106,17 +106,21 @@ describe("client", { concurrency: true }, () => {
     assert.deepEqual(await client.holders("closed"), []);
   });
 
-  it("releases a lock whose object was forgotten, and warns", async () => {
+  it("keeps a lock whose object was forgotten, and warns", async () => {
     v8.setFlagsFromString("--expose-gc");
     const collectGarbage = vm.runInNewContext("gc");
     const warnings = [];
     process.on("warning", ({ name, message }) => warnings.push(`${name}: ${message}`));
-    await client.lock("forgotten", { ttlMs: LONG_MS });
-    await until(async () => {
+    const own = new Client(endpoints);
+    const signal = await own.lock("forgotten", { ttlMs: LONG_MS }).then((lock) => lock.signal);
+    await until(() => {
       collectGarbage();
-      return (await client.holders("forgotten")).length === 0;
+      return /LockringWarning: .*the lock "forgotten"/.test(warnings.join());
     });
-    assert.match(warnings.join(), /LockringWarning: the lock "forgotten" is released/);
+    assert.ok(!signal.aborted);
+    assert.equal((await client.holders("forgotten")).length, 1);
+    await own.close();
+    assert.deepEqual(await client.holders("forgotten"), []);
   });
 
   it("loses a revoked lock before the next client gets it", async () => {
