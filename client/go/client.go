@@ -34,9 +34,9 @@ const ownerBytesMax = 128
 
 // Config has the settings of a [Client].
 type Config struct {
-	// Endpoints are the API addresses of the nodes, separated by commas. Behind a proxy, they can
-	// have a path, as in https://example.org/lockring. Default: those of "lockring dev",
-	// http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440.
+	// Endpoints are API addresses, separated by commas: name all nodes, or a load balancer. Behind
+	// a proxy, they can have a path, as in https://example.org/lockring. Default: those of
+	// "lockring dev", http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440.
 	Endpoints string
 	// TTL is how long others wait for the locks of this client if its machine dies, from 500 ms to
 	// 30 days. With a short TTL, a slow network is enough to lose a lock. Default: 10 s.

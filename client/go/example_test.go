@@ -4,13 +4,12 @@ import (
 	"context"
 	"fmt"
 	"log"
-	"os"
 
 	lockring "github.com/lockring/lockring/client/go"
 )
 
 func Example() {
-	client, err := lockring.New(lockring.Config{Endpoints: os.Getenv("LOCKRING_ENDPOINTS")})
+	client, err := lockring.NewFromEnv()
 	if err != nil {
 		log.Fatal(err)
 	}

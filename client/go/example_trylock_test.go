@@ -5,13 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"log"
-	"os"
 
 	lockring "github.com/lockring/lockring/client/go"
 )
 
 func ExampleClient_TryLock() {
-	client, err := lockring.New(lockring.Config{Endpoints: os.Getenv("LOCKRING_ENDPOINTS")})
+	client, err := lockring.NewFromEnv()
 	if err != nil {
 		log.Fatal(err)
 	}

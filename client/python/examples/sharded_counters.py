@@ -59,7 +59,7 @@ async def main(address: str) -> int:
 
     host, port = address.rsplit(":", 1)
     listener = socket.create_server((host, int(port)))
-    member = Client(os.environ["LOCKRING_ENDPOINTS"]).join_ring(
+    member = Client.from_env().join_ring(
         "counters", address, addresses={"http": address}, give_up=forget, lose=forget
     )
     app = Sharded(increment, member, key_of)

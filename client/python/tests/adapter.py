@@ -20,9 +20,7 @@ from lockring import Client, Lease, Lock, LockLost, LockTimeout
 
 Fields = dict[str, Any]
 
-FILES = {"token_file": "TOKEN_FILE", "cafile": "CACERT", "certfile": "CERT", "keyfile": "KEY"}
-files = {name: os.environ.get(f"LOCKRING_{variable}") for name, variable in FILES.items()}
-client = Client(os.environ["LOCKRING_ENDPOINTS"], **files)
+client = Client.from_env()
 #: Waits for the notices of all locks.
 notices = asyncio.new_event_loop()
 threading.Thread(target=notices.run_forever, daemon=True).start()

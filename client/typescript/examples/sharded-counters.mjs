@@ -51,7 +51,7 @@ function forget(slots) {
 
 const address = process.argv[2];
 const [, host, port] = address.match(/^(.*):(\d+)$/);
-const ring = await new Client(process.env.LOCKRING_ENDPOINTS).followRing("counters");
+const ring = await Client.fromEnv().followRing("counters");
 const options = { addresses: { http: address }, giveUp: forget, lose: forget };
 const member = await ring.join(address, options);
 const server = http.createServer(shard(member, increment, { key: keyOf }));

@@ -2,6 +2,7 @@
 
 import { Acquisition } from "./acquisition.js";
 import { Cluster } from "./cluster.js";
+import { DEFAULT_ENDPOINTS, readEnvironment } from "./environment.js";
 import { ClientClosedError } from "./errors.js";
 import { Life } from "./life.js";
 import { Lock } from "./lock.js";
@@ -21,10 +22,20 @@ export class Client {
   readonly #closed = new AbortController();
 
   /**
-   * `endpoints` are the API addresses of the nodes, in an array or separated by commas. An address
-   * can have a path, such as `https://gateway/lockring`.
+   * A client with the settings of the command line, from the environment variables
+   * `LOCKRING_ENDPOINTS`, `LOCKRING_TOKEN` or `LOCKRING_TOKEN_FILE`, `LOCKRING_CACERT`,
+   * `LOCKRING_CERT` and `LOCKRING_KEY`. Without them, it uses the nodes of `lockring dev`.
    */
-  constructor(endpoints: string | string[] = "http://127.0.0.1:7420", options: ClientOptions = {}) {
+  static fromEnv({ onWarning }: Pick<ClientOptions, "onWarning"> = {}): Client {
+    const { endpoints, options } = readEnvironment();
+    return new Client(endpoints, { ...options, onWarning });
+  }
+
+  /**
+   * `endpoints` are API addresses, in an array or separated by commas: name all nodes, or a load
+   * balancer. An address can have a path, such as `https://gateway/lockring`.
+   */
+  constructor(endpoints: string | string[] = DEFAULT_ENDPOINTS, options: ClientOptions = {}) {
     const { ca, cert, key, onWarning = emitWarning } = options;
     const urls = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
     const token = tokenSource(options.token, options.tokenFile);

@@ -1,7 +1,6 @@
 // Runs the commands that a test harness writes to standard input, one JSON object per line.
 
 import { once } from "node:events";
-import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import v8 from "node:v8";
@@ -10,14 +9,7 @@ import { isMainThread, Worker, workerData } from "node:worker_threads";
 
 import { Client, LockLostError, LockTimeoutError } from "lockring";
 
-const { env } = process;
-const read = (path) => (path ? readFileSync(path) : undefined);
-const client = new Client(env.LOCKRING_ENDPOINTS, {
-  tokenFile: env.LOCKRING_TOKEN_FILE || undefined,
-  ca: read(env.LOCKRING_CACERT),
-  cert: read(env.LOCKRING_CERT),
-  key: read(env.LOCKRING_KEY),
-});
+const client = Client.fromEnv();
 const waits = new Map();
 const locks = new Map();
 

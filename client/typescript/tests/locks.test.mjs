@@ -271,10 +271,10 @@ describe("client", { concurrency: true }, () => {
     const [first, ...others] = Array.from(readme.matchAll(/```ts\n(.*?)```/gs), ([, code]) => code);
     const blocks = others.map((code) => code.replace(/^((?:import .*\n)*)([^]*)/, "$1{\n$2}"));
     const examples = [first, ...blocks].join("\n");
-    const program = examples.replace(/"http:[^"]*:7420[^"]*"/, JSON.stringify(endpoints.join()));
+    process.env.LOCKRING_ENDPOINTS = endpoints.join();
     const folder = await mkdtemp(`${directory}tests/readme-`);
     try {
-      await writeFile(`${folder}/examples.ts`, program);
+      await writeFile(`${folder}/examples.ts`, examples);
       const options = ["--strict", "--target", "es2022", "--module", "nodenext"];
       const compiler = `${directory}node_modules/.bin/tsc`;
       const { stdout } = spawn(compiler, [...options, `${folder}/examples.ts`]);

@@ -14,9 +14,8 @@ const RINGS: &str = include_str!("../../../docs/rings/members.md");
 async fn recipes_work() {
     let cluster = three_nodes().await;
     let endpoints = cluster.endpoints();
-    let recipes = RECIPES.replace("http://127.0.0.1:7420", &endpoints.join(","));
     let directory = tempfile::tempdir().unwrap();
-    let output = snippets::run(snippets::blocks(&recipes), directory.path(), &endpoints);
+    let output = snippets::run(snippets::blocks(RECIPES), directory.path(), &endpoints);
     for expected in [
         "creating the report",
         "migrating with fence",

@@ -78,7 +78,7 @@ func main() {
 	terminated, _ := signal.NotifyContext(ctx, syscall.SIGTERM, os.Interrupt)
 	database = must(pgxpool.New(ctx, os.Getenv("DATABASE_URL")))
 	listener := must(net.Listen("tcp", address))
-	client := must(lockring.New(lockring.Config{Endpoints: os.Getenv("LOCKRING_ENDPOINTS")}))
+	client := must(lockring.NewFromEnv())
 	ring := must(client.FollowRing(terminated, "counters"))
 	member := must(ring.Join(terminated, lockring.MemberConfig{
 		Name:      address,

@@ -6,8 +6,6 @@ import (
 	"bufio"
 	"cmp"
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"log"
@@ -51,11 +49,7 @@ var (
 
 func main() {
 	var err error
-	client, err = lockring.New(lockring.Config{
-		Endpoints: os.Getenv("LOCKRING_ENDPOINTS"),
-		TokenFile: os.Getenv("LOCKRING_TOKEN_FILE"),
-		TLS:       tlsConfig(),
-	})
+	client, err = lockring.NewFromEnv()
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -77,26 +71,6 @@ func main() {
 	if err := client.Close(); err != nil {
 		log.Print(err)
 	}
-}
-
-func tlsConfig() *tls.Config {
-	config := new(tls.Config)
-	if path := os.Getenv("LOCKRING_CACERT"); path != "" {
-		ca, err := os.ReadFile(path)
-		if err != nil {
-			log.Fatal(err)
-		}
-		config.RootCAs = x509.NewCertPool()
-		config.RootCAs.AppendCertsFromPEM(ca)
-	}
-	if path := os.Getenv("LOCKRING_CERT"); path != "" {
-		certificate, err := tls.LoadX509KeyPair(path, os.Getenv("LOCKRING_KEY"))
-		if err != nil {
-			log.Fatal(err)
-		}
-		config.Certificates = []tls.Certificate{certificate}
-	}
-	return config
 }
 
 func (c command) run(ctx context.Context) {

@@ -28,7 +28,7 @@ func main() {
 	}()
 	ctx := context.Background()
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
-	client := must(lockring.New(lockring.Config{Endpoints: os.Getenv("LOCKRING_ENDPOINTS")}))
+	client := must(lockring.NewFromEnv())
 	member := must(must(client.FollowRing(ctx, "test")).Join(ctx, lockring.MemberConfig{
 		Name:         os.Args[1],
 		Addresses:    map[string]string{"http": listener.Addr().String()},

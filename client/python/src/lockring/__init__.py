@@ -2,7 +2,7 @@
 
 from lockring import Client
 
-client = Client("http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440")
+client = Client.from_env()
 with client.lock("invoices/7", ttl=10) as lock:
     write_invoice(fence=lock.fence)
 """

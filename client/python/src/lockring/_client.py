@@ -10,15 +10,16 @@ from ._hold import Terms, path_of
 from ._lock import Lock
 from ._ring import Member
 from ._sessions import Sessions
-from ._settings import File, Settings
+from ._settings import DEFAULT_ENDPOINTS, File, Settings, read_environment
 from ._slots import Slots
 
 
 class Client:
     """Connects to a lockring cluster. Threads, `asyncio` tasks and forked processes can share it.
 
-    `endpoints` are the API addresses of the nodes, as a list or separated by commas. Behind a
-    proxy, they can have a path. `timeout` limits each request with its retries, in seconds.
+    `endpoints` are API addresses, as a list or separated by commas: name all nodes, or a load
+    balancer. Behind a proxy, they can have a path. `timeout` limits each request with its retries,
+    in seconds.
 
     White space around the `token` is ignored. A `token_file` is read again for each request, so
     that it can be replaced. For https:// addresses, `cafile` has the CA certificate of the nodes.
@@ -28,7 +29,7 @@ class Client:
 
     def __init__(
         self,
-        endpoints: Union[str, list[str]] = "http://127.0.0.1:7420",
+        endpoints: Union[str, list[str]] = DEFAULT_ENDPOINTS,
         *,
         token: Optional[str] = None,
         token_file: Optional[File] = None,
@@ -40,6 +41,16 @@ class Client:
         files = (token_file, cafile, certfile, keyfile)
         self._settings = Settings(endpoints, token, *files, timeout)
         self._by_process: dict[int, Sessions] = {}
+
+    @classmethod
+    def from_env(cls, *, timeout: float = 10.0) -> "Client":
+        """A client with the settings of the command line, from the environment variables.
+
+        These are `LOCKRING_ENDPOINTS`, `LOCKRING_TOKEN` or `LOCKRING_TOKEN_FILE`,
+        `LOCKRING_CACERT`, `LOCKRING_CERT` and `LOCKRING_KEY`. Without them, the client uses the
+        nodes of `lockring dev`.
+        """
+        return cls(**read_environment(), timeout=timeout)
 
     def lock(
         self,

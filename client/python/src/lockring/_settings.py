@@ -4,10 +4,12 @@ import os
 import re
 import ssl
 from contextlib import suppress
-from typing import Optional, Union
+from typing import Any, Optional, Union
 from urllib.parse import urlsplit
 
 File = Union[str, "os.PathLike[str]"]
+#: The nodes of `lockring dev`.
+DEFAULT_ENDPOINTS = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440"
 
 
 class Settings:
@@ -58,6 +60,33 @@ class Settings:
         if not re.fullmatch("[!-~]+", token.strip()):
             raise ValueError("token must be non-empty visible ASCII")
         self.headers["authorization"] = f"Bearer {token.strip()}"
+
+
+def read_environment() -> dict[str, Any]:
+    """The arguments of `Client` that the variables of the command line set."""
+
+    def read(variable: str) -> Optional[str]:
+        return os.environ.get(variable) or None
+
+    cafile = read("LOCKRING_CACERT")
+    certfile = read("LOCKRING_CERT")
+    keyfile = read("LOCKRING_KEY")
+    if bool(certfile) != bool(keyfile):
+        raise ValueError("LOCKRING_CERT and LOCKRING_KEY must be set together")
+    has_tls = bool(cafile or certfile)
+    scheme = "https://" if has_tls else "http://"
+    urls = (read("LOCKRING_ENDPOINTS") or DEFAULT_ENDPOINTS).replace(",", " ").split()
+    for url in urls:
+        if has_tls and url.startswith("http://"):
+            raise ValueError(f"{url} is not encrypted, but TLS is set up; use https://")
+    return {
+        "endpoints": [url if "://" in url else scheme + url for url in urls],
+        "token": read("LOCKRING_TOKEN"),
+        "token_file": read("LOCKRING_TOKEN_FILE"),
+        "cafile": cafile,
+        "certfile": certfile,
+        "keyfile": keyfile,
+    }
 
 
 def _checked_url(url: str) -> str:

@@ -1,0 +1,97 @@
+package lockring
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+)
+
+// NewFromEnv returns a client with the settings of [ConfigFromEnv].
+func NewFromEnv() (*Client, error) {
+	config, err := ConfigFromEnv()
+	if err != nil {
+		return nil, err
+	}
+	return New(config)
+}
+
+// ConfigFromEnv returns the settings of the command line, to which you can add others. It reads
+// these environment variables. An empty one counts as unset.
+//
+//   - LOCKRING_ENDPOINTS: all nodes, or a load balancer. Default: those of "lockring dev".
+//   - LOCKRING_TOKEN or LOCKRING_TOKEN_FILE: the access token, or a file with it.
+//   - LOCKRING_CACERT: a file with the CA certificate of the nodes (PEM).
+//   - LOCKRING_CERT and LOCKRING_KEY: files with a client certificate and its key (PEM).
+func ConfigFromEnv() (Config, error) {
+	tlsConfig, err := tlsFromEnv()
+	if err != nil {
+		return Config{}, fmt.Errorf("lockring: %w", err)
+	}
+	endpoints, err := endpointsFromEnv(tlsConfig)
+	if err != nil {
+		return Config{}, fmt.Errorf("lockring: %w", err)
+	}
+	return Config{
+		Endpoints: endpoints,
+		Token:     os.Getenv("LOCKRING_TOKEN"),
+		TokenFile: os.Getenv("LOCKRING_TOKEN_FILE"),
+		TLS:       tlsConfig,
+	}, nil
+}
+
+func endpointsFromEnv(tlsConfig *tls.Config) (string, error) {
+	scheme := "http://"
+	if tlsConfig != nil {
+		scheme = "https://"
+	}
+	list := cmp.Or(os.Getenv("LOCKRING_ENDPOINTS"), defaultEndpoints)
+	endpoints := strings.Fields(strings.ReplaceAll(list, ",", " "))
+	if len(endpoints) == 0 {
+		return "", fmt.Errorf("LOCKRING_ENDPOINTS must have at least one endpoint, got %q", list)
+	}
+	for i, url := range endpoints {
+		if tlsConfig != nil && strings.HasPrefix(url, "http://") {
+			return "", fmt.Errorf("%s is not encrypted, but TLS is set up; use https://", url)
+		}
+		if !strings.Contains(url, "://") {
+			endpoints[i] = scheme + url
+		}
+	}
+	return strings.Join(endpoints, ","), nil
+}
+
+// tlsFromEnv returns nil if none of its variables is set.
+func tlsFromEnv() (*tls.Config, error) {
+	caFile := os.Getenv("LOCKRING_CACERT")
+	certFile := os.Getenv("LOCKRING_CERT")
+	keyFile := os.Getenv("LOCKRING_KEY")
+	if (certFile == "") != (keyFile == "") {
+		return nil, errors.New("LOCKRING_CERT and LOCKRING_KEY must be set together")
+	}
+	if caFile == "" && certFile == "" {
+		return nil, nil
+	}
+	config := new(tls.Config)
+	if caFile != "" {
+		ca, err := os.ReadFile(caFile)
+		if err != nil {
+			return nil, fmt.Errorf("LOCKRING_CACERT: %w", err)
+		}
+		config.RootCAs = x509.NewCertPool()
+		if !config.RootCAs.AppendCertsFromPEM(ca) {
+			return nil, fmt.Errorf("LOCKRING_CACERT: %s has no certificate in PEM format", caFile)
+		}
+	}
+	if certFile != "" {
+		certificate, err := tls.LoadX509KeyPair(certFile, keyFile)
+		if err != nil {
+			return nil, fmt.Errorf("LOCKRING_CERT and LOCKRING_KEY: %w", err)
+		}
+		config.Certificates = []tls.Certificate{certificate}
+	}
+	return config, nil
+}

@@ -1,0 +1,36 @@
+/** The environment variables of the command line. */
+
+import fs from "node:fs";
+
+import type { ClientOptions } from "./options.js";
+
+/** The nodes of `lockring dev`. */
+export const DEFAULT_ENDPOINTS =
+  "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440";
+
+export function readEnvironment(): { endpoints: string[]; options: ClientOptions } {
+  const ca = readFile("LOCKRING_CACERT");
+  const cert = readFile("LOCKRING_CERT");
+  const key = readFile("LOCKRING_KEY");
+  if (Boolean(cert) !== Boolean(key)) {
+    throw new TypeError("LOCKRING_CERT and LOCKRING_KEY must be set together");
+  }
+  const scheme = ca || cert ? "https://" : "http://";
+  const endpoints = (read("LOCKRING_ENDPOINTS") ?? DEFAULT_ENDPOINTS)
+    .split(/[,\s]/)
+    .filter(Boolean)
+    .map((url) => (url.includes("://") ? url : scheme + url));
+  const token = read("LOCKRING_TOKEN");
+  const tokenFile = read("LOCKRING_TOKEN_FILE");
+  return { endpoints, options: { token, tokenFile, ca, cert, key } };
+}
+
+/** An empty variable counts as unset. */
+function read(variable: string): string | undefined {
+  return process.env[variable] || undefined;
+}
+
+function readFile(variable: string): Buffer | undefined {
+  const path = read(variable);
+  return path ? fs.readFileSync(path) : undefined;
+}
