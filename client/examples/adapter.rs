@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use lockring_client::{
     Client, Error, Fence, LockGuard, LockRequest, LostCause, Mode, MultiGuard, Revocation,
 };
@@ -89,7 +90,11 @@ async fn run_other(client: Client, command: Command) -> Result<Value, Error> {
     match &*command.action {
         "observe" => {
             let mut leaders = client.observe(&command.name);
-            while leaders.next().await?.map(|it| it.value).unwrap_or_default() != command.value {}
+            while let Some(leader) = leaders.try_next().await? {
+                if leader.map(|it| it.value).unwrap_or_default() == command.value {
+                    break;
+                }
+            }
         }
         "block" => {
             for _ in 0..command.steps {

@@ -3,7 +3,7 @@
 //! The client acquires them in the same order in each job. So two jobs never wait for each other.
 //!
 //! Start a cluster with `lockring dev`, and several of these jobs:
-//! `cargo run -p lockring-client --example batch_job -- [ENDPOINT…]`.
+//! `cargo run -p lockring-client --example batch_job`.
 
 // An example may print to the terminal.
 #![allow(clippy::print_stdout)]
@@ -19,12 +19,11 @@ pub type Step = (usize, usize, u64);
 /// accounts, and a shared lock of the books. A job that closes the books for the year would acquire
 /// that lock exclusively.
 pub async fn run(
-    endpoints: Vec<String>,
+    client: Client,
     owner: &str,
     steps: Vec<Step>,
     apply: impl AsyncFn(&MultiGuard, Step),
 ) -> Result<usize, Error> {
-    let client = Client::new(endpoints)?;
     let account = |number: usize| format!("examples/account/{number}");
     let mut done = 0;
     for step in steps {
@@ -48,10 +47,6 @@ pub async fn run(
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    let mut endpoints: Vec<String> = std::env::args().skip(1).collect();
-    if endpoints.is_empty() {
-        endpoints.push("http://127.0.0.1:7420".to_owned());
-    }
     let owner = format!("batch_job/{}", std::process::id());
     let steps = (0..10).map(|n| (n, n + 1, 100)).collect();
     let apply = async |guards: &MultiGuard, (from, to, amount): Step| {
@@ -61,7 +56,7 @@ async fn main() -> Result<(), Error> {
         println!("moving {amount} from {from} to {to}");
         tokio::time::sleep(Duration::from_millis(500)).await;
     };
-    let done = run(endpoints, &owner, steps, apply).await?;
+    let done = run(Client::from_env()?, &owner, steps, apply).await?;
     println!("{done} steps done");
     Ok(())
 }

@@ -5,7 +5,7 @@
 //! results, and reads that file first. If a run is paused until another one has finished, it finds
 //! a higher fence there, and does not overwrite the file.
 //!
-//! `cargo run -p lockring-client --example cron_once -- DIRECTORY PERIOD [ENDPOINT…]`, for example
+//! `cargo run -p lockring-client --example cron_once -- DIRECTORY PERIOD`, for example
 //! with `/tmp/reports 2026-11-24`. The file is `DIRECTORY/done`.
 
 // An example may print to the terminal.
@@ -42,12 +42,11 @@ fn last_run(directory: &Path) -> std::io::Result<Option<(u64, String)>> {
 
 /// Runs the job for a period, unless another process has done so or is doing so.
 pub async fn run(
-    endpoints: Vec<String>,
+    client: Client,
     directory: &Path,
     period: &str,
     work: impl Future<Output = ()>,
 ) -> Result<Run, Box<dyn std::error::Error>> {
-    let client = Client::new(endpoints)?;
     let guard = match client.try_lock("examples/cron_once").await {
         Err(error) if error.is_held() => return Ok(Run::Running),
         acquired => acquired?,
@@ -78,15 +77,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let directory = arguments.next().ok_or("missing argument DIRECTORY")?;
     let period = arguments.next().ok_or("missing argument PERIOD")?;
-    let mut endpoints: Vec<String> = arguments.collect();
-    if endpoints.is_empty() {
-        endpoints.push("http://127.0.0.1:7420".to_owned());
-    }
     let work = async {
         println!("working for {period}");
         tokio::time::sleep(Duration::from_secs(3)).await;
     };
-    let run = run(endpoints, Path::new(&directory), &period, work).await?;
+    let run = run(Client::from_env()?, Path::new(&directory), &period, work).await?;
     println!("{run:?}");
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Leader election.
 //!
 //! Start a cluster with `lockring dev`, and several candidates, each with its own address:
-//! `cargo run -p lockring-client --example leader_election -- http://10.0.0.1:80 [ENDPOINT…]`. Try
+//! `cargo run -p lockring-client --example leader_election -- http://10.0.0.1:80`. Try
 //! to kill the leader, or to pause it with `kill -STOP` for longer than its TTL of 2 seconds.
 
 // An example may print to the terminal.
@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt, TryStreamExt};
 use lockring_client::{Client, Error};
 
 const ELECTION: &str = "examples/leader_election";
@@ -16,11 +17,10 @@ const ELECTION: &str = "examples/leader_election";
 /// Waits until this process is the leader, and then runs `lead`. If the leadership is lost before
 /// `lead` has finished, this begins again.
 pub async fn run<W: Future<Output = ()>>(
-    endpoints: Vec<String>,
+    client: Client,
     address: &str,
     lead: impl Fn(u64) -> W,
 ) -> Result<(), Error> {
-    let client = Client::new(endpoints)?;
     if let Some(leader) = client.leader(ELECTION).await? {
         println!(
             "{address}: the leader is {} at {}",
@@ -43,11 +43,11 @@ pub async fn run<W: Future<Output = ()>>(
 
 /// Follows the election without being a candidate. Prints and returns this many changes of the
 /// leader.
-pub async fn follow(endpoints: Vec<String>, changes: usize) -> Result<Vec<Option<String>>, Error> {
-    let mut observer = Client::new(endpoints)?.observe(ELECTION);
+pub async fn follow(client: Client, changes: usize) -> Result<Vec<Option<String>>, Error> {
+    let mut observer = client.observe(ELECTION).take(changes);
     let mut seen = Vec::new();
-    while seen.len() < changes {
-        let leader = observer.next().await?.map(|leader| leader.value);
+    while let Some(leader) = observer.try_next().await? {
+        let leader = leader.map(|leader| leader.value);
         println!("leader: {leader:?}");
         seen.push(leader);
     }
@@ -56,14 +56,9 @@ pub async fn follow(endpoints: Vec<String>, changes: usize) -> Result<Vec<Option
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    let mut arguments = std::env::args().skip(1);
-    let address = arguments.next();
+    let address = std::env::args().nth(1);
     let address = address.unwrap_or_else(|| format!("process {}", std::process::id()));
-    let mut endpoints: Vec<String> = arguments.collect();
-    if endpoints.is_empty() {
-        endpoints.push("http://127.0.0.1:7420".to_owned());
-    }
-    run(endpoints, &address, |fence| async move {
+    run(Client::from_env()?, &address, |fence| async move {
         for step in 1..=60 {
             println!("step {step} with fence {fence}");
             tokio::time::sleep(Duration::from_secs(1)).await;

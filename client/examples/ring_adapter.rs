@@ -110,22 +110,19 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
-    let member = Client::new(std::env::var("LOCKRING_ENDPOINTS")?.split(','))?
-        .follow_ring("test")
-        .await?
-        .member(name);
+    let member = Client::from_env()?.follow_ring("test").await?.member(name);
     let member = member.ttl(time("TTL_MS")).stall_timeout(time("STALL_MS"));
     let member = Arc::new(member.address("http", &address).join(Handler).await?);
     let key_of = |head: &Parts| {
         assert!(head.headers.get("fail").is_none_or(|it| it != "key"));
-        Some(head.headers.get("key")?.as_bytes().to_vec())
+        head.headers.get("key").cloned()
     };
-    let sharded = ShardLayer::new(member.clone(), key_of).limits(ShardLimits {
-        body_bytes_max: usize::try_from(number("BODY_BYTES"))?,
-        hold_timeout: time("HOLD_MS"),
-        forward_timeout: time("FORWARD_MS"),
-        grace: time("GRACE_MS"),
-    });
+    let limits = ShardLimits::default()
+        .body_bytes_max(usize::try_from(number("BODY_BYTES"))?)
+        .hold_timeout(time("HOLD_MS"))
+        .forward_timeout(time("FORWARD_MS"))
+        .grace(time("GRACE_MS"));
+    let sharded = ShardLayer::new(member.clone(), key_of).limits(limits);
     let service = Router::new().fallback(respond).layer(sharded);
     let service = service.layer(map_request(add_address));
     let service = service.into_make_service_with_connect_info::<SocketAddr>();

@@ -43,7 +43,7 @@ impl SlotHandler for Counters {
 
     async fn lose(&self, slots: &SlotSet) {
         let mut counts = self.counts.lock().expect("no panic");
-        counts.retain(|key, _| !slots.contains(key.as_bytes()));
+        counts.retain(|key, _| !slots.contains(key));
     }
 }
 
@@ -100,12 +100,10 @@ async fn main() -> Result<(), Error> {
 
     let listener = TcpListener::bind(&address).await?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let ring = Client::new(std::env::var("LOCKRING_ENDPOINTS")?.split(','))?
-        .follow_ring("counters")
-        .await?;
+    let ring = Client::from_env()?.follow_ring("counters").await?;
     let member = ring.member(&address).address("http", &address);
     let member = Arc::new(member.join(counters.clone()).await?);
-    let sharded = ShardLayer::new(member.clone(), |head| Some(key_of(&head.uri)?.into()));
+    let sharded = ShardLayer::new(member.clone(), |head| key_of(&head.uri).map(str::to_owned));
     let service = Router::new().route("/counters/{key}", post(increment));
     let service = service.layer(sharded).with_state(counters);
     println!("{address}: joined");

@@ -2,7 +2,7 @@
 //! for its task. If a worker crashes, its permit is released after its TTL.
 //!
 //! Start a cluster with `lockring dev`, and several of these:
-//! `cargo run -p lockring-client --example worker_pool -- [ENDPOINT…]`.
+//! `cargo run -p lockring-client --example worker_pool`.
 
 // An example may print to the terminal.
 #![allow(clippy::print_stdout)]
@@ -19,11 +19,10 @@ pub const PERMITS: u32 = 3;
 
 /// Starts workers, which run one task each. Returns how many tasks have finished.
 pub async fn run<W: Future<Output = ()> + Send + 'static>(
-    endpoints: Vec<String>,
+    client: Client,
     workers: usize,
     task: impl Fn(usize) -> W + Send + Sync + 'static,
 ) -> Result<usize, Error> {
-    let client = Client::new(endpoints)?;
     let task = Arc::new(task);
     let mut pool = JoinSet::new();
     for worker in 0..workers {
@@ -56,12 +55,8 @@ async fn work<W: Future<Output = ()>>(
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    let mut endpoints: Vec<String> = std::env::args().skip(1).collect();
-    if endpoints.is_empty() {
-        endpoints.push("http://127.0.0.1:7420".to_owned());
-    }
     let task = |_| tokio::time::sleep(Duration::from_secs(2));
-    let done = run(endpoints, 10, task).await?;
+    let done = run(Client::from_env()?, 10, task).await?;
     println!("{done} tasks done");
     Ok(())
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::session::life;
+use crate::session::{Sessions, life};
 use crate::transport::answer::from_json;
 use crate::transport::connection::{Connection, Method};
 use crate::transport::request::to_json;
@@ -22,31 +22,47 @@ use crate::wire::{
     SetValue, Top, TopQuery, TransferLeader, ValueSet, Why, WhyQuery, route,
 };
 
-/// Declares methods of [`Client`]: `fn name(arguments) -> Response = Method(path, body);`
+/// The calls of operators, see [`Client::admin`].
+#[derive(Clone, Copy, Debug)]
+pub struct Admin<'a>(&'a Client);
+
+impl Admin<'_> {
+    fn sessions(&self) -> &Sessions {
+        self.0.sessions()
+    }
+}
+
+/// Declares methods: `fn name(arguments) -> Response = Method(path, body);`
 macro_rules! calls {
     (@json) => { Vec::new() };
     (@json $body:expr) => { to_json($body) };
-    ($(
+    (impl $owner:ty, self: $receiver:ty; $(
         $(#[$doc:meta])*
         fn $name:ident($($argument:ident: $type:ty),*) -> $response:ty
             = $method:ident($path:expr $(, $body:expr)?);
     )*) => {
-        impl Client {$(
+        impl $owner {$(
             $(#[$doc])*
             ///
             /// # Errors
             /// [`Error`].
-            pub async fn $name(&self, $($argument: $type),*) -> Result<$response, Error> {
+            pub async fn $name(
+                self: $receiver,
+                $($argument: $type),*
+            ) -> Result<$response, Error> {
                 self.sessions().check_open()?;
                 let body = calls!(@json $($body)?);
-                let mut request = self.transport().request(Method::$method, $path, body);
-                Ok(self.transport().call(&mut request, from_json).await?.body)
+                let transport = &self.sessions().transport;
+                let mut request = transport.request(Method::$method, $path, body);
+                Ok(transport.call(&mut request, from_json).await?.body)
             }
         )*}
     };
 }
 
 calls! {
+    impl Client, self: &Self;
+
     /// Opens a session without renewing it.
     #[doc(hidden)]
     fn open_session(open: &OpenSession) -> Opened = Post(route::SESSIONS.to_owned(), open);
@@ -59,34 +75,9 @@ calls! {
     #[doc(hidden)]
     fn expire_session(session: SessionId) -> Closed = Delete(route::expire_session(session));
 
-    /// Ends a session as an operator, by the first 8 digits of its id.
-    fn end_session(first_digits: &str, reason: &str) -> Closed
-        = Delete(route::end_session(first_digits, reason));
-
     /// Gets a session by its complete id.
     #[doc(hidden)]
     fn get_session(session: SessionId) -> Session = Get(route::session(session));
-
-    /// Lists live sessions, one page at a time.
-    fn list_sessions(filter: &SessionsQuery) -> SessionPage
-        = Get(query(route::SESSIONS, filter));
-
-    /// Gets the nodes of the cluster and its leader.
-    fn cluster() -> Cluster = Get(route::CLUSTER.to_owned());
-
-    /// Creates the cluster, unless the node belongs to one already.
-    fn init_cluster(init: &InitCluster) -> Cluster = Post(route::CLUSTER.to_owned(), init);
-
-    /// Adds a node, or replaces one that has lost its data.
-    fn add_node(node: &AddNode) -> Cluster = Post(route::CLUSTER_NODES.to_owned(), node);
-
-    /// Removes a node.
-    fn remove_node(id: u64) -> Cluster = Delete(route::node(id));
-
-    /// Transfers leadership to a node. Default: a healthy one with the highest priority.
-    /// On slow disks, this can take longer than the default timeout of an attempt.
-    fn transfer_leader(to: Option<u64>) -> NewLeader
-        = Post(route::CLUSTER_TRANSFER.to_owned(), &TransferLeader { to });
 
     /// Acquires several locks in one step, or none if one of them is not free.
     #[doc(hidden)]
@@ -112,6 +103,66 @@ calls! {
     fn set_value(lock: &str, value: &SetValue) -> ValueSet
         = Put(route::value(valid(lock)?), value);
 
+    /// Lists all rings that have members.
+    fn list_rings() -> RingList = Get(route::RINGS.to_owned());
+
+    /// Gets a ring with its members and its table. [`Client::follow_ring`] keeps a copy up to date.
+    fn get_ring(ring: &str) -> Ring = Get(route::ring(ring));
+
+    /// Finds the member that serves a key.
+    fn look_up(ring: &str, lookup: &LookupQuery) -> Lookup
+        = Get(query(&route::ring_part(ring, "lookup"), lookup));
+
+    /// Adds a member to a ring, or changes its settings. Fails with `held` while another session
+    /// uses the name of the member.
+    #[doc(hidden)]
+    fn join_ring(ring: &str, member: &str, join: &JoinRing) -> RingChanged
+        = Put(route::ring_member(ring, member), join);
+
+    /// Takes slots that no other member serves, so that the member may serve them.
+    #[doc(hidden)]
+    fn take_slots(ring: &str, member: &str, slots: &ChangeSlots) -> RingChanged
+        = Post(route::ring_member(ring, member) + "/take", slots);
+
+    /// Reports that a member serves the slots that it has taken, so that it can get further ones.
+    #[doc(hidden)]
+    fn confirm_slots(ring: &str, member: &str, confirm: &ConfirmSlots) -> RingChanged
+        = Post(route::ring_member(ring, member) + "/confirm", confirm);
+
+    /// Reports that a member has stopped serving slots that are moving away from it.
+    #[doc(hidden)]
+    fn release_slots(ring: &str, member: &str, slots: &ChangeSlots) -> RingChanged
+        = Post(route::ring_member(ring, member) + "/release", slots);
+}
+
+calls! {
+    impl Admin<'_>, self: Self;
+
+    /// Ends a session as an operator, by the first 8 digits of its id.
+    fn end_session(first_digits: &str, reason: &str) -> Closed
+        = Delete(route::end_session(first_digits, reason));
+
+    /// Lists live sessions, one page at a time.
+    fn list_sessions(filter: &SessionsQuery) -> SessionPage
+        = Get(query(route::SESSIONS, filter));
+
+    /// Gets the nodes of the cluster and its leader.
+    fn cluster() -> Cluster = Get(route::CLUSTER.to_owned());
+
+    /// Creates the cluster, unless the node belongs to one already.
+    fn init_cluster(init: &InitCluster) -> Cluster = Post(route::CLUSTER.to_owned(), init);
+
+    /// Adds a node, or replaces one that has lost its data.
+    fn add_node(node: &AddNode) -> Cluster = Post(route::CLUSTER_NODES.to_owned(), node);
+
+    /// Removes a node.
+    fn remove_node(id: u64) -> Cluster = Delete(route::node(id));
+
+    /// Transfers leadership to a node. Default: a healthy one with the highest priority.
+    /// On slow disks, this can take longer than the default timeout of an attempt.
+    fn transfer_leader(to: Option<u64>) -> NewLeader
+        = Post(route::CLUSTER_TRANSFER.to_owned(), &TransferLeader { to });
+
     /// Asks the holders of a lock to release it, and ends the remaining leases at a deadline.
     fn revoke_lock(lock: &str, revoke: &Revoke) -> Revoking
         = Post(route::revoke(valid(lock)?), revoke);
@@ -135,44 +186,27 @@ calls! {
     /// Lists the most active locks of the last minutes.
     fn top_locks(filter: &TopQuery) -> Top = Get(query(route::TOP, filter));
 
-    /// Lists all rings that have members.
-    fn list_rings() -> RingList = Get(route::RINGS.to_owned());
-
-    /// Gets a ring with its members and its table. [`Client::follow_ring`] keeps a copy up to date.
-    fn get_ring(ring: &str) -> Ring = Get(route::ring(ring));
-
-    /// Finds the member that serves a key.
-    fn look_up(ring: &str, lookup: &LookupQuery) -> Lookup
-        = Get(query(&route::ring_part(ring, "lookup"), lookup));
-
-    /// Adds a member to a ring, or changes its settings. Fails with `held` while another session
-    /// uses the name of the member.
-    #[doc(hidden)]
-    fn join_ring(ring: &str, member: &str, join: &JoinRing) -> RingChanged
-        = Put(route::ring_member(ring, member), join);
-
     /// Moves the slots of a member to others in batches. The member leaves the ring after the last
     /// batch.
     fn drain_member(ring: &str, member: &str, drain: &DrainMember) -> RingChanged
         = Post(route::ring_member(ring, member) + "/drain", drain);
-
-    /// Takes slots that no other member serves, so that the member may serve them.
-    #[doc(hidden)]
-    fn take_slots(ring: &str, member: &str, slots: &ChangeSlots) -> RingChanged
-        = Post(route::ring_member(ring, member) + "/take", slots);
-
-    /// Reports that a member serves the slots that it has taken, so that it can get further ones.
-    #[doc(hidden)]
-    fn confirm_slots(ring: &str, member: &str, confirm: &ConfirmSlots) -> RingChanged
-        = Post(route::ring_member(ring, member) + "/confirm", confirm);
-
-    /// Reports that a member has stopped serving slots that are moving away from it.
-    #[doc(hidden)]
-    fn release_slots(ring: &str, member: &str, slots: &ChangeSlots) -> RingChanged
-        = Post(route::ring_member(ring, member) + "/release", slots);
 }
 
 impl Client {
+    /// The calls of operators: they change the cluster, end the leases of others, and read the
+    /// history.
+    ///
+    /// ```no_run
+    /// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
+    /// println!("the leader is node {:?}", client.admin().cluster().await?.leader);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub const fn admin(&self) -> Admin<'_> {
+        Admin(self)
+    }
+
     /// Renews a session. Fails with `session_gone` if it has ended.
     ///
     /// # Errors

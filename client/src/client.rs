@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::session::{SessionPool, Sessions};
 use crate::transport::endpoint::Endpoint;
 use crate::transport::endpoints::Endpoints;
-use crate::transport::tls::Tls;
+use crate::transport::tls::{Tls, TlsBuilder};
 use crate::transport::token::Token;
 use crate::transport::{Timeouts, Transport};
 
@@ -34,8 +34,8 @@ const DROPS_WITHIN: Duration = Duration::from_secs(1);
 /// use lockring_client::Client;
 ///
 /// # async fn example() -> Result<(), lockring_client::Error> {
-/// let client = Client::new(["http://127.0.0.1:7420", "http://127.0.0.1:7430"])?;
-/// println!("the leader is node {:?}", client.cluster().await?.leader);
+/// let client = Client::from_env()?;
+/// let guard = client.lock("invoices/7").await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -80,7 +80,8 @@ impl ClientBuilder {
     /// The settings of [`Client::from_env`], to which you can add others.
     ///
     /// # Errors
-    /// As [`Tls::from_files`], and [`Error::Invalid`] if there is both a token and a token file.
+    /// As [`TlsBuilder::build`], and [`Error::Invalid`] if there is both a token and a token file,
+    /// or only one of a client certificate and its key.
     pub fn from_env() -> Result<Self, Error> {
         let read = |name| env::var_os(format!("LOCKRING_{name}")).filter(|it| !it.is_empty());
         let endpoints = read("ENDPOINTS").unwrap_or_else(|| DEFAULT_ENDPOINTS.into());
@@ -96,15 +97,23 @@ impl ClientBuilder {
                 ));
             }
         };
-        let files = ["CACERT", "CERT", "KEY"].map(|name| read(name).map(PathBuf::from));
-        Ok(match files.each_ref().map(Option::as_deref) {
-            [None, None, None] => builder,
-            [ca, cert, key] => builder.tls(Tls::from_files(ca, cert, key)?),
-        })
+        let mut tls = read("CACERT").map(|ca| Tls::builder().ca_file(ca));
+        match (read("CERT"), read("KEY")) {
+            (None, None) => {}
+            (Some(cert), Some(key)) => {
+                tls = Some(tls.unwrap_or_default().identity_files(cert, key))
+            }
+            _ => {
+                let what = "LOCKRING_CERT and LOCKRING_KEY";
+                return Err(Error::invalid(what, "must be set together"));
+            }
+        }
+        let tls = tls.map(TlsBuilder::build).transpose()?;
+        Ok(Self { tls, ..builder })
     }
 
-    /// Adds the address of a server, or several with commas between them. One is enough, but the
-    /// client then depends on that server.
+    /// Adds the address of a server, or several with commas between them. Name all nodes, or a load
+    /// balancer: with a single node, the client can lose its locks when that node stops.
     #[must_use]
     pub fn endpoint(mut self, urls: impl AsRef<str>) -> Self {
         let urls = urls.as_ref().split(',').map(str::trim);
@@ -165,7 +174,7 @@ impl ClientBuilder {
         self.timeouts.call = self.timeouts.call.min(TIMEOUT_MAX);
         self.timeouts.attempt = self.timeouts.attempt.min(TIMEOUT_MAX);
         if self.tls.is_none() && self.endpoints.iter().any(|url| url.starts_with("https://")) {
-            self.tls = Some(Tls::from_files(None, None, None)?);
+            self.tls = Some(Tls::builder().build()?);
         }
         let parse = |url: &String| Endpoint::parse_with(url, self.tls.as_ref());
         let known = self.endpoints.iter().map(parse);
@@ -186,7 +195,9 @@ impl Client {
     /// |---|---|
     /// | `LOCKRING_ENDPOINTS` | addresses, with commas between them; else [`DEFAULT_ENDPOINTS`] |
     /// | `LOCKRING_TOKEN`, `LOCKRING_TOKEN_FILE` | the access token, or a file with it |
-    /// | `LOCKRING_CACERT`, `LOCKRING_CERT`, `LOCKRING_KEY` | see [`Tls::from_files`] |
+    /// | `LOCKRING_CACERT`, `LOCKRING_CERT`, `LOCKRING_KEY` | files for [`TlsBuilder`] |
+    ///
+    /// An empty variable counts as unset.
     ///
     /// # Errors
     /// As [`ClientBuilder::from_env`] and [`ClientBuilder::build`].

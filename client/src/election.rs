@@ -6,15 +6,19 @@
 //! Observers read the lock after each of its events. They also read it every second or two, in case
 //! there is no event stream.
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_core::Stream;
 use lockring_core::Fence;
 use tokio::time::{sleep, timeout};
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::events::{Events, Notice};
+use crate::events::{Notice, Subscription};
 use crate::lock::LockRequest;
+use crate::unfold::Unfold;
 
 /// How long an observer waits for the event stream, and for an event, before it reads the lock
 /// anyway.
@@ -58,24 +62,29 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
+    /// use futures_util::TryStreamExt;
+    ///
     /// let mut scheduler = client.observe("scheduler");
-    /// loop {
-    ///     match scheduler.next().await? {
+    /// while let Some(change) = scheduler.try_next().await? {
+    ///     match change {
     ///         Some(leader) => println!("leader: {} at {}", leader.owner, leader.value),
     ///         None => println!("no leader"),
     ///     }
     /// }
+    /// # Ok(())
     /// # }
     /// ```
-    #[must_use]
     pub fn observe(&self, election: impl Into<String>) -> Observer {
         let lock = election.into();
-        Observer {
+        let observation = Observation {
             client: self.clone(),
-            events: self.events().prefix(&lock).subscribe(),
+            events: self.events().prefix(&lock).0,
             lock,
             last: None,
-        }
+        };
+        Observer(Unfold::new(observation, |mut observation| {
+            Box::pin(async move { (observation.next().await, observation) })
+        }))
     }
 }
 
@@ -93,24 +102,35 @@ pub struct Leader {
     pub fence: Fence,
 }
 
-/// Follows the leader of an election, see [`Client::observe`].
+/// A [`Stream`] of the leaders of an election, see [`Client::observe`].
+///
+/// The first item is the current leader. A further one comes when there is another leader, no
+/// leader, or another text. Leaders that change quickly may be skipped.
+///
+/// It waits while the cluster is unavailable. It yields an error if waiting would not help, or
+/// after the client's timeout if no node has ever answered. It ends only after [`Error::Closed`].
 #[derive(Debug)]
-pub struct Observer {
+#[must_use = "streams do nothing unless they are polled"]
+pub struct Observer(Unfold<Observation, Option<Leader>>);
+
+impl Stream for Observer {
+    type Item = Result<Option<Leader>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next(cx)
+    }
+}
+
+struct Observation {
     client: Client,
     lock: String,
-    events: Events,
+    events: Subscription,
     /// What [`Self::next`] has returned last. `None` before the first call.
     last: Option<Option<Leader>>,
 }
 
-impl Observer {
-    /// The first call returns the current leader. Each later call waits until there is another
-    /// leader, no leader, or another text. It may skip leaders that change quickly. Dropping the
-    /// future loses no change.
-    ///
-    /// # Errors
-    /// [`Error`] if waiting would not help. While the cluster is unavailable, this waits.
-    pub async fn next(&mut self) -> Result<Option<Leader>, Error> {
+impl Observation {
+    async fn next(&mut self) -> Result<Option<Leader>, Error> {
         loop {
             // The stream is opened before the leader is read, so that no later change is missed.
             // If that fails, the leader is read regularly. The first call waits for no change.
@@ -137,7 +157,7 @@ impl Observer {
 }
 
 /// Waits until something has happened to the lock, or may have happened.
-async fn lock_event(events: &mut Events, lock: &str) {
+async fn lock_event(events: &mut Subscription, lock: &str) {
     loop {
         match events.next().await {
             Ok(Notice::Event(event))

@@ -31,7 +31,7 @@
 //! # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
 //! let ring = client.follow_ring("carts").await?;
 //! let member = ring.member("host-3").address("http", "10.0.0.3:8080").join(()).await?;
-//! match member.serve(b"cart:42") {
+//! match member.serve("cart:42") {
 //!     Ok(slot) => println!("no other member serves this cart, epoch {}", slot.epoch()),
 //!     Err(error) => println!("{error}"),
 //! }
@@ -45,7 +45,7 @@
 //! - [`LockRequest::blocking_acquire`]: for programs without an async runtime.
 //! - [`Client::events`] follows the events of all locks.
 //! - [`testing`]: a throw-away cluster for the tests of your service.
-//! - [`Client`] has methods to inspect and operate the cluster, with the types in [`wire`].
+//! - [`Client::admin`] has methods to inspect and operate the cluster, with the types in [`wire`].
 //!
 //! # Cargo features
 //!
@@ -106,6 +106,7 @@ mod ring;
 mod session;
 pub mod testing;
 mod transport;
+mod unfold;
 pub mod wire;
 #[cfg(target_os = "linux")]
 mod witness;
@@ -115,6 +116,7 @@ mod tests;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use calls::Admin;
 pub use client::{Client, ClientBuilder, DEFAULT_ENDPOINTS};
 pub use election::{Leader, Observer};
 pub use error::{Error, LostCause, Source};
@@ -126,7 +128,7 @@ pub use ring::{RingSnapshot, RingView};
 #[cfg(feature = "tower")]
 pub use ring::{ShardLayer, ShardLimits, Sharded};
 pub use ring::{SlotHandler, SlotSet};
-pub use transport::tls::Tls;
+pub use transport::tls::{Tls, TlsBuilder};
 
 // For the other crates of lockring. These can change in any version.
 #[doc(hidden)]

@@ -40,7 +40,7 @@ impl Client {
     /// [`Error`]: [`Error::Invalid`] if the directory with the life files cannot be used.
     pub async fn witness(&self) -> Result<Infallible, Error> {
         // The first response has the number of the cluster.
-        while let Err(error) = self.cluster().await {
+        while let Err(error) = self.admin().cluster().await {
             if !error.is_temporary() {
                 return Err(error);
             }

@@ -16,6 +16,7 @@ use crate::name::Invalid;
 /// machine checks it with [`Mode::is_valid`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(remote = "Self")]
+#[non_exhaustive]
 pub enum Mode {
     /// There is no other lease.
     #[default]

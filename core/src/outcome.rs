@@ -388,6 +388,7 @@ impl fmt::Display for Limit {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are explained above")]
+#[non_exhaustive]
 pub enum DelayCause {
     LockDelay,
     OncePer,
@@ -421,6 +422,7 @@ impl fmt::Display for DelayCause {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are explained above")]
+#[non_exhaustive]
 pub enum SessionEndCause {
     NeverExisted,
     Closed,

@@ -55,7 +55,7 @@ impl Api {
     /// If `ca` is not a certificate.
     pub fn trusting(url: &str, ca: &str) -> anyhow::Result<Self> {
         Ok(Self {
-            tls: Some(Tls::from_pem(Some(ca.as_bytes()), None)?),
+            tls: Some(Tls::builder().ca_pem(ca.as_bytes()).build()?),
             ..Self::new(url)
         })
     }

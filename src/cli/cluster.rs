@@ -132,7 +132,7 @@ impl Cluster {
                     single,
                     new_nodes: false,
                 };
-                client.init_cluster(&init).await?;
+                client.admin().init_cluster(&init).await?;
                 print_status(&options).await
             }
             Command::Add(add) => add.run().await,
@@ -140,13 +140,13 @@ impl Cluster {
             Command::Remove(Remove { id, options }) => {
                 require_majority(&any_report(&options, MEMBER_WITHIN).await?)?;
                 let client = options.endpoints.client_for_long_calls()?;
-                print_cluster(&client.remove_node(id).await?, options.json)
+                print_cluster(&client.admin().remove_node(id).await?, options.json)
             }
             Command::Transfer(Transfer { to, options }) => {
                 // If an attempt is given up too early, the next one transfers leadership again.
                 let client =
                     (options.endpoints).client_with_timeouts(TRANSFER_TIMEOUT, TRANSFER_TIMEOUT)?;
-                let transferred = client.transfer_leader(to).await?;
+                let transferred = client.admin().transfer_leader(to).await?;
                 let text = format!("node {} is the leader", transferred.leader);
                 options.print(&transferred, |_| print::line(text))
             }
@@ -188,13 +188,13 @@ async fn report_of(url: &str, options: &CallOptions) -> Option<wire::Cluster> {
     let mut endpoint = options.endpoints.clone();
     endpoint.urls = vec![url.to_owned()];
     let client = endpoint.client_with_timeouts(CHECK_INTERVAL, CHECK_INTERVAL);
-    client.ok()?.cluster().await.ok()
+    client.ok()?.admin().cluster().await.ok()
 }
 
 /// The cluster as one of its members reports it. A node that waits to be added answers as well, but
 /// lists no nodes. That counts only if all endpoints say so: a member may be starting.
 async fn any_report(options: &CallOptions, within: Duration) -> anyhow::Result<wire::Cluster> {
-    let report = options.client()?.cluster().await?;
+    let report = options.client()?.admin().cluster().await?;
     let (urls, deadline) = (&options.endpoints.urls, Instant::now() + within);
     while report.nodes.is_empty() {
         let reports = join_all(urls.iter().map(|url| report_of(url, options))).await;
@@ -243,7 +243,7 @@ fn print_cluster(cluster: &wire::Cluster, json: bool) -> anyhow::Result<()> {
             NodeRole::Leader if leader.is_some() => "leader",
             NodeRole::Leader | NodeRole::Voter => "voter",
             NodeRole::Learner => "learner",
-            NodeRole::Other => "other",
+            _ => "other",
         };
         let state = match (node.reachable, node.unreachable_ms) {
             (true, _) => "up".to_owned(),
@@ -332,7 +332,7 @@ fn require_majority(cluster: &wire::Cluster) -> Result<(), Exit> {
 async fn join(node: &AddNode, options: &CallOptions) -> anyhow::Result<()> {
     let (id, client) = (node.id, options.endpoints.client_for_long_calls()?);
     let progress = print::progress(format_args!("waiting for node {id} to catch up"));
-    let cluster = &client.add_node(node).await?;
+    let cluster = &client.admin().add_node(node).await?;
     drop(progress);
     print_cluster(cluster, options.json)?;
     if let Some(node) = find(cluster, id)

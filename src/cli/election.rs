@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use futures_util::TryStreamExt;
 use lockring_client::{Leader, LockGuard};
 use serde_json::json;
 
@@ -106,9 +107,10 @@ impl ElectionName {
     async fn observe(self) -> anyhow::Result<()> {
         let client = self.options.client()?;
         let mut observer = client.observe(&self.name);
-        loop {
-            print_leader(observer.next().await?.as_ref(), self.options.json)?;
+        while let Some(leader) = observer.try_next().await? {
+            print_leader(leader.as_ref(), self.options.json)?;
         }
+        Ok(())
     }
 }
 

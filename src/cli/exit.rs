@@ -71,6 +71,7 @@ fn code_of_call(error: &Error) -> u8 {
         Error::Invalid { .. } => 2,
         Error::NoAnswer { .. } | Error::Distrusted { .. } => 5,
         Error::Lost(_) => 4,
+        #[deny(clippy::wildcard_enum_match_arm)]
         Error::Refused { problem, certainty } => match problem.code {
             ErrorCode::Held | ErrorCode::WaitTimeout | ErrorCode::Delayed => 3,
             ErrorCode::Unready | ErrorCode::Indeterminate => 5,
@@ -95,6 +96,7 @@ fn code_of_call(error: &Error) -> u8 {
                 Certainty::Unknown => 5,
             },
             ErrorCode::Bug => 1,
+            _ => unreachable!("clippy checks that all variants are listed"),
         },
         _ => 1,
     }
@@ -119,7 +121,7 @@ mod tests {
     fn first_attempt_has_exit_code_5_only_if_the_cluster_is_unavailable() {
         // Only a repetition can get this code.
         let is_possible = |code: &ErrorCode| *code != ErrorCode::LeaseEnded;
-        for code in ErrorCode::ALL.into_iter().filter(is_possible) {
+        for code in ErrorCode::ALL.iter().copied().filter(is_possible) {
             let error = Error::Refused {
                 problem: Box::new(Problem::new(code, "")),
                 certainty: code.certainty(),

@@ -42,7 +42,7 @@ pub(super) async fn hint(error: &Error, endpoints: &Endpoints) -> Option<&'stati
         return None;
     }
     let client = endpoints.client_with_timeouts(TIMEOUT, TIMEOUT).ok()?;
-    match client.cluster().await {
+    match client.admin().cluster().await {
         Ok(cluster) if cluster.nodes.is_empty() => Some(NOT_IN_A_CLUSTER),
         Ok(cluster) if require_leader(&cluster).is_err() => Some(NO_LEADER),
         Err(Error::NoAnswer { .. }) if is_default(endpoints) && !is_listening(endpoints).await => {

@@ -103,8 +103,8 @@ impl History {
                 ..HistoryQuery::default()
             };
             let page = match &self.name {
-                Some(name) => client.lock_history(name, &query).await?,
-                None => client.search_history(&query).await?,
+                Some(name) => client.admin().lock_history(name, &query).await?,
+                None => client.admin().search_history(&query).await?,
             };
             found.events.extend(page.events);
             for gap in page.gaps {

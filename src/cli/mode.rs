@@ -44,7 +44,7 @@ impl ModeOptions {
 pub(super) fn format(mode: Mode) -> String {
     match mode {
         Mode::Permits { permits, of } => format!("{permits}/{of}"),
-        Mode::Exclusive | Mode::Shared => mode.to_string(),
+        _ => mode.to_string(),
     }
 }
 

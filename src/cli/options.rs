@@ -45,9 +45,11 @@ pub(super) struct Endpoints {
     pub(super) cacert: Option<PathBuf>,
     /// Client certificate (PEM), in place of a token
     #[arg(long, value_name = "FILE", env = "LOCKRING_CERT", help_heading = HEADING)]
+    #[arg(requires = "cert_key")]
     pub(super) cert: Option<PathBuf>,
     /// Private key of the client certificate (PEM)
     #[arg(long = "key", value_name = "FILE", env = "LOCKRING_KEY", help_heading = HEADING)]
+    #[arg(requires = "cert")]
     pub(super) cert_key: Option<PathBuf>,
 }
 
@@ -122,10 +124,17 @@ impl Endpoints {
     /// The TLS settings, if a certificate or an endpoint asks for TLS.
     pub(super) fn tls(&self) -> Result<Option<Tls>, Error> {
         let is_https = self.urls.iter().any(|url| url.starts_with("https://"));
-        match [&self.cacert, &self.cert, &self.cert_key].map(Option::as_deref) {
-            [None, None, None] if !is_https => Ok(None),
-            [ca, cert, key] => Tls::from_files(ca, cert, key).map(Some),
+        if !is_https && self.cacert.is_none() && self.cert.is_none() {
+            return Ok(None);
         }
+        let mut tls = Tls::builder();
+        if let Some(ca) = &self.cacert {
+            tls = tls.ca_file(ca);
+        }
+        if let Some((cert, key)) = self.cert.as_ref().zip(self.cert_key.as_ref()) {
+            tls = tls.identity_files(cert, key);
+        }
+        tls.build().map(Some)
     }
 }
 

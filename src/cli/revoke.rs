@@ -58,7 +58,12 @@ impl RevokeRequest {
             reason: self.reason,
             deadline_ms: duration::to_ms(self.within),
         };
-        let revoking = self.options.client()?.revoke_lock(name, &request).await?;
+        let revoking = self
+            .options
+            .client()?
+            .admin()
+            .revoke_lock(name, &request)
+            .await?;
         if self.options.json {
             return print::json(&revoking);
         }

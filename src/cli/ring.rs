@@ -188,6 +188,7 @@ impl Member {
     async fn drain(self) -> anyhow::Result<()> {
         let client = self.options.client()?;
         let changed = client
+            .admin()
             .drain_member(&self.ring, &self.member, &DrainMember::default())
             .await?;
         let text = format!(

@@ -169,7 +169,7 @@ impl Close {
     async fn run(self) -> anyhow::Result<()> {
         let client = self.options.client()?;
         let closed = match &self.reason {
-            Some(reason) => client.end_session(&self.id, reason).await?,
+            Some(reason) => client.admin().end_session(&self.id, reason).await?,
             None => {
                 let id = SessionId::parse(&self.id);
                 let id = id.map_err(|error| Exit::usage(format!("ID {error}")))?;
@@ -202,7 +202,7 @@ impl List {
         };
         let mut sessions = Vec::new();
         loop {
-            let page = client.list_sessions(&query).await?;
+            let page = client.admin().list_sessions(&query).await?;
             sessions.extend(page.sessions);
             query.after = page.next;
             if query.after.is_none() {

@@ -37,7 +37,7 @@ impl Top {
             limit: Some(self.limit),
             consistency: None,
         };
-        let top = self.options.client()?.top_locks(&query).await?;
+        let top = self.options.client()?.admin().top_locks(&query).await?;
         if self.options.json {
             return print::json(&top);
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::StreamExt;
 use lockring_client::{Error, LockName, Notice};
 use serde_json::json;
 use tokio::time::sleep;
@@ -44,15 +45,15 @@ impl Watch {
         if let Some(id) = &self.after {
             events = events.after(id);
         }
-        let mut events = events.subscribe();
-        events.connect().await?;
-        loop {
-            match events.next().await {
+        let mut events = events.subscribe().await?;
+        while let Some(notice) = events.next().await {
+            match notice {
                 Ok(notice) => self.print(&notice)?,
                 // The next call reconnects and continues after the last event.
                 Err(error) => report_and_pause(&error).await,
             }
         }
+        Ok(())
     }
 
     fn print(&self, notice: &Notice) -> anyhow::Result<()> {
@@ -74,6 +75,7 @@ impl Watch {
                 );
                 print::line(text.trim_end())
             }
+            _ => Ok(()),
         }
     }
 }

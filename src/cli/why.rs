@@ -39,6 +39,7 @@ impl Why {
         let why = self
             .options
             .client()?
+            .admin()
             .explain_loss(&self.name, &query)
             .await?;
         match self.options.json {

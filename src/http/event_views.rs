@@ -140,6 +140,7 @@ fn ending(end: &LeaseEnd) -> (EventKind, LeaseEndCause, Option<&Reason>) {
         LeaseEnd::Revoked { reason } => (Cause::Revoked, Some(reason)),
         LeaseEnd::Replaced => (Cause::Replaced, None),
     };
+    #[deny(clippy::wildcard_enum_match_arm)]
     let kind = match cause {
         Cause::Released | Cause::Closed => EventKind::Released,
         Cause::Expired | Cause::GaveUp | Cause::Died | Cause::MaxHold => EventKind::Expired,
@@ -147,6 +148,7 @@ fn ending(end: &LeaseEnd) -> (EventKind, LeaseEndCause, Option<&Reason>) {
         Cause::Revoked => EventKind::Revoked,
         Cause::Replaced => EventKind::Changed,
         Cause::Other => EventKind::Other,
+        _ => unreachable!("clippy checks that all variants are listed"),
     };
     (kind, cause, reason)
 }

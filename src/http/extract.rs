@@ -239,11 +239,13 @@ pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Failure> {
 }
 
 /// How recent a read must be.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn fresh(consistency: Option<Consistency>, min_revision: Option<u64>) -> Freshness {
     Freshness {
         consistency: match consistency.unwrap_or_default() {
             Consistency::Linearizable => service::Consistency::Linearizable,
             Consistency::Stale => service::Consistency::Stale,
+            _ => unreachable!("clippy checks that all variants are listed"),
         },
         min_revision,
     }

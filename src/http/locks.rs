@@ -114,11 +114,13 @@ pub(super) async fn top_locks(
         let mut locks = Vec::from_iter(recent.locks);
         locks.retain(|(lock, _)| readable.iter().any(|it| it.matches(lock.as_str())));
         locks.sort_by_cached_key(|(lock, it)| {
+            #[deny(clippy::wildcard_enum_match_arm)]
             let first = match query.by.unwrap_or_default() {
                 TopOrder::Waited => it.waited_ms,
                 TopOrder::Waiters => it.waiters,
                 TopOrder::Grants => it.grants,
                 TopOrder::Expiries => it.expiries,
+                _ => unreachable!("clippy checks that all variants are listed"),
             };
             (Reverse([first, it.waited_ms, it.grants]), lock.clone())
         });

@@ -239,6 +239,7 @@ impl Lease {
             Cause::Revoked if is_at_limit => (Cause::MaxHold, None),
             cause => (cause, end.reason.as_ref()),
         };
+        #[deny(clippy::wildcard_enum_match_arm)]
         let what = match cause {
             Cause::Released => "released the lock",
             Cause::Closed => "released the lock by closing its session",
@@ -257,6 +258,7 @@ impl Lease {
             Cause::EndedByOperator => "lost the lock: an operator ended its session",
             Cause::Replaced => "lost the lock: a Redis client changed the value of the key",
             Cause::Other => "lost the lock",
+            _ => unreachable!("clippy checks that all variants are listed"),
         };
         let (time, holder) = (
             timestamp::format(end.wall_ms),

@@ -73,7 +73,7 @@ impl Lockring {
             },
         );
         servers
-            .wait(async || Ok(client.init_cluster(&init).await?))
+            .wait(async || Ok(client.admin().init_cluster(&init).await?))
             .await?;
         Ok(cluster)
     }
@@ -108,7 +108,8 @@ impl Cluster for Lockring {
 
     async fn start(servers: &mut Servers) -> Result<Self> {
         let [ca, ..] = certify(servers)?;
-        let mut cluster = Self::start_with(servers, Some(Tls::from_pem(Some(&ca), None)?)).await?;
+        let mut cluster =
+            Self::start_with(servers, Some(Tls::builder().ca_pem(ca).build()?)).await?;
         let client = cluster.client(QUIET)?;
         cluster.neighbour.spawn_local(async move {
             loop {
@@ -120,7 +121,7 @@ impl Cluster for Lockring {
     }
 
     async fn leader(&self) -> Result<usize> {
-        let cluster = self.client(BUSY)?.cluster().await?;
+        let cluster = self.client(BUSY)?.admin().cluster().await?;
         let leader = cluster
             .nodes
             .iter()

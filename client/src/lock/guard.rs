@@ -23,11 +23,14 @@ use crate::wire::{LeaseRow, Mode, SetValue};
 /// ```no_run
 /// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
 /// let guard = client.lock("reports/nightly").await?;
-/// guard.run(write_report(guard.fence())).await?;
+/// // The first `?` is for the loss of the lock, the second for the error of the work.
+/// guard.run(write_report(guard.fence())).await??;
 /// guard.release().await?;
 /// # Ok(())
 /// # }
-/// # async fn write_report(_: lockring_client::Fence) {}
+/// # async fn write_report(_: lockring_client::Fence) -> Result<(), lockring_client::Error> {
+/// #     Ok(())
+/// # }
 /// ```
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {

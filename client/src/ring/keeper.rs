@@ -353,7 +353,11 @@ impl<H: SlotHandler> Keeper<H> {
             let drain = DrainMember {
                 session: Some(session),
             };
-            while let Err(error) = client.drain_member(name, member.as_str(), &drain).await {
+            while let Err(error) = client
+                .admin()
+                .drain_member(name, member.as_str(), &drain)
+                .await
+            {
                 tracing::warn!(ring = name, %error, "cannot drain");
                 // Otherwise, the member is no longer on the ring with this session.
                 if !error.is_temporary() {

@@ -31,8 +31,8 @@ impl SlotSet {
 
     /// Whether a key is in one of the slots.
     #[must_use]
-    pub fn contains(&self, key: &[u8]) -> bool {
-        let slot = slot_of(key);
+    pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
+        let slot = slot_of(key.as_ref());
         let found = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot);
         found.is_ok()
     }
@@ -144,10 +144,10 @@ impl RingView {
     /// let member = ring.member("host-3").address("http", "10.0.0.3:8080").join(carts).await?;
     ///
     /// // For each request:
-    /// match member.serve(b"cart:42") {
+    /// match member.serve("cart:42") {
     ///     Ok(slot) => { /* change the cart; answer if slot.is_valid() */ }
     ///     Err(NotServed::Elsewhere(other)) => { /* redirect to this member */ }
-    ///     Err(NotServed::Unavailable) => { /* ask the client to try again in a moment */ }
+    ///     Err(_) => { /* ask the client to try again in a moment */ }
     /// }
     ///
     /// // Before the process ends:
@@ -316,6 +316,7 @@ pub struct Membership {
 
 /// Why this member does not serve a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum NotServed {
     /// The key belongs to another member, which has this name. Send the request there.
     #[error("the key belongs to member {0}")]
@@ -332,8 +333,8 @@ impl Membership {
     ///
     /// # Errors
     /// [`NotServed`] says what the client should do instead.
-    pub fn serve(&self, key: &[u8]) -> Result<SlotGuard, NotServed> {
-        self.serve_slot(slot_of(key))
+    pub fn serve(&self, key: impl AsRef<[u8]>) -> Result<SlotGuard, NotServed> {
+        self.serve_slot(slot_of(key.as_ref()))
     }
 
     /// The same for all keys of a slot.

@@ -66,8 +66,9 @@ pub struct ShardLayer<C = HttpConnector> {
     limits: ShardLimits,
 }
 
-/// The limits of a [`ShardLayer`].
+/// The limits of a [`ShardLayer`], such as `ShardLimits::default().body_bytes_max(1024)`.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct ShardLimits {
     /// A request with a key and a larger body gets status 413. Default: 8 MiB.
     pub body_bytes_max: usize,
@@ -77,6 +78,36 @@ pub struct ShardLimits {
     pub forward_timeout: Duration,
     /// How long a request can go on after its slot has begun to move. Default: 5 s.
     pub grace: Duration,
+}
+
+impl ShardLimits {
+    /// Sets [`body_bytes_max`](field@Self::body_bytes_max).
+    #[must_use]
+    pub const fn body_bytes_max(mut self, body_bytes_max: usize) -> Self {
+        self.body_bytes_max = body_bytes_max;
+        self
+    }
+
+    /// Sets [`hold_timeout`](field@Self::hold_timeout).
+    #[must_use]
+    pub const fn hold_timeout(mut self, hold_timeout: Duration) -> Self {
+        self.hold_timeout = hold_timeout;
+        self
+    }
+
+    /// Sets [`forward_timeout`](field@Self::forward_timeout).
+    #[must_use]
+    pub const fn forward_timeout(mut self, forward_timeout: Duration) -> Self {
+        self.forward_timeout = forward_timeout;
+        self
+    }
+
+    /// Sets [`grace`](field@Self::grace).
+    #[must_use]
+    pub const fn grace(mut self, grace: Duration) -> Self {
+        self.grace = grace;
+        self
+    }
 }
 
 impl Default for ShardLimits {
@@ -104,14 +135,15 @@ impl std::fmt::Debug for Shared {
 
 impl ShardLayer {
     /// `key_of` finds the key of a request. One without a key is served here, and not buffered.
-    pub fn new(
+    pub fn new<K: AsRef<[u8]>>(
         member: Arc<Membership>,
-        key_of: impl Fn(&Parts) -> Option<Vec<u8>> + Send + Sync + 'static,
+        key_of: impl Fn(&Parts) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_connect_timeout(Some(CONNECT_WITHIN));
         connector.set_nodelay(true);
-        let (key_of, held) = (Box::new(key_of), Semaphore::new(HELD_MAX));
+        let key_of = Box::new(move |head: &Parts| Some(key_of(head)?.as_ref().to_vec()));
+        let held = Semaphore::new(HELD_MAX);
         Self {
             shared: Arc::new(Shared {
                 member,

@@ -26,6 +26,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// A ring at one epoch.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct RingSnapshot {
     /// The members with their states and addresses, in the order of their names.
     pub members: Vec<RingMember>,
@@ -43,8 +44,8 @@ impl RingSnapshot {
     /// The only member that may serve a key now. `None` while its slot moves to another member, and
     /// if the ring has no members.
     #[must_use]
-    pub fn locate(&self, key: &[u8]) -> Option<&MemberName> {
-        self.table.server(slot_of(key))
+    pub fn locate(&self, key: impl AsRef<[u8]>) -> Option<&MemberName> {
+        self.table.server(slot_of(key.as_ref()))
     }
 
     /// The member with this name.
@@ -96,7 +97,7 @@ impl Client {
     /// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
     /// let view = client.follow_ring("carts").await?;
     /// let now = view.now();
-    /// if let Some(member) = now.locate(b"cart:42") {
+    /// if let Some(member) = now.locate("cart:42") {
     ///     println!("{member} at {:?}", now.address(member.as_str(), "http"));
     /// }
     /// // Wait for the next table.

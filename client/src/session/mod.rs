@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockring_core::{Owner, SessionId};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::countdown::{BootTime, countdown_end, lifetime, millis};
@@ -46,6 +46,7 @@ pub(crate) struct Sessions {
     process: u32,
     lives: Lives,
     is_closed: watch::Sender<bool>,
+    closing: Notify,
 }
 
 /// Work that may leave a session behind. Closing the client waits until this is dropped.
@@ -68,6 +69,7 @@ impl Sessions {
             process: std::process::id(),
             lives: Lives::default(),
             is_closed: watch::Sender::new(false),
+            closing: Notify::new(),
         }))
     }
 
@@ -94,6 +96,14 @@ impl Sessions {
         Work(self.is_closed.subscribe())
     }
 
+    /// As [`Work::stopped`], but closing the client does not wait for this future.
+    pub(crate) async fn stopped(&self) {
+        let closing = self.closing.notified();
+        if !*self.is_closed.borrow() {
+            closing.await;
+        }
+    }
+
     /// Runs a task on the thread of the client. The task must keep `self` alive.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.background.runtime.spawn(task);
@@ -104,6 +114,7 @@ impl Sessions {
             return;
         }
         self.is_closed.send_replace(true);
+        self.closing.notify_waiters();
         // The session of a ring member does not end while its runtime or a request hangs.
         let (work, within) = (self.is_closed.clone(), self.transport.timeouts.call);
         let ended = async move { timeout(within, work.closed()).await };

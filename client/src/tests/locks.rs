@@ -5,6 +5,7 @@ use std::io::Write;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use lockring_core::{Close, Op};
 use serde_json::json;
 use tokio::time::timeout;
@@ -214,7 +215,7 @@ async fn observer_fails_if_no_node_has_ever_answered() {
     let client = start();
     inject(ALWAYS, "", Cut);
     let first = timeout(10 * SECOND, client.observe("db").next()).await;
-    assert!(matches!(first, Ok(Err(Error::NoAnswer { .. }))));
+    assert!(matches!(first, Ok(Some(Err(Error::NoAnswer { .. })))));
 }
 
 /// Regression test: each step of the acquisition had a timeout of its own.
@@ -258,8 +259,8 @@ async fn waits_that_cannot_succeed_end() {
     let _hanging_member = client.sessions().begin_work();
     timeout(11 * SECOND, client.close()).await.unwrap();
     assert!(matches!(
-        client.events().subscribe().next().await,
-        Err(Error::Closed)
+        client.observe("db").next().await,
+        Some(Err(Error::Closed))
     ));
 }
 
@@ -270,7 +271,7 @@ async fn closed_client_sends_nothing() {
     client.close().await;
     let errors = [
         client.follow_ring("r").await.err(),
-        client.events().subscribe().connect().await.err(),
+        client.events().subscribe().await.err(),
         client.open_stream("/v1/events").await.err(),
         client.renew_session(session).await.err(),
         client.acquire_lock("db", &Acquire::default()).await.err(),

@@ -1,22 +1,97 @@
 //! TLS, with the cargo feature `tls`. Without the feature, [`Tls`] has no values.
 
+use std::fmt;
+use std::path::PathBuf;
+
+use crate::error::Error;
 #[cfg(feature = "tls")]
 pub use enabled::Tls;
-#[cfg(not(feature = "tls"))]
-use {crate::error::Error, std::path::Path};
 
 /// TLS settings. They need the cargo feature `tls`.
 #[cfg(not(feature = "tls"))]
 #[derive(Clone, Debug)]
 pub enum Tls {}
 
-#[cfg(not(feature = "tls"))]
 impl Tls {
-    /// Would read PEM files.
+    /// Begins with the defaults: the CAs that the system trusts, and no client certificate.
+    ///
+    /// ```no_run
+    /// # use lockring_client::Tls;
+    /// let tls = Tls::builder().ca_file("ca.pem").identity_files("shop.pem", "shop.key").build()?;
+    /// # Ok::<(), lockring_client::Error>(())
+    /// ```
+    pub fn builder() -> TlsBuilder {
+        TlsBuilder::default()
+    }
+}
+
+/// The certificates for [`Tls`], in PEM format.
+///
+/// Each new connection reads the files again, so that they can be replaced. While they are invalid,
+/// it uses their last valid contents.
+#[derive(Clone, Default)]
+#[must_use = "call `build` to read the certificates"]
+pub struct TlsBuilder {
+    ca: Option<Pem>,
+    /// The client certificate and its key.
+    identity: Option<(Pem, Pem)>,
+}
+
+#[derive(Clone)]
+#[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "nothing reads it"))]
+enum Pem {
+    File(PathBuf),
+    Bytes(Vec<u8>),
+}
+
+/// Does not show the key.
+impl fmt::Debug for TlsBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsBuilder").finish_non_exhaustive()
+    }
+}
+
+impl TlsBuilder {
+    /// Trusts only the CAs in this file.
+    pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.ca = Some(Pem::File(path.into()));
+        self
+    }
+
+    /// As [`Self::ca_file`], with its contents.
+    pub fn ca_pem(mut self, pem: impl Into<Vec<u8>>) -> Self {
+        self.ca = Some(Pem::Bytes(pem.into()));
+        self
+    }
+
+    /// Authenticates the client with this certificate and its private key.
+    pub fn identity_files(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.identity = Some((Pem::File(cert.into()), Pem::File(key.into())));
+        self
+    }
+
+    /// As [`Self::identity_files`], with their contents.
+    pub fn identity_pem(mut self, cert: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
+        self.identity = Some((Pem::Bytes(cert.into()), Pem::Bytes(key.into())));
+        self
+    }
+
+    /// Reads the certificates and the key.
     ///
     /// # Errors
-    /// Always, without the cargo feature `tls`.
-    pub fn from_files(_: Option<&Path>, _: Option<&Path>, _: Option<&Path>) -> Result<Self, Error> {
+    /// [`Error::Invalid`] if one of them cannot be used, or without the cargo feature `tls`.
+    pub fn build(self) -> Result<Tls, Error> {
+        let (cert, key) = self.identity.unzip();
+        Tls::open([self.ca, cert, key])
+    }
+}
+
+/// The CA, the client certificate and its key.
+type Parts<T> = [Option<T>; 3];
+
+#[cfg(not(feature = "tls"))]
+impl Tls {
+    fn open(_: Parts<Pem>) -> Result<Self, Error> {
         Err(Error::invalid(
             "TLS",
             "needs the cargo feature `tls` of lockring-client",
@@ -27,7 +102,6 @@ impl Tls {
 #[cfg(feature = "tls")]
 mod enabled {
     use std::io;
-    use std::path::{Path, PathBuf};
     use std::sync::{Arc, Mutex, PoisonError};
 
     use rustls::RootCertStore;
@@ -37,25 +111,24 @@ mod enabled {
     use tokio_rustls::TlsConnector;
     use tokio_rustls::client::TlsStream;
 
+    use super::{Parts, Pem};
     use crate::error::Error;
 
     /// TLS settings: the trusted CA, and optionally a client certificate.
     #[derive(Clone)]
     pub struct Tls {
-        files: Parts<PathBuf>,
+        sources: Parts<Pem>,
         /// The last contents of the files that were valid.
         last: Arc<Mutex<(Parts<Vec<u8>>, TlsConnector)>>,
     }
 
-    /// The CA, the client certificate and its key.
-    type Parts<T> = [Option<T>; 3];
-
-    fn read([ca, cert, key]: &Parts<PathBuf>) -> Result<Parts<Vec<u8>>, Error> {
-        let read = |what, path: &Option<PathBuf>| {
-            let Some(path) = path else { return Ok(None) };
-            let why = |error| format!("{} cannot be read: {error}", path.display());
-            let bytes = std::fs::read(path).map_err(|error| Error::invalid(what, why(error)));
-            bytes.map(Some)
+    fn read([ca, cert, key]: &Parts<Pem>) -> Result<Parts<Vec<u8>>, Error> {
+        let read = |what, pem: &Option<Pem>| match pem {
+            None => Ok(None),
+            Some(Pem::Bytes(bytes)) => Ok(Some(bytes.clone())),
+            Some(Pem::File(path)) => std::fs::read(path).map(Some).map_err(|error| {
+                Error::invalid(what, format!("{} cannot be read: {error}", path.display()))
+            }),
         };
         let ca = read("CA certificate", ca)?;
         Ok([
@@ -101,44 +174,11 @@ mod enabled {
     }
 
     impl Tls {
-        /// Reads PEM files. Servers need a certificate from a CA in `ca`, or without it, from one
-        /// that the system trusts. With `cert` and `key`, the client also authenticates itself.
-        ///
-        /// Each new connection reads the files again, so that they can be replaced. While they are
-        /// invalid, it uses their last valid contents.
-        ///
-        /// # Errors
-        /// [`Error::Invalid`] if a file cannot be used, or only one of `cert` and `key` is given.
-        pub fn from_files(
-            ca: Option<&Path>,
-            cert: Option<&Path>,
-            key: Option<&Path>,
-        ) -> Result<Self, Error> {
-            if cert.is_some() != key.is_some() {
-                let what = "client certificate and key";
-                return Err(Error::invalid(what, "must be given together"));
-            }
-            let files = [ca, cert, key].map(|path| path.map(Path::to_owned));
-            let contents = read(&files)?;
+        pub(super) fn open(sources: Parts<Pem>) -> Result<Self, Error> {
+            let contents = read(&sources)?;
             let connector = Self::connector(&contents)?;
             let last = Arc::new(Mutex::new((contents, connector)));
-            Ok(Self { files, last })
-        }
-
-        /// As [`Self::from_files`], with their contents. `identity` is the certificate and the key.
-        ///
-        /// # Errors
-        /// [`Error::Invalid`] if one of the three is invalid.
-        pub fn from_pem(
-            ca: Option<&[u8]>,
-            identity: Option<(&[u8], &[u8])>,
-        ) -> Result<Self, Error> {
-            let (cert, key) = identity.unzip();
-            let connector = Self::connector(&[ca, cert, key].map(|pem| pem.map(Vec::from)))?;
-            Ok(Self {
-                files: Parts::default(),
-                last: Arc::new(Mutex::new((Parts::default(), connector))),
-            })
+            Ok(Self { sources, last })
         }
 
         fn connector([ca, cert, key]: &Parts<Vec<u8>>) -> Result<TlsConnector, Error> {
@@ -168,8 +208,9 @@ mod enabled {
         fn newest(&self) -> TlsConnector {
             let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
             // A pipe can be read only once.
-            if self.files.iter().flatten().all(|path| path.is_file())
-                && let Ok(contents) = read(&self.files)
+            let is_spent = |pem: &Pem| matches!(pem, Pem::File(path) if !path.is_file());
+            if !self.sources.iter().flatten().any(is_spent)
+                && let Ok(contents) = read(&self.sources)
                 && contents != last.0
                 && let Ok(connector) = Self::connector(&contents)
             {
@@ -240,7 +281,10 @@ mod enabled {
         #[tokio::test]
         async fn only_a_server_with_a_trusted_certificate_is_accepted() {
             let (url, certificate) = server("").await;
-            let tls = Tls::from_pem(Some(certificate.as_bytes()), None).unwrap();
+            let tls = Tls::builder()
+                .ca_pem(certificate.as_bytes())
+                .build()
+                .unwrap();
             let endpoint = Endpoint::parse_with(&url, Some(&tls)).unwrap();
             let mut connection = Connection::open(&endpoint, None, TIMEOUT).await.unwrap();
             for _ in 0..2 {
@@ -251,7 +295,7 @@ mod enabled {
             // The server takes one connection at a time.
             drop(connection);
             let (_, other) = server("").await;
-            let tls = Tls::from_pem(Some(other.as_bytes()), None).unwrap();
+            let tls = Tls::builder().ca_pem(other.as_bytes()).build().unwrap();
             let endpoint = Endpoint::parse_with(&url, Some(&tls)).unwrap();
             let refused = Connection::open(&endpoint, None, TIMEOUT).await;
             assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::InvalidData);
@@ -262,7 +306,7 @@ mod enabled {
             let ((url, new), (_, old)) = (server("").await, server("").await);
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, &old).unwrap();
-            let tls = Tls::from_files(Some(file.path()), None, None).unwrap();
+            let tls = Tls::builder().ca_file(file.path()).build().unwrap();
             let endpoint = Endpoint::parse_with(&url, Some(&tls)).unwrap();
             for (ca, is_trusted) in [(&*old, false), (&new, true), ("", true), (&old, false)] {
                 std::fs::write(&file, ca).unwrap();
@@ -274,11 +318,11 @@ mod enabled {
         #[tokio::test]
         async fn untrusted_certificate_is_an_error_without_retries() {
             let ((url, _), (_, other)) = (server("").await, server("").await);
-            let tls = Tls::from_pem(Some(other.as_bytes()), None).unwrap();
+            let tls = Tls::builder().ca_pem(other.as_bytes()).build().unwrap();
             let within = Duration::from_secs(600);
             let builder = Client::builder().tls(tls).timeout(within);
             let client = builder.endpoint(url).build().unwrap();
-            let asked = tokio::time::timeout(TIMEOUT, client.cluster()).await;
+            let asked = tokio::time::timeout(TIMEOUT, client.admin().cluster()).await;
             let error = asked.expect("the client does not retry").unwrap_err();
             assert!(matches!(error, Error::Distrusted { .. }), "{error}");
             assert!(error.to_string().contains("certificate"), "{error}");
@@ -289,7 +333,10 @@ mod enabled {
         async fn leader_with_an_untrusted_certificate_is_not_used() {
             let (leader, _) = server("").await;
             let (url, certificate) = server(&format!("lockring-leader: {leader}\r\n")).await;
-            let tls = Tls::from_pem(Some(certificate.as_bytes()), None).unwrap();
+            let tls = Tls::builder()
+                .ca_pem(certificate.as_bytes())
+                .build()
+                .unwrap();
             let client = Client::builder().tls(tls).endpoint(url).build().unwrap();
             for _ in 0..2 {
                 let mut request =
@@ -307,7 +354,7 @@ mod enabled {
         #[test]
         fn invalid_certificates_are_rejected() {
             for bytes in [&b""[..], b"no PEM", b"-----BEGIN CERTIFICATE-----\nAA\n"] {
-                assert!(Tls::from_pem(Some(bytes), None).is_err());
+                assert!(Tls::builder().ca_pem(bytes).build().is_err());
             }
         }
     }

@@ -88,6 +88,7 @@ pub struct Latency {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are explained above")]
+#[non_exhaustive]
 pub enum NodeRole {
     Leader,
     Voter,

@@ -39,6 +39,7 @@ macro_rules! error_codes {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
         #[serde(rename_all = "snake_case")]
         #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+        #[non_exhaustive]
         pub enum ErrorCode {
             $($(#[$doc])+ $code,)+
             /// A code that this version does not know. Servers never send it. The end of
@@ -49,7 +50,7 @@ macro_rules! error_codes {
 
         impl ErrorCode {
             /// All codes that servers send.
-            pub const ALL: [Self; [$($name),+].len()] = [$(Self::$code),+];
+            pub const ALL: &[Self] = &[$(Self::$code),+];
 
             /// The HTTP status.
             #[must_use]
@@ -173,7 +174,7 @@ mod tests {
 
     #[test]
     fn as_str_matches_serde() {
-        for code in ErrorCode::ALL {
+        for &code in ErrorCode::ALL {
             let written = serde_json::to_string(&code).unwrap();
             assert_eq!(written, format!("\"{}\"", code.as_str()));
             assert_eq!(serde_json::from_str::<ErrorCode>(&written).unwrap(), code);
@@ -182,7 +183,7 @@ mod tests {
 
     #[test]
     fn only_transient_errors_are_retried_with_the_same_key() {
-        for code in ErrorCode::ALL {
+        for &code in ErrorCode::ALL {
             let transient = matches!(code.status(), 503 | 504);
             assert_eq!(code.retry() == Retry::SameKey, transient, "{code}");
         }
@@ -190,7 +191,7 @@ mod tests {
 
     #[test]
     fn only_server_errors_have_an_unknown_outcome() {
-        for code in ErrorCode::ALL {
+        for &code in ErrorCode::ALL {
             // After this one, the session can still have some of the requested locks.
             if code.certainty() == Certainty::Unknown && code != ErrorCode::LeaseEnded {
                 assert!(code.status() >= 500, "{code}");

@@ -91,6 +91,7 @@ pub struct Event {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are explained above")]
+#[non_exhaustive]
 pub enum EventKind {
     #[default]
     Granted,
@@ -125,6 +126,7 @@ pub enum EventKind {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are explained above")]
+#[non_exhaustive]
 pub enum LeaseEndCause {
     Released,
     Closed,
@@ -240,6 +242,7 @@ pub struct SessionEventsQuery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[non_exhaustive]
 pub enum SessionEvent {
     /// The session acquired a lock.
     Granted {
@@ -341,6 +344,7 @@ impl LeaseEndCause {
 }
 
 impl From<SessionEndCause> for LeaseEndCause {
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn from(gone: SessionEndCause) -> Self {
         match gone {
             // A session that had a lease existed, so `NeverExisted` does not occur here.
@@ -349,6 +353,7 @@ impl From<SessionEndCause> for LeaseEndCause {
             SessionEndCause::GaveUp => Self::GaveUp,
             SessionEndCause::Died => Self::Died,
             SessionEndCause::EndedByOperator => Self::EndedByOperator,
+            _ => Self::Other,
         }
     }
 }

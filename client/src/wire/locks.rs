@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are explained above")]
+#[non_exhaustive]
 pub enum Consistency {
     #[default]
     Linearizable,
@@ -36,6 +37,7 @@ pub struct ReadQuery {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are explained above")]
+#[non_exhaustive]
 pub enum LockState {
     Free,
     Held,
@@ -191,6 +193,7 @@ pub struct TopQuery {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are fields of `TopLock`")]
+#[non_exhaustive]
 pub enum TopOrder {
     #[default]
     Waited,

@@ -5,6 +5,9 @@
 //! servers. For the same reason, they accept unknown error codes, states, kinds of events and
 //! causes of a lost lease, and read them as `Other`.
 //!
+//! Any version can add fields to these structs, and to the variants of these enums. So read their
+//! fields, or match them with `..`. Code that lists all fields may no longer compile then.
+//!
 //! Names, ids and modes have the types of `lockring_core`. If one is invalid, the server responds
 //! with `invalid` and the name of the field.
 //!

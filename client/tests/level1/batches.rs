@@ -139,8 +139,14 @@ async fn requests_of_operators_are_sent_alone() {
         let client = client.clone();
         tokio::spawn(async move {
             let reason = Reason::parse("test").unwrap();
-            client.break_lock(&format!("lock-{number}"), reason).await?;
-            client.end_session(&format!("{number:08}"), "test").await
+            client
+                .admin()
+                .break_lock(&format!("lock-{number}"), reason)
+                .await?;
+            client
+                .admin()
+                .end_session(&format!("{number:08}"), "test")
+                .await
         })
     });
     for request in requests.collect::<Vec<_>>() {

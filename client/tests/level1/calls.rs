@@ -158,7 +158,7 @@ async fn stale_call_of_an_idle_client_is_repeated_with_the_current_revision() {
     ])
     .await;
     let client = client(&fake);
-    client.cluster().await.unwrap();
+    client.admin().cluster().await.unwrap();
     client.open_session(&OpenSession::default()).await.unwrap();
     let requests = fake.seen().requests;
     let seen: Vec<_> = requests.iter().map(|one| one.revision.as_deref()).collect();
@@ -258,7 +258,7 @@ async fn leader_is_used_until_it_stops() {
     let follower = Fake::script([Act::Reply(200, hint, CLUSTER.to_owned())]).await;
     let client = Client::new([&*follower.url]).unwrap();
     for _ in 0..3 {
-        client.cluster().await.unwrap();
+        client.admin().cluster().await.unwrap();
     }
     assert_eq!(
         (follower.seen().requests.len(), leader.seen().requests.len()),
@@ -266,8 +266,8 @@ async fn leader_is_used_until_it_stops() {
     );
 
     drop(leader);
-    client.cluster().await.unwrap();
-    client.cluster().await.unwrap();
+    client.admin().cluster().await.unwrap();
+    client.admin().cluster().await.unwrap();
     assert_eq!(
         follower.seen().requests.len(),
         3,
@@ -279,7 +279,7 @@ async fn leader_is_used_until_it_stops() {
 async fn unreachable_server_is_skipped() {
     let fake = Fake::script([Act::ok(CLUSTER)]).await;
     let client = Client::new([unused_address(), fake.url.clone()]).unwrap();
-    assert_eq!(client.cluster().await.unwrap().term, 3);
+    assert_eq!(client.admin().cluster().await.unwrap().term, 3);
 }
 
 #[tokio::test]
@@ -292,7 +292,7 @@ async fn silent_server_is_skipped() {
         .attempt_timeout(Duration::from_millis(50))
         .build()
         .unwrap();
-    client.cluster().await.unwrap();
+    client.admin().cluster().await.unwrap();
     silent
         .until("the silent connection is closed", |seen| seen.closed == [0])
         .await;
@@ -314,9 +314,13 @@ async fn idle_connections_are_closed_after_a_timeout() {
     let client = Client::builder().endpoint(&*fake.url);
     let client = client.attempt_timeout(Duration::from_secs(1));
     let client = client.build().unwrap();
-    let (one, two, three) = tokio::join!(client.cluster(), client.cluster(), client.cluster());
+    let (one, two, three) = tokio::join!(
+        client.admin().cluster(),
+        client.admin().cluster(),
+        client.admin().cluster()
+    );
     assert!(one.is_ok() && two.is_ok() && three.is_ok());
-    client.cluster().await.unwrap();
+    client.admin().cluster().await.unwrap();
     let seen = fake.seen().requests.into_iter();
     let connections: Vec<_> = seen.map(|request| request.connection).skip(3).collect();
     assert_eq!(connections.len(), 2, "{connections:?}");
@@ -334,7 +338,7 @@ async fn timeouts_can_be_unlimited() {
         .connect_timeout(Duration::MAX)
         .build()
         .unwrap();
-    client.cluster().await.unwrap();
+    client.admin().cluster().await.unwrap();
     let acquire = Acquire {
         wait_ms: Some(60_000),
         ..Acquire::default()
@@ -348,7 +352,7 @@ async fn connection_is_reused_until_the_server_closes_it() {
     let fake = Fake::script([Act::ok(CLUSTER), close, Act::ok(CLUSTER)]).await;
     let client = client(&fake);
     for _ in 0..4 {
-        client.cluster().await.unwrap();
+        client.admin().cluster().await.unwrap();
     }
     let seen = fake.seen();
     let connections = seen
@@ -405,7 +409,7 @@ async fn error_says_whether_the_request_may_have_had_an_effect() {
 #[tokio::test]
 async fn response_of_another_service_is_foreign() {
     let fake = Fake::script([Act::ok("<html>welcome</html>")]).await;
-    let error = client(&fake).cluster().await.unwrap_err();
+    let error = client(&fake).admin().cluster().await.unwrap_err();
     assert!(
         matches!(error, Error::Foreign { status: 200, .. }),
         "{error}"
@@ -415,7 +419,7 @@ async fn response_of_another_service_is_foreign() {
     // The error of a gateway is temporary, so the request is repeated.
     let gateway = Act::Reply(502, String::new(), "<html>bad gateway</html>".to_owned());
     let fake = Fake::script([gateway, Act::ok(CLUSTER)]).await;
-    client(&fake).cluster().await.unwrap();
+    client(&fake).admin().cluster().await.unwrap();
 }
 
 #[tokio::test]

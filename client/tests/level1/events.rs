@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use futures_util::{FutureExt, StreamExt};
 use lockring_client::wire::{ErrorCode, Gap};
-use lockring_client::{Client, Fence, Notice};
+use lockring_client::{Client, Error, Fence, Notice};
 use tokio::time::timeout;
 
 use crate::fake::{Act, Fake};
@@ -22,12 +23,13 @@ fn granted(id: &str, fence: u64) -> String {
 fn fence(notice: &Notice) -> Option<u64> {
     match notice {
         Notice::Event(event) => event.fence.map(Fence::number),
-        Notice::Gap(_) => None,
+        _ => None,
     }
 }
 
 async fn next(events: &mut lockring_client::Events) -> Notice {
-    timeout(TIMEOUT, events.next()).await.unwrap().unwrap()
+    let notice = timeout(TIMEOUT, events.next()).await.unwrap();
+    notice.unwrap().unwrap()
 }
 
 #[tokio::test]
@@ -40,7 +42,7 @@ async fn broken_stream_continues_after_the_last_complete_event() {
     ])
     .await;
     let client = Client::new([&*fake.url]).unwrap();
-    let mut events = client.events().prefix("jobs/").subscribe();
+    let mut events = client.events().prefix("jobs/").subscribe().await.unwrap();
     for wanted in [3, 4, 7] {
         assert_eq!(fence(&next(&mut events).await), Some(wanted));
     }
@@ -59,7 +61,7 @@ async fn stream_without_events_continues_at_its_first_revision() {
     ])
     .await;
     let client = Client::new([&*fake.url]).unwrap();
-    let mut events = client.events().subscribe();
+    let mut events = client.events().subscribe().await.unwrap();
     assert_eq!(fence(&next(&mut events).await), Some(7));
     assert_eq!(fake.seen().requests[1].line, "GET /v1/events?after=41");
 }
@@ -73,7 +75,7 @@ async fn gaps_are_reported_and_unknown_events_are_ignored() {
     );
     let fake = Fake::script([Act::Stream(String::new(), text)]).await;
     let client = Client::new([&*fake.url]).unwrap();
-    let mut events = client.events().after("1").subscribe();
+    let mut events = client.events().after("1").subscribe().await.unwrap();
     assert_eq!(next(&mut events).await, Notice::Gap(Gap { from: 2, to: 8 }));
     assert_eq!(fence(&next(&mut events).await), Some(3));
     assert_eq!(fake.seen().requests[0].line, "GET /v1/events?after=1");
@@ -82,16 +84,17 @@ async fn gaps_are_reported_and_unknown_events_are_ignored() {
 #[tokio::test]
 async fn rejected_subscription_can_be_retried() {
     let fake = Fake::script([
+        Act::StreamAndClose(String::new(), String::new()),
         Act::code(ErrorCode::Unready),
         Act::code(ErrorCode::Forbidden),
         Act::Stream(String::new(), granted("5", 3)),
     ])
     .await;
     let client = Client::new([&*fake.url]).unwrap();
-    let mut events = client.events().subscribe();
+    let mut events = client.events().subscribe().await.unwrap();
     // The client itself retries after `unready`, but reports `forbidden`.
-    let refused = timeout(TIMEOUT, events.next()).await.unwrap().unwrap_err();
-    assert_eq!(refused.code(), Some(ErrorCode::Forbidden));
+    let refused = timeout(TIMEOUT, events.next()).await.unwrap().unwrap();
+    assert_eq!(refused.unwrap_err().code(), Some(ErrorCode::Forbidden));
     assert_eq!(fence(&next(&mut events).await), Some(3));
 }
 
@@ -118,8 +121,20 @@ async fn observer_returns_each_leader_once() {
     let mut observer = Client::new([&*fake.url]).unwrap().observe("jobs/1");
     for (owner, fence) in [("a", 3), ("b", 4)] {
         let leader = timeout(TIMEOUT, observer.next()).await.unwrap();
-        let leader = leader.unwrap().unwrap();
+        let leader = leader.unwrap().unwrap().unwrap();
         assert_eq!((&*leader.owner, leader.fence.number()), (owner, fence));
         assert_eq!(leader.value, format!("at {owner}"));
     }
+}
+
+#[tokio::test]
+async fn stream_ends_with_its_client_and_does_not_delay_that() {
+    let fake = Fake::script([Act::Stream(String::new(), String::new())]).await;
+    let client = Client::builder().endpoint(&fake.url).timeout(2 * TIMEOUT);
+    let client = client.build().unwrap();
+    let mut events = client.events().subscribe().await.unwrap();
+    assert!(events.next().now_or_never().is_none());
+    timeout(TIMEOUT, client.close()).await.unwrap();
+    let rest: Vec<_> = timeout(TIMEOUT, events.collect()).await.unwrap();
+    assert!(matches!(rest[..], [Err(Error::Closed)]), "{rest:?}");
 }

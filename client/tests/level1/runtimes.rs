@@ -14,7 +14,7 @@ fn each_runtime_has_its_own_connections() {
     let client = Client::new([&*fake.url]).unwrap();
     let runtimes = [(); 2].map(|()| Builder::new_current_thread().enable_all().build().unwrap());
     for nth in [0, 1, 0, 1] {
-        runtimes[nth].block_on(client.cluster()).unwrap();
+        runtimes[nth].block_on(client.admin().cluster()).unwrap();
     }
     let requests = fake.seen().requests;
     let connections: Vec<_> = requests.iter().map(|request| request.connection).collect();

@@ -27,6 +27,7 @@ use crate::usage::Usage;
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[allow(missing_docs, reason = "the values are explained above")]
+#[non_exhaustive]
 pub enum MemberState {
     Active,
     Loading,

@@ -47,12 +47,12 @@ fn are_compatible(leases: &[&Row<'_>]) -> bool {
     let mut taken = 0;
     modes.len() == 1
         || modes.iter().all(|mode| match mode {
-            Mode::Exclusive => false,
             Mode::Shared => modes[0] == Mode::Shared,
             Mode::Permits { permits, of } => {
                 taken += permits;
                 taken <= *of && matches!(modes[0], Mode::Permits { of: first, .. } if first == *of)
             }
+            _ => false,
         })
 }
 

@@ -204,7 +204,7 @@ impl Dev {
             }
             // At a later start, this changes nothing. It then fails if the user has added access
             // tokens, which does no harm.
-            let _ = client.init_cluster(&init).await;
+            let _ = client.admin().init_cluster(&init).await;
             false
         };
         wait_until(nodes, layout, are_ready).await?;

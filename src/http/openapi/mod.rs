@@ -330,7 +330,7 @@ fn table_of_codes() -> String {
             code.title()
         )
     };
-    let rows: String = ErrorCode::ALL.into_iter().map(row).collect();
+    let rows: String = ErrorCode::ALL.iter().copied().map(row).collect();
     format!("| Status | Code | Meaning | Retry |\n|---|---|---|---|\n{rows}")
 }
 
@@ -421,7 +421,7 @@ mod tests {
     fn every_error_code_is_an_error_of_some_request() {
         let document = describe(operations());
         let paths = document["paths"].to_string();
-        for code in ErrorCode::ALL {
+        for &code in ErrorCode::ALL {
             let listed = paths.contains(&format!("`{code}`: {}", code.title()));
             // No listed request has this error, because the document only lists supported methods.
             assert_ne!(listed, code == ErrorCode::MethodNotAllowed, "{code}");

@@ -18,7 +18,10 @@ async fn node_loads_a_renewed_certificate_and_token() {
         let mut cert = lockring_command();
         let made = cert.args(["cert", "127.0.0.1"]).current_dir(&dir).output();
         assert!(made.unwrap().status.success());
-        Tls::from_pem(Some(&fs::read(file("ca.pem")).unwrap()), None).unwrap()
+        Tls::builder()
+            .ca_pem(fs::read(file("ca.pem")).unwrap())
+            .build()
+            .unwrap()
     };
     let first = certify();
     fs::write(file("token"), "old").unwrap();

@@ -23,7 +23,7 @@ use super::raw::{TIMEOUT, raw, request};
 fn every_error_code_is_tested_here() {
     // Each test below contains `problem(status, "code")` for the code that it tests.
     let here = include_str!("codes.rs");
-    for code in ErrorCode::ALL {
+    for &code in ErrorCode::ALL {
         let provoked = here.contains(&format!("problem({}, \"{code}\")", code.status()));
         assert!(provoked, "{code}");
     }

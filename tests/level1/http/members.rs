@@ -112,7 +112,11 @@ async fn served(member: &Membership, key: &str) -> SlotGuard {
 async fn end_session(client: &Client, member: &Membership) {
     let mut states = member.watch();
     let row = client.get_ring("r").await.unwrap().members.remove(0);
-    client.end_session(&row.session, "a test").await.unwrap();
+    client
+        .admin()
+        .end_session(&row.session, "a test")
+        .await
+        .unwrap();
     let lost = states.wait_for(|state| *state == MembershipState::Lost);
     timeout(TIMEOUT, lost).await.unwrap().unwrap();
 }

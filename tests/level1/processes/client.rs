@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use jepsen_lite::{Cluster, wait_for};
 use lockring_client::wire::{EventKind, Reason, Revoke, SessionEndCause};
 use lockring_client::{Client, Error, LockRequest, LostCause, Mode, Notice};
@@ -70,6 +71,7 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
     );
     let (broken, revoked) = (broken.unwrap(), revoked.unwrap());
     client
+        .admin()
         .break_lock("one", Reason::parse("a stuck deployment").unwrap())
         .await
         .unwrap();
@@ -82,14 +84,14 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
         reason: Reason::parse("maintenance").unwrap(),
         deadline_ms: LONG_MS,
     };
-    client.revoke_lock("two", &revoke).await.unwrap();
+    client.admin().revoke_lock("two", &revoke).await.unwrap();
     let revocation = timeout(TIMEOUT, revoked.revoke_requested()).await.unwrap();
     assert_eq!(revocation.reason, "maintenance");
     assert!(revoked.is_valid());
 
     let reason = "the machine is shut down";
     let digits = &revoked.session().short();
-    client.end_session(digits, reason).await.unwrap();
+    client.admin().end_session(digits, reason).await.unwrap();
     let ended = LostCause::Gone {
         cause: SessionEndCause::EndedByOperator,
         reason: Some(reason.to_owned()),
@@ -118,13 +120,12 @@ async fn holder_detects_the_end_of_its_maximum_hold_time() {
 async fn event_stream_continues_after_its_node_was_killed() {
     let mut cluster = three_nodes().await;
     let client = client(&cluster);
-    let mut events = client.events().prefix("jobs/").subscribe();
-    events.connect().await.unwrap();
+    let mut events = client.events().prefix("jobs/").subscribe().await.unwrap();
     let mut fences = Vec::new();
     for round in 0..6 {
         if round == 3 {
             // This node sends the stream, because the client prefers the leader.
-            let leader = client.cluster().await.unwrap().leader.unwrap();
+            let leader = client.admin().cluster().await.unwrap().leader.unwrap();
             cluster.kill(leader).unwrap();
         }
         let guard = lock(&client, &format!("jobs/{round}")).await.unwrap();
@@ -133,12 +134,13 @@ async fn event_stream_continues_after_its_node_was_killed() {
     }
     let mut received = Vec::new();
     while received.len() < fences.len() {
-        match timeout(TIMEOUT, events.next()).await.unwrap().unwrap() {
+        let notice = timeout(TIMEOUT, events.next()).await.unwrap();
+        match notice.unwrap().unwrap() {
             Notice::Event(event) if event.event == EventKind::Granted => {
                 received.push(event.fence.unwrap().number());
             }
             Notice::Event(_) => {}
-            Notice::Gap(gap) => panic!("events are missing: {gap:?}"),
+            gap => panic!("events are missing: {gap:?}"),
         }
     }
     assert_eq!(received, fences);
@@ -177,7 +179,11 @@ async fn blocked_runtime_keeps_its_locks_and_loses_its_slots() {
     let _member = ring.member("m").ttl(ttl).join(()).await.unwrap();
     let guard = client.lock("db").ttl(ttl).await.unwrap();
     let sessions = async || {
-        let listed = client.list_sessions(&Default::default()).await.unwrap();
+        let listed = client
+            .admin()
+            .list_sessions(&Default::default())
+            .await
+            .unwrap();
         Vec::from_iter(listed.sessions.into_iter().map(|row| row.session))
     };
     let before = sessions().await;
@@ -209,6 +215,7 @@ async fn closing_is_final_while_workers_acquire_again() {
     wait_settled(&client, "c", 1).await;
     timeout(TIMEOUT, client.close()).await.unwrap();
     let left = self::client(&cluster)
+        .admin()
         .list_sessions(&Default::default())
         .await;
     assert_eq!(left.unwrap().sessions, []);
@@ -217,7 +224,7 @@ async fn closing_is_final_while_workers_acquire_again() {
     assert!(matches!(client.lock("d").await, Err(Error::Closed)));
     assert!(matches!(
         client.observe("d").next().await,
-        Err(Error::Closed)
+        Some(Err(Error::Closed))
     ));
 }
 
@@ -273,6 +280,7 @@ async fn several_locks_are_acquired_and_given_back_together() {
 
     let guard = all().wait(Duration::ZERO).await.unwrap();
     client
+        .admin()
         .break_lock("b", Reason::parse("test").unwrap())
         .await
         .unwrap();

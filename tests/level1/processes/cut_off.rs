@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt;
 use jepsen_lite::link::{End, Flow};
 use jepsen_lite::{Cluster, Options, Wiring};
 use lockring_client::wire::{Addresses, JoinRing, OpenSession, Reason, Revoke};
@@ -158,8 +159,7 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
         .await
         .unwrap();
     let ring = client.follow_ring("r").await.unwrap();
-    let mut events = client.events().prefix("revoked").subscribe();
-    events.connect().await.unwrap();
+    let mut events = client.events().prefix("revoked").subscribe().await.unwrap();
 
     for other in &others {
         let (leader, other) = (End::Node(leader), End::Node(*other));
@@ -174,10 +174,10 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
         reason,
         deadline_ms: 60_000,
     };
-    there.revoke_lock("revoked", &revoke).await.unwrap();
+    there.admin().revoke_lock("revoked", &revoke).await.unwrap();
     told("revocation", revoked.revoke_requested()).await;
     let event = told("event", events.next()).await.unwrap();
-    assert!(matches!(event, Notice::Event(_)), "{event:?}");
+    assert!(matches!(event, Ok(Notice::Event(_))), "{event:?}");
     let member = there.open_session(&OpenSession::default()).await.unwrap();
     let join = JoinRing {
         session: member.session,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use jepsen_lite::Cluster;
 use lockring_client::testing::TestCluster;
 use lockring_client::{Call, Client, Connection, Endpoint, MultiGuard};
 use tokio::net::{TcpListener, TcpStream};
@@ -58,6 +59,10 @@ mod worker_pool;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+fn client(cluster: &Cluster) -> Client {
+    Client::new(cluster.endpoints()).unwrap()
+}
+
 #[tokio::test]
 async fn cron_job_runs_once_per_period() {
     let cluster = three_nodes().await;
@@ -68,7 +73,7 @@ async fn cron_job_runs_once_per_period() {
             ran.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
-        let run = cron_once::run(cluster.endpoints(), directory.path(), period, work);
+        let run = cron_once::run(client(&cluster), directory.path(), period, work);
         timeout(TIMEOUT, run).await.unwrap().unwrap()
     };
     let (one, two, three) = tokio::join!(start("monday"), start("monday"), start("monday"));
@@ -89,8 +94,8 @@ async fn only_one_candidate_leads_at_a_time() {
     let cluster = three_nodes().await;
     let leading = Arc::new(Mutex::new(()));
     let lead = |address: &'static str| {
-        let (endpoints, leading) = (cluster.endpoints(), leading.clone());
-        leader_election::run(endpoints, address, move |_| {
+        let leading = leading.clone();
+        leader_election::run(client(&cluster), address, move |_| {
             let leading = leading.clone();
             async move {
                 let _alone = leading.try_lock().expect("there are two leaders");
@@ -100,7 +105,7 @@ async fn only_one_candidate_leads_at_a_time() {
     };
     // `follow` returns the first 3 changes. `None` means that there is no leader, which is possible
     // before, between and after the two leaders.
-    let followed = leader_election::follow(cluster.endpoints(), 3);
+    let followed = leader_election::follow(client(&cluster), 3);
     let (followed, one, two) = timeout(TIMEOUT, async {
         tokio::join!(followed, lead("a"), lead("b"))
     })
@@ -137,7 +142,7 @@ async fn permits_limit_concurrent_workers() {
             }
         }
     };
-    let run = worker_pool::run(cluster.endpoints(), 8, task);
+    let run = worker_pool::run(client(&cluster), 8, task);
     assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap(), 8);
     let most = most.load(Ordering::Relaxed);
     assert!(
@@ -163,7 +168,7 @@ async fn batch_jobs_in_opposite_orders_lose_no_updates() {
             from.store(from_before - amount, Ordering::Relaxed);
             to.store(to_before + amount, Ordering::Relaxed);
         };
-        batch_job::run(cluster.endpoints(), owner, steps, apply)
+        batch_job::run(client(&cluster), owner, steps, apply)
     };
     let there = (0..12).map(|n| (n % 3, (n + 1) % 3, 10)).collect();
     let back = (0..12).map(|n| ((n + 1) % 3, n % 3, 10)).collect();
@@ -202,12 +207,12 @@ async fn batch_job_counts_the_steps_that_were_finished_before_its_session_ended(
         if amount == 0 {
             let lock = client.get_lock(guards.leases()[0].lock.as_str()).await;
             let session = &lock.unwrap().holders[0].session;
-            client.end_session(session, "test").await.unwrap();
+            client.admin().end_session(session, "test").await.unwrap();
             std::future::pending::<()>().await;
         }
     };
     let steps = vec![(0, 1, 10), (1, 2, 0), (2, 0, 10)];
-    let run = batch_job::run(vec![cluster.endpoint().to_owned()], "job", steps, apply);
+    let run = batch_job::run(cluster.client(), "job", steps, apply);
     assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap(), 1);
 }
 
@@ -225,7 +230,7 @@ async fn throw_away_cluster_serves_and_ends() {
 async fn handlers_that_share_a_client_lose_no_update_when_the_leader_is_killed() {
     let mut cluster = three_nodes().await;
     let leader = cluster.leader().await.unwrap();
-    let router = axum_invoices::router(Client::new(cluster.endpoints()).unwrap());
+    let router = axum_invoices::router(client(&cluster));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let service = Endpoint::parse(&listener.local_addr().unwrap().to_string()).unwrap();
     tokio::spawn(axum::serve(listener, router).into_future());

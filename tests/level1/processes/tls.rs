@@ -277,7 +277,12 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
         let client = lockring_client::Client::builder()
             .endpoint(api.url())
             .token(token)
-            .tls(lockring_client::Tls::from_pem(Some(ours.pem.as_bytes()), None).unwrap());
+            .tls(
+                lockring_client::Tls::builder()
+                    .ca_pem(ours.pem.as_bytes())
+                    .build()
+                    .unwrap(),
+            );
         let client = client.build().unwrap();
         client.open_stream("/v1/events").await.unwrap().0
     };

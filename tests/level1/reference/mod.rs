@@ -103,7 +103,7 @@ fn reference_of_the_errors_is_current() {
             code.status()
         )
     };
-    let rows: String = ErrorCode::ALL.into_iter().map(row).collect();
+    let rows: String = ErrorCode::ALL.iter().copied().map(row).collect();
     let head = "| code | status | meaning | effect | retry |\n|---|---|---|---|---|\n";
     compare("errors.md", &format!("{head}{rows}"));
 }

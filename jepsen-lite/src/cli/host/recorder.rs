@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
+use futures_util::StreamExt;
 use lockring_client::wire::{Event, EventKind};
 use lockring_client::{Client as Cluster, LockName, Notice};
 use tokio::sync::watch;
@@ -176,15 +177,19 @@ impl<'a> Recorder<'a> {
     pub(super) async fn follow(&self, endpoints: Vec<String>) -> anyhow::Result<()> {
         let cluster = Cluster::builder().token(TOKEN);
         let cluster = endpoints.iter().fold(cluster, |it, url| it.endpoint(url));
-        let mut events = cluster.build()?.events().subscribe();
-        events.connect().await.context("cannot read events")?;
+        let mut events = cluster
+            .build()?
+            .events()
+            .subscribe()
+            .await
+            .context("cannot read events")?;
         let database = Arc::clone(&self.following);
         let insert = "INSERT INTO jepsen_lite.events VALUES ($1::text::jsonb)";
         let insert = database.prepare(insert).await?;
         let (taken_over, mut holds) = (self.taken_over.clone(), Holds::default());
         tokio::spawn(async move {
-            loop {
-                match events.next().await {
+            while let Some(notice) = events.next().await {
+                match notice {
                     Ok(Notice::Event(event)) if event.fence.is_some() => {
                         if holds.note(&event) {
                             taken_over.send_replace(holds.last);

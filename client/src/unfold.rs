@@ -1,0 +1,43 @@
+//! Makes a stream of an async function, as `futures_util::stream::unfold` does. That crate would
+//! add several others to each program.
+
+use std::fmt;
+use std::task::{Context, Poll, ready};
+
+use futures_core::future::BoxFuture;
+
+use crate::error::Error;
+
+/// Produces the next item, and returns the state for the one after it.
+type Step<S, T> = BoxFuture<'static, (Result<T, Error>, S)>;
+
+pub(crate) struct Unfold<S, T> {
+    begin: fn(S) -> Step<S, T>,
+    /// `None` after [`Error::Closed`], which is the last item.
+    step: Option<Step<S, T>>,
+}
+
+impl<S, T> Unfold<S, T> {
+    pub(crate) fn new(state: S, begin: fn(S) -> Step<S, T>) -> Self {
+        let step = Some(begin(state));
+        Self { begin, step }
+    }
+
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T, Error>>> {
+        let Some(step) = &mut self.step else {
+            return Poll::Ready(None);
+        };
+        let (item, state) = ready!(step.as_mut().poll(cx));
+        self.step = match item {
+            Err(Error::Closed) => None,
+            _ => Some((self.begin)(state)),
+        };
+        Poll::Ready(Some(item))
+    }
+}
+
+impl<S, T> fmt::Debug for Unfold<S, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Unfold").finish_non_exhaustive()
+    }
+}
