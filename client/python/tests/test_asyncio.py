@@ -7,12 +7,17 @@ import sys
 import threading
 import time
 import unittest
+from typing import Any
+from unittest import mock
 
 from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import FaultyProxy
 
 from lockring import Client, LockLost, LockTimeout
+from lockring._turns import Turns
 
+# A process that a script starts in the background ignores SIGINT, and so do its children.
+INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)"
 # Programs that end as soon as they have the lock.
 BLOCKING = """
 import sys
@@ -114,6 +119,20 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         proxy.is_down = False
         await self.wait_until("abandoned", 0, 0)
 
+    async def test_blocks_that_end_together_can_take_longer_than_their_ttl(self) -> None:
+        locks = [self.client.lock(f"burst-{n}", ttl=10) for n in range(24)]
+        for lock in locks:
+            await lock.__aenter__()
+        cluster = self.client._sessions().cluster
+        send = cluster.send
+
+        async def send_slowly(*arguments: Any, **options: Any) -> object:
+            await asyncio.sleep(0.5)
+            return await send(*arguments, **options)
+
+        with mock.patch.multiple(cluster, send=send_slowly, _release_turns=Turns(1)):
+            await asyncio.gather(*(lock.__aexit__(None, None, None) for lock in locks))
+
     async def test_lock_is_kept_while_the_event_loop_is_blocked(self) -> None:
         async with self.client.lock("blocked", ttl=3) as lock:
             time.sleep(5)
@@ -157,12 +176,13 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_program_that_ends_leaves_neither_a_lock_nor_a_wait(self) -> None:
         for program in (BLOCKING, ASYNC):
-            command = [sys.executable, "-c", program, ENDPOINTS[0]]
+            command = [sys.executable, "-c", INTERRUPTIBLE + program, ENDPOINTS[0]]
             async with self.client.lock("left"):
                 waiting = subprocess.Popen(command, stderr=subprocess.PIPE)
+                self.addCleanup(waiting.kill)
                 await self.wait_until("left", 1, 1)
                 waiting.send_signal(signal.SIGINT)
-                _, errors = waiting.communicate()
+                _, errors = waiting.communicate(timeout=60)
                 self.assertTrue(errors.endswith(b"KeyboardInterrupt\n"), errors)
                 await self.wait_until("left", 1, 0)
             subprocess.run(command, check=True, capture_output=True)

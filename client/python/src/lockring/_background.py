@@ -269,6 +269,37 @@ async def ends_within(seconds: float, task: "asyncio.Future[Any]") -> bool:
     return False
 
 
+async def ends_in_time(left: Callable[[], float], task: "asyncio.Future[Any]") -> bool:
+    """As `ends_within`, for a time that can grow meanwhile.
+
+    Thousands of callers can wait like this, so none is woken while it has time left.
+    """
+    loop = asyncio.get_running_loop()
+    wakeup = asyncio.Event()
+
+    def wake(_: object = None) -> None:
+        wakeup.set()
+
+    def check() -> None:
+        nonlocal timer
+        if (seconds := left()) > 0.0:
+            timer = loop.call_later(min(seconds, _TIMER_MAX), check)
+        else:
+            wake()
+
+    while True:
+        timer = loop.call_later(min(left(), _TIMER_MAX), check)
+        task.add_done_callback(wake)
+        try:
+            await wakeup.wait()
+        finally:
+            timer.cancel()
+            task.remove_done_callback(wake)
+        if await ends_within(0.0, task) or left() <= 0.0:
+            return task.done()
+        wakeup.clear()
+
+
 async def unless(notice: Notice, coroutine: Awaitable[T]) -> Optional[T]:
     """Cancels a coroutine when something happens, and then returns `None`."""
     task = create(coroutine)

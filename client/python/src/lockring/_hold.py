@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Optional
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
-from ._background import LOGGER, Call, can_wait, create, ends_within, keep, log, soon, unless
+from ._background import LOGGER, Call, can_wait, create, ends_in_time, keep, log, soon, unless
 from ._clock import boot_time
 from ._cluster import Deadline
 from ._errors import Error, LockLost, LockTimeout, Refused, Unavailable
@@ -321,7 +321,12 @@ class Hold:
     async def _confirm_release(self, left: float) -> None:
         if left == 0.0 or self._releasing is None:
             raise self.loss()
-        if not await ends_within(left, self._releasing):
+        begun = time.monotonic()
+
+        def time_left() -> float:
+            return begun + left + self.sessions.cluster.served_since(begun) - time.monotonic()
+
+        if not await ends_in_time(time_left, self._releasing):
             raise Unavailable(f"no node has confirmed the release of {self.terms}")
         if not self._releasing.result():
             raise self.loss()

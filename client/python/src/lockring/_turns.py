@@ -4,7 +4,7 @@ import asyncio
 from collections import OrderedDict
 from typing import Callable
 
-from ._background import ends_within
+from ._background import ends_in_time
 
 
 class Turns:
@@ -22,10 +22,7 @@ class Turns:
         turn = asyncio.get_running_loop().create_future()
         self._line[turn] = None
         try:
-            while not await ends_within(left(), turn):
-                if left() <= 0.0:
-                    return False
-            return True
+            return await ends_in_time(left, turn)
         except BaseException:
             if turn.done():
                 self.end()
