@@ -22,34 +22,35 @@ pub(super) struct CallOptions {
 /// How to connect to the cluster.
 #[derive(Clone, Debug, Default, Args, Serialize, Deserialize)]
 pub(super) struct Endpoints {
-    /// API addresses of the nodes; one that is reachable is enough
+    /// API addresses; name all nodes, or a load balancer
     #[arg(
         long = "endpoints",
         alias = "servers",
         value_name = "URL,...",
         value_delimiter = ',',
-        env = "LOCKRING_ENDPOINTS",
+        env = unless_empty("LOCKRING_ENDPOINTS"),
         default_value = DEFAULT_ENDPOINTS,
         help_heading = HEADING
     )]
     pub(super) urls: Vec<String>,
     /// Access token, if the cluster requires one
-    #[arg(long, env = "LOCKRING_TOKEN", hide_env_values = true, help_heading = HEADING)]
+    #[arg(long, env = unless_empty("LOCKRING_TOKEN"), help_heading = HEADING)]
+    #[arg(hide_env_values = true)]
     pub(super) token: Option<String>,
     /// File with the access token; safer than --token, which other users of the machine can see
-    #[arg(long, value_name = "FILE", env = "LOCKRING_TOKEN_FILE", help_heading = HEADING)]
-    #[arg(conflicts_with = "token")]
+    #[arg(long, value_name = "FILE", env = unless_empty("LOCKRING_TOKEN_FILE"))]
+    #[arg(conflicts_with = "token", help_heading = HEADING)]
     pub(super) token_file: Option<PathBuf>,
     /// CA certificate of the nodes (PEM) [default: those that the system trusts]
-    #[arg(long, value_name = "FILE", env = "LOCKRING_CACERT", help_heading = HEADING)]
+    #[arg(long, value_name = "FILE", env = unless_empty("LOCKRING_CACERT"), help_heading = HEADING)]
     pub(super) cacert: Option<PathBuf>,
     /// Client certificate (PEM), in place of a token
-    #[arg(long, value_name = "FILE", env = "LOCKRING_CERT", help_heading = HEADING)]
+    #[arg(long, value_name = "FILE", env = unless_empty("LOCKRING_CERT"), help_heading = HEADING)]
     #[arg(requires = "cert_key")]
     pub(super) cert: Option<PathBuf>,
     /// Private key of the client certificate (PEM)
-    #[arg(long = "key", value_name = "FILE", env = "LOCKRING_KEY", help_heading = HEADING)]
-    #[arg(requires = "cert")]
+    #[arg(long = "key", value_name = "FILE", env = unless_empty("LOCKRING_KEY"))]
+    #[arg(requires = "cert", help_heading = HEADING)]
     pub(super) cert_key: Option<PathBuf>,
 }
 
@@ -136,6 +137,12 @@ impl Endpoints {
         }
         tls.build().map(Some)
     }
+}
+
+/// Hides an empty variable from clap, so that it counts as unset, as it does for the clients.
+fn unless_empty(variable: &'static str) -> Option<&'static str> {
+    let is_empty = std::env::var_os(variable).is_some_and(|value| value.is_empty());
+    (!is_empty).then_some(variable)
 }
 
 /// Reads a secret from a file, without the line break at its end.

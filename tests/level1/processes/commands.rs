@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::support::calls::Caller;
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, one_node, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -302,4 +302,15 @@ async fn operator_ends_a_session() {
     assert_eq!(closed["released"][0]["lock"], "job");
     let (_, code) = run(&cluster, &format!("session renew {session}")).await;
     assert_eq!(code, 4);
+}
+
+#[tokio::test]
+async fn empty_variables_count_as_unset() {
+    let cluster = one_node().await;
+    let mut command = tokio::process::Command::from(lockring(&cluster, "locks"));
+    for name in ["TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY"] {
+        command.env(format!("LOCKRING_{name}"), "");
+    }
+    let ran = command.output().await.unwrap();
+    assert!(ran.status.success(), "{ran:?}");
 }
