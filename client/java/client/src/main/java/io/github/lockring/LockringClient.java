@@ -295,13 +295,23 @@ public final class LockringClient implements AutoCloseable {
       var nodes =
           Stream.of(endpoints.split(","))
               .filter(it -> !it.isBlank())
-              .map(it -> new Node(it, context))
+              .map(it -> new Node(url(it.strip()), context))
               .toList();
       if (nodes.isEmpty()) {
         throw new IllegalArgumentException("a client needs at least one endpoint");
       }
       String name = owner == null ? host() + "/" + ProcessHandle.current().pid() : owner;
       return new LockringClient(new Cluster(nodes, token), name, ttl);
+    }
+
+    /** A client with certificates must not send its requests unencrypted. */
+    private String url(String endpoint) {
+      if (tls != null && endpoint.startsWith("http://")) {
+        throw new IllegalArgumentException(
+            "with TLS settings, an endpoint must begin with https://, got " + endpoint);
+      }
+      String scheme = tls == null ? "http://" : "https://";
+      return endpoint.matches("[^/]+:\\d+(/.*)?") ? scheme + endpoint : endpoint;
     }
 
     /** HttpClient would load this slowly during the first request, which uses up a short TTL. */

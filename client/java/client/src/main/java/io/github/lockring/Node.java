@@ -21,7 +21,7 @@ final class Node {
   private long probed;
 
   Node(String endpoint, SSLContext tls) {
-    url = endpoint.strip().replaceFirst("/+$", "");
+    url = endpoint.replaceFirst("/+$", "");
     if (!url.matches("https?://[^?#@\\s]+") || URI.create(url).getHost() == null) {
       throw new IllegalArgumentException(
           "an endpoint must be http[s]://HOST[:PORT][/PATH], without _ in HOST, got \"%s\""

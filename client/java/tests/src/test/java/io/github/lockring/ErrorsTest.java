@@ -27,7 +27,7 @@ class ErrorsTest {
     assertRejects("got PT744H", () -> a.withMaxHold(Duration.ofDays(31)));
     assertRejects("total of 2, got 3", () -> a.withPermits(3, 2));
     assertRejects("must have one lock", () -> LockRequest.of("a", "b").withValue("v"));
-    assertRejects("http[s]://HOST", () -> LockringClient.builder().endpoints("node:7420").build());
+    assertRejects("http[s]://HOST", () -> LockringClient.builder().endpoints("node").build());
     assertRejects("without _", () -> LockringClient.builder().endpoints("http://node_1").build());
     assertRejects("visible ASCII", () -> LockringClient.builder().token("a\nb"));
     assertRejects("/absent", () -> LockringClient.builder().caFile(Path.of("/absent")));
