@@ -121,7 +121,8 @@ impl Acquisition {
                 // The wait can be longer than the server accepts.
                 (_, Some(ErrorCode::WaitTimeout)) => end,
                 _ if end == BootTime::NEVER && !self.transport().has_ever_answered() => begun,
-                _ if error.is_temporary() => end,
+                // The caller still has time, so there is at least one more attempt.
+                _ if error.is_temporary() && BootTime::now() < end => BootTime::NEVER,
                 _ => return Err(error),
             };
             let pause = backoff.next();

@@ -81,12 +81,10 @@ impl Acquisition {
                 None => Box::pin(self.release_dropped(session, &acquired)).await,
             },
             Some(LostCause::Closed) => {
-                let lock = self.name();
-                log!(
-                    WARN,
-                    lock,
-                    "client closed, releasing a lock that is still held"
-                );
+                for lease in &acquired.leases {
+                    let lock = lease.lock.to_string();
+                    log!(WARN, lock, "releasing a held lock, the client is closed");
+                }
                 drop(session);
             }
             Some(cause) => {

@@ -234,6 +234,15 @@ async fn outage_adds_only_one_timeout_to_a_limited_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn quota_does_not_end_a_wait_before_its_limit() {
+    let client = start();
+    inject(ALWAYS, "", Refuse(ErrorCode::Limit));
+    let error = client.lock("db").wait(5 * SECOND).await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::Limit));
+    assert!(now_ms() >= 5_000, "{}", now_ms());
+}
+
+#[tokio::test(start_paused = true)]
 async fn name_that_is_given_twice_is_merged_unless_its_modes_differ() {
     let client = start();
     let same = client.lock_all([("db", Mode::Shared), ("db", Mode::Shared)]);
