@@ -166,10 +166,12 @@ class CallersTest(unittest.TestCase):
             blocks.wait()
             self.assertEqual(self.client.holders("logged"), [])
 
-    def test_lock_object_keeps_a_lease_that_was_discarded(self) -> None:
+    def test_lock_object_keeps_a_lease_that_was_discarded_and_warns(self) -> None:
         lock = self.client.lock("discarded", ttl=LONG)
-        lost = lock.acquire().lost
-        gc.collect()
+        with self.assertLogs("lockring") as logs:
+            lost = lock.acquire().lost
+            gc.collect()
+            wait_until(lambda: "'discarded' stays held" in str(logs.output))
         self.assertTrue(self.client.holders("discarded") and not lost.is_set())
         del lock
         wait_until(lambda: lost.is_set() and not self.client.holders("discarded"))

@@ -7,7 +7,7 @@ if the caller is interrupted or cancelled.
 It is a thread of the operating system also under gevent. As a greenlet, it would stop whenever the
 program computes, and all other greenlets would seem to run inside its event loop.
 
-Nothing here uses a mutex, because a fork can happen at any time, and `Lease.__del__` can run at any
+Nothing here uses a mutex, because a fork can happen at any time, and a destructor can run at any
 time. Nothing relies on the hooks of `os.fork`, because uWSGI does not call them.
 """
 

@@ -1,18 +1,36 @@
 """A lock, and the handle of one acquisition."""
 
 import asyncio
+import logging
 import os
 import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from types import TracebackType
 from typing import Any, Callable, Optional
 
-from ._background import Call, Notice, soon
+from ._background import Call, Notice, log, soon
 from ._errors import Error, LockLost
 from ._hold import Hold, Terms
 from ._sessions import Sessions
 from ._turns import Turns
+
+
+class _Guard:
+    """Releases a lock when neither its `Lease` nor its `Lock` refers to this any more."""
+
+    def __init__(self, hold: Hold) -> None:
+        self.hold = hold
+
+    def __del__(self) -> None:
+        # The exception of a signal handler can interrupt `__init__`.
+        hold = getattr(self, "hold", None)
+        if hold is None or sys.is_finalizing() or hold.sessions.process != os.getpid():
+            return
+        if hold.remaining() > 0.0:
+            soon(lambda: hold.lost._set("it is released, because nothing refers to its lease"))
+        soon(hold.abandon)
 
 
 class Lease:
@@ -36,6 +54,7 @@ class Lease:
         #: Set when an operator asks for the lock. Finish your work, and release it.
         self.revoked: Notice = hold.revoked
         self._hold = hold
+        self._guard = _Guard(hold)
 
     def remaining(self) -> float:
         """Seconds for which the lease is certainly in force, even without another renewal."""
@@ -67,15 +86,6 @@ class Lease:
     def __copy__(self) -> "Lease":
         return self
 
-    def __del__(self) -> None:
-        # The exception of a signal handler can interrupt `__init__`.
-        hold = getattr(self, "_hold", None)
-        if hold is None or sys.is_finalizing() or hold.sessions.process != os.getpid():
-            return
-        if hold.remaining() > 0.0:
-            soon(lambda: hold.lost._set("it is released, because nothing refers to its lease"))
-        soon(hold.abandon)
-
 
 class Lock:
     """A lock. `Client.lock` creates it. `with`, `async with` and `acquire` return a `Lease`.
@@ -92,7 +102,7 @@ class Lock:
         self._terms = terms
         self._waits: dict[Hold, Call[None]] = {}
         # After `lock.acquire()` alone, as with `threading.Lock`, the program relies on the lock.
-        self._acquired: set[Lease] = set()
+        self._acquired: set[_Guard] = set()
         # By process id: what admits one block at a time, and the lease of that block.
         self._gates: dict[int, Turns] = {}
         self._blocks: dict[int, Lease] = {}
@@ -105,8 +115,9 @@ class Lock:
         with self._attempt() as (hold, wait):
             wait.result()
             lease = Lease(hold)
-            self._acquired -= {it for it in self._acquired.copy() if not it.is_valid()}
-            self._acquired.add(lease)
+            self._acquired -= {it for it in self._acquired.copy() if not it.hold.remaining()}
+            self._acquired.add(lease._guard)
+            weakref.finalize(lease, _warn_of_discarded, hold, weakref.ref(self)).atexit = False
             return lease
 
     def cancel(self) -> None:
@@ -184,6 +195,14 @@ class Lock:
             return None if lease._hold.has_ended else lease._hold.release()
         finally:
             soon(lease._hold.abandon)
+
+
+def _warn_of_discarded(hold: Hold, lock: "weakref.ref[Lock]") -> None:
+    """For example, a task was cancelled during `asyncio.to_thread(lock.acquire)`."""
+    if lock() is not None and hold.remaining() > 0.0:
+        text = "%s stays held while its lock object exists, because its lease was discarded"
+        advice = "keep the result of acquire(), or use `with` or `async with`"
+        soon(lambda: log(logging.WARNING, f"{text}; {advice}", hold.terms))
 
 
 class _Interruption:
