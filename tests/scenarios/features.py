@@ -7,7 +7,7 @@ import ssl
 import subprocess
 import time
 
-from program import LONG_TTL, until
+from program import LONG_TTL, SOON, until
 
 
 def tasks_share_a_lock(cluster):
@@ -36,6 +36,15 @@ def several_locks_are_acquired(cluster):
     lock.answer()
     second.request("\U0001f512", others=["\uff01"])
     until(lambda: cluster.fences("%EF%BC%81"))
+
+
+def name_is_given_twice(cluster):
+    """A name that is given twice counts once."""
+    program = cluster.start_program()
+    for others in (["a"], ["b", "a", "b"]):
+        lock = program.lock("a", others=others)
+        assert cluster.fences("a") == [lock.fence]
+        lock.release()
 
 
 def lock_has_a_delay(cluster):
@@ -127,6 +136,33 @@ def client_is_closed(cluster):
     assert "error" in wait.answer() and not lock.is_valid()
     assert "error" in program.request("c").answer()
     other.release()
+
+
+def close_warns_of_held_locks(cluster):
+    """A client that is closed logs the names of the locks that this takes from their holders."""
+    program = cluster.start_program()
+    program.lock("running-job", ttl_ms=LONG_TTL)
+    program.lock("finished-job").release()
+    program.run("close")
+    until(lambda: "running-job" in cluster.warnings())
+    assert "finished-job" not in cluster.warnings()
+
+
+def variables_configure_the_client(cluster):
+    """A client reads the variables of the command line. An empty one counts as unset."""
+    (file,) = cluster.add_tokens("first")
+    empty = {f"LOCKRING_{name}": "" for name in ("TOKEN_FILE", "CACERT", "CERT", "KEY")}
+    endpoints = [f" {node['api'].removeprefix('http://')}" for node in cluster.nodes] + [""]
+    cluster.start_program(endpoints, LOCKRING_TOKEN=file.read_text(), **empty).lock("a").release()
+    endpoint, tls = _start_tls(cluster, ssl.CERT_REQUIRED)
+    endpoints = [endpoint.removeprefix("https://")]
+    cluster.start_program(endpoints, LOCKRING_TOKEN_FILE=file, **tls).lock("a").release()
+    for wrong in (
+        {"LOCKRING_TOKEN": file.read_text(), "LOCKRING_TOKEN_FILE": file},
+        {"LOCKRING_KEY": tls["LOCKRING_KEY"]},
+        tls,  # with endpoints that are not encrypted
+    ):
+        assert cluster.start_program(**wrong).process.wait(SOON) != 0
 
 
 def owner_is_host_and_process(cluster):

@@ -17,6 +17,7 @@ import features
 import scenarios
 import sessions
 import surroundings
+import time_limits
 from cluster import LOCKRING, ROOT, Cluster
 
 EXAMPLES = """examples:
@@ -52,7 +53,7 @@ LIFE_FILES = {"holder_dies", "life_files_are_forged", "witness_sees_no_death"}
 LIMITS = {"java": {*LIFE_FILES, "first_address_is_dead"}}
 SCENARIOS = {
     name: scenario
-    for module in (scenarios, surroundings, features, sessions)
+    for module in (scenarios, surroundings, features, sessions, time_limits)
     for name, scenario in inspect.getmembers(module, inspect.isfunction)
     if scenario.__module__ == module.__name__ and name[0] != "_"
 }

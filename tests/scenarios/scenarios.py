@@ -199,8 +199,19 @@ def lock_is_shared(cluster):
 
 
 def lock_is_dropped(cluster):
-    """A lock is released when the program has forgotten its object."""
-    cluster.start_program().lock("a", ttl_ms=LONG_TTL).run("drop")
+    """A garbage collector releases no lock, but warns. A destructor releases it."""
+    program = cluster.start_program()
+    lock = program.lock("leader-for-life", ttl_ms=6_000)
+    if lock.run("drop").get("destructor"):
+        until(lambda: not cluster.fences(lock.name))
+        assert cluster.get(f"/v1/locks/{lock.name}/history")["events"][-1].get("cause") != "expired"
+        return
+    until(lambda: lock.name in cluster.warnings())
+    time.sleep(7)  # longer than the TTL
+    assert cluster.fences(lock.name) == [lock.fence]
+    assert cluster.warnings().count(lock.name) == 1
+    program.run("close")
+    assert not cluster.fences(lock.name)
 
 
 def worker_ends(cluster):

@@ -15,6 +15,7 @@ from lockring._background import run
 from lockring._sessions import renew_all
 
 FORBIDDEN = response("403 Forbidden", '{"code": "forbidden"}')
+LIMIT = response("429 Too Many Requests", '{"code": "limit"}')
 ENDS_WHILE_IDLE = """
 import sys, lockring
 lockring._sessions._IDLE_WITHIN = 3600
@@ -84,12 +85,14 @@ class ReuseTest(unittest.TestCase):
     def test_idle_session_does_not_make_an_acquisition_fail(self) -> None:
         call("DELETE", f"/v1/sessions/{self.use()}?reason=test")
         self.use(timeout=0)
-        for faulty, owner in ((b"/acquire ", None), (b"POST /v1/sessions ", "other")):
+        refusals = [(b"/acquire ", FORBIDDEN, None), (b"POST /v1/sessions ", LIMIT, "other")]
+        for faulty, refusal, owner in refusals:
             wait_until(lambda: self.use() and self.client._sessions()._idle)
             closed = self.count("DELETE ")
-            self.proxy.faulty, self.proxy.faults = faulty, [FORBIDDEN]
+            self.proxy.faulty = faulty
+            self.proxy.faults = [refusal]
             self.use(owner=owner)
-            self.assertGreater(self.count("DELETE "), closed)
+            wait_until(lambda: self.count("DELETE ") > closed)
 
     def test_idle_session_is_closed_at_the_exit_or_after_a_while(self) -> None:
         subprocess.run([sys.executable, "-c", ENDS_WHILE_IDLE, self.proxy.url], check=True)

@@ -115,7 +115,7 @@ describe("features", { concurrency: true }, () => {
     const identity = (name) => ({ cert: read(`${name}.pem`), key: read(`${name}.key`) });
     const ca = read("ca.pem");
     const respond = (request, forward) => {
-      assert.match(request.url, /^\/lockring\/v1\//);
+      assert.match(request.url, /^\/lockring\/(v1\/|healthz)/);
       request.url = request.url.slice("/lockring".length);
       return forward();
     };

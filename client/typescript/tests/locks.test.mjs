@@ -209,9 +209,9 @@ describe("client", { concurrency: true }, () => {
     const own = new Client(await startProxy(endpoints[0], respond));
     await own.holders("outage");
     isSilent = true;
-    // Their attempts take more than five minutes.
-    const others = Promise.allSettled(Array.from({ length: 4_000 }, () => own.lock("outage")));
-    const limited = own.lock("outage", { waitMs: 0, signal: AbortSignal.timeout(120_000) });
+    // Their attempts take more than 90 s.
+    const others = Promise.allSettled(Array.from({ length: 1_000 }, () => own.lock("outage")));
+    const limited = own.lock("outage", { waitMs: 0, signal: AbortSignal.timeout(60_000) });
     await assert.rejects(limited, UnavailableError);
     await own.close();
     for (const { reason } of await others) assert.ok(reason instanceof ClientClosedError);
