@@ -107,8 +107,8 @@ pub struct Leader {
 /// The first item is the current leader. A further one comes when there is another leader, no
 /// leader, or another text. Leaders that change quickly may be skipped.
 ///
-/// It waits while the cluster is unavailable. It yields an error if waiting would not help, or
-/// after the client's timeout if no node has ever answered. It ends only after [`Error::Closed`].
+/// It waits while the cluster is unavailable. But if no node has ever answered, it yields an error
+/// after the client's timeout. It ends after an error that is not [temporary](Error::is_temporary).
 #[derive(Debug)]
 #[must_use = "streams do nothing unless they are polled"]
 pub struct Observer(Unfold<Observation, Option<Leader>>);

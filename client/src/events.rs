@@ -92,7 +92,7 @@ impl EventsBuilder {
 /// connection breaks, it continues after the last event, at any server.
 ///
 /// If that fails, it yields an error of [`EventsBuilder::subscribe`], and tries again for the next
-/// item. It ends only after [`Error::Closed`].
+/// item. It ends after an error that is not [temporary](Error::is_temporary).
 #[derive(Debug)]
 #[must_use = "streams do nothing unless they are polled"]
 pub struct Events {

@@ -13,7 +13,7 @@ type Step<S, T> = BoxFuture<'static, (Result<T, Error>, S)>;
 
 pub(crate) struct Unfold<S, T> {
     begin: fn(S) -> Step<S, T>,
-    /// `None` after [`Error::Closed`], which is the last item.
+    /// `None` after a permanent error. A caller that skips errors would repeat it without a pause.
     step: Option<Step<S, T>>,
 }
 
@@ -28,8 +28,8 @@ impl<S, T> Unfold<S, T> {
             return Poll::Ready(None);
         };
         let (item, state) = ready!(step.as_mut().poll(cx));
-        self.step = match item {
-            Err(Error::Closed) => None,
+        self.step = match &item {
+            Err(error) if !error.is_temporary() => None,
             _ => Some((self.begin)(state)),
         };
         Poll::Ready(Some(item))

@@ -50,7 +50,8 @@ impl Watch {
             match notice {
                 Ok(notice) => self.print(&notice)?,
                 // The next call reconnects and continues after the last event.
-                Err(error) => report_and_pause(&error).await,
+                Err(error) if error.is_temporary() => report_and_pause(&error).await,
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(())

@@ -61,7 +61,7 @@ def outage_outlasts_time_limit(cluster):
 
 
 def quota_of_sessions_is_used_up(cluster):
-    """If no session can be opened, calls with a time limit fail, and the others wait."""
+    """If no session can be opened, calls with a time limit fail, and the others warn and wait."""
     (file,) = cluster.add_tokens("small", quota="sessions_max = 1")
     lock = cluster.start_program(LOCKRING_TOKEN_FILE=file).lock("a", ttl_ms=LONG_TTL)
     program = cluster.start_program(LOCKRING_TOKEN_FILE=file)
@@ -69,6 +69,7 @@ def quota_of_sessions_is_used_up(cluster):
     for call in [program.request("c", wait_ms=limit) for limit in (0, 2_000)]:
         assert "limit" in call.answer().get("error", ""), call.answer()
     time.sleep(2)
+    until(lambda: "sessions_max" in cluster.warnings())
     lock.release()
     wait.granted().release()
 

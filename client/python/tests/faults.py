@@ -17,6 +17,7 @@ def response(status: str, body: str) -> bytes:
 
 CUT = b""
 QUEUED = response("202 Accepted", "{}")
+LIMIT = response("429 Too Many Requests", '{"code": "limit"}')
 NEW_ERROR = response("503 Service Unavailable", '{"code": "since_version_9"}')
 
 

@@ -21,7 +21,7 @@ from contextlib import closing
 from unittest import mock
 
 from cluster import ENDPOINTS, LONG, call, wait_until
-from faults import CUT, NEW_ERROR, QUEUED, FaultyProxy, after_responses
+from faults import CUT, LIMIT, NEW_ERROR, QUEUED, FaultyProxy, after_responses
 
 from lockring import Client, Closed, LockLost, LockTimeout, NotServed, Refused, Unavailable
 from lockring._background import run, soon
@@ -373,6 +373,14 @@ class ClientTest(unittest.TestCase):
         proxy = FaultyProxy(ENDPOINTS[0])
         proxy.is_down = True
         lock = Client(proxy.url, timeout=2).lock("unreachable", timeout=0)
+        with ThreadPoolExecutor(2) as threads:
+            for block in [threads.submit(lock.__enter__) for _ in range(2)]:
+                self.assertIsInstance(block.exception(), Unavailable)
+
+    def test_quota_is_not_reported_as_a_busy_lock_object(self) -> None:
+        proxy = FaultyProxy(ENDPOINTS[0], [LIMIT] * 1000)
+        proxy.faulty = b"POST /v1/sessions "
+        lock = Client(proxy.url, timeout=2).lock("over-quota", timeout=0)
         with ThreadPoolExecutor(2) as threads:
             for block in [threads.submit(lock.__enter__) for _ in range(2)]:
                 self.assertIsInstance(block.exception(), Unavailable)

@@ -8,14 +8,13 @@ from typing import Any
 from unittest import mock
 
 from cluster import ENDPOINTS, LONG, call, wait_until
-from faults import CUT, FaultyProxy, response
+from faults import CUT, LIMIT, FaultyProxy, response
 
 from lockring import Client, LockLost, LockTimeout
 from lockring._background import run
 from lockring._sessions import renew_all
 
 FORBIDDEN = response("403 Forbidden", '{"code": "forbidden"}')
-LIMIT = response("429 Too Many Requests", '{"code": "limit"}')
 ENDS_WHILE_IDLE = """
 import sys, lockring
 lockring._sessions._IDLE_WITHIN = 3600

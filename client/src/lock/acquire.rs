@@ -31,6 +31,8 @@ const LONG_WAIT: Duration = Duration::from_secs(30);
 /// Pauses before an acquisition begins again.
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Lets a request time out before its acquisition, because only its error has the cause.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 
 /// The options of a [`super::LockRequest`].
 #[derive(Clone, Debug, Default)]
@@ -75,7 +77,11 @@ impl Acquisition {
         // Each request has a timeout, but those of several requests would add up.
         let wait = self.options.wait.unwrap_or(Duration::MAX);
         let within = wait.saturating_add(self.transport().timeouts.call);
-        let acquired = timeout(within, self.attempt_repeatedly(wait)).await;
+        let acquired = timeout(
+            within.saturating_add(TIMEOUT_MARGIN),
+            self.attempt_repeatedly(wait),
+        )
+        .await;
         acquired.unwrap_or_else(|_| {
             let server = self.transport().endpoints.pick();
             Err(no_answer(&server, within, "timed out", Certainty::Unknown))

@@ -230,7 +230,7 @@ async fn outage_adds_only_one_timeout_to_a_limited_wait() {
     let error = client.try_lock("db").await.unwrap_err();
     assert!(error.is_temporary() && !error.is_held(), "{error}");
     let took_ms = now_ms() - begun;
-    assert!(took_ms <= 10_000, "{took_ms}");
+    assert!(took_ms < 10_100, "{took_ms}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -82,7 +82,7 @@ async fn gaps_are_reported_and_unknown_events_are_ignored() {
 }
 
 #[tokio::test]
-async fn rejected_subscription_can_be_retried() {
+async fn rejected_subscription_ends() {
     let fake = Fake::script([
         Act::StreamAndClose(String::new(), String::new()),
         Act::code(ErrorCode::Unready),
@@ -95,7 +95,7 @@ async fn rejected_subscription_can_be_retried() {
     // The client itself retries after `unready`, but reports `forbidden`.
     let refused = timeout(TIMEOUT, events.next()).await.unwrap().unwrap();
     assert_eq!(refused.unwrap_err().code(), Some(ErrorCode::Forbidden));
-    assert_eq!(fence(&next(&mut events).await), Some(3));
+    assert!(events.next().await.is_none());
 }
 
 #[tokio::test]

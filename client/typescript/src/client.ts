@@ -39,9 +39,9 @@ export class Client {
     const { ca, cert, key, onWarning = emitWarning } = options;
     const urls = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
     const token = tokenSource(options.token, options.tokenFile);
-    const cluster = new Cluster(urls, token, { ca, cert, key }, this.#closed.signal);
     // An exception of the program's function must not interrupt a renewal.
     const warn = (message: string): void => queueMicrotask(() => onWarning(message));
+    const cluster = new Cluster(urls, token, { ca, cert, key }, this.#closed.signal, warn);
     const renewer = new Renewer(cluster, warn);
     const life = new Life(cluster);
     const pool = new SessionPool(cluster, life);

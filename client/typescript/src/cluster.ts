@@ -92,6 +92,7 @@ export class Cluster {
   #identity?: { number: string; generation: number };
   /** When the cluster has last served a request, by `performance.now()`. */
   #answeredAt = 0;
+  #warnedAt = -1;
 
   /** `closed` aborts when the client is closed. */
   constructor(
@@ -99,6 +100,7 @@ export class Cluster {
     token: () => string | undefined,
     certificates: SecureContextOptions,
     readonly closed: AbortSignal,
+    readonly warn?: (message: string) => void,
   ) {
     if (endpoints.length === 0) throw new TypeError("there must be at least one endpoint");
     this.nodes = endpoints.map((endpoint) => new Node(endpoint.trim(), certificates));
@@ -131,6 +133,7 @@ export class Cluster {
     const attemptMs = ATTEMPT_MS + Math.min(waitMs, WAIT_MS_PER_ATTEMPT);
     const deadline = call.deadline ?? new Deadline(this, waitMs, call.timeoutMs);
     let request: Request | undefined;
+    const warnsAt = performance.now() + TIMEOUT_MS;
     // The last failure of each node.
     const failures = new Map<Node, Error>();
     const mayBeOurs = (node: Node): boolean => !(failures.get(node) instanceof Foreign);
@@ -163,6 +166,7 @@ export class Cluster {
           throw new ClusterChangedError("the cluster was created anew; create a new client");
         }
         if (backoffMs >= deadline.leftMs) throw unavailable(failures);
+        if (backoffMs === PAUSE_MS_MAX && performance.now() > warnsAt) this.#warnOfOutage(failures);
         pauseMs = backoffMs * (0.5 + Math.random() / 2);
         backoffMs = Math.min(2 * backoffMs, PAUSE_MS_MAX);
       } finally {
@@ -170,6 +174,13 @@ export class Cluster {
       }
       await pause(pauseMs, signals);
     }
+  }
+
+  /** Warns once, until the cluster has served a request again. */
+  #warnOfOutage(failures: Map<Node, Error>): void {
+    if (this.#warnedAt > this.#answeredAt) return;
+    this.#warnedAt = performance.now();
+    this.warn?.(`trying again: ${unavailable(failures).message}`);
   }
 
   /** The time in line does not count while the cluster serves other requests. */

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import math
 import random
 import time
@@ -10,7 +11,7 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 from typing import Any, Callable, NamedTuple, Optional
 
-from ._background import create, within
+from ._background import create, log, within
 from ._clock import boot_time
 from ._errors import ClusterChanged, Refused, Unavailable
 from ._node import Node
@@ -94,6 +95,9 @@ class Cluster:
         self._turns, self._release_turns = Turns(_TURNS), Turns(_TURNS)
         # When a request has last succeeded.
         self._succeeded = 0.0
+        # Why attempts have failed since then, and whether that was logged.
+        self._failure = ""
+        self._has_warned = False
 
     async def call(
         self,
@@ -141,6 +145,7 @@ class Cluster:
         on_limit: Callable[[], None],
     ) -> Answer:
         pause = _PAUSE_MIN
+        warns_at = math.inf
         is_release = request.method == "DELETE" or request.path.endswith("/release")
         turns = self._release_turns if is_release else self._turns
         # The last failure of each node.
@@ -161,11 +166,14 @@ class Cluster:
                         turns.end()
                 if answer.status == 202:
                     # The request still waits. The same key keeps its position in the queue.
+                    warns_at = math.inf
                     on_repeat()
                     await asyncio.sleep(_PAUSE_QUEUED)
                     continue
                 if answer.status not in (*_CANNOT_SERVE, _LIMIT):
                     self._succeeded = time.monotonic()
+                    self._failure = ""
+                    self._has_warned = False
                     if answer.status >= 400:
                         raise Refused(answer.body)
                     return answer
@@ -180,9 +188,14 @@ class Cluster:
                     failures[node] = describe(node, error)
                 self.give_up_on(node)
             on_repeat()
+            self._failure = "; ".join(failures.values())
+            warns_at = min(warns_at, time.monotonic() + self.settings.timeout)
+            if time.monotonic() > warns_at and not self._has_warned:
+                self._has_warned = True
+                log(logging.WARNING, "trying again: %s", self._failure)
             await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), deadline.left()))
             pause = min(pause * 2, _PAUSE_MAX)
-        why = "; ".join(failures.values()) or "no time was left for an attempt"
+        why = "; ".join(failures.values()) or self._failure or "no time was left for an attempt"
         raise Unavailable(f"{request.method} {request.path}: {why}")
 
     async def _take_turn(self, turns: Turns, deadline: Deadline) -> bool:

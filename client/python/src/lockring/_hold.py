@@ -18,7 +18,7 @@ from ._cluster import Deadline
 from ._errors import Error, LockLost, LockTimeout, Refused, Unavailable
 from ._session import Session, SessionTerms
 from ._sessions import Sessions
-from ._turns import Turns
+from ._turns import Gate, Turns
 
 # The longest wait that the server accepts. After that, a new one begins.
 _WAIT_MAX = 24 * 3600.0
@@ -34,6 +34,8 @@ _NOT_FREE = ("held", "wait_timeout", "delayed")
 # An acquisition that has no connection for its wait tries again after a second, and after this time
 # more for each other one.
 _POLL_PAUSE = 0.01
+# How often a block whose time is over checks whether the one in front of it has got the lock.
+_GATE_CHECK = 0.05
 # The turns of waits, by process id.
 _wait_turns: dict[int, Turns] = {}
 # The last grant by process id, thread and name. Only the warning of a deadlock uses this.
@@ -84,7 +86,7 @@ class Hold:
     """An acquisition, which has a session to itself. It runs in the thread of `_background`."""
 
     def __init__(
-        self, sessions: Sessions, terms: Terms, gate: Optional[Turns], task: object
+        self, sessions: Sessions, terms: Terms, gate: Optional[Gate], task: object
     ) -> None:
         self.sessions = sessions
         self.terms = terms
@@ -118,6 +120,8 @@ class Hold:
         try:
             await self._pass_gate(end)
             await self._acquire(end)
+            if self._gate is not None:
+                self._gate.has_holder = True
             _granted.update({(*self._thread, name): self for name in self.terms.names})
         finally:
             self._acquiring = None
@@ -134,13 +138,14 @@ class Hold:
         passing = self._wait_at(self._gate, end)
         await (passing if self._gate.free else unless(self.sessions.closed, passing))
 
-    async def _wait_at(self, gate: Turns, end: float) -> None:
-        self._is_past_gate = await gate.begin(lambda: end - time.monotonic())
+    async def _wait_at(self, gate: Gate, end: float) -> None:
+        def time_left() -> float:
+            left = end - time.monotonic()
+            # The block in front may be held up by an outage. Its time is over before ours.
+            return left if gate.has_holder else max(left, _GATE_CHECK)
+
+        self._is_past_gate = await gate.begin(time_left)
         if not self._is_past_gate:
-            # If an outage holds up the block before this one, report that instead.
-            with suppress(Refused):
-                path = path_of(self.terms.names[0])
-                await self.sessions.cluster.call("GET", path, deadline=self._deadline)
             raise self._not_free()
 
     async def _acquire(self, end: float) -> None:

@@ -14,7 +14,7 @@ from ._background import Call, Notice, log, soon
 from ._errors import Error, LockLost
 from ._hold import Hold, Terms
 from ._sessions import Sessions
-from ._turns import Turns
+from ._turns import Gate
 
 
 class _Guard:
@@ -104,7 +104,7 @@ class Lock:
         # After `lock.acquire()` alone, as with `threading.Lock`, the program relies on the lock.
         self._acquired: set[_Guard] = set()
         # By process id: what admits one block at a time, and the lease of that block.
-        self._gates: dict[int, Turns] = {}
+        self._gates: dict[int, Gate] = {}
         self._blocks: dict[int, Lease] = {}
 
     def acquire(self) -> Lease:
@@ -167,12 +167,12 @@ class Lock:
             if call := self._leave_block():
                 await call
 
-    def _gate(self) -> Turns:
-        return self._gates.setdefault(os.getpid(), Turns(1))
+    def _gate(self) -> Gate:
+        return self._gates.setdefault(os.getpid(), Gate())
 
     @contextmanager
     def _attempt(
-        self, gate: Optional[Turns] = None, task: "Optional[asyncio.Task[Any]]" = None
+        self, gate: Optional[Gate] = None, task: "Optional[asyncio.Task[Any]]" = None
     ) -> Iterator[tuple[Hold, Call[None]]]:
         """Requests the lock. If the caller stops waiting, this ends the wait, or the lease."""
         hold = Hold(self._sessions(), self._terms, gate, task)

@@ -40,3 +40,16 @@ class Turns:
             turn.set_result(None)
         else:
             self.free += 1
+
+
+class Gate(Turns):
+    """Admits one `with` block of a lock object at a time."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        #: Whether the block that has the turn has got the lock.
+        self.has_holder = False
+
+    def end(self) -> None:
+        self.has_holder = False
+        super().end()

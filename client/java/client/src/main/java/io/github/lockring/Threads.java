@@ -1,5 +1,6 @@
 package io.github.lockring;
 
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
@@ -31,7 +32,7 @@ final class Threads {
    * which closes the channel that its thread waits for. So no task waits for another one. There are
    * at most three for each lease.
    */
-  static final Executor NOTICES = poolWithoutQueue("notice", Integer.MAX_VALUE);
+  static final Executor NOTICES = retrying(poolWithoutQueue("notice", Integer.MAX_VALUE));
 
   static final Senders REQUESTS = new Senders("request", 18);
   static final Senders RENEWALS = new Senders("renewal", 4);
@@ -85,6 +86,17 @@ final class Threads {
       var thread = new Thread(null, task, "lockring-" + name, 0, false);
       thread.setDaemon(true);
       return thread;
+    };
+  }
+
+  /** If the process may start no further thread, the task waits for one that exists. */
+  private static Executor retrying(Executor pool) {
+    return task -> {
+      try {
+        pool.execute(task);
+      } catch (OutOfMemoryError e) {
+        after(MILLISECONDS.toNanos(10), () -> retrying(pool).execute(task));
+      }
     };
   }
 
