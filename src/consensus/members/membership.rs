@@ -196,18 +196,18 @@ impl Parts {
                 .await
         };
         self.exclusively(enlist).await?;
-        self.promote_when_caught_up(id).await
+        self.promote_when_caught_up(id, &target.address).await
     }
 
-    async fn promote_when_caught_up(&self, id: NodeId) -> Result<(), MembershipError> {
+    async fn promote_when_caught_up(&self, id: NodeId, peer: &str) -> Result<(), MembershipError> {
         let deadline = now() + CATCH_UP_WITHIN;
         while now() < deadline {
-            match self.exclusively(self.try_promote(id)).await {
+            match self.exclusively(self.try_promote(id, peer)).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => sleep(CHECK_EVERY).await,
                 // Not indeterminate, because a retry would undo the removal.
                 Err(MembershipError::NotFound(_)) => {
-                    let why = format!("node {id} was removed while it joined");
+                    let why = format!("node {id} at {peer} was removed while it joined");
                     return Err(MembershipError::Refused(why));
                 }
                 Err(error) => return Err(incomplete(error)),
@@ -218,9 +218,9 @@ impl Parts {
     }
 
     /// Promotes a learner if it has caught up. Returns whether the node is a voter now.
-    async fn try_promote(&self, id: NodeId) -> Result<bool, MembershipError> {
+    async fn try_promote(&self, id: NodeId, peer: &str) -> Result<bool, MembershipError> {
         let mut members = self.status().members.into_iter();
-        let member = members.find(|member| member.id == id);
+        let member = members.find(|member| member.id == id && member.peer == peer);
         let member = member.ok_or(MembershipError::NotFound(id))?;
         if member.role != MemberRole::Learner {
             return Ok(true);
