@@ -133,7 +133,7 @@ impl Replica {
             differing_replicas: 0.into(),
             stalled_ms: 0.into(),
             current_until: Mutex::default(),
-            leadership: Mutex::default(),
+            leadership: Arc::default(),
         });
         let tasks = start(&parts, &options, role_sender, states).await?;
         Ok(Self {

@@ -76,7 +76,7 @@ pub(super) struct Parts {
     pub(super) stalled_ms: AtomicU64,
     /// Until when this node counts as current, see `contact.rs`.
     pub(super) current_until: Mutex<Option<Instant>>,
-    pub(super) leadership: Mutex<Leadership>,
+    pub(super) leadership: Arc<Mutex<Leadership>>,
 }
 
 impl std::fmt::Debug for Replica {

@@ -1,5 +1,6 @@
 //! Handles the requests of other nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,13 +9,14 @@ use lockring_core::{Command, NodeId};
 use openraft::raft::{
     AppendEntriesRequest, AppendResult, StreamAppendResult, TransferLeaderRequest, VoteRequest,
 };
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::batching::queue::Claim;
-use super::leadership::Event;
+use super::leadership::{Event, Leadership};
 use super::net::admission;
 use super::net::snapshot_stream;
 use super::raft::{Member, Runtime, Types};
@@ -30,7 +32,7 @@ use crate::{random, trace};
 /// The longest time that a forwarded command waits until it is committed.
 const COMMIT_WITHIN: Duration = Duration::from_secs(10);
 
-/// How often a log stream checks whether the disk has caught up.
+/// How often a log stream that waits checks whether it can go on.
 const ROOM_CHECK: Duration = Duration::from_millis(5);
 
 impl Parts {
@@ -46,7 +48,8 @@ impl Parts {
         let plausible = move |request: &AppendEntriesRequest<Types>| {
             std::future::ready(role.borrow().check_term(&request.vote).is_ok())
         };
-        let requests = requests(receiver, self.wal.clone()).take_while(plausible);
+        let leadership = Arc::clone(&self.leadership);
+        let requests = requests(receiver, self.wal.clone(), leadership).take_while(plausible);
         let requests = requests.take_until(ended.cancelled_owned());
         let replies = async { self.raft.stream_append(requests) };
         let replies = Runtime::scope(random::draw(), replies).await;
@@ -179,22 +182,27 @@ fn reply_frame(reply: AppendResult<Types>) -> Frame {
 /// The requests on a log stream, until it is closed or a request is invalid.
 ///
 /// If the disk is too slow, the stream waits. Otherwise the log would block this thread.
+/// It also waits while a distant leader is being replaced.
 fn requests(
     receiver: FrameReceiver,
     wal: Wal,
+    leadership: Arc<Mutex<Leadership>>,
 ) -> impl futures_util::Stream<Item = AppendEntriesRequest<Types>> {
-    stream::unfold((receiver, wal), |(mut receiver, wal)| async move {
+    let state = (receiver, wal, leadership);
+    stream::unfold(state, |(mut receiver, wal, leadership)| async move {
         let frame = receiver.receive().await.ok()??;
-        while !wal.has_room() {
-            sleep(ROOM_CHECK).await;
-        }
-        match wire::decode(&frame.body) {
-            Ok(request) => Some((request, (receiver, wal))),
+        let request: AppendEntriesRequest<Types> = match wire::decode(&frame.body) {
+            Ok(request) => request,
             Err(why) => {
                 tracing::error!(%why, "invalid request on the log stream of a peer");
-                None
+                return None;
             }
+        };
+        let term = request.vote.leader_id.term;
+        while !wal.has_room() || leadership.lock().defers_entries(term) {
+            sleep(ROOM_CHECK).await;
         }
+        Some((request, (receiver, wal, leadership)))
     })
 }
 

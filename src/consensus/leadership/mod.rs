@@ -187,6 +187,12 @@ impl Leadership {
         self.progress.is_stuck(pong.term, view).then_some(leader)
     }
 
+    /// Whether the entries of this term's leader must wait. A distant leader goes on sending them,
+    /// so the log of each candidate could be out of date when its request for a vote arrives.
+    pub(crate) const fn defers_entries(&self, term: u64) -> bool {
+        self.progress.is_challenged(term)
+    }
+
     pub(crate) const fn state(&self) -> State {
         self.state
     }
@@ -268,6 +274,7 @@ impl Leadership {
     }
 
     fn answer(&mut self, candidate: NodeId, asked: PreVote, view: &View) -> Option<Action> {
+        self.progress.note_pre_vote(view);
         let objects = match self.state {
             State::Following { .. } | State::Electing { .. } => {
                 self.waits_at(view.tick + VOTER_TICKS_EARLIER, view)

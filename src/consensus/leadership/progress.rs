@@ -25,6 +25,8 @@ pub(super) struct Progress {
     /// For how many ticks this node has been out of touch since the leader became distant. A late
     /// barrier does not reset this, because the next one fails again.
     distant_ticks: u64,
+    /// Whether another node has asked for a pre-vote since the leader is too far away.
+    is_challenged: bool,
 }
 
 impl Progress {
@@ -33,6 +35,7 @@ impl Progress {
     pub(super) fn tick(&mut self, id: NodeId, leader: Pong, view: &View) {
         if leader.term != self.term || !view.is_distant(id) {
             self.distant_ticks = 0;
+            self.is_challenged = false;
         } else if !view.in_touch {
             self.distant_ticks += 1;
         }
@@ -48,10 +51,25 @@ impl Progress {
 
     /// Whether the leader of this term has had its time.
     pub(super) fn is_stuck(&self, term: u64, view: &View) -> bool {
-        let ticks_max = view.ticks_in(STUCK_AFTER).max(SILENT_TICKS);
-        let is_stalled = self.stalled_ticks >= ticks_max + view.ticks_in(view.slack);
-        // Without the slack, which grows with the distance of the leader.
-        let is_too_far = self.distant_ticks >= ticks_max;
-        self.term == term && (is_stalled || is_too_far) && !planted::is(Plant::TrustsPings)
+        let is_stalled = self.stalled_ticks >= ticks_max(view) + view.ticks_in(view.slack);
+        let is_useless = is_stalled || self.is_too_far(view);
+        self.term == term && is_useless && !planted::is(Plant::TrustsPings)
     }
+
+    /// Without the slack, which grows with the distance of the leader.
+    fn is_too_far(&self, view: &View) -> bool {
+        self.distant_ticks >= ticks_max(view)
+    }
+
+    pub(super) fn note_pre_vote(&mut self, view: &View) {
+        self.is_challenged = self.is_too_far(view);
+    }
+
+    pub(super) const fn is_challenged(&self, term: u64) -> bool {
+        self.term == term && self.is_challenged
+    }
+}
+
+fn ticks_max(view: &View) -> u64 {
+    view.ticks_in(STUCK_AFTER).max(SILENT_TICKS)
 }

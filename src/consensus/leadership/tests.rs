@@ -138,6 +138,9 @@ impl Node {
     fn describe(&mut self) -> String {
         let mut all = vec![format!("{:?}", self.machine.state)];
         all.extend(self.actions.drain(..).map(|action| format!("{action:?}")));
+        if self.machine.defers_entries(self.view.term) {
+            all.push("(defers)".to_owned());
+        }
         let names: Vec<_> = all.iter().filter_map(|it| it.split(' ').next()).collect();
         names.join(" ")
     }

@@ -6,14 +6,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use lockring::consensus::RaftSettings;
 use lockring::storage::disk::Tear;
 use lockring_core::{
-    Acquire, Acquirer, LockName, Mode, NewSession, NodeId, Op, Outcome, Owner, Renew, RequestId,
-    SessionId, TokenId, Ttl,
+    Acquire, Acquirer, Close, LockName, Mode, NewSession, NodeId, Op, Outcome, Owner, Renew,
+    RequestId, SessionId, TokenId, Ttl,
 };
 
+use crate::conditions::Conditions;
 use crate::faults::{api, ids, links_where};
 use crate::history::Request;
 use crate::net::{LinkFault, address};
@@ -148,8 +150,15 @@ impl Run {
             .leader()
             .map_or(any, |at| self.world.nodes[at].id);
         let slow = *self.rng.pick(&[leader, any]);
-        let shorter_ms = self.rng.between(700, ROUND_TRIP_MS_MAX);
+        let shorter_ms = self.rng.between(700, 1_500);
         let round_trip_ms = *self.rng.pick(&[shorter_ms, ROUND_TRIP_MS_MAX]);
+        self.world.set_conditions(Conditions {
+            round_trip_ms: self.rng.between(0, 80),
+            sync_ms: SYNC_MS,
+        });
+        if self.rng.coin() {
+            self.world.keep_busy(index(slow));
+        }
         self.world.grow_round_trips(&[slow], round_trip_ms);
         self.note(&format!(
             "node {slow} has round trips of {round_trip_ms} ms"
@@ -330,6 +339,23 @@ impl World {
         }
     }
 
+    /// Sends a steady stream of commands to a node, for as long as it leads.
+    pub fn keep_busy(&self, at: usize) {
+        let process = self.nodes[at].process.as_ref().expect("the node is up");
+        let replica = process.replica.clone();
+        process.runtime.spawn(async move {
+            while replica.role().borrow().leads {
+                let command = Op::Close(Close::done(SessionId::from_bits(u128::MAX))).into();
+                let within = Duration::from_millis(GRANT_MS_MAX);
+                let replica = replica.clone();
+                tokio::spawn(
+                    async move { replica.propose(TokenId::default(), command, within).await },
+                );
+                tokio::time::sleep(Duration::from_millis(40)).await;
+            }
+        });
+    }
+
     /// Whether a node waits for its disk.
     #[must_use]
     pub fn is_syncing(&self, at: usize) -> bool {
@@ -345,7 +371,7 @@ impl World {
             .map(|nth| SessionId::from_bits(u128::MAX - nth))
             .collect();
         let (replica, command) = (leader.replica.clone(), Op::Renew(Renew { sessions }).into());
-        let within = std::time::Duration::from_millis(GRANT_MS_MAX);
+        let within = Duration::from_millis(GRANT_MS_MAX);
         leader
             .runtime
             .spawn(async move { replica.propose(TokenId::default(), command, within).await });

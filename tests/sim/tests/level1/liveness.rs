@@ -116,9 +116,12 @@ fn leader_whose_links_become_slow_is_replaced_once() {
     for round_trip_ms in [700, 2_000] {
         let mut world = cluster(3);
         let before = term(&world, 1);
+        // New entries arrive while a request for a vote is on its way.
+        world.net.set_distance(2, 3, 30);
+        world.keep_busy(0);
         world.grow_round_trips(&[1], round_trip_ms);
         world.run_coarsely_for(2 * GRANT_MS_MAX);
-        assert!(world.grant_ms(&[2, 3], 100).is_some(), "{round_trip_ms} ms");
+        assert!(world.grant_ms(&[2, 3], 200).is_some(), "{round_trip_ms} ms");
         assert_eq!(term(&world, 1), before + 1);
     }
 }
