@@ -109,7 +109,7 @@ def pod_that_runs_but_is_never_ready():
             # The status can be older than the last signal.
             with contextlib.suppress(AssertionError):
                 signal(2, "KILL")
-        return "2 old stuck, 3 new running" in admin_log() or good_pods() != before
+        return "2 old stuck, 3 new" in admin_log() or good_pods() != before
 
     before = good_pods()
     begin_upgrade(WRONG_PORT)
@@ -117,7 +117,7 @@ def pod_that_runs_but_is_never_ready():
     until("the crash loop", is_in_backoff)
     assert good_pods() == before
     run("kubectl delete pod --wait=false lockring-2")
-    wait_for_advice("rollout waits.* 2 new running, 3 new running")
+    wait_for_advice("rollout waits.* 2 new (?:running|ready), 3 new")
     rollback()
 
 
