@@ -7,7 +7,8 @@
 //!
 //! Faults of the client and of its own links are an excuse. A pause of the node is one for a call,
 //! but not for a stream: streams carry a sign of life every second, and clients leave one that is
-//! silent.
+//! silent. But an older event is a sign of life, too, so the time counts from the last one before
+//! a pause.
 
 use std::collections::HashMap;
 
@@ -44,8 +45,9 @@ fn check(history: &History, findings: &mut Findings) {
     let seen = Seen::by(calls);
     let end = history.events().last().map_or(0, |event| event.t);
     let of_clients = excuses(history, &OF_CLIENTS);
+    let pauses = excuses(history, &PAUSES);
     for call in calls.iter().filter(|call| call.f == "watch") {
-        check_stream(call, &log, &seen, &of_clients, end, findings);
+        check_stream(call, &log, &seen, &of_clients, &pauses, end, findings);
     }
     let faults = excuses(history, &[&OF_CLIENTS[..], &PAUSES].concat());
     check_waits(calls, &log, &seen, &faults, end, findings);
@@ -133,6 +135,7 @@ fn check_stream(
     log: &Log<'_>,
     seen: &Seen<'_>,
     faults: &[Excuse],
+    pauses: &[Excuse],
     end: u64,
     findings: &mut Findings,
 ) {
@@ -147,6 +150,10 @@ fn check_stream(
         let count = shown.partition_point(|(at, _)| *at <= time);
         count.checked_sub(1).map_or(begun, |last| shown[last].1)
     };
+    let last_event_before = |time: u64| {
+        let count = shown.partition_point(|(at, _)| *at <= time);
+        shown[..count].last().map(|(at, _)| *at)
+    };
     let open: Vec<(u64, u64)> = serde_json::from_value(value["open"].clone())
         .unwrap_or_else(|_| vec![(call.start, call.answered.min(end))]);
     let is_sent = |row: &&Row<'_>| {
@@ -160,7 +167,10 @@ fn check_stream(
         };
         for (opened, closed) in &open {
             let from = first.answered.max(*opened);
-            let told_by = from + TOLD_WITHIN;
+            let silent_since = (pauses.iter())
+                .filter(|pause| pause.from < from + TOLD_WITHIN)
+                .filter_map(|pause| last_event_before(pause.from));
+            let told_by = silent_since.fold(from, u64::max) + TOLD_WITHIN;
             if told_by >= *closed || is_excused(call, from, told_by, faults) {
                 continue;
             }
