@@ -98,6 +98,8 @@ def corrected_installation():
     cpu = "--set resources.requests.cpu=50m"
     run(f"helm install lockring cluster/chart {cpu} {WRONG_PORT}")
     wait_for_advice("connection refused")
+    # The upgrade stops the admin pod during its next attempt.
+    until("the record", lambda: field("configmap/lockring-created", ".metadata.name"))
     run(f"helm upgrade lockring cluster/chart --reset-values --wait {cpu}")
     wait_for_voters(3)
     run("helm uninstall lockring --wait")
