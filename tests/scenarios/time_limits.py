@@ -69,7 +69,7 @@ def quota_of_sessions_is_used_up(cluster):
     for call in [program.request("c", wait_ms=limit) for limit in (0, 2_000)]:
         assert "limit" in call.answer().get("error", ""), call.answer()
     time.sleep(2)
-    until(lambda: "sessions_max" in cluster.warnings())
+    until(lambda: "quota" in cluster.warnings())
     lock.release()
     wait.granted().release()
 
