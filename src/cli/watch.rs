@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt;
-use lockring_client::{Error, LockName, Notice};
+use lockring_client::{Client, Error, Events, LockName, Notice};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -38,23 +38,32 @@ pub(super) struct Watch {
 
 impl Watch {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let mut events = self.options.client()?.events();
+        let client = self.options.client()?;
+        let mut events = self.subscribe(&client, self.after.as_deref()).await?;
+        loop {
+            while let Some(notice) = events.next().await {
+                match notice {
+                    Ok(notice) => self.print(&notice)?,
+                    Err(error) => report_and_pause(&error).await,
+                }
+            }
+            // Even a rejection can pass, for example while a token is replaced.
+            match self.subscribe(&client, events.last_id()).await {
+                Ok(resumed) => events = resumed,
+                Err(error) => report_and_pause(&error).await,
+            }
+        }
+    }
+
+    async fn subscribe(&self, client: &Client, after: Option<&str>) -> Result<Events, Error> {
+        let mut events = client.events();
         if let Some(prefix) = &self.prefix {
             events = events.prefix(prefix);
         }
-        if let Some(id) = &self.after {
+        if let Some(id) = after {
             events = events.after(id);
         }
-        let mut events = events.subscribe().await?;
-        while let Some(notice) = events.next().await {
-            match notice {
-                Ok(notice) => self.print(&notice)?,
-                // The next call reconnects and continues after the last event.
-                Err(error) if error.is_temporary() => report_and_pause(&error).await,
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(())
+        events.subscribe().await
     }
 
     fn print(&self, notice: &Notice) -> anyhow::Result<()> {
