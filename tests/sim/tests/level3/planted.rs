@@ -101,7 +101,7 @@ fn finds_reads_served_by_a_deposed_leader() {
 #[test]
 fn finds_a_changed_ring_table_with_the_same_epoch() {
     let rules = ["epochs-rise"];
-    finds("ring-epoch-not-bumped", 8, &rules);
+    finds("ring-epoch-not-bumped", 2, &rules);
 }
 
 #[test]
