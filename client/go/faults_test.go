@@ -42,8 +42,12 @@ func TestLapsedWaitingSessionIsReplaced(t *testing.T) {
 	endpoint := intercept(t, shared.nodes[0].API,
 		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
 			// On a busy machine, the client can also repeat the request for its first session.
-			if r.URL.Path == "/v1/sessions" && warnings(t, "cannot renew") > 0 {
-				isReplaced.Store(true)
+			if r.URL.Path == "/v1/sessions" && !isReplaced.Load() {
+				// Later renewals can be late, and begin other streaks.
+				count := warnings(t, "cannot renew")
+				if count > 0 && !isReplaced.Swap(true) && count != 1 {
+					t.Errorf("%d warnings for one streak of failures", count)
+				}
 			}
 			if isRenewal(r) && !isReplaced.Load() {
 				// The session lives on, but the client cannot know that.
@@ -55,9 +59,6 @@ func TestLapsedWaitingSessionIsReplaced(t *testing.T) {
 	lock := take(t, newClient(t, shared.endpoints, never), "lapsed")
 	next := takeLater(t, shared, newClient(t, endpoint, short), "lapsed")
 	until(t, "the session is replaced", isReplaced.Load)
-	if count := warnings(t, "cannot renew"); count != 1 {
-		t.Errorf("%d warnings for one streak of failures", count)
-	}
 	unlock(t, lock)
 	unlock(t, next())
 }
