@@ -14,7 +14,7 @@ use lockring_client::{Client, Error};
 use tokio::task::JoinSet;
 
 const POOL: &str = "examples/worker_pool";
-/// The number of permits. All processes must use the same number.
+/// The number of permits. If processes use different numbers, the lowest applies.
 pub const PERMITS: u32 = 3;
 
 /// Starts workers, which run one task each. Returns how many tasks have finished.

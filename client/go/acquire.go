@@ -60,7 +60,7 @@ func Shared() Option {
 	return func(s *settings) { s.mode = "shared" }
 }
 
-// Permits takes some of the permits of a semaphore. All clients must use the same total.
+// Permits takes some of the permits of a semaphore. The lowest total of its holders applies.
 func Permits(count, total int) Option {
 	return func(s *settings) { s.mode = map[string]int{"permits": count, "of": total} }
 }

@@ -159,7 +159,7 @@ fn audit_lease(machine: &Machine, lease: &Lease) -> Result<(), String> {
     check(holder.is_some(), "I3: its holder has no session")
 }
 
-/// Checks that the leases are compatible, and that all modes name the same capacity.
+/// Checks that the leases are compatible.
 fn audit_modes(machine: &Machine, lock: &Lock) -> Result<(), String> {
     let leases = lock.leases();
     let fits = leases.len() <= machine.bounds.holders_per_lock;
@@ -175,14 +175,7 @@ fn audit_modes(machine: &Machine, lock: &Lock) -> Result<(), String> {
         counts.iter().all(|(_, of)| used <= u64::from(*of))
     });
     let compatible = leases.len() < 2 || shared || within;
-    check(compatible, "I1: incompatible leases coexist")?;
-    let held = leases.iter().map(|lease| lease.mode());
-    let waited = lock.waiters().map(|waiter| waiter.spec.mode);
-    let same = held.chain(waited).all(|mode| match mode {
-        Mode::Permits { of, .. } => lock.capacity() == Some(of),
-        Mode::Exclusive | Mode::Shared => true,
-    });
-    check(same, "it has two capacities")
+    check(compatible, "I1: incompatible leases coexist")
 }
 
 fn audit_waiter(machine: &Machine, waiter: &Waiter) -> Result<(), String> {

@@ -60,7 +60,7 @@
 //! A *revision* is one step of the machine: a command, or something that has expired.
 //!
 //! - I1 Incompatible leases never coexist. A lock has one exclusive lease, or shared leases, or
-//!   leases whose permits do not exceed its capacity.
+//!   leases whose permits together exceed none of their totals.
 //! - I2 Each grant has a higher fence than all grants before it in the cluster, also after a
 //!   restore from a backup.
 //! - I3 Every lease and every wait has a live session, or one that has just ended. An apply ends a
@@ -160,4 +160,4 @@ pub use slot::{SLOTS, SlotRange, slot_of};
 pub use snapshot::{Frozen, SnapshotError};
 pub use time::{ClusterTime, Deadline, Outage, Stamp, Ttl};
 pub use usage::Usage;
-pub use view::{Counts, LockView, RevokedLease, SessionView, WaitRow, WaiterView};
+pub use view::{Counts, LockView, Permits, RevokedLease, SessionView, WaitRow, WaiterView};

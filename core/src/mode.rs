@@ -23,12 +23,13 @@ pub enum Mode {
     Exclusive,
     /// Other shared leases are possible.
     Shared,
-    /// The lock is a semaphore, and the lease has some of its permits. The capacity cannot change
-    /// while the lock is in use.
+    /// The lock is a semaphore, and the lease has some of its permits. A request fits if, with it,
+    /// the permits in use exceed neither its own total nor that of any holder.
     Permits {
         /// The permits of this lease, from 1 to `of`.
         permits: u32,
-        /// The capacity of the semaphore, at most [`PERMITS_MAX`].
+        /// The total: the most permits that may be in use during this lease. At most
+        /// [`PERMITS_MAX`].
         of: u32,
     },
 }
@@ -57,7 +58,7 @@ impl fmt::Display for Mode {
 /// [`Mode::Permits`] in JSON.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Permits {
+struct JsonPermits {
     permits: u32,
     of: u32,
 }
@@ -68,7 +69,7 @@ impl Serialize for Mode {
             // The derived form, for the log.
             _ if !to.is_human_readable() => Self::serialize(self, to),
             Self::Exclusive | Self::Shared => to.collect_str(self),
-            Self::Permits { permits, of } => Permits { permits, of }.serialize(to),
+            Self::Permits { permits, of } => JsonPermits { permits, of }.serialize(to),
         }
     }
 }
@@ -107,7 +108,8 @@ impl<'de> Visitor<'de> for ModeVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Mode, A::Error> {
-        let Permits { permits, of } = Permits::deserialize(MapAccessDeserializer::new(map))?;
+        let JsonPermits { permits, of } =
+            JsonPermits::deserialize(MapAccessDeserializer::new(map))?;
         let mode = Mode::Permits { permits, of };
         if mode.is_valid() {
             return Ok(mode);
@@ -127,7 +129,8 @@ mod schema {
 
     const DESCRIPTION: &str = "`exclusive`: one holder at a time. `shared`: any number of shared \
         holders. `{\"permits\": k, \"of\": n}`: a semaphore with n permits, of which this lease \
-        takes k.";
+        takes k. If requests name different totals, the lowest among the request and the holders \
+        applies.";
 
     impl PartialSchema for Mode {
         fn schema() -> RefOr<Schema> {

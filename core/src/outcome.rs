@@ -184,13 +184,6 @@ pub enum Refusal {
         /// How many waiters were still before the caller, as in [`Queued::position`].
         position: u32,
     },
-    /// The lock is in use as a semaphore of another capacity.
-    LimitMismatch {
-        /// The lock.
-        lock: LockName,
-        /// Its capacity.
-        of: u32,
-    },
     /// The session holds the lock already, or waits for it, in another mode.
     ModeConflict {
         /// The lock.
@@ -299,7 +292,7 @@ pub enum Limit {
     LeasesPerSession,
     /// [`crate::limits::HOLDERS_PER_LOCK_MAX`].
     HoldersPerLock,
-    /// The permits of a mode: from 1 to the capacity, which is at most
+    /// The permits of a mode: from 1 to its total, which is at most
     /// [`crate::limits::PERMITS_MAX`].
     Permits,
     /// [`crate::limits::VALUE_BYTES_MAX`].

@@ -36,6 +36,8 @@ pub enum Plant {
     NoQuotaCheck,
     /// A repeated acquire gets its lease again, although that has ended.
     GrantOfEndedLease,
+    /// A semaphore checks only the total of a request, and not those of its holders.
+    HoldersTotalsIgnored,
     /// A slot gets another destination when its owner begins to drain, although that has its data.
     DestinationChanges,
     /// A cache node runs a write for which the caller has given up, after a newer one.
@@ -48,7 +50,7 @@ pub enum Plant {
 
 impl Plant {
     /// All planted bugs.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -61,6 +63,7 @@ impl Plant {
         Self::RenewalsMoveRevocations,
         Self::NoQuotaCheck,
         Self::GrantOfEndedLease,
+        Self::HoldersTotalsIgnored,
         Self::DestinationChanges,
         Self::LateCacheWrite,
         Self::PanicInApply,
@@ -83,6 +86,7 @@ impl Plant {
             Self::RenewalsMoveRevocations => "renewals-move-revocations",
             Self::NoQuotaCheck => "no-quota-check",
             Self::GrantOfEndedLease => "grant-of-ended-lease",
+            Self::HoldersTotalsIgnored => "holders-totals-ignored",
             Self::DestinationChanges => "destination-changes",
             Self::LateCacheWrite => "late-cache-write",
             Self::PanicInApply => "panic-in-apply",

@@ -1,6 +1,7 @@
 //! What queries return: views of locks and sessions, and the size of the state.
 
 use alloc::vec::Vec;
+use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,8 @@ pub struct LockView {
     pub holders: Vec<Holder>,
     /// How many holders there are.
     pub holders_total: u32,
+    /// `None` unless it is held as a semaphore.
+    pub permits: Option<Permits>,
     /// The first [`crate::limits::LISTED_MAX`] waiters, in the order of the queue.
     pub queue: Vec<WaiterView>,
     /// How many waiters there are.
@@ -39,11 +42,28 @@ impl LockView {
             lock,
             holders: Vec::new(),
             holders_total: 0,
+            permits: None,
             queue: Vec::new(),
             queue_total: 0,
             highest_fence: None,
             delay: None,
         }
+    }
+}
+
+/// The permits of a semaphore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Permits {
+    /// Permits of all holders together.
+    pub used: u32,
+    /// The total that applies: the lowest that a holder has named.
+    pub total: u32,
+}
+
+impl fmt::Display for Permits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} permits", self.used, self.total)
     }
 }
 

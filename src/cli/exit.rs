@@ -80,8 +80,7 @@ fn code_of_call(error: &Error) -> u8 {
             | ErrorCode::UnsupportedMediaType
             | ErrorCode::MethodNotAllowed
             | ErrorCode::Malformed => 2,
-            ErrorCode::LimitMismatch
-            | ErrorCode::ModeConflict
+            ErrorCode::ModeConflict
             | ErrorCode::SessionGone
             | ErrorCode::FenceStale
             | ErrorCode::LeaseEnded

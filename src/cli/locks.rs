@@ -73,13 +73,17 @@ impl List {
             let holder = lock.holders.first();
             let text = |field: fn(&wire::Holder) -> String| holder.map(field).unwrap_or_default();
             // The row shows the first holder; `locks show` lists all of them.
-            let more = match lock.holders.len() {
+            let more = match lock.holders_total {
                 0 | 1 => String::new(),
                 holders => format!(" +{}", holders - 1),
             };
+            let mode = match lock.permits {
+                Some(permits) => format!("{}/{}", permits.used, permits.total),
+                None => text(|holder| mode::format(holder.mode)) + &more,
+            };
             [
                 lock.lock.to_string(),
-                text(|holder| mode::format(holder.mode)) + &more,
+                mode,
                 text(|holder| holder.fence.to_string()),
                 text(|holder| holder.owner.to_string()),
                 text(|holder| holder.session.clone()),
@@ -131,6 +135,9 @@ impl Show {
         if !lock.holders.is_empty() {
             print::line(format_args!("{} is held by", lock.lock))?;
             print_holders(&lock.holders)?;
+        }
+        if let Some(permits) = lock.permits {
+            print::line(format_args!("{permits} in use"))?;
         }
         if !lock.queue.is_empty() {
             print::line(format_args!("\n{} waiting", lock.queue_total))?;

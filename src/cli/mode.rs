@@ -9,7 +9,7 @@ pub(super) struct ModeOptions {
     /// Share the lock with other shared holders
     #[arg(long)]
     shared: bool,
-    /// Hold K of the N permits of a semaphore; all users must give the same N
+    /// Hold K of the N permits of a semaphore; the lowest N of its holders applies
     #[arg(long, value_name = "K/N", conflicts_with = "shared", value_parser = parse_permits)]
     permits: Option<Mode>,
 }

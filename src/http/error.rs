@@ -222,10 +222,6 @@ fn refused(refusal: Refusal, now: ClusterTime) -> ErrorReply {
                 problem.position = Some(position);
             })
         }
-        Refusal::LimitMismatch { lock, of } => {
-            let detail = format!("`{lock}` must have {of} permits in total while it is in use");
-            plain(ErrorCode::LimitMismatch, detail).set(|problem| problem.of = Some(of))
-        }
         Refusal::ModeConflict { lock, mode } => {
             let detail = format!("the session already holds or waits for `{lock}` (mode: {mode})");
             plain(ErrorCode::ModeConflict, detail).set(|p| p.mode = Some(mode))

@@ -30,9 +30,9 @@ errors! {
     Changes: Unready Indeterminate;
     ChangesASession: SessionGone Unready Indeterminate;
     Closes: SessionGone NotFound Unready Indeterminate;
-    Acquires: Held LimitMismatch ModeConflict Delayed WaitTimeout LeaseEnded SessionGone Unready
+    Acquires: Held ModeConflict Delayed WaitTimeout LeaseEnded SessionGone Unready
         Indeterminate;
-    AcquiresAll: Held LimitMismatch ModeConflict Delayed LeaseEnded SessionGone Unready
+    AcquiresAll: Held ModeConflict Delayed LeaseEnded SessionGone Unready
         Indeterminate;
     ChangesALease: FenceStale SessionGone Unready Indeterminate;
     ChangesTheCluster: NotFound Unready Indeterminate;

@@ -42,6 +42,7 @@ pub(super) fn lock_view(view: LockView, now: ClusterTime) -> wire::Lock {
         queue: waiters.collect(),
         queue_total: view.queue_total,
         holders_total: view.holders_total,
+        permits: view.permits,
         highest_fence: view.highest_fence,
         delayed_for_ms: view.delay.map(|(until, _)| until.ms_since(now)),
         delay_cause: view.delay.map(|(_, cause)| cause),

@@ -157,6 +157,9 @@ impl Search {
                 Some((_, holders)) => format!("Now {holders} sessions hold the lock."),
             },
         );
+        if let Some(permits) = now.and_then(|(lock, _)| lock.permits) {
+            sentences.push(format!("It has {permits} in use."));
+        }
         if let Some((lock, time)) = now
             && let Some((until, cause)) = lock.delay
         {

@@ -74,7 +74,7 @@ impl Client {
 ///   cluster was unavailable at the end of that time.
 /// - [`Error::NoAnswer`] instead of a wait without a limit, if no node has ever answered.
 /// - [`Error::Closed`] if the client is closed.
-/// - Other errors if waiting would not help, such as `forbidden`, `invalid` and `limit_mismatch`.
+/// - Other errors if waiting would not help, such as `forbidden` and `invalid`.
 #[derive(Debug)]
 #[must_use = "await it to acquire the lock"]
 pub struct LockRequest<G = LockGuard> {
@@ -90,8 +90,8 @@ impl LockRequest {
         self.mode(Mode::Shared)
     }
 
-    /// Acquires this number of permits. `of` is the lock's total number of permits, which must be
-    /// the same for all users of the lock.
+    /// Acquires this number of permits of a semaphore with the total `of`. If its holders name
+    /// different totals, the lowest applies.
     pub fn permits(self, permits: u32, of: u32) -> Self {
         self.mode(Mode::Permits { permits, of })
     }

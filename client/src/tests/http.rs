@@ -269,6 +269,7 @@ impl Cluster {
             queue_total: view.as_ref().map_or(0, |view| view.queue_total),
             highest_fence: None,
             holders_total: view.as_ref().map_or(0, |view| view.holders_total),
+            permits: None,
             delayed_for_ms: None,
             delay_cause: None,
         };

@@ -94,7 +94,6 @@ const fn is_outcome(code: ErrorCode) -> bool {
     matches!(
         code,
         ErrorCode::Held
-            | ErrorCode::LimitMismatch
             | ErrorCode::ModeConflict
             | ErrorCode::Delayed
             | ErrorCode::WaitTimeout

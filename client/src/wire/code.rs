@@ -106,9 +106,6 @@ error_codes! {
     /// The lock is held or has waiters, and the request did not wait. For rings: the name of the
     /// member is in use.
     Held: "held", 409, NoEffect, Never, "the lock is held";
-    /// The lock is in use with a different total number of permits.
-    LimitMismatch: "limit_mismatch", 409, NoEffect, Never,
-        "the lock is in use with a different number of permits";
     /// The session already holds the lock, or waits for it, in another mode.
     ModeConflict: "mode_conflict", 409, NoEffect, Never,
         "the session has the lock in another mode";

@@ -1,6 +1,6 @@
 //! Reading locks: get, list, check a fence.
 
-use lockring_core::{DelayCause, Fence, LockName, Mode, Owner, Reason};
+use lockring_core::{DelayCause, Fence, LockName, Mode, Owner, Permits, Reason};
 use serde::{Deserialize, Serialize};
 
 /// How recent the data of a read must be.
@@ -64,6 +64,9 @@ pub struct Lock {
     /// Total number of holders.
     #[serde(default)]
     pub holders_total: u32,
+    /// Only set if the lock is held as a semaphore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub permits: Option<Permits>,
     /// Fencing token of the newest lease. Null if the lock is free.
     pub highest_fence: Option<Fence>,
     /// Milliseconds until the lock can be acquired again. Set after a session with a lock delay has

@@ -46,8 +46,8 @@ use serde::{Deserialize, Deserializer};
 
 pub use lockring_core::{
     Addresses, DelayCause, Fence, Invalid, LeaseRow, LockName, MemberName, MemberState, Mode,
-    Moving, Owner, Reason, RingName, SessionEndCause, SessionId, SlotRange, TableParts, WaitRow,
-    Want, Wants, Weight,
+    Moving, Owner, Permits, Reason, RingName, SessionEndCause, SessionId, SlotRange, TableParts,
+    WaitRow, Want, Wants, Weight,
 };
 
 pub use acquire::*;

@@ -40,9 +40,6 @@ pub struct Problem {
     /// `wait_timeout`: number of requests that were still ahead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<u32>,
-    /// `limit_mismatch`: the lock's current number of permits.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub of: Option<u32>,
     /// `mode_conflict`: mode of the session's current lease or request.
     #[serde(
         default,

@@ -15,7 +15,9 @@ use crate::DelayCause;
 use crate::fence::Fence;
 use crate::mode::Mode;
 use crate::name::TokenId;
+use crate::planted::{self, Plant};
 use crate::time::Deadline;
+use crate::view::Permits;
 
 /// A lock in use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,15 +108,18 @@ impl Lock {
         self.queue()?.get(ticket)
     }
 
-    /// Its capacity in permits, if it is in use as a semaphore.
-    pub(crate) fn capacity(&self) -> Option<u32> {
-        let of_mode = |mode| match mode {
-            Mode::Permits { of, .. } => Some(of),
-            Mode::Exclusive | Mode::Shared => None,
-        };
-        let first = self.leases().first();
-        let held = first.and_then(|lease| of_mode(lease.mode()));
-        held.or_else(|| self.waiters().find_map(|waiter| of_mode(waiter.spec.mode)))
+    /// Its permits, if it is held as a semaphore.
+    pub(crate) fn permits(&self) -> Option<Permits> {
+        let mut used = 0;
+        let mut total = u32::MAX;
+        for lease in self.leases() {
+            let Mode::Permits { permits, of } = lease.mode() else {
+                return None;
+            };
+            used = permits.saturating_add(used);
+            total = total.min(of);
+        }
+        (used > 0).then_some(Permits { used, total })
     }
 
     /// Whether another lease in this mode is compatible with its leases and within `holders_max`.
@@ -123,12 +128,13 @@ impl Lock {
         let Some(first) = leases.first() else {
             return true;
         };
-        let fits = match (first.mode(), mode) {
-            (Mode::Shared, Mode::Shared) => true,
-            (Mode::Permits { .. }, Mode::Permits { permits: count, of }) => {
-                u64::from(count) + permits_of(leases) <= u64::from(of)
-            }
-            _ => false,
+        let fits = match mode {
+            Mode::Exclusive => false,
+            Mode::Shared => first.mode() == Mode::Shared,
+            Mode::Permits { permits, of } => self.permits().is_some_and(|held| {
+                let used = held.used.saturating_add(permits);
+                used <= of && (used <= held.total || planted::is(Plant::HoldersTotalsIgnored))
+            }),
         };
         fits && leases.len() < holders_max
     }
@@ -169,13 +175,4 @@ impl FullLock {
     pub(crate) fn has_one_lease(&self) -> bool {
         self.leases.len() == 1 && self.has_nothing_besides_leases()
     }
-}
-
-/// The sum of the permits of these leases.
-fn permits_of(leases: &[Lease]) -> u64 {
-    let counts = leases.iter().map(|lease| match lease.mode() {
-        Mode::Permits { permits: count, .. } => u64::from(count),
-        Mode::Exclusive | Mode::Shared => 0,
-    });
-    counts.sum()
 }

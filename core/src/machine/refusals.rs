@@ -81,13 +81,6 @@ impl Machine {
         let Some(row) = self.locks.get(lock) else {
             return within(self.locks.rows.len() < self.bounds.locks, Limit::Locks);
         };
-        if let Mode::Permits { of: wanted, .. } = mode
-            && let Some(of) = row.capacity()
-            && of != wanted
-        {
-            let lock = lock.clone();
-            return Err(Refusal::LimitMismatch { lock, of });
-        }
         if row.is_open(mode, self.bounds.holders_per_lock) {
             return Ok(());
         }

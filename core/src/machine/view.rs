@@ -172,6 +172,7 @@ impl Machine {
             lock: name.clone(),
             holders: self.holders(name).take(LISTED_MAX).collect(),
             holders_total: as_count(row.leases().len()),
+            permits: row.permits(),
             queue: (0..)
                 .zip(row.waiters().take(LISTED_MAX))
                 .map(|(position, waiter)| self.waiter_view(position, waiter))

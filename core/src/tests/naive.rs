@@ -272,15 +272,22 @@ impl Naive {
             return true;
         }
         let mut taken = 0;
+        let mut totals = Vec::new();
         for lease in &leases {
             match (lease.mode, mode) {
                 (Mode::Shared, Mode::Shared) => {}
-                (Mode::Permits { permits: count, .. }, Mode::Permits { .. }) => taken += count,
+                (Mode::Permits { permits, of }, Mode::Permits { .. }) => {
+                    taken += permits;
+                    totals.push(of);
+                }
                 _ => return false,
             }
         }
         let fits = match mode {
-            Mode::Permits { permits: count, of } => taken + count <= of,
+            Mode::Permits { permits, of } => {
+                totals.push(of);
+                totals.iter().all(|total| taken + permits <= *total)
+            }
             _ => true,
         };
         fits && leases.len() < holders_max

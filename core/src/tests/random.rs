@@ -152,7 +152,6 @@ fn random_logs_reach_every_outcome() {
         "abandoned lease",
         "abandoned nothing",
         "held",
-        "limit_mismatch",
         "mode_conflict",
         "delayed",
         "session_gone",

@@ -44,16 +44,19 @@ fn are_compatible(leases: &[&Row<'_>]) -> bool {
         .iter()
         .map(|row| from_value(row.value["mode"].clone()));
     let modes: Vec<Mode> = modes.map(Result::unwrap_or_default).collect();
-    let mut taken = 0;
-    modes.len() == 1
-        || modes.iter().all(|mode| match mode {
-            Mode::Shared => modes[0] == Mode::Shared,
-            Mode::Permits { permits, of } => {
-                taken += permits;
-                taken <= *of && matches!(modes[0], Mode::Permits { of: first, .. } if first == *of)
-            }
-            _ => false,
-        })
+    if modes.len() == 1 || modes.iter().all(|mode| *mode == Mode::Shared) {
+        return true;
+    }
+    let mut used = 0;
+    let mut totals = Vec::new();
+    for mode in modes {
+        let Mode::Permits { permits, of } = mode else {
+            return false;
+        };
+        used += permits;
+        totals.push(of);
+    }
+    totals.iter().all(|total| used <= *total)
 }
 
 /// The lock delay that each session requested.
@@ -266,6 +269,21 @@ mod tests {
             ],
         ] {
             log(&rows).satisfies(&RULE);
+        }
+    }
+
+    #[test]
+    fn permits_must_fit_the_total_of_each_holder() {
+        let grants = |totals: [u32; 3]| {
+            let grant = |(fence, of)| {
+                let mode = json!({"permits": 1, "of": of});
+                with(event("granted", fence, fence), "mode", mode)
+            };
+            log(&(1..).zip(totals).map(grant).collect::<Vec<_>>())
+        };
+        grants([8, 3, 4]).satisfies(&RULE);
+        for totals in [[2, 8, 8], [8, 2, 8], [8, 8, 2]] {
+            grants(totals).violates(&RULE, "fence 3 is granted while [1, 2] are held");
         }
     }
 

@@ -33,11 +33,12 @@ pub(super) struct Args {
 /// The bugs that this command tests. `core/src/planted.rs` and `src/planted.rs` describe them. The
 /// simulation finds others. Each line has the name of the bug, the workloads, the faults and the
 /// duration in seconds of the run that finds it, and the rules of which it must violate one.
-const BUGS: [&str; 16] = [
+const BUGS: [&str; 17] = [
     "no-fence-check lock none 10 answers-match-log",
     "no-owner-check lock none 10 answers-match-log",
     "wall-clock-fence lock clock 15 log-is-legal",
     "grant-to-expired queue stutter 60 log-is-legal",
+    "holders-totals-ignored modes kill,partition 40 log-is-legal",
     "corrupt-suffix-cut lock corrupt 40 damage-is-refused",
     "ack-before-sync lock disk 25 answers-match-log",
     "stale-leader-read lock comeback 40 answers-match-log",

@@ -333,17 +333,11 @@ pub(crate) fn only(rows: &Value, fields: &[&str]) -> Vec<Value> {
 /// Whether the cluster has decided to refuse the request. Then the response has the revision of
 /// this decision. Other errors have that of their node, which may lag behind.
 const fn is_decided(code: ErrorCode) -> bool {
-    use ErrorCode::{Delayed, Held, LimitMismatch, ModeConflict};
+    use ErrorCode::{Delayed, Held, ModeConflict};
     use ErrorCode::{FenceStale, SessionGone, StaleRequest, WaitTimeout};
     matches!(
         code,
-        Held | LimitMismatch
-            | ModeConflict
-            | Delayed
-            | WaitTimeout
-            | SessionGone
-            | FenceStale
-            | StaleRequest
+        Held | ModeConflict | Delayed | WaitTimeout | SessionGone | FenceStale | StaleRequest
     )
 }
 

@@ -13,8 +13,6 @@ use crate::history::Event;
 const SHARED_LOCK: &str = "modes/book";
 /// Lock with permits.
 const POOL: &str = "modes/pool";
-/// The number of permits of [`POOL`].
-const PERMITS: u64 = 3;
 /// Locks that are acquired in either order.
 const PAIR: [&str; 2] = ["modes/left", "modes/right"];
 
@@ -66,9 +64,15 @@ async fn use_shared_lock(client: &mut Client, session: &mut Open) {
     client.release(session, SHARED_LOCK, fence).await;
 }
 
+/// Permits of [`POOL`]. Each request names its own total, so the one that applies rises and falls.
+fn permits(client: &mut Client) -> Value {
+    let permits = client.rng.random_range(1..=2);
+    let total = client.rng.random_range(2..=5);
+    json!({"permits": permits, "of": total})
+}
+
 async fn use_permits(client: &mut Client, session: &mut Open) {
-    let permits = client.rng.random_range(1..=PERMITS - 1);
-    let mode = json!({"permits": permits, "of": PERMITS});
+    let mode = permits(client);
     if let Some(fence) = acquire(client, session, POOL, mode, 400).await {
         client.holders(POOL).await;
         client.pause().await;
@@ -80,7 +84,6 @@ async fn use_permits(client: &mut Client, session: &mut Open) {
 
 /// Acquires several locks in one step, then releases them one by one.
 async fn acquire_several(client: &mut Client, session: &Open) {
-    let permits = client.rng.random_range(1..=PERMITS - 1);
     let mode = if client.happens(50) {
         "shared"
     } else {
@@ -88,7 +91,7 @@ async fn acquire_several(client: &mut Client, session: &Open) {
     };
     let mut wants = vec![
         json!({"lock": SHARED_LOCK, "mode": mode}),
-        json!({"lock": POOL, "mode": {"permits": permits, "of": PERMITS}}),
+        json!({"lock": POOL, "mode": permits(client)}),
         json!({"lock": PAIR[0], "mode": "exclusive"}),
         json!({"lock": PAIR[1], "mode": "shared"}),
     ];

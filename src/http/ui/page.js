@@ -6,7 +6,7 @@
 import { Denied, NoAnswer, eventsOf, get, read, revision } from "./api.js";
 import { $, count, duration, h, number, percent, show, table, time } from "./elements.js";
 import { SLOTS, circle, colour, moves } from "./ring.js";
-import { describe, heldBy, lockLink, modeText, soft, who } from "./words.js";
+import { DELAYS, describe, heldBy, lockLink, modeText, permitsText, soft, who } from "./words.js";
 
 const REFRESH_MS = 2000;
 const PAGE_ROWS_MAX = 1000;
@@ -205,14 +205,6 @@ const showSessions = async () => {
 /** The open lock, and as much of its history as has been read. */
 let open;
 
-/** Why a lock is closed. */
-const DELAYS = {
-  lock_delay: "a holder with a lock delay has lost it",
-  once_per: "its job has run in this period",
-  broken: "an operator has broken it",
-  many_grants: "it is being granted to many waiters",
-};
-
 /**
  * The button or the note below a table that does not show all rows. The API lists at most 100
  * holders and 100 waiters.
@@ -244,6 +236,7 @@ const showLock = async () => {
         duration(Math.min(holder.expires_in_ms ?? Infinity, holder.hold_ends_in_ms ?? Infinity)),
       ])),
     rest("holders", holders, lock.holders_total),
+    lock.permits && h("p", {}, `${permitsText(lock.permits)} in use`),
     h("h3", {}, queue.length > 0 ? `${number(lock.queue_total)} waiting` : "Nobody is waiting"),
     queue.length > 0 && table(
       { Owner: "name", Mode: "mode", Place: "number", For: "number", "Gives up in": "number" },

@@ -1,6 +1,6 @@
 // How the page names owners, modes, locks and events.
 
-import { count, h } from "./elements.js";
+import { count, duration, h } from "./elements.js";
 
 export const soft = (text) => h("span", { class: "soft" }, text);
 export const modeText = (mode) =>
@@ -8,18 +8,29 @@ export const modeText = (mode) =>
 export const who = ({ owner, session }) => owner || soft(`session ${session}`);
 export const lockLink = (name) => h("a", { href: `#/lock/${encodeURIComponent(name)}` }, name);
 
-/** The mode of a lock. The permits of a semaphore are those of all holders, if all are listed. */
-const usage = ({ holders, holders_total }) => {
-  const { mode } = holders[0];
-  if (typeof mode === "string") return mode;
-  if (holders.length < holders_total) return `semaphore with ${count(mode.of, "permit")}`;
-  return modeText({ ...mode, permits: holders.reduce((sum, it) => sum + it.mode.permits, 0) });
+/** Why a lock is closed. */
+export const DELAYS = {
+  lock_delay: "a holder with a lock delay has lost it",
+  once_per: "its job has run in this period",
+  broken: "an operator has broken it",
+  many_grants: "it is being granted to many waiters",
 };
-export const heldBy = (lock) => lock.holders.length === 0 ? soft("nobody") : [
-  who(lock.holders[0]),
-  lock.holders_total > 1 && soft(` and ${count(lock.holders_total - 1, "other")}`),
-  lock.holders[0].mode !== "exclusive" && h("small", {}, usage(lock)),
-];
+
+export const permitsText = ({ used, total }) => `${used} of ${total} permits`;
+export const heldBy = (lock) => {
+  const [first] = lock.holders;
+  if (!first && lock.delay_cause) {
+    const closed = soft(`closed for ${duration(lock.delayed_for_ms)}`);
+    return [closed, h("small", {}, DELAYS[lock.delay_cause])];
+  }
+  if (!first) return soft("nobody");
+  const mode = lock.permits ? permitsText(lock.permits) : first.mode;
+  return [
+    who(first),
+    lock.holders_total > 1 && soft(` and ${count(lock.holders_total - 1, "other")}`),
+    mode !== "exclusive" && h("small", {}, mode),
+  ];
+};
 
 /** Descriptions of events: by the cause if a lease ended, otherwise by the kind of the event. */
 const EVENTS = {

@@ -106,17 +106,6 @@ async fn request_without_a_key_is_never_stale() {
 }
 
 #[tokio::test]
-async fn limit_mismatch_has_the_current_number_of_permits() {
-    let node = Node::alone().await;
-    let two = r#"{"mode":{"permits":1,"of":2}}"#;
-    node.post("/v1/locks/p/acquire", two).await.success(200);
-    let three = r#"{"mode":{"permits":1,"of":3}}"#;
-    let refused = node.post("/v1/locks/p/acquire", three).await;
-    assert_eq!(refused.problem(409, "limit_mismatch")["of"], 2);
-    node.stop().await;
-}
-
-#[tokio::test]
 async fn mode_conflict_has_the_current_mode() {
     let node = Node::alone().await;
     let session = node.session("s").await;

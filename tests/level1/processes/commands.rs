@@ -124,8 +124,14 @@ async fn acquire_supports_all_modes_and_several_locks() {
     assert_eq!(granted["mode"], json!({"permits": 2, "of": 3}));
     let (_, code) = run(&cluster, "acquire seats --permits 2/3").await;
     assert_eq!(code, 3, "only one permit is left");
+    let (_, code) = run(&cluster, "acquire seats --permits 1/4 --ttl 10m").await;
+    assert_eq!(code, 0, "it fits both totals");
     let (_, code) = run(&cluster, "acquire seats --permits 1/4").await;
-    assert_eq!(code, 4, "the lock has three permits");
+    assert_eq!(code, 3, "the first holder allows only three");
+    for command in ["locks show seats", "why seats"] {
+        let (shown, _) = run(&cluster, command).await;
+        assert!(shown.contains("3 of 3 permits in use"), "{shown}");
+    }
 
     let granted = json_of(&cluster, &format!("acquire a b c --session {two}")).await;
     assert_eq!(granted["leases"].as_array().unwrap().len(), 3);
@@ -137,7 +143,7 @@ async fn acquire_supports_all_modes_and_several_locks() {
     assert_eq!(code, 2, "only one lock can be waited for");
 
     let (table, _) = run(&cluster, "locks").await;
-    for expected in ["shared +1", "2/3", "exclusive"] {
+    for expected in ["shared +1", "3/3", "exclusive"] {
         assert!(table.contains(expected), "no {expected} in\n{table}");
     }
     assert!(!table.contains("\nx "), "x was acquired:\n{table}");

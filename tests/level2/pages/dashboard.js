@@ -22,6 +22,7 @@ const checkLocks = async (page) => {
   await page.getByText("<img src=x onerror=alert(1)>").waitFor();
   assert.equal(await page.locator("img").count(), 0);
   await page.getByText("4 of 4 permits").waitFor();
+  await page.getByText("its job has run in this period").waitFor();
   await checkLayout(page, "locks");
 
   await page.getByRole("button", { name: "Show more" }).click();

@@ -1,5 +1,6 @@
 //! Fills a cluster with data for the dashboard: 300 locks, long names, names that are HTML, a
-//! queue, a broken lock, a busy one, a full semaphore, and a ring whose slots are moving.
+//! queue, a broken lock, a busy one, a closed one, a full semaphore, and a ring whose slots are
+//! moving.
 
 use std::time::Duration;
 
@@ -35,13 +36,14 @@ pub(crate) async fn fill(api: &Api) -> JoinSet<()> {
     let long = "audit/".to_owned() + &"x".repeat(506);
     let odd = ["<img src=x onerror=alert(1)>".to_owned(), long];
     hold(api, "<b>bold</b>", &odd).await;
-    for permits in [1, 3] {
-        let mode = json!({ "permits": permits, "of": 4 });
+    for (permits, of) in [(1, 8), (3, 4)] {
+        let mode = json!({ "permits": permits, "of": of });
         let body = json!({ "session": session(api, "trainer").await, "mode": mode });
         post(api, "/v1/locks/gpus/acquire", body).await;
     }
+    complete_job(api).await;
     // With these and the lock of `contend`, the cluster has `LOCKS` locks.
-    let orders: Vec<_> = (odd.len() + 2..LOCKS)
+    let orders: Vec<_> = (odd.len() + 3..LOCKS)
         .map(|n| format!("orders/{n:05}"))
         .collect();
     for (nth, names) in orders.chunks(60).enumerate() {
@@ -51,6 +53,16 @@ pub(crate) async fn fill(api: &Api) -> JoinSet<()> {
     ring(api).await;
     keep_busy(api).await;
     waiting
+}
+
+/// One lock that is closed until the next run of its job.
+async fn complete_job(api: &Api) {
+    let session = session(api, "cron").await;
+    let acquire = json!({ "session": session });
+    let granted = api.post("/v1/locks/nightly/acquire", acquire).await;
+    let fence = &granted.unwrap().body["fence"];
+    let release = json!({ "session": session, "fence": fence, "once_per_ms": 72_000_000 });
+    post(api, "/v1/locks/nightly/release", release).await;
 }
 
 /// One lock with more events than the page has rows for.

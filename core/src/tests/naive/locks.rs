@@ -240,19 +240,6 @@ impl Naive {
             let limit = Limit::Locks;
             return (in_use.len() >= self.bounds.locks).then_some(Refusal::Limit { limit });
         }
-        let waited = self.queue(lock).into_iter().map(|w| w.mode);
-        let held = self.leases_on(lock).into_iter().map(|l| l.mode);
-        let mut modes = held.chain(waited);
-        if let Mode::Permits { of: wanted, .. } = mode
-            && let Some(of) = modes.find_map(|mode| match mode {
-                Mode::Permits { of, .. } => Some(of),
-                _ => None,
-            })
-            && of != wanted
-        {
-            let lock = lock.clone();
-            return Some(Refusal::LimitMismatch { lock, of });
-        }
         let limit = if self.is_grantable(lock, mode, self.bounds.holders_per_lock) {
             return None;
         } else if self.is_grantable(lock, mode, usize::MAX) {

@@ -286,10 +286,10 @@ impl Log {
         if chosen < exclusive + shared {
             return Mode::Shared;
         }
-        // Sometimes a request has another capacity than the others, or asks for no permits.
-        let of = if self.rng.random_bool(0.95) { 3 } else { 2 };
+        let of = self.rng.random_range(2..=5);
+        // Sometimes a request asks for no permits.
         let least = u32::from(self.rng.random_bool(0.95));
-        let count = self.rng.random_range(least..=of);
+        let count = self.rng.random_range(least..=of.min(3));
         Mode::Permits { permits: count, of }
     }
 

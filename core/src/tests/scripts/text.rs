@@ -127,7 +127,6 @@ fn refusal_text(refusal: &Refusal) -> String {
             "refused {lock} wait_timeout by={} position={position}",
             holders_text(holders)
         ),
-        Refusal::LimitMismatch { lock, of } => format!("refused {lock} limit_mismatch of={of}"),
         Refusal::ModeConflict { lock, mode } => {
             format!("refused {lock} mode_conflict mode={}", mode_word(*mode))
         }
@@ -344,7 +343,6 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Broken { .. } => "broken".to_string(),
         Outcome::Refused(Refusal::Held { .. }) => "held".to_string(),
         Outcome::Refused(Refusal::WaitTimeout { .. }) => "wait_timeout".to_string(),
-        Outcome::Refused(Refusal::LimitMismatch { .. }) => "limit_mismatch".to_string(),
         Outcome::Refused(Refusal::ModeConflict { .. }) => "mode_conflict".to_string(),
         Outcome::Refused(Refusal::Delayed { .. }) => "delayed".to_string(),
         Outcome::Refused(Refusal::SessionGone { .. }) => "session_gone".to_string(),

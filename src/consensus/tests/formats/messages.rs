@@ -205,10 +205,6 @@ fn refusals() -> Vec<Refusal> {
             holders: vec![holder],
             position: 1,
         },
-        Refusal::LimitMismatch {
-            lock: lock.clone(),
-            of: 3,
-        },
         Refusal::ModeConflict {
             lock: lock.clone(),
             mode: Mode::Exclusive,

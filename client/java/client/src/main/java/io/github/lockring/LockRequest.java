@@ -65,7 +65,7 @@ public final class LockRequest {
     return new LockRequest(names, new JsonPrimitive("shared"), lockDelay, ttl, maxHold, value);
   }
 
-  /** Takes some of the permits of a semaphore. All clients must use the same total. */
+  /** Takes some of the permits of a semaphore. The lowest total of its holders applies. */
   public LockRequest withPermits(int count, int total) {
     if (count < 1 || count > total) {
       throw new IllegalArgumentException(
