@@ -22,6 +22,12 @@ pub(super) fn lasting(ms: u64) -> String {
     format!("for {}, until {end}", duration::format(ms))
 }
 
+/// A time until now, as in `for 2m03s, since 2026-11-24 20:54:11Z`.
+pub(super) fn elapsed(ms: u64) -> String {
+    let start = in_utc(now_ms().saturating_sub(ms)).strftime("%F %TZ");
+    format!("for {}, since {start}", duration::format(ms))
+}
+
 /// Parses a timestamp, which may end after any part from the day on, or a duration before now.
 /// Without an offset, it is in UTC. Returns milliseconds since 1970.
 pub(super) fn parse(text: &str) -> Result<u64, String> {

@@ -8,6 +8,7 @@ use lockring_client::wire::{self, LockName, Owner, SessionId, Want, Wants};
 use super::exit::Exit;
 use super::mode::{self, ModeOptions};
 use super::options::CallOptions;
+use super::waiting::WaitReport;
 use super::{duration, print};
 
 /// Acquire one or more locks
@@ -81,7 +82,10 @@ impl Acquire {
             max_hold_ms: self.max_hold.map(duration::to_ms),
             value: self.value.clone(),
         };
-        let granted = self.options.client()?.acquire_lock(name, &request).await?;
+        let client = self.options.client()?;
+        let acquire = client.acquire_lock(name, &request);
+        let report = WaitReport::new(name);
+        let granted = report.during(&client, self.wait, acquire).await?;
         if self.options.json {
             return print::json(&granted);
         }

@@ -10,13 +10,14 @@ use serde_json::json;
 use super::exit::Exit;
 use super::options::CallOptions;
 use super::revoke::RevokeRequest;
+use super::waiting::WaitReport;
 use super::{duration, print};
 use crate::server::Signals;
 
 /// Elect a leader, or find the current one
 ///
 /// An election is a lock: its holder is the leader, and the value of the lease is the leader's
-/// address or name. To run a command only while leading, use `lockring exec`.
+/// address or name. To run a command only while leading, use `lockring exec --value`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -140,12 +141,12 @@ impl Campaign {
         let mut signals = Signals::listen();
         let client = self.options.client()?;
         let campaign = client.campaign(&self.name, &self.value).follow_events();
-        let mut campaign = campaign
-            .ttl(self.ttl)
-            .wait(self.wait.unwrap_or(Duration::MAX));
+        let wait = self.wait.unwrap_or(Duration::MAX);
+        let mut campaign = campaign.ttl(self.ttl).wait(wait);
         if let Some(owner) = &self.owner {
             campaign = campaign.owner(owner);
         }
+        let campaign = WaitReport::new(&self.name).during(&client, wait, campaign);
         tokio::select! {
             elected = campaign => self.lead(elected?, &mut signals).await,
             () = signals.next() => Ok(()),

@@ -31,6 +31,7 @@ mod ring;
 mod serve;
 mod session;
 mod top;
+mod waiting;
 mod watch;
 mod why;
 #[cfg(target_os = "linux")]

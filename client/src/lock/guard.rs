@@ -93,6 +93,13 @@ impl LockGuard {
         self.held.validity.remaining()
     }
 
+    /// Why the lease will be lost when [`Self::remaining`] has run out.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cause_of_end(&self) -> LostCause {
+        self.held.validity.cause_of_end()
+    }
+
     /// Whether the lease is valid now. Once it is not, it never is again. This makes no request.
     #[must_use]
     pub fn is_valid(&self) -> bool {

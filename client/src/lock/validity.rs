@@ -62,11 +62,15 @@ impl State {
         if self.lost.is_some() || BootTime::now() < self.end() {
             return self.lost.clone();
         }
-        Some(match self.revoked.clone() {
+        Some(self.cause_of_end())
+    }
+
+    fn cause_of_end(&self) -> LostCause {
+        match self.revoked.clone() {
             _ if self.session_end < self.lease_end => LostCause::Unreachable,
             Some(reason) => LostCause::Revoked { reason },
             None => LostCause::MaxHold,
-        })
+        }
     }
 }
 
@@ -94,6 +98,10 @@ impl Validity {
 
     pub(super) fn loss(&self) -> Option<LostCause> {
         locked(&self.state).loss()
+    }
+
+    pub(super) fn cause_of_end(&self) -> LostCause {
+        locked(&self.state).cause_of_end()
     }
 
     pub(super) async fn lost(&self) -> LostCause {

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
+use super::margins::Margins;
 use crate::cli::options::Endpoints;
 
 /// The first message from `exec` to the guardian. It starts the command.
@@ -23,6 +24,7 @@ use crate::cli::options::Endpoints;
 pub(super) struct Start {
     /// The time until which the lease is certainly valid, in nanoseconds of the boot-time clock.
     pub(super) deadline: u64,
+    pub(super) margins: Margins,
     /// The session that has the lease, and how to reach the cluster. If `exec` dies, the guardian
     /// reports that.
     pub(super) session: SessionId,
@@ -177,6 +179,7 @@ impl Channel {
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsFd;
+    use std::time::Duration;
 
     use super::*;
 
@@ -187,6 +190,7 @@ mod tests {
         let input = tempfile::tempfile().unwrap();
         let mut start = Start {
             deadline: 7,
+            margins: Margins::of(Duration::from_secs(10)),
             session: SessionId::from_bits(9),
             endpoints: Endpoints::default(),
         };

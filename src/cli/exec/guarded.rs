@@ -4,13 +4,13 @@ use std::ffi::OsString;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::Stdio;
-use std::time::Duration;
 
 use lockring_client::{BootTime, LockGuard};
 use rustix::process::{Signal, getpid, kill_process};
 
 use super::channel::{self, Channel, FromGuardian, Inherited, Start, ToGuardian};
-use super::terminal::Terminal;
+use super::margins::Margins;
+use super::terminal::{Terminal, has_job_control};
 use crate::cli::options::Endpoints;
 use crate::program::this_program;
 
@@ -24,7 +24,7 @@ pub(super) struct GuardedCommand {
 impl GuardedCommand {
     pub(super) fn start(
         command: &[OsString],
-        ttl: Duration,
+        margins: Margins,
         guard: &LockGuard,
         endpoints: &Endpoints,
     ) -> anyhow::Result<Self> {
@@ -32,7 +32,6 @@ impl GuardedCommand {
         let channel = Channel::new(ours)?;
         let guardian = tokio::process::Command::from(this_program())
             .arg("exec-guardian")
-            .arg(ttl.as_millis().to_string())
             .arg("--")
             .args(command)
             .env("LOCKRING_LOCK", guard.name())
@@ -47,6 +46,7 @@ impl GuardedCommand {
         let now = BootTime::now();
         let start = Start {
             deadline: now.plus(guard.remaining()).nanos(),
+            margins,
             session: guard.session(),
             endpoints: endpoints.clone(),
         };
@@ -70,7 +70,11 @@ impl GuardedCommand {
     }
 
     /// Forwards a signal to the command. After Ctrl-Z, stops this process too.
-    pub(super) fn forward(&self, signal: Signal) {
+    pub(super) fn forward(&self, mut signal: Signal) {
+        if signal == Signal::TSTP && !has_job_control() {
+            // The terminal may have stopped the command already.
+            signal = Signal::CONT;
+        }
         if let (Signal::CONT, Some(terminal)) = (signal, &self.terminal) {
             terminal.lend();
         }

@@ -36,8 +36,6 @@ use crate::program::this_program;
 /// Runs a command and kills it before its lease ends (internal)
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ExecGuardian {
-    /// TTL of the lease in milliseconds
-    ttl_ms: u64,
     /// Command and arguments
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -68,7 +66,7 @@ impl ExecGuardian {
             channel,
             command,
             deadline: BootTime::from_nanos(start.deadline),
-            margins: Margins::of(Duration::from_millis(self.ttl_ms)),
+            margins: start.margins,
             step: Step::Run,
             exec_is_dead: false,
             exit_code: None,

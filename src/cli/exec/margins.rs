@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 /// The state of the command. It only moves forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
@@ -19,7 +21,7 @@ pub(super) enum Step {
 /// about a quarter is left, renewals have failed for more than a third of the TTL. Then the command
 /// is terminated, and has up to a sixth of the TTL to clean up. With a long TTL, the constants
 /// below shorten both margins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Margins {
     terminate: Duration,
     kill: Duration,
@@ -38,6 +40,12 @@ impl Margins {
         let kill = (ttl / 10).min(KILL_MAX);
         let terminate = kill + (ttl / 6).min(TERMINATE_MAX);
         Self { terminate, kill }
+    }
+
+    /// The margins for a lease with a maximum hold time. However long its TTL is, they take only a
+    /// fifteenth of that time.
+    pub(super) fn with_max_hold(ttl: Duration, max_hold: Duration) -> Self {
+        Self::of(ttl.min(max_hold / 4))
     }
 
     /// Time for the guardian (see `guardian.rs`) to kill the command, before `exec` kills the
@@ -78,6 +86,13 @@ mod tests {
             assert!(margins.kill < margins.terminate);
             assert!(margins.kill >= (ttl / 10).min(KILL_MAX), "{ttl:?}");
         }
+    }
+
+    #[test]
+    fn command_can_use_nine_tenths_of_a_hold_time_that_is_shorter_than_the_ttl() {
+        let max_hold = Duration::from_secs(2);
+        let margins = Margins::with_max_hold(Duration::from_secs(600), max_hold);
+        assert_eq!(margins.step(max_hold / 10).0, Step::Run);
     }
 
     #[test]

@@ -18,6 +18,7 @@
 //! | event | effect on the command |
 //! |---|---|
 //! | renewals fail | SIGTERM, time to clean up, SIGKILL |
+//! | the maximum hold time is almost over | the same |
 //! | `lockring revoke` | SIGTERM at once, SIGKILL before the deadline |
 //! | the cluster reports that the lease has ended | SIGKILL: another client may hold the lock |
 //! | `exec` is stopped (SIGSTOP, Ctrl-Z) for longer than the lease | as if renewals failed |
@@ -54,7 +55,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockring_client::wire::{DelayCause, ErrorCode};
-use lockring_client::{BootTime, Client, LockGuard, LockRequest, Revocation};
+use lockring_client::{BootTime, Client, LockGuard, LockRequest, LostCause, Revocation};
 use lockring_core::limits::LOCK_DELAY_MS_MAX;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
@@ -63,6 +64,7 @@ use super::exit::Exit;
 use super::hint::hint;
 use super::mode::ModeOptions;
 use super::options::{Endpoints, block_on};
+use super::waiting::{WaitReport, held_by};
 use super::{duration, print};
 use channel::FromGuardian;
 pub(super) use child::ExecChild;
@@ -83,6 +85,11 @@ const LOST: u8 = 123;
 const GUARDIAN_KILLED: u8 = 124;
 /// These exit codes of the command are 128 plus the signal that has ended it.
 const BY_SIGNAL: RangeInclusive<u8> = 129..=192;
+/// The exit code for SIGINT.
+const INTERRUPTED: u8 = 130;
+
+/// A shorter maximum hold time would leave no time to kill the command.
+const MAX_HOLD_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum time to end the session after the command. If that fails, the session expires.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
@@ -109,21 +116,23 @@ const RETRY: Duration = Duration::from_secs(1);
 /// with them the renewals: if they do not continue in time, the command is killed.
 ///
 /// Signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The command ignores
-/// the same signals as this process, such as HUP after `nohup`.
+/// the same signals as this process, such as HUP after `nohup`. If the command dies of INT, so does
+/// this process, so that Ctrl-C also ends the script that has started it.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   lockring exec nightly-report -- ./report.sh
-  lockring exec nightly-report --once-per 20h -- ./report.sh
-  lockring exec render --permits 1/4 --wait 1h -- ./render.sh
+  lockring exec nightly-report --once-per 20h --quiet --conflict-exit-code 0 -- ./report.sh
+  lockring exec scheduler --wait 365d --value http://10.0.0.7:8080 -- ./scheduler
+  lockring exec render --permits 1/4 --wait 1h --max-hold 30m -- ./render.sh
   lockring exec db/migrate --ttl 30s --wait 10m -- sh -c 'migrate --fence $LOCKRING_FENCE'
 
 Exit codes:
   The exit code of the command, or 128 + N if it was ended by signal N. Otherwise:
   120  invalid arguments
-  121  the lock is held or closed for a while, or the wait for it timed out
+  121  the lock is held or closed for a while, or the wait for it timed out (--conflict-exit-code)
   122  another error, such as an unavailable cluster; the command was not started
-  123  the lock was lost or revoked; the command was ended
+  123  the lock was lost or revoked, or --max-hold was reached; the command was ended
   124  the internal process that guards the command was killed, and the command with it
   126  the command cannot be executed
   127  the command was not found")]
@@ -152,6 +161,21 @@ pub(super) struct Exec {
     /// last statement of a killed migration. At most 1 min.
     #[arg(long, value_parser = duration::parse, value_name = "TIME", default_value = "0")]
     lock_delay: Duration,
+    /// Hold the lock for at most this time, even if the command hangs
+    ///
+    /// The command receives SIGTERM and then SIGKILL, both in the last tenth of this time. At
+    /// least 1s.
+    #[arg(long, value_parser = parse_max_hold, value_name = "TIME")]
+    max_hold: Option<Duration>,
+    /// Value shown with the lease, such as the address of an elected leader
+    #[arg(long)]
+    value: Option<String>,
+    /// Do not say that the lock is held or closed; errors and the loss of the lock are still shown
+    #[arg(short, long)]
+    quiet: bool,
+    /// Exit code if the lock is held or closed; errors and the loss of the lock keep their codes
+    #[arg(short = 'E', long, value_name = "CODE", default_value_t = HELD)]
+    conflict_exit_code: u8,
     /// Owner name shown to others [default: HOST/PID]
     #[arg(long)]
     owner: Option<String>,
@@ -162,10 +186,20 @@ pub(super) struct Exec {
     command: Vec<OsString>,
 }
 
+fn parse_max_hold(text: &str) -> Result<Duration, String> {
+    let max_hold = duration::parse(text)?;
+    if max_hold < MAX_HOLD_MIN {
+        return Err(format!("expected at least {MAX_HOLD_MIN:?}"));
+    }
+    Ok(max_hold)
+}
+
 /// How the command ended.
 enum Ended {
     /// By itself or by a forwarded signal, with this exit code.
     Exited(u8),
+    /// It died of SIGINT.
+    Interrupted,
     /// It was ended because the lease was lost or revoked.
     LeaseLost,
     /// It was ended because its guardian was killed.
@@ -175,35 +209,33 @@ enum Ended {
 impl Exec {
     pub(super) fn run(self) -> anyhow::Result<()> {
         // Exit codes below 120 belong to the command.
-        block_on(self.acquire_and_run()).map_err(|error| match error.downcast::<Exit>() {
-            Ok(exit) => exit.into(),
-            Err(error) => Exit {
+        let ended = block_on(self.acquire_and_run()).map_err(|error| {
+            error.downcast::<Exit>().unwrap_or_else(|error| Exit {
                 code: FAILED,
                 message: format!("{error:#}"),
+            })
+        })?;
+        let code = match ended {
+            Ended::Exited(code) => code,
+            Ended::Interrupted => {
+                signals::die_of_sigint();
+                INTERRUPTED
             }
-            .into(),
-        })
+            Ended::LeaseLost => LOST,
+            Ended::GuardianKilled => GUARDIAN_KILLED,
+        };
+        Err(Exit::silent(code).into())
     }
 
-    async fn acquire_and_run(self) -> anyhow::Result<()> {
+    async fn acquire_and_run(self) -> anyhow::Result<Ended> {
         let client = match self.endpoints.client() {
             Ok(client) => client,
             Err(error) => return Err(exit_of(&error, &self.endpoints).await.into()),
         };
         print::show_why_waiting();
-        let acquired = match self.once_per {
-            None => self.request(&client).wait(self.wait).await,
-            Some(_) => self.acquire_if_due(&client).await,
-        };
-        let guard = match acquired {
+        let guard = match self.acquire(&client).await {
             Ok(guard) => guard,
-            Err(error) if self.once_per.is_some() && has_run(&error) => {
-                print::message(format_args!(
-                    "lockring: too early to run {} again: {error}",
-                    self.name
-                ));
-                return Ok(());
-            }
+            Err(error) if error.is_held() => return Err(self.conflict(&error).into()),
             Err(error) => return Err(exit_of(&error, &self.endpoints).await.into()),
         };
         let ended = self.run_command(&guard).await?;
@@ -214,20 +246,54 @@ impl Exec {
             }
             _ => abandon(&client, guard, &ended).await,
         }
-        match ended {
-            Ended::Exited(0) => Ok(()),
-            Ended::Exited(code) => Err(Exit::silent(code).into()),
-            Ended::LeaseLost => Err(Exit::silent(LOST).into()),
-            Ended::GuardianKilled => Err(Exit::silent(GUARDIAN_KILLED).into()),
+        Ok(ended)
+    }
+
+    async fn acquire(&self, client: &Client) -> Result<LockGuard, lockring_client::Error> {
+        if self.once_per.is_some() {
+            return self.acquire_if_due(client).await;
         }
+        let request = self.request(client).wait(self.wait);
+        if self.quiet {
+            return request.await;
+        }
+        let report = WaitReport::new(&self.name);
+        report.during(client, self.wait, request).await
     }
 
     fn request(&self, client: &Client) -> LockRequest {
-        let request = client.try_lock(&self.name).mode(self.mode.mode());
-        let request = request.ttl(self.ttl).lock_delay(self.lock_delay);
-        self.owner
-            .iter()
-            .fold(request.follow_events(), LockRequest::owner)
+        let mut request = client
+            .try_lock(&self.name)
+            .mode(self.mode.mode())
+            .ttl(self.ttl)
+            .lock_delay(self.lock_delay)
+            .follow_events();
+        if let Some(owner) = &self.owner {
+            request = request.owner(owner);
+        }
+        if let Some(max_hold) = self.max_hold {
+            request = request.max_hold(max_hold);
+        }
+        if let Some(value) = &self.value {
+            request = request.value(value);
+        }
+        request
+    }
+
+    /// The exit code and the message if the lock is held or closed.
+    fn conflict(&self, error: &lockring_client::Error) -> Exit {
+        let mut exit = Exit {
+            code: self.conflict_exit_code,
+            message: error.to_string(),
+        };
+        if self.once_per.is_some() && has_run(error) {
+            exit.code = 0;
+            exit.message = format!("too early to run {} again: {error}", self.name);
+        }
+        if self.quiet {
+            exit.message.clear();
+        }
+        exit
     }
 
     /// Acquires the lock of a periodic job.
@@ -236,6 +302,7 @@ impl Exec {
     /// the queue would wait until the next run is due, without learning that the job has run.
     async fn acquire_if_due(&self, client: &Client) -> Result<LockGuard, lockring_client::Error> {
         let give_up_at = Instant::now() + self.wait;
+        let mut report = WaitReport::new(&self.name);
         loop {
             let error = match self.request(client).await {
                 Ok(guard) => return Ok(guard),
@@ -244,16 +311,17 @@ impl Exec {
             let wait = give_up_at.saturating_duration_since(Instant::now());
             let wait_ms = duration::to_ms(wait).min(LOCK_DELAY_MS_MAX);
             let problem = error.problem().filter(|it| it.code == ErrorCode::Delayed);
-            match problem.and_then(|problem| problem.retry_after_ms) {
-                Some(ms) if ms <= wait_ms => sleep(Duration::from_millis(ms)).await,
-                Some(_) => return Err(error),
-                None if error.is_held() && !wait.is_zero() => sleep(RETRY.min(wait)).await,
-                None if error.is_temporary() && RETRY < wait => {
-                    print::message(format_args!("lockring: {error}; still waiting"));
-                    sleep(RETRY).await;
-                }
-                None => return Err(error),
+            let pause = match problem.and_then(|problem| problem.retry_after_ms) {
+                Some(ms) if ms <= wait_ms => Duration::from_millis(ms),
+                None if error.is_held() && !wait.is_zero() => RETRY.min(wait),
+                None if error.is_temporary() && RETRY < wait => RETRY,
+                _ => return Err(error),
+            };
+            if !(self.quiet && error.is_held()) {
+                let holder = error.problem().and_then(|it| it.holders.as_ref()?.first());
+                report.show(&holder.map_or_else(|| error.to_string(), held_by));
             }
+            sleep(pause).await;
         }
     }
 
@@ -262,11 +330,16 @@ impl Exec {
         let mut signals = Signals::catch()?;
         // If the guardian dies, the processes that it started become children of this process.
         descendants::become_subreaper()?;
-        let mut command = GuardedCommand::start(&self.command, self.ttl, guard, &self.endpoints)?;
+        let margins = match self.max_hold {
+            Some(max_hold) => Margins::with_max_hold(self.ttl, max_hold),
+            None => Margins::of(self.ttl),
+        };
+        let mut command = GuardedCommand::start(&self.command, margins, guard, &self.endpoints)?;
         // From here on, this must not return an error: the caller would release the lock while the
         // command runs.
-        let margins = Margins::of(self.ttl);
-        let (mut step, mut revoked) = (Step::Run, false);
+        let mut step = Step::Run;
+        let mut revoked = false;
+        let mut interrupted = false;
         loop {
             // The clock is read before the remaining time: a delay between the two must shorten the
             // deadline, not extend it.
@@ -276,7 +349,7 @@ impl Exec {
             let (due, next_check) = margins.step(remaining);
             if due > step {
                 step = due;
-                self.report_step(step);
+                self.report_step(step, guard);
             }
             tokio::select! {
                 // A stop that was reported before a SIGCONT must be handled before it.
@@ -284,9 +357,20 @@ impl Exec {
                 message = command.next() => match message {
                     Some(FromGuardian::Exited { code, lease_lost }) => {
                         command.wait().await;
-                        let lost = lease_lost || step != Step::Run;
-                        return Ok(if lost { Ended::LeaseLost } else { Ended::Exited(code) });
+                        if step != Step::Run {
+                            return Ok(Ended::LeaseLost);
+                        }
+                        if lease_lost {
+                            // The guardian has noticed it first.
+                            self.report_step(Step::Terminate, guard);
+                            return Ok(Ended::LeaseLost);
+                        }
+                        if interrupted {
+                            return Ok(Ended::Interrupted);
+                        }
+                        return Ok(Ended::Exited(code));
                     }
+                    Some(FromGuardian::Interrupted) => interrupted = true,
                     Some(_) => {}
                     // The guardian was killed.
                     None => {
@@ -323,10 +407,15 @@ impl Exec {
         command.forward(Signal::TERM);
     }
 
-    fn report_step(&self, step: Step) {
+    fn report_step(&self, step: Step, guard: &LockGuard) {
         let name = &self.name;
         match step {
             Step::Run => {}
+            Step::Terminate if guard.cause_of_end() == LostCause::MaxHold => {
+                print::message(format_args!(
+                    "lockring: lock {name} is reaching --max-hold, terminating the command"
+                ))
+            }
             Step::Terminate => print::message(format_args!(
                 "lockring: cannot renew lock {name}, terminating the command"
             )),
@@ -372,7 +461,6 @@ async fn abandon(client: &Client, guard: LockGuard, ended: &Ended) {
 async fn exit_of(error: &lockring_client::Error, endpoints: &Endpoints) -> Exit {
     let code = match (error, error.code()) {
         (lockring_client::Error::Invalid { .. }, _) | (_, Some(ErrorCode::Invalid)) => USAGE,
-        (_, Some(ErrorCode::Held | ErrorCode::WaitTimeout | ErrorCode::Delayed)) => HELD,
         _ => FAILED,
     };
     let message = match hint(error, endpoints).await {

@@ -48,6 +48,16 @@ impl Signals {
     }
 }
 
+/// Ends this process with SIGINT. After Ctrl-C, bash ends a script only if its command has died of
+/// that signal: see <https://www.cons.org/cracauer/sigint.html>.
+///
+/// Returns in process 1, as in a container, which the kernel protects from the signal.
+pub(super) fn die_of_sigint() {
+    if std::process::id() != 1 {
+        let _ = signal_hook::low_level::emulate_default_handler(Signal::INT.as_raw());
+    }
+}
+
 /// The signals that this process ignores.
 fn ignored() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

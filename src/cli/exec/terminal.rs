@@ -10,10 +10,16 @@ use std::io::{self, IsTerminal};
 
 use nix::errno::Errno;
 use nix::sys::signal::{SIGINT, SIGTSTP, SIGTTIN, SIGTTOU, SigSet, killpg};
-use nix::unistd::{Pid, getpgrp, getpid, tcgetpgrp, tcsetpgrp};
+use nix::unistd::{Pid, getpgrp, getpid, getsid, tcgetpgrp, tcsetpgrp};
 use rustix::process::Signal;
 
 use crate::cli::print;
+
+/// Whether a shell can continue this process after it has stopped. None can if its group leads the
+/// session, as under `ssh -t`. The kernel then ignores Ctrl-Z for other programs, too.
+pub(super) fn has_job_control() -> bool {
+    getsid(None) != Ok(getpgrp())
+}
 
 /// The controlling terminal. Dropping this takes it back.
 pub(super) struct Terminal {
@@ -53,7 +59,7 @@ impl Terminal {
                 return Some(Signal::CONT);
             }
             // No shell may know this group, so nobody would continue it.
-            if getpgrp() != getpid() {
+            if getpgrp() != getpid() || !has_job_control() {
                 print::message(
                     "lockring: terminating the command, because it needs the terminal; run it in \
                      the foreground, or redirect its input",

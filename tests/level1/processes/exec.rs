@@ -1,5 +1,7 @@
 //! `lockring exec` stops its command before the lease expires.
 
+use std::fs::File;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -8,7 +10,7 @@ use jepsen_lite::{Cluster, isolated_command, wait_for};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::support::calls::{Caller, nth_grant};
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, one_node, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,6 +44,13 @@ async fn ended(mut process: Child) -> ExitStatus {
         process.try_wait().transpose()
     });
     ended.await.unwrap().unwrap()
+}
+
+/// Runs a command, and returns its exit code and its messages.
+fn code_and_messages(mut command: Command) -> (i32, String) {
+    let output = command.output().unwrap();
+    let messages = String::from_utf8(output.stderr).unwrap();
+    (output.status.code().unwrap(), messages)
 }
 
 /// Waits until the command has written a line to the file, and returns it.
@@ -114,6 +123,76 @@ async fn errors_of_exec_have_their_own_exit_codes() {
     caller.release(&held).await;
     let waited = exec(&cluster, &["--wait", "10s"], script, &file);
     assert_eq!(run(waited).await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn commands_that_wait_say_who_holds_the_lock() {
+    let cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("run-17").await;
+    caller.acquire(&session, "job", 0).await;
+    let files = tempfile::tempdir().unwrap();
+    let file = files.path().join("messages");
+    for arguments in [
+        "exec job --wait 10m -- true",
+        "exec job --wait 10m --once-per 1h -- true",
+        "acquire job --wait 10m",
+        "election campaign job",
+    ] {
+        let mut process = lockring_command()
+            .args(arguments.split(' '))
+            .env("LOCKRING_ENDPOINTS", cluster.endpoints().join(","))
+            .stderr(File::create(&file).unwrap())
+            .spawn()
+            .unwrap();
+        let message = written(&file).await;
+        process.kill().unwrap();
+        process.wait().unwrap();
+        assert!(message.contains("job: held by run-17 for "), "{message}");
+    }
+}
+
+#[tokio::test]
+async fn quiet_and_conflict_exit_code_hide_only_conflicts() {
+    let cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    let cron = |more: &[&str], script| {
+        let arguments = [&["--quiet", "--conflict-exit-code", "9"], more].concat();
+        code_and_messages(exec(&cluster, &arguments, script, Path::new("sh")))
+    };
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "job", 0).await;
+    assert_eq!(cron(&[], "exit 7"), (9, String::new()));
+    assert_eq!(cron(&["--wait", "500ms"], "exit 7"), (9, String::new()));
+    caller.release(&held).await;
+
+    let (code, messages) = cron(&["--ttl", "1ms"], "exit 7");
+    assert!(code == 120 && messages.contains("ttl"), "{code} {messages}");
+    let (code, messages) = cron(&["--max-hold", "3s"], "exec sleep 600");
+    assert!(
+        code == 123 && messages.contains("lock job"),
+        "{code} {messages}"
+    );
+
+    let periodic = ["--once-per", "1h", "--wait", "30s"];
+    assert_eq!(cron(&periodic, "echo ran >&2"), (0, "ran\n".to_owned()));
+    assert_eq!(cron(&periodic, "echo ran >&2"), (0, String::new()));
+}
+
+#[tokio::test]
+async fn exec_dies_of_sigint_if_its_command_does() {
+    let cluster = one_node().await;
+    let script = "exec env --default-signal=INT sh -c 'kill -INT $$'";
+    let status = run(exec(&cluster, &[], script, Path::new("sh"))).await;
+    assert_eq!(status.signal(), Some(Signal::INT.as_raw()));
+    let status = run(exec(
+        &cluster,
+        &["--wait", "20s"],
+        "exit 130",
+        Path::new("sh"),
+    ))
+    .await;
+    assert_eq!(status.code(), Some(130));
 }
 
 #[tokio::test]

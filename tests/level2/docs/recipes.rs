@@ -19,6 +19,8 @@ async fn recipes_work() {
     for expected in [
         "creating the report",
         "migrating with fence",
+        "released deploy/staging",
+        "http://10.0.0.7:8025",
         "rows written: 1",
         "worker-1 serves customer-3",
         "maintenance",

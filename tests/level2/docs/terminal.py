@@ -9,6 +9,7 @@ SHELL = "env --default-signal PS1=prompt: HISTFILE= LC_ALL=C bash --norc --noedi
 # The terminal also shows what is typed, so the expected words are not in this text.
 ASK = "sh -c 'printf %s? ask; read word </dev/tty; echo got-$word'"
 CTRL_C, CTRL_Z = "\x03", "\x1a"
+ERASE_LINE = "\x1b[2K"
 
 shell, terminal = pty.fork()
 if shell == 0:
@@ -22,7 +23,7 @@ def press(keys, *expected):
     for text in expected:
         while text not in screen:
             assert select.select([terminal], [], [], 60)[0], f"no {text!r} after {keys!r}: {screen}"
-            screen += os.read(terminal, 4096).decode()
+            screen += os.read(terminal, 4096).decode(errors="replace")
         screen = screen.partition(text)[2]
 
 
@@ -53,7 +54,13 @@ for job in ("{}", "({}; true)"):
     press("fg\ntwo\n", "got-two")
     press("\x04", "prompt:")
 
-press("sh -c 'lockring exec b -- sed -u s/^/got-/; sleep 600'\none\n", "got-one")
+for name in ("sh", "bash"):
+    press(f"{name} -c 'lockring exec b -- sed -u s/^/got-/; sleep 600'\none\n", "got-one")
+    press(CTRL_C, "prompt:")
+
+# A wait is shown in one line, which is erased for each update.
+subprocess.run("lockring acquire c --ttl 10m --owner anna".split(), check=True)
+press("TERM=xterm lockring exec c --wait 10m -- true\n", "held by anna", ERASE_LINE, "held by anna")
 press(CTRL_C, "prompt:")
 
 press(f"lockring exec a --ttl 10m -- {ASK} &\n", "needs the terminal", "Stopped")
@@ -64,3 +71,8 @@ press(f"lockring exec a --ttl 4s -- {ASK}\n", "ask?")
 press(CTRL_Z, "Stopped", "prompt:")
 subprocess.run("lockring exec a --wait 1m -- true".split(), check=True)
 press("fg; echo code-$?\n", "code-123")
+
+# In place of the shell, as under `ssh -t`, nobody could continue it.
+press("exec lockring exec d -- sed -u s/^/got-/\none\n", "got-one")
+press(CTRL_Z, "^Z")
+press("two\n", "got-two")

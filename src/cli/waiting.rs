@@ -1,0 +1,124 @@
+//! Says why a command waits for a lock, so that it does not look as if it hung.
+//!
+//! This only reads the lock, and so cannot change what the command acquires, or when.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use lockring_client::Client;
+use lockring_client::wire::{ErrorCode, Holder, Lock};
+use nix::unistd::{getpgrp, tcgetpgrp};
+use tokio::time::{Instant, sleep};
+
+use super::{print, timestamp};
+
+/// A lock that is free is usually granted within this time, and then need not be read.
+const FIRST_READ_AFTER: Duration = Duration::from_millis(200);
+/// How often the line on a terminal is updated, and how often a log gets another line.
+const TERMINAL_INTERVAL: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Messages on standard error about one wait. Dropping this clears its line on a terminal.
+pub(super) struct WaitReport<'a> {
+    name: &'a str,
+    line: Option<ProgressBar>,
+    next_at: Instant,
+}
+
+impl<'a> WaitReport<'a> {
+    pub(super) fn new(name: &'a str) -> Self {
+        Self {
+            name,
+            line: None,
+            next_at: Instant::now(),
+        }
+    }
+
+    /// Runs a request that can `wait` in the queue of the lock, and reports on it meanwhile.
+    pub(super) async fn during<R: IntoFuture>(
+        mut self,
+        client: &Client,
+        wait: Duration,
+        request: R,
+    ) -> R::Output {
+        tokio::select! {
+            biased;
+            output = request => output,
+            never = self.follow(client), if !wait.is_zero() => match never {},
+        }
+    }
+
+    async fn follow(&mut self, client: &Client) -> Infallible {
+        loop {
+            self.wait_until_due().await;
+            match client.get_lock(self.name).await {
+                // The request has not reached the queue yet, or its grant is on the way.
+                Ok(lock) if lock.queue_total == 0 => {}
+                Ok(lock) => self.show(&describe(&lock)),
+                // Each further read would be denied, too, and written to the audit log.
+                Err(error) if error.code() == Some(ErrorCode::Forbidden) => break,
+                Err(error) => self.show(&error.to_string()),
+            }
+        }
+        loop {
+            self.show("to show its holder, the token needs the permission `read`");
+            self.wait_until_due().await;
+        }
+    }
+
+    async fn wait_until_due(&self) {
+        let left = self.next_at.saturating_duration_since(Instant::now());
+        sleep(left.max(FIRST_READ_AFTER)).await;
+    }
+
+    /// Shows the reason for the wait, unless the last message is recent.
+    pub(super) fn show(&mut self, reason: &str) {
+        if Instant::now() < self.next_at {
+            return;
+        }
+        let text = print::printable(&format!("waiting for {}: {reason}", self.name));
+        if let Some(line) = self.line() {
+            line.set_message(text);
+            self.next_at = Instant::now() + TERMINAL_INTERVAL;
+        } else {
+            print::message(format_args!("lockring: {text}"));
+            self.next_at = Instant::now() + LOG_INTERVAL;
+        }
+    }
+
+    /// The line that is updated. `None` without a terminal that can do that, and for a job in the
+    /// background, which would overwrite the prompt.
+    fn line(&mut self) -> Option<&ProgressBar> {
+        if tcgetpgrp(io::stderr()) != Ok(getpgrp()) {
+            self.line = None;
+            return None;
+        }
+        let line = self.line.get_or_insert_with(|| print::progress(""));
+        (!line.is_hidden()).then_some(line)
+    }
+}
+
+fn describe(lock: &Lock) -> String {
+    let mut facts = Vec::from_iter(lock.holders.first().map(held_by));
+    if let Some(permits) = lock.permits {
+        facts.push(format!("{permits} in use"));
+    } else if lock.holders_total > 1 {
+        facts.push(format!("{} holders", lock.holders_total));
+    }
+    if let Some((ms, cause)) = lock.delayed_for_ms.zip(lock.delay_cause) {
+        facts.push(format!("closed {}: {cause}", timestamp::lasting(ms)));
+    }
+    facts.push(format!("{} waiting", lock.queue_total));
+    facts.join("; ")
+}
+
+/// Who holds a lock, and since when.
+pub(super) fn held_by(holder: &Holder) -> String {
+    let who = match holder.owner.as_str() {
+        "" => format!("session {}", holder.session),
+        owner => owner.to_owned(),
+    };
+    format!("held by {who} {}", timestamp::elapsed(holder.held_ms))
+}
