@@ -27,6 +27,7 @@ pub(crate) use memory::Phase;
 pub(crate) use rate::Denied;
 pub(crate) use tenant::{AccessScope, Tenant};
 pub use tokens::Tokens;
+pub(crate) use tokens::bearer_of;
 
 /// The access control of a node. Cheap to clone.
 #[derive(Clone, Debug)]

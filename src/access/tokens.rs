@@ -111,7 +111,7 @@ impl Tokens {
 }
 
 /// The token in `Bearer TOKEN`. The name of the scheme is case-insensitive.
-fn bearer_of(authorization: &[u8]) -> Option<&[u8]> {
+pub(crate) fn bearer_of(authorization: &[u8]) -> Option<&[u8]> {
     let (scheme, rest) = authorization.split_at_checked(7)?;
     let token = rest.trim_ascii();
     (scheme.eq_ignore_ascii_case(b"Bearer ") && !token.is_empty()).then_some(token)

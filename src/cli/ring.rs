@@ -7,6 +7,7 @@ use lockring_client::RingSnapshot;
 use lockring_client::wire::{self, DrainMember, LookupQuery, MemberName};
 use lockring_core::SLOTS;
 
+use super::exit::Exit;
 use super::options::CallOptions;
 use super::print;
 
@@ -34,7 +35,7 @@ enum Command {
     List(CallOptions),
     /// Show a ring and its members
     Show(RingArgs),
-    /// Find the member that serves a key
+    /// Find the member that serves a key; exits with 4 if the ring has no members
     Lookup(Lookup),
     /// Print a line for each change of a ring
     Watch(RingArgs),
@@ -173,6 +174,13 @@ impl Lookup {
         };
         let client = self.options.client()?;
         let found = client.look_up(&self.ring, &lookup).await?;
+        if found.member.is_none() && client.get_ring(&self.ring).await?.members.is_empty() {
+            let message = format!(
+                "ring {} has no members; see `lockring ring list`",
+                self.ring
+            );
+            return Err(Exit { code: 4, message }.into());
+        }
         self.options.print(&found, |found| match &found.next {
             None => print::line(name(&found.member)),
             next => print::line(format_args!(

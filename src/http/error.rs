@@ -14,7 +14,7 @@ use lockring_core::{ClusterTime, Fence, Holder, Refusal, RingRefusal, limits};
 
 use super::success::{PROBLEM, REVISION, Success, to_json};
 use super::views::holder;
-use crate::access::AccessError;
+use crate::access::{AccessError, bearer_of};
 use crate::config::Permission;
 use crate::service::{Service, ServiceError};
 use crate::timestamp;
@@ -349,12 +349,14 @@ pub(super) fn too_large() -> Failure {
     error.with_header(CONNECTION, "close").into()
 }
 
-/// The token is missing or unknown.
-pub(super) fn unauthenticated(permission: Permission) -> Failure {
+/// The token is missing or unknown. `authorization` is the header of the request.
+pub(super) fn unauthenticated(authorization: Option<&[u8]>, permission: Permission) -> Failure {
+    let advice = match authorization.and_then(bearer_of) {
+        Some(_) => "this node does not know the access token; use",
+        None => "send `authorization: Bearer TOKEN` with",
+    };
     let needed = permission.as_str();
-    let detail = format!(
-        "send `authorization: Bearer TOKEN` with a token that has the permission `{needed}`"
-    );
+    let detail = format!("{advice} a token that has the permission `{needed}`");
     let error = plain(ErrorCode::Unauthenticated, detail).needs(permission);
     error.with_header(WWW_AUTHENTICATE, "Bearer").into()
 }

@@ -172,7 +172,7 @@ impl Served {
             let certificate = peer.and_then(|peer| peer.certificate.as_ref());
             let tokens = self.api.access.tokens();
             let known = tokens.authenticate(authorization, certificate);
-            let tenant = known.ok_or_else(|| unauthenticated(permission))?;
+            let tenant = known.ok_or_else(|| unauthenticated(authorization, permission))?;
             audited.tenant = Some(tenant.clone());
             if let Some(peer) = peer {
                 peer.admitted.identify(&tenant);

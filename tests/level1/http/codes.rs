@@ -347,7 +347,11 @@ async fn token_allows_only_its_permissions() {
     assert_eq!(none.header("www-authenticate"), Some("Bearer"));
     assert_eq!(none.header("connection"), Some("close"));
     let wrong = with("GET", "/v1/locks", "guess").await;
-    wrong.problem(401, "unauthenticated");
+    let detail = wrong.problem(401, "unauthenticated")["detail"].to_string();
+    assert!(
+        detail.contains("does not know the access token"),
+        "{detail}"
+    );
     with("GET", "/v1/locks", "reader").await.success(200);
     let reader = with("POST", "/v1/sessions", "reader").await;
     assert_eq!(reader.problem(403, "forbidden")["permission"], "lock");

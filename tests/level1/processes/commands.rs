@@ -153,6 +153,13 @@ async fn acquire_supports_all_modes_and_several_locks() {
 }
 
 #[tokio::test]
+async fn lookup_in_a_mistyped_ring_fails() {
+    let cluster = one_node().await;
+    let ran = run(&cluster, "ring lookup cahce user:42").await;
+    assert_eq!(ran, (String::new(), 4));
+}
+
+#[tokio::test]
 async fn history_and_watch_show_a_broken_lease() {
     let cluster = three_nodes().await;
     // Start with the first event, because the process may connect late.
