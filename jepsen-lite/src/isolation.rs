@@ -1,14 +1,15 @@
 //! Measures what one client notices of the [attack](Attack) of another.
 //!
 //! This client has a token for its own locks and rings. It acquires and releases a lock at each
-//! node in turn, first alone, and then during the attack. It never repeats a request, so each
-//! failure counts. It has a thread of its own, so that it does not wait for the attacker's tasks.
+//! node in turn, first alone, and then during the attack. It also keeps another lock, which it must
+//! renew in time. It never repeats a request, so each failure counts. It has a thread of its own,
+//! so that it does not wait for the attacker's tasks.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use lockring_client::{Call, Connection, Endpoint};
+use lockring_client::{Call, Connection, Endpoint, SessionId};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::runtime::Builder;
@@ -31,15 +32,16 @@ rules = [
 leases_max = 10
 "#;
 const TOKEN: &str = "other";
+const ACQUIRE: &str = "/v1/locks/other%2Fbusy/acquire";
+const RELEASE: &str = "/v1/locks/other%2Fbusy/release";
 /// The pause between two locks.
 const PAUSE: Duration = Duration::from_millis(2);
 /// After so many locks at a node, the client opens a new connection.
 const LOCKS_PER_CONNECTION: usize = 10;
 const RESPONSE_WITHIN: Duration = Duration::from_secs(30);
 
-/// The p99 during an attack may be this long, or [`SLOWDOWN_MAX`] times as long as before.
-const P99_MAX: Duration = Duration::from_millis(25);
-const SLOWDOWN_MAX: u32 = 5;
+/// The p99 during an attack must be shorter.
+const P99_MAX: Duration = Duration::from_millis(100);
 /// The additional memory that a node may use.
 const MEMORY_MIB_MAX: u64 = 300;
 
@@ -54,6 +56,10 @@ pub struct Plan {
     pub time: Duration,
     /// Whether one follower has a slow disk. Only the hostile client uses that node.
     pub slow_disk: bool,
+    /// The worker threads of each node. By default, the nodes have 1, 2 and 4.
+    pub workers: Option<u64>,
+    /// The TTL of the lock that the other client keeps.
+    pub ttl: Duration,
     /// The election timeout of the cluster, if it is not the default.
     pub election_ms: Option<u64>,
 }
@@ -79,7 +85,7 @@ impl Effect {
     /// Whether the other client had to wait for too long.
     #[must_use]
     pub fn is_slow(&self) -> bool {
-        self.p99 > P99_MAX.max(SLOWDOWN_MAX * self.p99_before)
+        self.p99 >= P99_MAX
     }
 }
 
@@ -95,6 +101,7 @@ pub async fn measure(plan: &Plan) -> anyhow::Result<Effect> {
 
     let mut options = Options::new(&plan.binary);
     options.sections = [TOKEN_SECTIONS, TOKEN_SECTION].concat();
+    options.surroundings.workers = plan.workers;
     if let Some(election_ms) = plan.election_ms {
         options.cluster = format!("election_ms = {election_ms}");
     }
@@ -113,12 +120,15 @@ pub async fn measure(plan: &Plan) -> anyhow::Result<Effect> {
 
     let first = client.post("/v1/locks/other%2Ffirst/acquire", json!({}));
     first.await?.expect(200)?;
-    let before = use_locks(urls.clone(), plan.time / 10).await?;
+    let ttl = json!({"ttl_ms": plan.ttl.as_millis()});
+    let kept = client.post("/v1/locks/other%2Fkept/acquire", ttl).await?;
+    let session = serde_json::from_value(kept.expect(200)?["session"].take())?;
+    let before = use_locks(urls.clone(), session, plan.time / 10).await?;
     ensure!(before.failure.is_none(), "{:?}", before.failure);
     let (term_before, memory_before) = (term(&operator).await?, memory_kib(&cluster, "VmRSS:")?);
 
     let attacking = plan.attack.start(&cluster, usize::MAX);
-    let during = use_locks(urls, plan.time).await?;
+    let during = use_locks(urls, session, plan.time).await?;
     let peaks = memory_kib(&cluster, "VmHWM:")?.into_iter();
     let more = peaks
         .zip(memory_before)
@@ -187,13 +197,17 @@ struct Requests {
     failure: Option<String>,
 }
 
-/// Acquires and releases locks at these nodes, on a thread of its own.
-async fn use_locks(urls: Vec<String>, time: Duration) -> anyhow::Result<Requests> {
+/// Acquires and releases locks at these nodes, and renews the session, on a thread of its own.
+async fn use_locks(
+    urls: Vec<String>,
+    session: SessionId,
+    time: Duration,
+) -> anyhow::Result<Requests> {
     let begun = Instant::now();
     let use_all = async move {
         let mut requests = Requests::default();
         for url in urls.iter().cycle() {
-            if let Err(error) = requests.use_node(url).await {
+            if let Err(error) = requests.use_node(url, session).await {
                 requests.failure.get_or_insert(format!("{error:#}"));
                 sleep(PAUSE).await;
             }
@@ -214,13 +228,15 @@ async fn use_locks(urls: Vec<String>, time: Duration) -> anyhow::Result<Requests
 }
 
 impl Requests {
-    async fn use_node(&mut self, url: &str) -> anyhow::Result<()> {
+    async fn use_node(&mut self, url: &str, session: SessionId) -> anyhow::Result<()> {
         let endpoint = Endpoint::parse_with(url, None)?;
         let mut connection = Connection::open(&endpoint, Some(TOKEN), RESPONSE_WITHIN).await?;
+        let renew = format!("/v1/sessions/{session}/renew");
+        self.post(&mut connection, &renew, json!({})).await?;
         for _ in 0..LOCKS_PER_CONNECTION {
-            let lease = self.post(&mut connection, "acquire", json!({})).await?;
+            let lease = self.post(&mut connection, ACQUIRE, json!({})).await?;
             let lease = json!({"session": lease["session"], "fence": lease["fence"]});
-            self.post(&mut connection, "release", lease).await?;
+            self.post(&mut connection, RELEASE, lease).await?;
             sleep(PAUSE).await;
         }
         Ok(())
@@ -229,18 +245,20 @@ impl Requests {
     async fn post(
         &mut self,
         to: &mut Connection,
-        verb: &str,
+        path: &str,
         body: Value,
     ) -> anyhow::Result<Value> {
-        let (path, body) = (format!("/v1/locks/other%2Fbusy/{verb}"), body.to_string());
+        let body = body.to_string();
         let call = Call {
             key: None,
-            ..Call::post(&path, "", body.as_bytes())
+            ..Call::post(path, "", body.as_bytes())
         };
         let begun = Instant::now();
         let response = timeout(RESPONSE_WITHIN, to.call(call)).await;
         self.latencies.push(begun.elapsed());
-        ApiResponse::from(response??).expect(200).context(path)
+        ApiResponse::from(response??)
+            .expect(200)
+            .with_context(|| path.to_owned())
     }
 
     fn percentile(&self, percent: usize) -> Duration {

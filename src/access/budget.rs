@@ -128,8 +128,7 @@ impl Budget {
             if self.is_stream.load(Relaxed) {
                 queue = Queue::Streams;
             }
-            let has_buffers = account.bytes.iter().any(|it| it.load(Relaxed) > 0);
-            let now = slices.wait(is_shared, has_buffers, queue).await;
+            let now = slices.wait(is_shared, queue).await;
             *self.step_begun.lock() = now;
             let polled = poll!(&mut task);
             queue = slices.charge_step(now, ran.replace(now).filter(|_| !is_shared));
@@ -181,7 +180,7 @@ impl Budget {
         done
     }
 
-    /// Runs a computation on a separate thread, and charges its time to the account.
+    /// Runs a computation on a separate thread, after those of the account in the same lane.
     pub(crate) async fn compute<T: Send + 'static>(
         &self,
         lane: Lane,
@@ -189,12 +188,10 @@ impl Budget {
     ) -> T {
         let account = self.account();
         let turn = Arc::clone(&account.lanes[lane as usize]).lock_owned().await;
-        let begun = Instant::now();
         let computed = spawn_blocking(move || {
             // If the client disconnects, the computation continues, and still has its turn.
-            let (_turn, output) = (turn, work());
-            account.slices.charge(begun.elapsed());
-            output
+            let _turn = turn;
+            work()
         });
         computed.await.expect("the computation does not panic")
     }

@@ -5,14 +5,11 @@
 //! before each step of the consensus.
 //!
 //! Here, all connections of a client share a time slice. When it is used up, they wait in a queue
-//! of their own while other tasks run. That costs throughput, because fewer requests share a log
-//! entry. So there are two cases:
+//! of their own until the other tasks have run once. That costs throughput, because fewer requests
+//! share a log entry. So slices are short only while clients with different tokens use the node.
 //!
-//! - While clients with different tokens use the node, slices are short. With heavy work (long
-//!   steps, computations, streams or large buffers), a client gets at most a third of the time. It
-//!   really pauses, so that the consensus gets a CPU for the commands of the others.
-//! - A client that is alone waits only if its connections together have kept the consensus waiting
-//!   for a long slice, and only until the other tasks have run once.
+//! A thread never idles while a client has work for it. Pauses would shorten the waits of others
+//! during an attack, but ordinary clients that send batches would pay for them all the time.
 //!
 //! A client has three queues for its slice, which take turns. Event streams and connections with
 //! much work keep theirs full. If the others were in the same one, each step of a renewal would
@@ -25,12 +22,10 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 const SHARED_SLICE: Duration = Duration::from_millis(1);
 const ALONE_SLICE: Duration = Duration::from_millis(10);
-/// The longest pause, which follows a long computation.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// For how long a node counts as shared after it has switched from one token to another.
 const SHARED_FOR: Duration = Duration::from_secs(1);
 
@@ -55,8 +50,6 @@ pub(super) enum Queue {
 struct Slice {
     begun: Instant,
     used: Duration,
-    /// Whether a part of it was used on another thread.
-    has_computed: bool,
 }
 
 impl Default for Slice {
@@ -64,7 +57,6 @@ impl Default for Slice {
         Self {
             begun: Instant::now(),
             used: Duration::ZERO,
-            has_computed: false,
         }
     }
 }
@@ -88,36 +80,26 @@ impl Scheduler {
 
 impl Slices {
     /// Waits until a connection may run. Returns the time.
-    pub(super) async fn wait(&self, is_shared: bool, has_buffers: bool, queue: Queue) -> Instant {
+    pub(super) async fn wait(&self, is_shared: bool, queue: Queue) -> Instant {
         let length = if is_shared { SHARED_SLICE } else { ALONE_SLICE };
-        let is_heavy = has_buffers || !matches!(queue, Queue::Short);
         let queue = &self.queues[queue as usize];
         let is_first = queue.get().is_none_or(|it| it.available_permits() > 0);
         if !is_first || self.current.lock().used >= length {
-            self.wait_in(queue, length, is_heavy).await;
+            self.wait_in(queue, length).await;
         }
         Instant::now()
     }
 
     /// Waits in the queue. The first connection in it begins the next slice.
-    async fn wait_in(&self, queue: &OnceLock<Semaphore>, length: Duration, is_heavy: bool) {
+    async fn wait_in(&self, queue: &OnceLock<Semaphore>, length: Duration) {
         let threads = Handle::current().metrics().num_workers();
         let queue = queue.get_or_init(|| Semaphore::new(threads));
         let _first = queue.acquire().await;
-        let Slice {
-            begun,
-            used,
-            has_computed,
-        } = *self.current.lock();
+        let Slice { begun, used } = *self.current.lock();
         if used < length {
             return;
         }
-        let (end, now) = (begun + used.mul_f64(3.0 / threads as f64), Instant::now());
-        if length == ALONE_SLICE || !(is_heavy || has_computed) {
-            yield_now().await;
-        } else if end > now {
-            sleep_until(end.min(now + PAUSE_MAX)).await;
-        }
+        yield_now().await;
         let mut slice = self.current.lock();
         // Another connection may have waited for the same slice.
         if slice.begun == begun {
@@ -140,12 +122,5 @@ impl Slices {
             true => Queue::Short,
             false => Queue::Long,
         }
-    }
-
-    /// Counts time on another thread.
-    pub(super) fn charge(&self, used: Duration) {
-        let mut slice = self.current.lock();
-        slice.used += used;
-        slice.has_computed = true;
     }
 }

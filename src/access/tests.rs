@@ -11,7 +11,6 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::Phase::{self, Receiving, Sending, Working};
 use super::budget::{Account, Budget, Charge, Lane, Resources};
-use super::slice::Queue::{Long, Short};
 use super::slice::Slices;
 use crate::step::STEP;
 
@@ -71,19 +70,12 @@ async fn request_does_not_wait_for_all_streams_of_its_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_heavy_work_pauses_beside_another_token() {
-    let pauses = async |slices: &Slices, has_buffers, queue| {
-        let begun = Instant::now();
-        tokio::time::advance(STEP).await;
-        slices.charge_step(begun, None);
-        slices.wait(true, has_buffers, queue).await > begun + STEP
-    };
+async fn long_step_causes_no_pause_beside_another_token() {
     let slices = Slices::default();
-    assert!(pauses(&slices, true, Short).await);
-    assert!(pauses(&slices, false, Long).await);
-    slices.charge(STEP);
-    assert!(pauses(&slices, false, Short).await);
-    assert!(!pauses(&slices, false, Short).await);
+    let begun = Instant::now();
+    tokio::time::advance(STEP).await;
+    let queue = slices.charge_step(begun, None);
+    assert_eq!(slices.wait(true, queue).await, begun + STEP);
 }
 
 type Holder = (Arc<Budget>, Charge);

@@ -11,10 +11,10 @@ use crate::isolation::{Attack, Plan, measure};
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-Each attack gets a new cluster of three nodes. It fails the test if another client's p99 exceeds
-both 25 ms and five times its value before, if a request of that client fails, if there is an
+Each attack gets a new cluster of three nodes. It fails the test if another client's p99 reaches
+100 ms, if a request of that client fails, if it loses a lock with a TTL of 3 s, if there is an
 election, or if a node needs more than 300 MiB of additional memory. Use a release build, on a
-machine that does nothing else.
+machine with at least two cores that does nothing else.
 
 Examples:
   jepsen-lite isolation
@@ -29,6 +29,9 @@ pub(super) struct Args {
     /// Delay the reads and flushes of one follower by 400 ms; needs strace
     #[arg(long)]
     slow_disk: bool,
+    /// Worker threads of each node [default: 1, 2 and 4, one node each]
+    #[arg(long)]
+    workers: Option<u64>,
     /// The lockring binary [default: next to this program]
     #[arg(long)]
     binary: Option<PathBuf>,
@@ -44,6 +47,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
             attack,
             time: args.time,
             slow_disk: args.slow_disk,
+            workers: args.workers,
+            ttl: Duration::from_secs(3),
             election_ms: None,
         };
         let name = attack.to_possible_value().unwrap_or_default();

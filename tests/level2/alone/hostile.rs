@@ -1,7 +1,7 @@
 //! A client whose token allows only `hostile/*` takes as much as it can. Another client must still
 //! get its locks, and no node may end or run out of memory.
 //!
-//! A debug build on a busy machine is too slow for the limits on latency and elections.
+//! A debug build on a busy machine is too slow for the limits on latency, renewals and elections.
 //! `jepsen-lite isolation` checks those.
 
 use std::time::Duration;
@@ -16,6 +16,8 @@ async fn hostile_client_does_not_stop_others() {
             attack,
             time: Duration::from_secs(2),
             slow_disk: false,
+            workers: None,
+            ttl: Duration::from_secs(600),
             // A request can fail in an election, which a busy machine alone can cause.
             election_ms: Some(3_000),
         };
