@@ -23,7 +23,8 @@
 //! the handover of each slot is short. Each slot that it releases makes room for another one, so a
 //! slow request delays only its own slot. A member gets further slots only after it has *confirmed*
 //! that it serves the last ones, so a broken one does little harm. If the ring waits for a member
-//! for too long, that is *stalled*, and others get the slots that it does not have yet.
+//! for too long, that is *stalled*, and others get the slots that it does not have yet. The last
+//! member has nobody to hand over to, so it gives up all its slots at once.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -163,7 +164,9 @@ impl Ring {
             let server = servers[slot].filter(|server| self.members[server].is_alive());
             let can_move = !loading.contains(&planned);
             if server == Some(*owner) {
-                if can_move {
+                if planned == NO_MEMBER {
+                    *owner = NO_MEMBER;
+                } else if can_move {
                     pending.entry(*owner).or_default().push(slot);
                 }
             } else if !(self.members.get(owner)).is_some_and(|it| takes_first(it, planned)) {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use lockring_client::wire::{LookupQuery, MemberState};
 use lockring_client::{
-    Client, MemberName, Membership, MembershipBuilder, MembershipState, NotServed, RingView,
-    SlotGuard, SlotHandler, SlotSet,
+    Client, LeftCause, MemberName, Membership, MembershipBuilder, MembershipState, NotServed,
+    RingView, SlotGuard, SlotHandler, SlotSet,
 };
 use tokio::time::{sleep, timeout};
 
@@ -129,7 +129,7 @@ async fn slot_is_released_after_its_last_request() {
     let (first, second) = join_two(&ring, &calls).await;
     let key = key_of(&ring, "second");
     let request = served(&second, &key).await;
-    let drain = tokio::spawn(async move { second.drain().await });
+    let drain = tokio::spawn(async move { second.drain().await.unwrap() });
 
     // The slot of the key remains until its request has ended. The others are released.
     let others_released = async {
@@ -196,7 +196,8 @@ async fn member_loses_its_slots_if_its_session_is_ended_during_a_drain() {
         drop(request);
     };
     let drain = async { tokio::join!(member.drain(), lose_session) };
-    timeout(TIMEOUT, drain).await.unwrap();
+    let (drained, ()) = timeout(TIMEOUT, drain).await.unwrap();
+    assert_eq!(drained, Err(LeftCause::Lost));
     let (given_up, lost) = (calls.slots("give_up"), calls.slots("lose"));
     assert!(lost > 0);
     assert_eq!(calls.slots("take_over"), given_up + lost);
