@@ -97,11 +97,12 @@ def configure_django(default, **others):
     django.setup()
 
 
-def example(module, **names):
-    """Runs the program of the page that imports this module."""
-    [program] = [p for p in re.findall(r"```python\n(.*?)```", PAGE, re.S) if module in p]
-    client = SimpleNamespace(lock=lambda name, timeout: nullcontext(lock(34, name)))
-    exec(program, {"client": client, **names})
+def example(text, **names):
+    """Runs the program of the page that contains this text, and returns its variables."""
+    [program] = [p for p in re.findall(r"```python\n(.*?)```", PAGE, re.S) if text in p]
+    names["client"] = SimpleNamespace(lock=lambda name, timeout: nullcontext(lock(34, name)))
+    exec(program, names)
+    return names
 
 
 class Case(unittest.TestCase):

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import django.test
 from asgiref.sync import sync_to_async
 from blocks import Blocks
-from database import NOT_ENTERED, Case, configure_django, example, lock, main
+from database import NOT_ENTERED, Case, configure_django, example, lock, main, only_postgresql
 from django.db import connection, connections, models, transaction
 from lockring.django import fenced
 
@@ -20,6 +20,14 @@ class Invoice(models.Model):
     class Meta:
         app_label = "shop"
         db_table = "invoices"
+
+
+class ReplicaRouter:
+    def db_for_read(self, model, **hints):
+        return "other"
+
+    def db_for_write(self, model, **hints):
+        return "default"
 
 
 class Django(Blocks, Case):
@@ -57,6 +65,20 @@ class Django(Blocks, Case):
             with self.refused(NOT_ENTERED):
                 self.add(7)
         self.assertEqual(self.total(), 1)
+
+    @only_postgresql
+    def test_read_replica_loses_updates_without_the_router_of_the_page(self):
+        def add_twice(id, *routers):
+            with django.test.override_settings(DATABASE_ROUTERS=routers), fenced(lock(33)):
+                self.add(id)
+                self.add(id)
+            return self.total(id)
+
+        # An old snapshot plays the replica that lags.
+        connections["other"].cursor().execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        router = example("db_for_read")["ProtectedTablesRouter"]()
+        self.assertEqual(add_twice(6, ReplicaRouter()), 1)
+        self.assertEqual(add_twice(7, router, ReplicaRouter()), 2)
 
     def test_block_survives_a_new_connection(self):
         with fenced(lock(33)):

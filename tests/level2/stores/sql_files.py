@@ -167,6 +167,17 @@ class WaysAroundPostgresql(Case):
             with self.refused("permission denied"):
                 self.db.run(statement)
 
+    def test_deleting_a_parent_needs_a_lock_even_without_children(self):
+        for action in ["CASCADE", "SET NULL"]:
+            self.db.run(
+                "CREATE TABLE customers (id int PRIMARY KEY)",
+                f"CREATE TABLE orders (customer int REFERENCES customers ON DELETE {action})",
+                "INSERT INTO customers VALUES (1)",
+                protect("orders"),
+            )
+            self.assert_protected("DELETE FROM customers")
+            self.db.run("DROP TABLE orders, customers")
+
     def test_replication_is_not_checked(self):
         self.db.run("SET session_replication_role = replica", WRITE)
         self.assertEqual(self.total(), 1)
