@@ -97,8 +97,10 @@ pub async fn run(
     let _ = timeout(Duration::from_secs(2), node.config.client.close()).await;
     match left {
         Some(LeftCause::Drained) => tracing::info!("this node is drained"),
+        Some(LeftCause::Lost) | None => {
+            tracing::warn!("cannot move the remaining slots, leaving the ring");
+        }
         Some(cause) => return Err(format!("this node has left the ring: {cause}")),
-        None => tracing::warn!("cannot move the remaining slots, leaving the ring"),
     }
     Ok(())
 }

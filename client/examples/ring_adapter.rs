@@ -81,6 +81,7 @@ async fn respond(head: Parts, body: Bytes) -> impl IntoResponse {
             };
             stream::repeat(body.clone()).then(later).boxed()
         }
+        (Some("hang"), _) => stream::pending().boxed(),
         (Some("watch"), Some(guard)) => stream::once(async move {
             guard.moving().await;
             Bytes::from("moved")
@@ -131,8 +132,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let drained = member.clone();
     tokio::spawn(async move {
         terminate.recv().await;
-        drained.drain().await;
-        println!("{}", json!({ "drained": true }));
+        let result = drained.drain().await;
+        println!("{}", json!({ "drained": result.is_ok() }));
     });
     let why = format!("{:?}", member.left().await).to_lowercase();
     println!("{}", json!({ "left": why }));

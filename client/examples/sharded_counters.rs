@@ -113,7 +113,7 @@ async fn main() -> Result<(), Error> {
     let server = server.with_graceful_shutdown(async move { _ = leaving.left().await });
     let server = tokio::spawn(server.into_future());
     tokio::select! {
-        _ = terminate.recv() => member.drain().await,
+        _ = terminate.recv() => member.drain().await?,
         cause = member.left() => return Err(cause.into()),
         ended = connection => return Ok(ended??),
     }

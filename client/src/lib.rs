@@ -35,7 +35,9 @@
 //!     Ok(slot) => println!("no other member serves this cart, epoch {}", slot.epoch()),
 //!     Err(error) => println!("{error}"),
 //! }
-//! member.drain().await;
+//! if let Err(cause) = member.drain().await {
+//!     eprintln!("{cause}");
+//! }
 //! # Ok(())
 //! # }
 //! ```

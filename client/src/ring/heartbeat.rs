@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use lockring_core::SessionId;
+use tokio::sync::SetOnce;
 
 use crate::client::Client;
-use crate::countdown::{BootTime, countdown_end, lifetime};
+use crate::countdown::{BootTime, countdown_end, lifetime, sleep_until};
 use crate::error::{Error, LostCause};
 use crate::session::renewals::Renewals;
 use crate::session::{Session, Settings};
@@ -25,6 +26,8 @@ pub(super) struct Heartbeat {
     renewals: Arc<Renewals>,
     /// The end of the countdown: [`BootTime`] in nanoseconds, or 0 after [`Self::stop`].
     end: AtomicU64,
+    /// Set if another request than a renewal shows that the session has ended.
+    pub(super) gone: SetOnce<LostCause>,
     /// Dropping the last clone waits for `session`, so this one is dropped after it.
     _client: Client,
 }
@@ -47,13 +50,18 @@ impl Heartbeat {
             end: AtomicU64::new(session.end.nanos()),
             renewals: Renewals::new(client.transport()),
             session,
+            gone: SetOnce::new(),
             _client: client.clone(),
         }))
     }
 
     /// Whether the session certainly exists.
     pub(super) fn is_valid(&self) -> bool {
-        BootTime::now().nanos() < self.end.load(Ordering::Acquire)
+        BootTime::now() < self.end()
+    }
+
+    fn end(&self) -> BootTime {
+        BootTime::from_nanos(self.end.load(Ordering::Acquire))
     }
 
     /// Ends the countdown for good, because the member stops for another reason.
@@ -61,12 +69,30 @@ impl Heartbeat {
         self.end.store(0, Ordering::Release);
     }
 
-    /// Renews the session until the cluster has ended it. Calls `changed` after each attempt.
+    /// Renews the session until the cluster has ended it. Calls `changed` after each attempt, and
+    /// when the countdown ends.
     pub(super) async fn keep(&self, changed: impl Fn()) -> LostCause {
-        let end = BootTime::from_nanos(self.end.load(Ordering::Acquire));
-        let mut renewal = self.renewals.add(self.id, self.session.ttl, end);
+        let cause = tokio::select! {
+            biased;
+            cause = self.gone.wait() => cause.clone(),
+            cause = self.renew(changed) => cause,
+        };
+        self.stop();
+        cause
+    }
+
+    async fn renew(&self, changed: impl Fn()) -> LostCause {
+        let mut renewal = self.renewals.add(self.id, self.session.ttl, self.end());
         loop {
-            match renewal.next().await {
+            let attempt = tokio::select! {
+                biased;
+                attempt = renewal.next() => attempt,
+                () = sleep_until(self.end()) => {
+                    changed();
+                    renewal.next().await
+                }
+            };
+            match attempt {
                 Ok(answer) => {
                     let end = countdown_end(answer.sent, lifetime(answer.body.expires_in_ms));
                     let extend = |old| (old != 0).then(|| end.nanos().max(old));
@@ -74,7 +100,6 @@ impl Heartbeat {
                 }
                 Err(error) => {
                     if let Some(cause) = error.session_lost() {
-                        self.stop();
                         return cause;
                     }
                 }

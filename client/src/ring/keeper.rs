@@ -110,7 +110,7 @@ enum Done {
     Requested(Vec<SlotRange>),
     /// The same for a confirmation.
     Confirmed,
-    /// An operator has drained the member while it had no slots.
+    /// The member has left the table, and its session still exists.
     Drained,
     /// Nothing follows from it.
     Nothing,
@@ -131,8 +131,10 @@ pub(super) struct Keeper<H> {
     now: Arc<RingSnapshot>,
     /// The session with which this member is on the ring, or `None` if it is not on the ring.
     on_ring: Option<SessionId>,
-    /// Whether the member was draining when a table last included it, or was drained after that.
+    /// Whether the member was draining when a table last included it.
     was_draining: bool,
+    /// Whether the cluster has confirmed that the drain is complete.
+    is_drained: bool,
     is_confirming: bool,
     /// When the member leaves, if it is stalled.
     gives_up_at: Option<Instant>,
@@ -161,6 +163,7 @@ impl<H: SlotHandler> Keeper<H> {
             now: joining.ring.now(),
             on_ring: None,
             was_draining: false,
+            is_drained: false,
             is_confirming: false,
             gives_up_at: None,
             joining,
@@ -198,17 +201,21 @@ impl<H: SlotHandler> Keeper<H> {
                 },
             }
         }
+        if self.is_drained {
+            shared.left.get_or_init(|| LeftCause::Drained);
+        }
     }
 
     /// Whether the member is being drained, by itself or by an operator.
     fn is_draining(&self) -> bool {
-        self.was_draining || *self.drains.borrow()
+        self.was_draining || self.is_drained || *self.drains.borrow()
     }
 
-    /// Whether the drain is complete. If the session was lost before that, the handler must first
-    /// lose the remaining slots.
+    /// Whether the drain has ended. If the session was lost, the handler must first lose the
+    /// remaining slots.
     fn has_left(&self) -> bool {
-        self.is_draining() && self.on_ring.is_none() && self.owned_slots.is_empty()
+        let has_failed = self.is_draining() && self.session.is_none();
+        (self.is_drained || has_failed) && self.owned_slots.is_empty()
     }
 
     fn joined(&mut self, session: Arc<Heartbeat>) {
@@ -245,10 +252,10 @@ impl<H: SlotHandler> Keeper<H> {
         }
         if let Some(session) = &self.session
             && self.on_ring.is_none()
-            && !self.is_draining()
         {
             let client = self.joining.ring.client().clone();
-            self.work.spawn(find_out_if_drained(client, session.id));
+            self.work
+                .spawn(find_out_if_drained(client, session.clone()));
         }
         self.start_due();
     }
@@ -338,7 +345,7 @@ impl<H: SlotHandler> Keeper<H> {
                 self.is_confirming = false;
                 return self.update_table();
             }
-            Done::Drained => self.was_draining |= self.on_ring.is_none(),
+            Done::Drained => self.is_drained |= self.on_ring.is_none(),
             Done::Nothing => return,
         }
         self.start_due();
@@ -393,16 +400,19 @@ where
     }
 }
 
-/// Finds out why a member is no longer in the table. If its session still exists, an operator has
-/// drained the member. A member without slots leaves at once, so no table shows it as draining. If
-/// the session is gone, for example because the cluster was restored from a backup, the member will
-/// join again.
-async fn find_out_if_drained(client: Client, session: SessionId) -> Done {
+/// Finds out why a member is no longer in the table. If its session still exists, it was drained,
+/// and has released all its slots. The table alone cannot tell: a lost member leaves it, too.
+async fn find_out_if_drained(client: Client, session: Arc<Heartbeat>) -> Done {
     loop {
-        match client.get_session(session).await {
+        match client.get_session(session.id).await {
             Ok(_) => return Done::Drained,
             Err(error) if error.is_temporary() => sleep(PAUSE).await,
-            Err(_) => return Done::Nothing,
+            Err(error) => {
+                if let Some(cause) = error.session_lost() {
+                    let _ = session.gone.set(cause);
+                }
+                return Done::Nothing;
+            }
         }
     }
 }

@@ -128,9 +128,10 @@ impl RingView {
     /// Prepares to join the ring as a member with this name.
     ///
     /// ```no_run
+    /// # use std::error::Error;
     /// use std::sync::Arc;
     ///
-    /// use lockring_client::{Client, Error, NotServed, SlotHandler, SlotSet};
+    /// use lockring_client::{Client, NotServed, SlotHandler, SlotSet};
     ///
     /// struct Carts { /* the carts of the slots that this process serves */ }
     ///
@@ -139,7 +140,7 @@ impl RingView {
     ///     async fn give_up(&self, slots: &SlotSet) { /* save their carts */ }
     /// }
     ///
-    /// # async fn example(client: Client, carts: Arc<Carts>) -> Result<(), Error> {
+    /// # async fn example(client: Client, carts: Arc<Carts>) -> Result<(), Box<dyn Error>> {
     /// let ring = client.follow_ring("carts").await?;
     /// let member = ring.member("host-3").address("http", "10.0.0.3:8080").join(carts).await?;
     ///
@@ -151,7 +152,7 @@ impl RingView {
     /// }
     ///
     /// // Before the process ends:
-    /// member.drain().await;
+    /// member.drain().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -265,9 +266,12 @@ pub enum MembershipState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeftCause {
-    /// The program or an operator has drained it.
+    /// The program or an operator has drained it, and it has given up all slots.
     #[error("the member was drained")]
     Drained,
+    /// Its session has ended before its drain was complete.
+    #[error("the session was lost before the drain was complete: slots may not have been saved")]
+    Lost,
     /// See [`MembershipBuilder::stall_timeout`].
     #[error("a call of the slot handler, or a request, did not end in time")]
     Stalled,
@@ -370,9 +374,15 @@ impl Membership {
     /// This waits for the requests in progress and for [`SlotHandler::give_up`], or for
     /// [`SlotHandler::lose`] if the session is lost. So use a timeout. After the timeout, the drain
     /// continues in the background, until the membership is dropped.
-    pub async fn drain(&self) {
+    ///
+    /// # Errors
+    /// Any other cause than [`LeftCause::Drained`]: slots may not have been saved.
+    pub async fn drain(&self) -> Result<(), LeftCause> {
         self.shared.drains.send_replace(true);
-        self.left().await;
+        match self.left().await {
+            LeftCause::Drained => Ok(()),
+            cause => Err(cause),
+        }
     }
 
     /// Waits until the state is [`MembershipState::Left`].
@@ -381,7 +391,7 @@ impl Membership {
         let has_left = |state: &MembershipState| *state == MembershipState::Left;
         let left = states.wait_for(has_left).await;
         left.expect("the sender is in shared");
-        *self.shared.left.get_or_init(|| LeftCause::Drained)
+        *self.shared.left.get_or_init(|| LeftCause::Lost)
     }
 
     /// The current state. It is [`MembershipState::Lost`] as soon as [`Self::serve`] fails because
@@ -434,9 +444,20 @@ impl SlotGuard {
     /// Waits until the slot begins to move, or this member may no longer serve it. A long request,
     /// such as a WebSocket, should then send its client away and drop the guard.
     pub async fn moving(&self) {
+        let is_moving = || self.gates.is_closed(self.slot) || !self.is_valid();
+        self.until(is_moving).await;
+    }
+
+    /// Waits until this member may no longer serve the slot.
+    #[cfg(feature = "tower")]
+    pub(super) async fn lost(&self) {
+        self.until(|| !self.is_valid()).await;
+    }
+
+    async fn until(&self, is_true: impl Fn() -> bool) {
         loop {
             let closing = self.gates.closing.notified();
-            if self.gates.is_closed(self.slot) || !self.is_valid() {
+            if is_true() {
                 return;
             }
             closing.await;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! sharded     a tower layer that forwards HTTP requests to other members
+//!    ├─ cutoff         ends the requests of a slot that moves or is lost
 //!    │
 //! member      Membership, SlotHandler: what a service uses to be a member
 //!    │
@@ -14,6 +15,8 @@
 //!
 //! Each module uses only those below it.
 
+#[cfg(feature = "tower")]
+mod cutoff;
 mod heartbeat;
 mod keeper;
 mod member;

@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER, UPGRADE};
 use http::request::Parts;
-use http::{Request, Response, StatusCode, Version};
+use http::{Method, Request, Response, StatusCode, Version};
 use http_body_util::channel::Channel;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
@@ -27,6 +27,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, Layer, Service, ServiceExt};
 
+use super::cutoff::{Relay, before, cutoff};
 use super::member::{Membership, SlotGuard};
 use super::view::RingSnapshot;
 use crate::wire::RingMember;
@@ -58,6 +59,9 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 /// The service finds the [`SlotGuard`] of a request in its extensions, as an `Arc<SlotGuard>`. If
 /// these contain a [`SocketAddr`], that is added to `X-Forwarded-For`.
 ///
+/// An upgraded connection, such as a WebSocket, counts as a request until the service drops it. The
+/// layer can close it, but cannot cancel a task that the service has spawned for it.
+///
 /// Members see the credentials of the requests that they forward.
 #[derive(Clone, Debug)]
 pub struct ShardLayer<C = HttpConnector> {
@@ -76,7 +80,8 @@ pub struct ShardLimits {
     pub hold_timeout: Duration,
     /// How long another member can take to begin its response, until status 504. Default: 30 s.
     pub forward_timeout: Duration,
-    /// How long a request can go on after its slot has begun to move. Default: 5 s.
+    /// How long a request can go on after its slot has begun to move. Default: 5 s. If the slot
+    /// is lost, the request ends at once.
     pub grace: Duration,
 }
 
@@ -217,18 +222,15 @@ where
                 Ok((body, guard)) => (body, guard.map(Arc::new)),
                 Err(answer) => return Ok(answer),
             };
-            let mut request = Request::from_parts(head, body);
-            if let Some(guard) = &guard {
-                request.extensions_mut().insert(Arc::clone(guard));
-            }
-            let served = async {
+            let request = Request::from_parts(head, body);
+            let serve = |request| async {
                 let mut response = inner.oneshot(request).await?;
                 response.headers_mut().remove(FORWARDED);
                 Ok(response.map(boxed))
             };
             match guard {
-                Some(guard) => guarded(served, guard, layer.limits.grace).await,
-                None => served.await,
+                Some(guard) => guarded(serve, request, guard, layer.limits.grace).await,
+                None => serve(request).await,
             }
         })
     }
@@ -354,23 +356,28 @@ fn server(now: &RingSnapshot, slot: u16) -> Option<&RingMember> {
     (row.state != MemberState::Lost).then_some(row)
 }
 
-/// Keeps the guard until the response has ended, but only for `grace` after the slot moves.
-async fn guarded<E>(
-    served: impl Future<Output = Result<Answer, E>>,
+/// Keeps the guard until the response or the upgraded connection has ended, or is cut off.
+async fn guarded<E, F: Future<Output = Result<Answer, E>>>(
+    serve: impl FnOnce(Request<AnyBody>) -> F,
+    mut request: Request<AnyBody>,
     guard: Arc<SlotGuard>,
     grace: Duration,
 ) -> Result<Answer, E> {
-    let own = Arc::clone(&guard);
-    let mut is_over = Box::pin(async move {
-        own.moving().await;
-        sleep(grace).await;
-    });
-    let (head, mut body) = tokio::select! {
-        response = served => response?.into_parts(),
-        () = &mut is_over => return Ok(may_have_run(StatusCode::BAD_GATEWAY)),
-    };
-    if !guard.is_valid() {
+    let is_connect = request.method() == Method::CONNECT;
+    let relay = Relay::insert(request.extensions_mut()).await;
+    request.extensions_mut().insert(Arc::clone(&guard));
+    let mut cutoff = Box::pin(cutoff(Arc::clone(&guard), grace));
+    let response = before(&mut cutoff, serve(request)).await;
+    let Some(response) = response.filter(|_| guard.is_valid()) else {
         return Ok(may_have_run(StatusCode::BAD_GATEWAY));
+    };
+    let (head, mut body) = response?.into_parts();
+    // HTTP/2 opens a WebSocket with CONNECT.
+    let is_upgraded =
+        head.status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && head.status.is_success());
+    if is_upgraded && let Some(relay) = relay {
+        tokio::spawn(before(cutoff, relay.run()));
+        return Ok(Response::from_parts(head, body));
     }
     // A body is not polled while its client does not read, so a task has to watch the time.
     let (mut sender, channel) = Channel::new(1);
@@ -381,11 +388,11 @@ async fn guarded<E>(
             }
             Ok(())
         };
-        let copied = tokio::select! {
-            copied = pin!(copied) => copied,
-            () = is_over => Err(io::Error::other("the slot has moved")),
-        };
-        copied.unwrap_or_else(|error| sender.abort(error));
+        match before(cutoff, copied).await {
+            Some(Ok(())) => {}
+            Some(Err(error)) => sender.abort(error),
+            None => sender.abort(io::Error::other("the slot has moved, or is lost")),
+        }
     });
     Ok(Response::from_parts(head, channel.boxed_unsync()))
 }

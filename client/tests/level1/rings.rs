@@ -73,7 +73,7 @@ async fn drain_ends_when_the_member_has_left_the_ring() {
     let client = Client::new([&*fake.url]).unwrap();
     let ring = client.follow_ring("r").await.unwrap();
     let member = ring.member("m").join(()).await.unwrap();
-    timeout(TIMEOUT, member.drain()).await.unwrap();
+    timeout(TIMEOUT, member.drain()).await.unwrap().unwrap();
     assert_eq!(ring.now().members, []);
     assert_eq!(ring.now().locate(b"k"), None);
 }
@@ -86,10 +86,6 @@ async fn member_without_slots_leaves_if_an_operator_drains_it() {
         let is_drained = is_drained.clone();
         move |request| match &*request.line {
             "PUT /v1/rings/r/members/m" => Act::ok(r#"{"epoch":2}"#),
-            "GET /v1/sessions/00000000000000000000000000000007" => Act::ok(
-                r#"{"session":"00000000000000000000000000000007","owner":"m","ttl_ms":2000,
-                    "expires_in_ms":1900,"leases":[],"waits":[]}"#,
-            ),
             line if line.starts_with("GET /v1/rings/r/watch") => {
                 match is_drained.load(Ordering::Relaxed) {
                     true => stream(&ring(3, &["other"])),
@@ -143,6 +139,56 @@ async fn closing_waits_for_a_session_that_a_request_still_uses() {
     tokio::join!(request, close);
 }
 
+/// Regression test: the layer had no control of a connection after its upgrade.
+#[cfg(feature = "tower")]
+#[tokio::test]
+async fn upgraded_connection_is_closed_when_its_slot_is_lost() {
+    use lockring_client::{ShardLayer, ShardLimits};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, split};
+    use tokio::net::{TcpListener, TcpStream};
+
+    let fake = Fake::start(|request| match &*request.line {
+        "POST /v1/sessions" => Act::ok(
+            r#"{"session":"00000000000000000000000000000007","ttl_ms":600000,
+                "expires_in_ms":600000}"#,
+        ),
+        "PUT /v1/rings/r/members/m" => Act::ok(r#"{"epoch":2}"#),
+        line if line.starts_with("GET /v1/rings/r/watch") => stream(&ring(2, &["m"])),
+        _ => healthy(request),
+    })
+    .await;
+    let client = Client::new([&*fake.url]).unwrap();
+    let ring = client.follow_ring("r").await.unwrap();
+    let member = Arc::new(ring.member("m").join(()).await.unwrap());
+    let echo = async |request: axum::extract::Request| {
+        tokio::spawn(async {
+            let socket = hyper::upgrade::on(request).await.unwrap();
+            let (mut input, mut output) = split(hyper_util::rt::TokioIo::new(socket));
+            copy(&mut input, &mut output).await
+        });
+        http::StatusCode::SWITCHING_PROTOCOLS
+    };
+    let limits = ShardLimits::default().grace(Duration::MAX);
+    let layer = ShardLayer::new(member, |_| Some("k")).limits(limits);
+    let service = axum::Router::new().fallback(echo).layer(layer);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, service).into_future());
+
+    let talk = async {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        let request = b"GET / HTTP/1.1\r\nUpgrade: websocket\r\n\r\nhello";
+        socket.write_all(request).await.unwrap();
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\nhello") {
+            response.push(socket.read_u8().await.unwrap());
+        }
+        client.close().await;
+        socket.read_u8().await.unwrap_err();
+    };
+    timeout(TIMEOUT, talk).await.unwrap();
+}
+
 /// Regression test: the session was renewed until the table arrived.
 #[tokio::test]
 async fn closing_ends_a_join_that_waits_for_its_table() {
@@ -190,6 +236,10 @@ fn healthy(request: &crate::fake::Request) -> Act {
     Act::ok(match &*request.line {
         "POST /v1/sessions" => {
             r#"{"session":"00000000000000000000000000000007","ttl_ms":2000,"expires_in_ms":2000}"#
+        }
+        line if line.starts_with("GET /v1/sessions/") => {
+            r#"{"session":"00000000000000000000000000000007","owner":"m","ttl_ms":2000,
+                "expires_in_ms":1900,"leases":[],"waits":[]}"#
         }
         line if line.ends_with("/renew") => r#"{"expires_in_ms":2000}"#,
         line if line.starts_with("DELETE /v1/sessions/") => r#"{"released":[]}"#,

@@ -11,6 +11,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "axum",
         &[
             "client/examples/",
+            "client/tests/level1/rings.rs",
             "src/http/",
             "tests/level1/cache/",
             "tests/level1/processes/",
