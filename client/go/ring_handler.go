@@ -36,7 +36,7 @@ type HandlerConfig struct {
 	// ForwardTimeout is how long another member may take to begin its response. Default: 30 s.
 	ForwardTimeout time.Duration
 	// Grace is how long a request can continue after its slot has begun to move. Then its context
-	// is cancelled, and its connection is aborted. Default: 5 s.
+	// is cancelled, and its connection is aborted. A lost slot has no grace. Default: 5 s.
 	Grace time.Duration
 	// TLS is for members with an https address.
 	TLS *tls.Config
@@ -194,22 +194,24 @@ func (h *handler) serve(w http.ResponseWriter, r *keyedRequest, guard *Guard) {
 	stop := context.AfterFunc(guard.Context(), func() {
 		select {
 		case <-returned:
+			return
+		case <-guard.lost:
 		case <-time.After(h.config.Grace):
-			if err := response.abort(); errors.Is(err, http.ErrNotSupported) {
-				const text = "cannot abort a response: a ResponseWriter lacks the method Unwrap"
-				h.member.ring.client.cluster.log().Error(text)
-			}
-			cancel(ErrMoved)
 		}
+		if err := response.abort(); errors.Is(err, http.ErrNotSupported) {
+			const text = "cannot abort a response: a ResponseWriter lacks the method Unwrap"
+			h.member.ring.client.cluster.log().Error(text)
+		}
+		cancel(ErrMoved)
 	})
 	defer stop()
 	request := r.WithContext(ctx)
 	request.Body = io.NopCloser(bytes.NewReader(r.body))
 	h.next.ServeHTTP(response, request)
+	response.begin()
 	if wasAborted := response.finish(); wasAborted {
 		panic(http.ErrAbortHandler)
 	}
-	response.begin()
 }
 
 // look returns the session of the member as tables have it, or "", and a channel that is closed
@@ -236,12 +238,12 @@ func refuse(w http.ResponseWriter) {
 
 var errResponseTooLate = fmt.Errorf("lockring: the response was not sent: %w", ErrMoved)
 
-// A guardedResponse replaces a response that begins when its guard is not valid.
+// A guardedResponse sends nothing when its guard is not valid. Each write checks that, because
+// timers are late after a pause of the process.
 type guardedResponse struct {
 	http.ResponseWriter
 	guard    *Guard // nil for a request without a key
 	hasBegun bool
-	err      error // of all writes, if the response was replaced
 
 	mu                    sync.Mutex
 	hijacked              net.Conn
@@ -253,14 +255,12 @@ func (g *guardedResponse) begin() error {
 	if !g.hasBegun {
 		g.hasBegun = true
 		g.Header().Del(forwardedHeader)
-		if g.guard != nil && !g.guard.Valid() {
-			g.err = errResponseTooLate
-			clear(g.Header())
-			const text = "the member has lost the key; the request may have run"
-			http.Error(g.ResponseWriter, text, http.StatusBadGateway)
-		}
 	}
-	return g.err
+	if g.guard != nil && !g.guard.Valid() {
+		g.abort()
+		return errResponseTooLate
+	}
+	return nil
 }
 
 func (g *guardedResponse) WriteHeader(status int) {
@@ -280,7 +280,10 @@ func (g *guardedResponse) Write(data []byte) (int, error) {
 func (g *guardedResponse) Flush() { _ = g.FlushError() }
 
 func (g *guardedResponse) FlushError() error {
-	return cmp.Or(g.begin(), http.NewResponseController(g.ResponseWriter).Flush())
+	if err := g.begin(); err != nil {
+		return err
+	}
+	return http.NewResponseController(g.ResponseWriter).Flush()
 }
 
 func (g *guardedResponse) Hijack() (net.Conn, *bufio.ReadWriter, error) {
@@ -293,8 +296,13 @@ func (g *guardedResponse) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 		return nil, nil, errResponseTooLate
 	}
 	connection, buffers, err := http.NewResponseController(g.ResponseWriter).Hijack()
+	if err != nil || g.guard == nil {
+		return connection, buffers, err
+	}
 	g.hijacked = connection
-	return connection, buffers, err
+	guarded := guardedConn{connection, g}
+	buffers.Writer.Reset(guarded)
+	return guarded, buffers, nil
 }
 
 // Unwrap is for [http.ResponseController].
@@ -320,4 +328,17 @@ func (g *guardedResponse) finish() (wasAborted bool) {
 	defer g.mu.Unlock()
 	g.isFinished = true
 	return g.isAborted
+}
+
+// A guardedConn is the hijacked connection of a guardedResponse.
+type guardedConn struct {
+	net.Conn
+	response *guardedResponse
+}
+
+func (c guardedConn) Write(data []byte) (int, error) {
+	if err := c.response.begin(); err != nil {
+		return 0, err
+	}
+	return c.Conn.Write(data)
 }

@@ -22,8 +22,10 @@ const (
 // A term is the time of a member with one session.
 type term struct {
 	session *session
-	// Whether the member was draining when a table last had it, or was drained after that.
+	// Whether the member was draining when a table last had it.
 	wasDraining bool
+	// Whether the cluster has confirmed that the drain is complete.
+	isDrained bool
 	// Since when the tables show it as stalled, by the clock of leases, or 0.
 	stalledSince time.Duration
 	// Which requests are running, or need not be sent again.
@@ -54,7 +56,7 @@ func (m *Member) run() {
 		}
 	}
 	m.mu.Lock()
-	m.slots.endRequests()
+	m.loseRequests()
 	s := m.term.session
 	m.mu.Unlock()
 	closeSession(s)
@@ -68,29 +70,38 @@ func (m *Member) step(table *Table) time.Duration {
 		return 0
 	}
 	t := m.term
-	left, hasEnded := t.session.remaining(), t.session.held.Err() != nil
+	hasEnded := t.session.held.Err() != nil
+	left := t.session.remaining()
 	row := table.Members[m.config.Name]
 	isOnRing := !hasEnded && row.Session == shortID(t.session) && row.State != "lost"
 	if isOnRing {
 		t.wasDraining = row.State == "draining"
 	}
 	next := min(checkEvery, m.watchStall(isOnRing && row.Stalled))
+	if left == 0 {
+		m.loseRequests()
+	} else {
+		next = min(next, left)
+	}
 	switch {
 	case m.active.Err() != nil:
 		return 0
 	case isOnRing && left == 0:
 		// Another member may have the slots already. The next renewal decides.
-		m.slots.endRequests()
 		return lapsedCheckEvery
 	case isOnRing:
 		m.stepOnRing(table, row)
-		return min(next, left)
+		return next
 	}
 	m.startCalls(m.slots.update(table, m.config.Name, nil))
 	switch {
-	case m.drains || t.wasDraining:
+	case t.isDrained:
 		if m.slots.isEmpty() {
 			m.leave(ErrDrained)
+		}
+	case hasEnded && (m.drains || t.wasDraining):
+		if m.slots.isEmpty() {
+			m.leave(ErrSlotsLost)
 		}
 	case hasEnded && !t.joinsAgain:
 		t.joinsAgain = true
@@ -227,7 +238,7 @@ func (m *Member) join(ctx context.Context) (*session, error) {
 	return s, nil
 }
 
-// joinAgain begins the next term, unless the member leaves first.
+// joinAgain begins the next term, unless the member drains or leaves first.
 func (m *Member) joinAgain(lost *session) {
 	m.log().Warn("lockring: lost the session of a member", "error", context.Cause(lost.held))
 	lost.close(ErrClosed, 0)
@@ -239,7 +250,7 @@ func (m *Member) joinAgain(lost *session) {
 		m.log().Warn("lockring: cannot join the ring, trying again", "error", err)
 	}
 	m.update(func() {
-		if m.active.Err() != nil {
+		if m.active.Err() != nil || m.drains {
 			s.close(ErrClosed, 0)
 		} else {
 			m.term = &term{session: s}
@@ -247,8 +258,8 @@ func (m *Member) joinAgain(lost *session) {
 	})
 }
 
-// findOutIfDrained asks why the table no longer has this member. One without slots leaves at once
-// if an operator drains it, so no table shows it as draining. Its session then still exists.
+// findOutIfDrained asks why the table no longer has this member. If its session still exists, it
+// was drained, and has released all its slots. A lost member leaves the table, too.
 func (m *Member) findOutIfDrained(t *term) {
 	s := t.session
 	err := m.ring.client.cluster.call(s.held, &request{
@@ -259,7 +270,10 @@ func (m *Member) findOutIfDrained(t *term) {
 	} else if err != nil {
 		sleep(s.held, ringPause)
 	}
-	m.update(func() { t.wasDraining, t.asksForSession = err == nil, false })
+	m.update(func() {
+		t.isDrained = err == nil
+		t.asksForSession = false
+	})
 }
 
 func (m *Member) log() *slog.Logger {

@@ -17,6 +17,8 @@ var (
 	ErrMoved = errors.New("the slot is moving, or lost")
 	// ErrDrained says that a member has left its ring, because it or an operator asked for that.
 	ErrDrained = errors.New("the member was drained")
+	// ErrSlotsLost says that a member has left its ring, because its session ended during a drain.
+	ErrSlotsLost = errors.New("the session was lost: slots may not have been saved")
 	// ErrStalled says that a member has left its ring, because it made no progress.
 	ErrStalled = errors.New("the member has stalled: a callback or a request does not finish")
 )
@@ -75,6 +77,9 @@ type Member struct {
 	term    *term
 	slots   ownedSlots
 	drains  bool // whether this program has asked for a drain
+	// Done when the current requests have lost their slots. It exists only if there have been any.
+	valid      context.Context
+	invalidate context.CancelCauseFunc
 }
 
 // Join makes this process a member of the ring. It waits during an outage, and while another
@@ -115,17 +120,20 @@ func (m *Member) Serve(key string) (*Guard, error) {
 	if s.phase != phaseOpen || !m.isValid(s.session) {
 		return nil, ErrNotServed
 	}
-	if s.serving == nil {
-		s.serving, s.dismiss = context.WithCancelCause(context.Background())
+	if m.valid == nil {
+		m.valid, m.invalidate = context.WithCancelCause(context.Background())
+	}
+	if s.serving == nil || s.serving.Err() != nil {
+		s.serving, s.dismiss = context.WithCancelCause(m.valid)
 	}
 	s.requests++
-	g := &Guard{member: m, session: s.session, slot: number, epoch: s.epoch}
+	g := &Guard{member: m, session: s.session, slot: number, epoch: s.epoch, lost: m.valid.Done()}
 	g.serving, g.end = context.WithCancelCause(s.serving)
 	return g, nil
 }
 
 // Drain hands over all slots, and leaves the ring. If ctx is done first, the drain continues in the
-// background. If the member leaves for another reason, the error is that of [Member.Err].
+// background. If the member leaves without a complete hand-over, the error wraps [Member.Err].
 func (m *Member) Drain(ctx context.Context) error {
 	m.update(func() { m.drains = true })
 	var err error
@@ -152,7 +160,8 @@ func (m *Member) Close() {
 // asked for that, it should exit.
 func (m *Member) Done() <-chan struct{} { return m.done }
 
-// Err returns nil until the member has left, and then [ErrDrained], [ErrStalled] or [ErrClosed].
+// Err returns nil until the member has left, and then [ErrDrained], [ErrSlotsLost],
+// [ErrStalled] or [ErrClosed].
 func (m *Member) Err() error { return context.Cause(m.active) }
 
 // State reads a clock, so the result is also right just after a pause of the process.
@@ -169,6 +178,14 @@ func (m *Member) State() MemberState {
 }
 
 func (m *Member) isValid(s *session) bool { return m.active.Err() == nil && s.remaining() > 0 }
+
+// loseRequests tells all requests that their slots are lost. The caller holds the mutex.
+func (m *Member) loseRequests() {
+	if m.valid != nil {
+		m.invalidate(ErrMoved)
+		m.valid = nil
+	}
+}
 
 // update changes the state of the member, and asks for another step.
 func (m *Member) update(change func()) {
@@ -191,6 +208,7 @@ type Guard struct {
 	session    *session
 	slot       int
 	epoch      uint64
+	lost       <-chan struct{}
 	serving    context.Context
 	end        context.CancelCauseFunc
 	isReleased bool // the mutex of the member protects this

@@ -169,13 +169,6 @@ func (o *ownedSlots) isEmpty() bool {
 	return !slices.ContainsFunc(o[:], func(s ownedSlot) bool { return s.phase != phaseAbsent })
 }
 
-// endRequests asks the requests of all slots to end.
-func (o *ownedSlots) endRequests() {
-	for number := range o {
-		o[number].endRequests()
-	}
-}
-
 func (s *ownedSlot) endRequests() {
 	if s.serving != nil {
 		s.dismiss(ErrMoved)

@@ -189,6 +189,17 @@ func TestRingIgnoresTheOldTableOfALaggingNode(t *testing.T) {
 
 func TestRingClosesAHijackedConnectionAfterTheGrace(t *testing.T) {
 	t.Parallel()
+	drain := func(member *lockring.Member) { expect(t, member.Drain(t.Context()), nil) }
+	expectOnSocket(t, time.Second, drain, "open\ngo away\n")
+}
+
+func TestRingClosesAHijackedConnectionWhenItsSlotIsLost(t *testing.T) {
+	t.Parallel()
+	expectOnSocket(t, never, (*lockring.Member).Close, "open\n")
+}
+
+// expectOnSocket checks all that the client of a hijacked connection gets if the member leaves.
+func expectOnSocket(t *testing.T, grace time.Duration, leave func(*lockring.Member), want string) {
 	member := join(t, follow(t, newClient(t, shared.endpoints, never)),
 		lockring.MemberConfig{Name: "a"})
 	socket := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -200,7 +211,7 @@ func TestRingClosesAHijackedConnectionAfterTheGrace(t *testing.T) {
 	})
 	server := httptest.NewServer(member.Handler(socket, lockring.HandlerConfig{
 		Key:   func(*http.Request) (string, bool) { return "k", true },
-		Grace: time.Second, HoldTimeout: patience,
+		Grace: grace, HoldTimeout: patience,
 	}))
 	defer server.Close()
 	connection, err := net.Dial("tcp", server.Listener.Addr().String())
@@ -212,8 +223,8 @@ func TestRingClosesAHijackedConnectionAfterTheGrace(t *testing.T) {
 	io.WriteString(connection, "GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\n\r\n")
 	lines := bufio.NewReader(connection)
 	first, _ := lines.ReadString('\n')
-	member.Close()
-	if rest, err := io.ReadAll(lines); first+string(rest) != "open\ngo away\n" || err != nil {
+	leave(member)
+	if rest, err := io.ReadAll(lines); first+string(rest) != want || err != nil {
 		t.Errorf("got %q and %q: %v", first, rest, err)
 	}
 }

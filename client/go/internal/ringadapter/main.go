@@ -41,12 +41,15 @@ func main() {
 	report("address", listener.Addr().String())
 	go func() {
 		<-terminated
-		member.Drain(ctx)
-		report("drained", true)
+		report("drained", member.Drain(ctx) == nil)
 	}()
 	go func() {
 		<-member.Done()
-		reasons := map[error]string{lockring.ErrDrained: "drained", lockring.ErrStalled: "stalled"}
+		reasons := map[error]string{
+			lockring.ErrDrained:   "drained",
+			lockring.ErrSlotsLost: "lost",
+			lockring.ErrStalled:   "stalled",
+		}
 		report("left", reasons[member.Err()])
 	}()
 	log.Fatal(http.Serve(listener, member.Handler(http.HandlerFunc(handle), lockring.HandlerConfig{
@@ -108,6 +111,9 @@ func handle(w http.ResponseWriter, r *http.Request) {
 	case "repeat":
 		for send() && sleep(20*time.Millisecond) {
 		}
+	case "hang":
+		send()
+		<-r.Context().Done()
 	case "watch":
 		send()
 		select {
