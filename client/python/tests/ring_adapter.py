@@ -7,12 +7,11 @@ import signal
 import socket
 import sys
 import threading
-from contextlib import suppress
 from typing import Callable, Optional
 
 import uvicorn
 
-from lockring import Client, Member, Slots, Stalled
+from lockring import Client, Error, Member, Slots
 from lockring.asgi import Receive, Scope, Send, Sharded
 
 NAME = sys.argv[1]
@@ -64,6 +63,8 @@ async def handle(scope: Scope, receive: Receive, send: Send) -> None:
         disconnect = asyncio.ensure_future(receive())
         while not (await asyncio.wait({disconnect}, timeout=0.02))[0]:
             await send(part)
+    if headers.get(b"do") == b"hang":
+        await receive()
     if headers.get(b"do") == b"watch" and slot:
         await slot.moving
         await send({**part, "body": b"moved"})
@@ -71,9 +72,10 @@ async def handle(scope: Scope, receive: Receive, send: Send) -> None:
 
 
 def drain(member: Member) -> None:
-    with suppress(Stalled):
-        member.drain()
-    say(drained=True)
+    try:
+        say(drained=member.drain())
+    except Error:
+        say(drained=False)
 
 
 def report_end(member: Member) -> None:

@@ -103,6 +103,21 @@ class HttpTest(unittest.IsolatedAsyncioTestCase):
         async with await self.page["connect_to_owner"](first, path) as websocket:
             self.assertEqual(await websocket.recv(), second)
 
+    async def test_websocket_is_closed_when_its_slot_is_lost(self) -> None:
+        async def ignore_the_slot(websocket: Any) -> None:
+            await websocket.accept()
+            await send_changes(websocket)
+
+        address = self.listen()
+        member = self.client.join_ring("ignored", "m", ttl=LONG)
+        app = Starlette(routes=[WebSocketRoute("/", ignore_the_slot)])
+        self.serve(address, Sharded(app, member, lambda _: "k", hold_timeout=60, grace=LONG))
+        websocket = await self.page["connect_to_owner"](address, "/")
+        await websocket.recv()
+        self.client.close()
+        with self.assertRaises(ConnectionClosed):
+            await asyncio.wait_for(websocket.recv(), 60)
+
 
 class FewKeysTest(unittest.TestCase):
     def test_busiest_of_ten_members_has_twice_its_share_of_thirty_keys(self) -> None:

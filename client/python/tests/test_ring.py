@@ -7,14 +7,15 @@ import unittest
 import urllib.parse
 from functools import partial
 from typing import Any, Callable
+from unittest import mock
 
 from cluster import ENDPOINTS, LONG, ROOT, call, wait_until
 from faults import after_responses
 
-from lockring import Client, Member, NotServed, Slots, Stalled, Unavailable
+from lockring import Client, Closed, Member, NotServed, Slots, SlotsLost, Stalled, Unavailable
 from lockring._background import run, soon
 from lockring._ring import _close
-from lockring._slots import slot_of
+from lockring._slots import SLOTS, slot_of
 
 
 def wait_until_served(member: Member, key: str) -> None:
@@ -113,6 +114,21 @@ class RingTest(unittest.TestCase):
         wait_until_served(second, "k")
         second.drain()
 
+    def test_end_of_a_request_causes_no_scan_of_all_slots(self) -> None:
+        scanned: list[int] = []
+        server = mock.Mock()
+        member = self.client.join_ring(
+            "scanned", "m", ttl=LONG, give_up=lambda _: scanned.append(server.call_count)
+        )
+        wait_until_served(member, "k")
+        with member.serve("k"):
+            member.drain(timeout=0)
+            wait_until(lambda: len(member._table.moving) == 1 and not member._dirty)
+            server.side_effect = member._table.server
+            member._table.server = server
+        member.drain()
+        self.assertLess(scanned[-1], SLOTS)
+
     def test_slot_that_moves_on_at_once_is_taken_over_first(self) -> None:
         sent: set[int] = set()
         received: set[int] = set()
@@ -169,7 +185,9 @@ class RingTest(unittest.TestCase):
     def test_member_comes_back_before_its_lost_session_expires(self) -> None:
         member = self.client.join_ring("soon-back", "m", ttl=3600)
         # As after a pause of the process or the network.
-        soon(lambda: member._session.lose("test"))
+        lost = member._session
+        soon(lambda: lost.lose("test"))
+        lost.lost.wait()
         wait_until_served(member, "k")
         member.drain()
 
@@ -186,7 +204,7 @@ class RingTest(unittest.TestCase):
         replaced.set()
         # Until `first` is drained, it tries to join again.
         time.sleep(1)
-        self.assertTrue(first.drain(timeout=30))
+        self.assertRaises(SlotsLost, first.drain, timeout=30)
         second.drain()
 
     def test_member_that_is_drained_can_lose_its_session(self) -> None:
@@ -196,8 +214,18 @@ class RingTest(unittest.TestCase):
         with member.serve("k"):
             self.assertFalse(member.drain(timeout=1))
             run(_close(member._session))
-        wait_for_moves("unsaved", lambda: member.drain(timeout=1))
+        self.assertRaises(SlotsLost, member.drain)
         self.assertTrue(lost.is_set())
+
+    def test_drain_fails_if_the_session_ends_while_the_last_slots_are_saved(self) -> None:
+        member = self.client.join_ring("late", "m", give_up=lambda _: run(_close(member._session)))
+        wait_until_served(member, "k")
+        self.assertRaises(SlotsLost, member.drain)
+
+    def test_drain_fails_if_the_client_is_closed(self) -> None:
+        member = self.client.join_ring("closed", "m")
+        self.client.close()
+        self.assertRaises(Closed, member.drain)
 
     def test_member_can_be_drained_by_an_operator(self) -> None:
         member = self.client.join_ring("maintained", "m")

@@ -18,6 +18,7 @@ from ._errors import (
     LockTimeout,
     NotServed,
     Refused,
+    SlotsLost,
     Stalled,
     Unavailable,
 )
@@ -42,6 +43,7 @@ __all__ = [
     "Refused",
     "Slot",
     "Slots",
+    "SlotsLost",
     "Stalled",
     "Unavailable",
     "slot_of",

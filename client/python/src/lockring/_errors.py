@@ -40,6 +40,10 @@ class NotServed(Error):
         return type(self), (self.member, self.addresses), vars(self)
 
 
+class SlotsLost(Error):
+    """A ring member has lost its session before its drain was complete."""
+
+
 class Stalled(Error):
     """A ring member has left its ring, because it made no progress for its `stall_timeout`."""
 

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional
 from urllib.parse import quote
 
 from ._background import Notice, ends_within, run
-from ._errors import Closed, Error, NotServed, Refused, Stalled
+from ._errors import Closed, Error, NotServed, Refused, SlotsLost, Stalled
 from ._session import Session, SessionTerms
-from ._slots import Key, Slot, Slots, Table, slot_of
+from ._slots import SLOTS, Key, Slot, Slots, Table, slot_of
 
 if TYPE_CHECKING:
     from ._cluster import Answer
@@ -32,6 +32,7 @@ _PAUSE = 0.5
 _CHECK_EVERY = 0.1
 # How long a member waits until its session is closed. This then continues in the background.
 _CLOSE_WITHIN = 3.0
+_DRAIN_ERRORS = {"lost": SlotsLost, "stalled": Stalled, "closed": Closed}
 _log = logging.getLogger("lockring")
 
 
@@ -43,6 +44,15 @@ class Route(NamedTuple):
     #: The row of the owner, if that is another member, and is not lost.
     other: Optional[dict[str, Any]]
     is_moving: bool
+
+
+class _Due(NamedTuple):
+    """What a member must do with which slots. Those for a callback have their epochs."""
+
+    take: list[int]
+    take_over: dict[int, int]
+    give_up: dict[int, int]
+    release: list[int]
 
 
 async def _close(session: Session) -> None:
@@ -80,8 +90,8 @@ class Member:
         lose: Optional[Callable[[Slots], None]],
     ) -> None:
         self.name = name
-        #: Set when the membership has ended for good. The reason is `drained`, `stalled`, or
-        #: `closed` if the client was closed.
+        #: Set when the membership has ended for good. The reason is `drained`, `stalled`, `lost`
+        #: if the session has ended during a drain, or `closed` if the client was closed.
         self.left = Notice()
         self._sessions = sessions
         self._cluster = sessions.cluster
@@ -96,7 +106,7 @@ class Member:
         self._lose = lose or _nothing
         #: Locks the following fields, and is notified when they change.
         self._changed = threading.Condition()
-        #: Set and replaced when the table or the open slots change. Tasks wait for this.
+        #: Set and replaced when the table changes or slots are opened. Tasks wait for this.
         self._next_change = Notice()
         self._table = Table()
         #: Whether the table is still needed after this member has left, to forward requests.
@@ -105,6 +115,8 @@ class Member:
         self._held: dict[int, int] = {}
         #: The held slots that accept requests.
         self._open: set[int] = set()
+        #: The slots for which something may be due. A scan of all slots would delay requests.
+        self._dirty: set[int] = set()
         #: The requests in progress for each slot.
         self._requests: dict[int, set[Slot]] = {}
         self._drains = self._has_left = False
@@ -148,19 +160,22 @@ class Member:
                 if not self._requests[slot]:
                     del self._requests[slot]
                     if slot not in self._open:
+                        self._dirty.add(slot)
                         self._changed.notify_all()
 
     def drain(self, timeout: Optional[float] = None) -> bool:
         """Gives up all slots and leaves the ring. Returns whether that was done in time.
 
-        Raises `Stalled` if the member has left without handing over its slots for this reason.
+        Raises `SlotsLost`, `Stalled` or `Closed` if the member has left without doing that.
         """
         with self._changed:
             self._drains = True
             self._changed.notify_all()
         has_left = self.left.wait(timeout)
-        if self.left.reason == "stalled":
-            raise Stalled(f"ring member {self.name} was stalled, and has lost its slots")
+        reason = self.left.reason
+        if reason in _DRAIN_ERRORS:
+            text = f"ring member {self.name} was {reason}: slots may not have been saved"
+            raise _DRAIN_ERRORS[reason](text)
         return has_left
 
     def __enter__(self) -> "Member":
@@ -214,7 +229,7 @@ class Member:
             if not self._accepts(slot):
                 for request in requests:
                     request._has_ended |= not self._serves(slot)
-                    request.moving._set("moving" if request.is_valid() else "lost")
+                    request._warn()
 
     def _join(self) -> Session:
         """Joins with a new session. Waits while another session has the name of this member."""
@@ -259,7 +274,7 @@ class Member:
                 run(events.aclose())
 
     def _apply(self, event: dict[str, Any]) -> None:
-        self._table.apply(event)
+        self._dirty |= self._table.apply(event)
         if not (self._row() or {}).get("stalled"):
             self._stalled_since = None
         elif self._stalled_since is None:
@@ -299,11 +314,14 @@ class Member:
     def _run(self) -> None:
         """Calls the callbacks and changes slots, until the member is drained."""
         try:
-            self._serve_session()
-            while self._join_again():
+            while True:
                 self._serve_session()
+                if self._was_drained():
+                    return self._leave("drained")
+                if not self._join_again():
+                    return
         finally:
-            self._leave("drained" if self._drains else "closed")
+            self._leave("closed" if self._sessions.closed.is_set() else "lost")
 
     def _call(self, callback: Callable[[Slots], None], slots: dict[int, int]) -> bool:
         """Calls a callback until it succeeds. Returns `False` if the session is lost before."""
@@ -341,80 +359,78 @@ class Member:
         return False
 
     def _serve_session(self) -> None:
-        """Serves until the session is lost or the member is drained."""
+        """Serves until the session has ended, or the table no longer has this member."""
         # The slots that were given up, with their epochs. The member serves them again only after
         # it has taken them again.
         released: dict[int, int] = {}
-        drains_since: Optional[int] = None
+        is_draining = False
+        with self._changed:
+            self._dirty.update(range(SLOTS))
         while not self._session.has_ended() and not self._has_left:
-            if self._drains and drains_since is None:
-                drains_since = self._ask_to_drain()
+            if self._drains and not is_draining:
+                is_draining = self._ask_to_drain()
             with self._changed:
                 if self._session.remaining() == 0.0:
                     # Another member may have the slots already.
                     self._changed.wait(_PAUSE)
                     continue
-                epoch, row = self._table.epoch, self._row() or {}
-                is_on_ring = bool(row)
-                if not is_on_ring and drains_since is not None and drains_since <= epoch:
-                    return
-                if is_on_ring and row["state"] == "draining":
-                    # This member or an operator has started the drain.
-                    self._drains, drains_since = True, epoch
-                ours, to_take, leaving = self._assigned(released) if is_on_ring else ({}, [], {})
-                # Without this member in the table, others may have its slots already.
-                held = self._held if is_on_ring else {}
-                self._set_open({slot for slot, since in held.items() if ours.get(slot) == since})
-                kept = self._open | self._requests.keys()
-                to_give_up = {slot: since for slot, since in held.items() if slot not in kept}
-                # A slot that is already moving on is taken over, too: its data may be here.
-                absent = {slot: at for slot, at in {**ours, **leaving}.items() if slot not in held}
-                to_take_over = {slot: at for slot, at in absent.items() if released.get(slot) != at}
-                to_release = {slot: at for slot, at in absent.items() if released.get(slot) == at}
-                to_take = [slot for slot in to_take if slot not in held]
-                confirms = row.get("loading") and not to_take_over
-                is_idle = not (to_give_up or to_take_over or to_release or to_take or confirms)
-                if is_idle:
+                epoch = self._table.epoch
+                row = self._row()
+                if row is None:
+                    if epoch >= self._joined_at:
+                        return
                     self._changed.wait(_PAUSE)
-            if is_idle:
-                if not is_on_ring and epoch >= self._joined_at and self._was_drained():
-                    self._drains, drains_since = True, epoch
-            elif to_give_up:
-                if self._call(self._give_up, to_give_up):
-                    released.update(to_give_up)
+                    continue
+                if row["state"] == "draining":
+                    # This member or an operator has started the drain.
+                    self._drains = is_draining = True
+                due = self._update(released)
+                confirms = row.get("loading") and not due.take_over
+                if not (any(due) or confirms):
+                    self._changed.wait(_PAUSE)
+                    continue
+            if due.release:
+                self._report("release", epoch, ranges=_ranges(due.release))
+            elif due.give_up:
+                if self._call(self._give_up, due.give_up):
+                    released.update(due.give_up)
                     with self._changed:
-                        for slot in to_give_up:
+                        for slot in due.give_up:
                             del self._held[slot]
-            elif to_release:
-                self._report("release", epoch, ranges=_ranges(to_release))
-            elif to_take:
-                self._report("take", epoch, ranges=_ranges(to_take))
+            elif due.take:
+                self._report("take", epoch, ranges=_ranges(due.take))
             elif confirms:
                 self._report("confirm", epoch)
-            elif self._call(self._take_over, to_take_over):
+            elif self._call(self._take_over, due.take_over):
                 with self._changed:
-                    self._held.update(to_take_over)
+                    self._held.update(due.take_over)
 
-    def _set_open(self, slots: set[int]) -> None:
-        if slots != self._open:
-            self._open = slots
-            self._announce_change()
-
-    def _assigned(
-        self, released: dict[int, int]
-    ) -> tuple[dict[int, int], list[int], dict[int, int]]:
-        """The slots that this member serves, those that it can take, and those that leave it."""
-        table = self._table
-        ours, to_take, leaving = {}, [], {}
-        for slot, owner in enumerate(table.owners):
-            server, epoch = table.server(slot), table.epochs[slot]
-            if owner == self.name and server == self.name and released.get(slot) != epoch:
-                ours[slot] = epoch
-            elif owner == self.name and server in (None, self.name):
-                to_take.append(slot)
+    def _update(self, released: dict[int, int]) -> _Due:
+        """Opens and closes the dirty slots. Those for which something is due remain dirty."""
+        due = _Due(take=[], take_over={}, give_up={}, release=[])
+        opened = []
+        for slot in self._dirty:
+            is_owner = self._table.owners[slot] == self.name
+            server = self._table.server(slot)
+            epoch = self._table.epochs[slot]
+            if is_owner and server == self.name and self._held.get(slot) == epoch:
+                opened.append(slot)
+            elif slot in self._held:
+                self._open.discard(slot)
+                if slot not in self._requests:
+                    due.give_up[slot] = self._held[slot]
+            elif server == self.name and released.get(slot) != epoch:
+                # Also if the slot is already moving on: its data may be here.
+                due.take_over[slot] = epoch
+            elif is_owner and server in (None, self.name):
+                due.take.append(slot)
             elif server == self.name:
-                leaving[slot] = epoch
-        return ours, to_take, leaving
+                due.release.append(slot)
+        self._dirty = {slot for slots in due for slot in slots}
+        if opened:
+            self._open.update(opened)
+            self._announce_change()
+        return due
 
     def _report(self, how: str, epoch: int, **more: object) -> None:
         """Takes, confirms or releases slots, and waits for the table that shows it."""
@@ -426,29 +442,29 @@ class Member:
         except Error:
             time.sleep(_PAUSE)
 
-    def _ask_to_drain(self) -> Optional[int]:
-        """Asks the cluster to move the slots of this member to others.
-
-        Returns the epoch in which this began, or `None` if the call failed.
-        """
+    def _ask_to_drain(self) -> bool:
+        """Asks the cluster to move the slots to others. Returns `False` if it must ask again."""
         try:
-            body = {"session": self._session.id}
-            answer = self._change("POST", f"{self._path}/drain", body)
-            return int(answer.body["epoch"])
+            self._change("POST", f"{self._path}/drain", {"session": self._session.id})
+            return True
         except Refused:
             # The member is no longer on the ring with this session.
-            return 0
-        except Error:
-            time.sleep(_PAUSE)
-            return None
-
-    def _was_drained(self) -> bool:
-        """Whether a member that is in no table was drained.
-
-        It leaves at once if it has no slots. If its session is gone, it must join again instead.
-        """
-        try:
-            run(self._cluster.call("GET", f"/v1/sessions/{self._session.id}"))
             return True
         except Error:
+            time.sleep(_PAUSE)
             return False
+
+    def _was_drained(self) -> bool:
+        """Whether a member that has left the table has released all its slots.
+
+        Its session then still exists. The table alone cannot tell: a lost member leaves it, too.
+        """
+        while not self._session.has_ended():
+            try:
+                run(self._cluster.call("GET", f"/v1/sessions/{self._session.id}"))
+                return True
+            except Refused:
+                break
+            except Error:
+                time.sleep(_PAUSE)
+        return False

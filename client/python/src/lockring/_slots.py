@@ -8,7 +8,7 @@ from ._session import Session
 
 Key = Union[str, bytes]
 
-_SLOTS = 16384
+SLOTS = 16384
 
 
 def slot_of(key: Key) -> int:
@@ -43,12 +43,19 @@ class Slot:
         #: Set when the slot begins to move to another member, or may be lost. The move waits for
         #: this request, so a long one should end now.
         self.moving = Notice()
+        self._lost = Notice()
         self._session = session
         self._has_ended = False
 
     def is_valid(self) -> bool:
         """Whether this member may still serve the key. Check this before each answer and write."""
         return not self._has_ended and self._session.remaining() > 0.0
+
+    def _warn(self) -> None:
+        """Tells the request that its slot moves, or is lost."""
+        if not self.is_valid():
+            self._lost._set("lost")
+        self.moving._set(self._lost.reason or "moving")
 
 
 class Table:
@@ -57,13 +64,13 @@ class Table:
     def __init__(self) -> None:
         self.epoch = 0
         self.members: dict[str, dict[str, Any]] = {}
-        self.owners: list[Optional[str]] = [None] * _SLOTS
-        self.epochs = [0] * _SLOTS
+        self.owners: list[Optional[str]] = [None] * SLOTS
+        self.epochs = [0] * SLOTS
         #: The members that still serve moving slots, or `None`.
         self.moving: dict[int, Optional[str]] = {}
 
-    def apply(self, event: dict[str, Any]) -> None:
-        """Applies an event: a whole table, or the changes since the last one."""
+    def apply(self, event: dict[str, Any]) -> set[int]:
+        """Applies a whole table, or the changes since the last one. Returns the affected slots."""
         table = event["table"]
         self.epoch = table["epoch"]
         self.members = {row["member"]: row for row in event["members"]}
@@ -71,11 +78,16 @@ class Table:
             self.owners[first : last + 1] = [owner] * (last - first + 1)
         for first, last, epoch in table["epochs"]:
             self.epochs[first : last + 1] = [epoch] * (last - first + 1)
-        self.moving = {
+        moving = {
             slot: row["from"]
             for row in table["moving"]
             for slot in range(row["first"], row["last"] + 1)
         }
+        affected = {slot for slot, _ in moving.items() ^ self.moving.items()}
+        self.moving = moving
+        for first, last, _ in table["ranges"] + table["epochs"]:
+            affected.update(range(first, last + 1))
+        return affected
 
     def server(self, slot: int) -> Optional[str]:
         """The only member that may serve a slot now."""

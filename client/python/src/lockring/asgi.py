@@ -11,7 +11,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Awaitable, Iterable, MutableMapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any, Callable, Optional
 from urllib.parse import quote
 
@@ -63,6 +63,7 @@ class Sharded:
     - `hold_timeout`: how long a request waits for a member that serves its key. Then it gets 503.
     - `forward_timeout`: how long the owner has to begin its response. Then the request gets 504.
     - `grace`: how long a request may go on after its slot began to move. Then it is cancelled.
+      If the slot is lost, it is cancelled at once.
     - `tls`: for members whose address begins with `https://`.
 
     It goes on forwarding after the member has left, until the member's client is closed.
@@ -146,7 +147,7 @@ class Sharded:
                 if not await self._serve(request, slot):
                     # The slot must not wait for a client that does not read.
                     stack.close()
-                    await request.fail(502, "the key has moved to another member")
+                    await request.fail(502, "this member no longer serves the key")
                 return True
         route = self._member._route(key)
         if request.forwarded_to and not route.is_owner:
@@ -167,22 +168,21 @@ class Sharded:
     async def _serve(self, request: "_Request", slot: Slot) -> bool:
         """
         Returns only when the application has returned, because the slot can then move. Returns
-        `False` if it was cancelled.
+        `False` if it was cancelled, or has lost the slot.
         """
-        is_late = False
 
         async def send(message: Message) -> None:
-            nonlocal is_late
-            if message["type"] in _STARTS and not is_late and not slot.is_valid():
-                is_late = True
-                await request.fail(502, "this member has lost the key")
-            if is_late:
+            # This reads the clock, because the warning is late after a pause of the process.
+            if not slot.is_valid():
+                slot._warn()
+            if slot._lost.is_set():
                 raise ConnectionAbortedError("this member has lost the key")
             await request.send(message)
 
         async def wait_for_end_of_grace() -> None:
             await slot.moving
-            await asyncio.sleep(self._grace)
+            with suppress(TimeoutError):
+                await within(self._grace, slot._lost)
 
         scope = {**request.scope, "lockring.slot": slot}
         serving = create(self._app(scope, request.receive, send))
@@ -191,9 +191,7 @@ class Sharded:
             await _first(serving, grace)
         finally:
             grace.cancel()
-        if is_late:
-            return True
-        if serving.cancelled():
+        if serving.cancelled() or slot._lost.is_set():
             return False
         serving.result()
         return True
