@@ -53,6 +53,11 @@ export class SlotMovedError extends LockringError {
   override readonly name = "SlotMovedError";
 }
 
+/** A member has left its ring, because its session ended before its drain was complete. */
+export class SlotsLostError extends LockringError {
+  override readonly name = "SlotsLostError";
+}
+
 /** A member has left its ring, because a callback or a request did not finish. */
 export class MemberStalledError extends LockringError {
   override readonly name = "MemberStalledError";

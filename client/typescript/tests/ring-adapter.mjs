@@ -6,7 +6,7 @@ import http from "node:http";
 import { buffer } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Client, guardOf, MemberStalledError, shard } from "lockring";
+import { Client, guardOf, shard } from "lockring";
 
 const { env } = process;
 const name = process.argv[2];
@@ -39,6 +39,8 @@ async function handle(request, response) {
     do {
       if (!response.write(body)) await once(response, "drain", { signal }).catch(() => {});
     } while (await pause(20));
+  } else if (request.headers.do === "hang") {
+    response.write(body);
   } else if (request.headers.do === "watch") {
     response.write(body);
     if (!guard.signal.aborted) await once(guard.signal, "abort", { signal }).catch(() => {});
@@ -68,9 +70,13 @@ const options = {
   graceMs: Number(env.GRACE_MS),
 };
 server.on("request", shard(member, handle, options));
-process.on("SIGTERM", async () => {
-  await member.drain().catch(() => {});
-  report({ drained: true });
-});
+process.on("SIGTERM", () =>
+  member.drain().then(
+    () => report({ drained: true }),
+    () => report({ drained: false }),
+  ),
+);
 report({ address });
-report({ left: (await member.left) instanceof MemberStalledError ? "stalled" : "drained" });
+const error = await member.left;
+const reasons = { MemberStalledError: "stalled", SlotsLostError: "lost" };
+report({ left: error ? reasons[error.name] : "drained" });

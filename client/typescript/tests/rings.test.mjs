@@ -237,16 +237,40 @@ describe("rings", { concurrency: true }, () => {
     await until(() => !guards.some((guard) => guard.isValid));
   });
 
-  it("replaces the response of Express if the slot is lost", async () => {
+  it("aborts the response of Express if the slot is lost", async () => {
     const [{ server, address }, member] = [await listen(), await join("late", "a")];
     const app = express().use(async (_, response) => {
       await member.close();
       response.cookie("a", "b").json("too late");
     });
     server.on("request", shard(member, app, options));
-    const response = await fetch(`http://${address}`);
-    assert.deepEqual([response.status, response.headers.has("set-cookie")], [502, false]);
-    assert.match(await response.text(), /may have run\n$/);
+    await assert.rejects(fetch(`http://${address}`), /fetch failed/);
+  });
+
+  it("closes a WebSocket when its slot is lost", async () => {
+    const { server, address } = await listen();
+    const member = await join("lost-socket", "a");
+    const sockets = new WebSocketServer({ noServer: true });
+    const accept = (...upgrade) => sockets.handleUpgrade(...upgrade, () => {});
+    server.on("upgrade", shardUpgrades(member, accept, options));
+    const webSocket = new WebSocket(`ws://${address}`);
+    await once(webSocket, "open");
+    await member.close();
+    await until(() => webSocket.readyState === WebSocket.CLOSED);
+  });
+
+  it("takes one step for all requests that end in a turn of the event loop", async () => {
+    const member = await join("steps", "a");
+    const guards = await Promise.all(Array.from({ length: 100 }, (_, n) => serve(member, `${n}`)));
+    const drained = member.drain();
+    await until(() => guards.every((guard) => guard.signal.aborted));
+    let steps = 0;
+    member.keeper.changes.listeners.add(() => steps++);
+    // As between two timers, microtasks run between the releases.
+    for (const guard of guards) await guard.release();
+    await member.keeper.changes.next([]);
+    assert.equal(steps, 1);
+    await drained;
   });
 
   it("names the owner of a WebSocket, which closes it after the grace period", async () => {
@@ -266,7 +290,7 @@ describe("rings", { concurrency: true }, () => {
     const webSocket = new WebSocket(`ws://${refusal.headers["lockring-owner"]}`);
     await once(webSocket, "open");
     const events = Promise.all([once(webSocket, "message"), once(webSocket, "close")]);
-    await member.close();
+    await member.drain();
     const [[message], [code]] = await events;
     assert.deepEqual([`${message}`, code], ["go away", 1006]);
   });

@@ -12,6 +12,8 @@ export class Guard {
    * lower one than the highest that it has seen.
    */
   readonly epoch: number;
+  /** @internal Called when the slot is lost, also if it was moving before. */
+  onLost?: () => void;
   readonly #session: MemberSession;
   readonly #moved = new AbortController();
   #onRelease?: () => void;

@@ -12,9 +12,11 @@ import type { Keeper } from "./keeper.js";
 import type { Member } from "./member.js";
 import {
   answer,
+  beforeEachCall,
   FORWARDED,
-  guardResponse,
+  guardWrites,
   peekBody,
+  preventRefusal,
   takeForwarded,
   whenClosed,
 } from "./messages.js";
@@ -36,7 +38,10 @@ export interface ShardOptions {
   holdMs?: number;
   /** How long another member may take to begin its response. Default: 30 s. */
   forwardMs?: number;
-  /** A connection is aborted so long after the slot of its request began to move. Default: 5 s. */
+  /**
+   * A connection is aborted so long after the slot of its request began to move, and at once if the
+   * slot is lost. Default: 5 s.
+   */
   graceMs?: number;
   /** For members with an https address. */
   tls?: SecureContextOptions;
@@ -68,8 +73,9 @@ export function shard(
   const router = new Router(member.keeper, options);
   return (request, response) =>
     router.route(response, async (guard) => {
-      const ended = guardResponse(response, guard);
+      preventRefusal(response);
       if (!guard) return void (await handler(request, response));
+      const ended = new Promise<void>((resolve) => beforeEachCall(response, "end", resolve));
       const grace = new Grace(guard, response, options);
       try {
         const result = handler(request, response);
@@ -113,7 +119,10 @@ export function shardUpgrades(
   };
 }
 
-/** Aborts a connection a while after the slot has begun to move, or the client has gone. */
+/**
+ * Aborts a connection when the slot is lost, and a while after the slot has begun to move or the
+ * client has gone.
+ */
 class Grace {
   readonly closed: Promise<void>;
   readonly over: Promise<void>;
@@ -121,6 +130,7 @@ class Grace {
   #isStopped = false;
 
   constructor(guard: Guard, connection: ServerResponse | Duplex, options: ShardOptions) {
+    guardWrites(connection, guard);
     this.closed =
       connection instanceof ServerResponse
         ? whenClosed(connection)
@@ -133,6 +143,7 @@ class Grace {
       const start = (): void => {
         if (!this.#isStopped) this.#timer ??= setTimeout(abort, options.graceMs ?? GRACE_MS);
       };
+      guard.onLost = abort;
       const { signal } = guard;
       if (signal.aborted) start();
       signal.addEventListener("abort", start);

@@ -8,7 +8,7 @@
 
 import { bootTime, checkAt, keepAlive } from "../clock.js";
 import { type Call, isRefused } from "../cluster.js";
-import { ClientClosedError, LockLostError, MemberStalledError } from "../errors.js";
+import { ClientClosedError, LockLostError, MemberStalledError, SlotsLostError } from "../errors.js";
 import { abortable, pause, type Signals } from "../waiting.js";
 import type { Guard } from "./guard.js";
 import type { MemberOptions } from "./member.js";
@@ -24,8 +24,10 @@ const JOIN_PAUSE_MS = 1_000;
 /** The time of a member with one session. */
 interface Term {
   readonly session: MemberSession;
-  /** Whether the member was draining when a table last had it, or was drained after that. */
+  /** Whether the member was draining when a table last had it. */
   wasDraining?: boolean;
+  /** Whether the cluster has confirmed that the drain is complete. */
+  isDrained?: boolean;
   /** Since when the tables show it as stalled, by `bootTime`. */
   stalledSince?: number;
   /** Which requests are running, or need not be sent again. */
@@ -93,7 +95,7 @@ export class Keeper {
     clearTimeout(this.#timer);
     this.view.changes.listeners.delete(this.#wake);
     void this.session.abandon(reason).then(() => this.#onLeft(error));
-    this.#slots.dismiss();
+    this.#slots.dismiss(this.session);
   }
 
   #begin(session: MemberSession): void {
@@ -102,14 +104,14 @@ export class Keeper {
     this.#wake();
   }
 
-  /** Asks for a step. */
+  /** Asks for a step. It looks at all slots, so all changes in a turn of the loop share one. */
   readonly #wake = (): void => {
     if (this.#isStepDue) return;
     this.#isStepDue = true;
-    queueMicrotask(() => {
+    setImmediate(() => {
       this.#isStepDue = false;
       if (!this.hasLeft && !this.view.closed.some((signal) => signal?.aborted)) this.#step();
-      this.#slots.dismiss();
+      this.#slots.dismiss(this.session);
       this.changes.notify();
     });
   };
@@ -156,13 +158,16 @@ export class Keeper {
 
   #stepOffRing(term: Term, table: Table): void {
     for (const call of this.#slots.update(table, this.name).calls) void this.#call(call);
-    if (this.#drains || term.wasDraining) {
+    if (term.isDrained) {
       if (this.#slots.isEmpty) this.leave();
-    } else if (term.session.ended.aborted) {
-      if (!term.joinsAgain) void this.#joinAgain();
+    } else if (!term.session.ended.aborted) {
+      if (!term.asksForSession) void this.#findOutIfDrained(term);
+    } else if (this.#drains || term.wasDraining) {
+      const text = `the member "${this.name}" has lost its session: slots may not have been saved`;
+      if (this.#slots.isEmpty) this.leave(new SlotsLostError(text));
+    } else if (!term.joinsAgain) {
       term.joinsAgain = true;
-    } else if (!term.asksForSession) {
-      void this.#findOutIfDrained(term);
+      void this.#joinAgain();
     }
   }
 
@@ -244,7 +249,7 @@ export class Keeper {
     while (!this.hasLeft) {
       try {
         const session = await this.#join([this.#leaving.signal]);
-        if (this.hasLeft) return await session.abandon(this.#leaving.signal.reason);
+        if (this.hasLeft || this.#drains) return await session.abandon(this.session.ended.reason);
         return this.#begin(session);
       } catch (error) {
         if (!this.hasLeft) this.#warn(`cannot join, trying again: ${error}`);
@@ -254,8 +259,8 @@ export class Keeper {
   }
 
   /**
-   * Asks why the table no longer has this member. One without slots leaves at once if an operator
-   * drains it, so no table shows it as draining. Its session then still exists.
+   * Asks why the table no longer has this member. If its session still exists, it was drained, and
+   * has released all its slots. A lost member leaves the table, too.
    */
   async #findOutIfDrained(term: Term): Promise<void> {
     const { session } = term;
@@ -263,7 +268,7 @@ export class Keeper {
     try {
       const path = `/v1/sessions/${session.id}`;
       await this.view.context.cluster.call({ method: "GET", path, signals: [session.ended] });
-      term.wasDraining = true;
+      term.isDrained = true;
     } catch (error) {
       if (isRefused(error, "session_gone")) void session.abandon(new LockLostError(error.message));
       else await pause(PAUSE_MS, []);

@@ -42,9 +42,9 @@ export class Member {
   /** @internal */
   readonly keeper: Keeper;
   /**
-   * Resolves when the member has left for good: with `undefined` after a drain, which an operator
-   * can also start, and otherwise with a `MemberStalledError` or a `ClientClosedError`. If your
-   * program has not asked for that, it should exit.
+   * Resolves when the member has left for good: with `undefined` after a complete drain, which an
+   * operator can also start, and otherwise with a `SlotsLostError`, a `MemberStalledError` or a
+   * `ClientClosedError`. If your program has not asked for that, it should exit.
    */
   readonly left: Promise<Error | undefined>;
 

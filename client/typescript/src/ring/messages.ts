@@ -1,6 +1,7 @@
 /** Reads and changes the request and the response that a handler gets. */
 
 import type { IncomingMessage, ServerResponse } from "node:http";
+import type { Duplex } from "node:stream";
 
 import type { Guard } from "./guard.js";
 
@@ -76,37 +77,35 @@ export function peekBody(request: IncomingMessage, bytesMax: number): Promise<Bu
 }
 
 /**
- * Removes the header of a refusal from the response of a handler, and replaces the response if it
- * begins when the guard is not valid. The promise resolves when the handler calls `end`.
+ * Aborts a connection instead of writing to it when the guard is not valid. Each write checks that,
+ * because timers are late after a pause.
  */
-export function guardResponse(response: ServerResponse, guard?: Guard): Promise<void> {
-  let state: "new" | "open" | "replacing" | "replaced" = "new";
-  const begin = (): void => {
-    state = "open";
-    response.removeHeader(FORWARDED);
-    if (!guard || guard.isValid) return;
-    for (const name of response.getHeaderNames()) response.removeHeader(name);
-    response.statusMessage = "";
-    state = "replacing";
-    answer(response, 502, "the member has lost the key; the request may have run");
-    state = "replaced";
-  };
-  return new Promise((onEnd) => {
-    for (const name of ["writeHead", "flushHeaders", "write", "end"] as const) {
-      const original = response[name] as (...values: unknown[]) => unknown;
-      const guarded = (...values: unknown[]): unknown => {
-        if (state === "new") begin();
-        if (name === "end" && state !== "replacing") onEnd();
-        if (state !== "replaced") {
-          return original.apply(response, name === "writeHead" ? values.map(clean) : values);
-        }
-        const done = values.at(-1);
-        if (typeof done === "function") process.nextTick(done);
-        return name === "write" || response;
-      };
-      Object.assign(response, { [name]: guarded });
-    }
+export function guardWrites(connection: ServerResponse | Duplex, guard: Guard): void {
+  for (const method of ["flushHeaders", "write", "end"]) {
+    beforeEachCall(connection, method, () => {
+      if (!guard.isValid) connection.destroy();
+    });
+  }
+}
+
+/** Calls `listener` before each call of a method, if the object has that. */
+export function beforeEachCall(object: object, method: string, listener: () => void): void {
+  const original = Reflect.get(object, method);
+  if (!original) return;
+  Reflect.set(object, method, (...values: unknown[]) => {
+    listener();
+    return original.apply(object, values);
   });
+}
+
+/** Removes the header of a refusal from the response of a handler. */
+export function preventRefusal(response: ServerResponse): void {
+  const { writeHead } = response;
+  // Node.js calls this itself if the handler does not.
+  response.writeHead = (...values: unknown[]) => {
+    response.removeHeader(FORWARDED);
+    return Reflect.apply(writeHead, response, values.map(clean));
+  };
 }
 
 /** Removes the header of a refusal from an argument of `writeHead`. */

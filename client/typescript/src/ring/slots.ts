@@ -100,10 +100,14 @@ export class OwnedSlots {
     return guard;
   }
 
-  /** Asks the requests to end whose slot is closed, or whose session is not valid. */
-  dismiss(): void {
+  /** Asks the requests to end whose slot is closed or lost. `current` is the newest session. */
+  dismiss(current: MemberSession): void {
+    const { isValid } = current;
     for (const guard of this.#guards) {
-      if (this.#slots[guard.slot].phase === "closed" || !guard.isValid) guard.dismiss();
+      const { phase, session } = this.#slots[guard.slot];
+      const isLost = !isValid || session !== current;
+      if (isLost) guard.onLost?.();
+      if (isLost || phase === "closed") guard.dismiss();
     }
   }
 
