@@ -160,9 +160,11 @@ class Cluster:
         """Pauses nodes. Their connections remain open."""
         for node in nodes:
             os.kill(node["pid"], signal.SIGSTOP)
-        yield
-        for node in nodes:
-            os.kill(node["pid"], signal.SIGCONT)
+        try:
+            yield
+        finally:
+            for node in nodes:
+                os.kill(node["pid"], signal.SIGCONT)
 
     def outage(self):
         """Pauses all nodes except for the leader, which can then only reject requests."""

@@ -1,12 +1,11 @@
 """Scenarios for the rules of the HTTP wrapper, see docs/rings/http.md."""
 
 import gzip
-import http.client
 import select
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 from program import SOON, until
-from ring import BATCH, SLOTS, Peer, Ring
+from ring import BATCH, SLOTS, Peer, Ring, connection_breaks
 
 # Its slot is 0, so it is in the first batch that `_take_away` moves.
 FIRST = "key-17368"
@@ -34,13 +33,6 @@ def _assert_has_not_run(response):
 
 def _assert_may_have_run(response):
     assert response.status == 502 and b"may have run" in response.body, response.status
-
-
-@contextmanager
-def _connection_breaks():
-    with suppress(ConnectionError, http.client.IncompleteRead):
-        yield
-        raise AssertionError("the response has ended as if it were complete")
 
 
 def request_is_served_by_the_owner(ring):
@@ -159,7 +151,7 @@ def request_that_may_have_run_is_not_repeated(ring):
     received.send_chunk(b"half")
     response = request.getresponse()
     received.hang_up()
-    with _connection_breaks():
+    with connection_breaks():
         response.read()
     assert peer.receives_nothing()
 
@@ -305,27 +297,46 @@ def long_requests_do_not_block_a_move(ring):
     assert slow.is_held(), "the grace period begins only with a move"
     _take_away(ring)
     until(lambda: _is_released(ring))
-    with _connection_breaks():
+    with connection_breaks():
         stream.read()
-    with _connection_breaks():
+    with connection_breaks():
         unread.answer()
     with suppress(ConnectionError):
         _assert_may_have_run(slow.answer())
 
 
+def requests_end_when_their_member_is_cut_off(ring):
+    """A lost slot has no grace period, even if it was moving before."""
+    member = ring.first_member(TTL_MS=6000)
+    streams = [member.send(key, body=b"x", Do="hang").getresponse() for key in (FIRST, "k")]
+    slow = member.send("k", Sleep_Ms="600000")
+    until(lambda: len(member.said("begin")) == 3)
+    _take_away(ring)
+    member.wait_for("give_up")
+    with ring.pause(*ring.nodes):
+        for stream in streams:
+            with connection_breaks():
+                stream.read()
+        with suppress(ConnectionError):
+            _assert_may_have_run(slow.answer())
+
+
 def paused_member_does_not_answer_for_a_lost_slot(ring):
-    """A running request gets 502, a stream is notified, and a held one goes to the new owner."""
+    """A request fails, a stream sends nothing more, and a held request goes to the new owner."""
     member = ring.first_member(TTL_MS=4000)
     peer = Peer(ring)
     watching = member.send("k", body=b"here,", Do="watch").getresponse()
+    assert watching.read(5) == b"here,"
     running = member.send("k", Sleep_Ms="3000")
     until(lambda: len(member.said("begin")) == 2)
     with member.paused():
         ring.wait(lambda table: table.rows["a"]["state"] == "lost")
         peer.cooperate(lambda: ring.table().slots("peer") == SLOTS)
         waiting = member.send("k")
-    _assert_may_have_run(running.answer())
-    assert watching.read() == b"here,moved"
+    with suppress(ConnectionError):
+        _assert_may_have_run(running.answer())
+    with connection_breaks():
+        watching.read(1)
     peer.receive().answer()
     assert waiting.answer().body == b"peer" and len(member.said("begin")) == 2
 

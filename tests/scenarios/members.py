@@ -3,7 +3,7 @@
 import itertools
 
 from program import until
-from ring import BATCH, SLOTS, Peer
+from ring import BATCH, SLOTS, Peer, connection_breaks
 
 
 def _assert_stalls_and_leaves(ring, member):
@@ -43,16 +43,17 @@ def take_over_hangs(ring):
 
 
 def give_up_hangs(ring):
-    """The member keeps its slots until it leaves. Its drain returns, and its guards signal it."""
+    """The member keeps its slots until it leaves. Its drain fails, and its requests end."""
     member = ring.first_member(GIVE_UP="hang", STALL_MS=2000)
     peer = Peer(ring)
     member.wait_for("give_up")
-    watching = member.send(ring.table().key("a"), body=b"here,", Do="watch").getresponse()
+    stream = member.send(ring.table().key("a"), body=b"x", Do="hang").getresponse()
     member.process.terminate()
     assert ring.wait(lambda table: table.rows["a"]["stalled"]).slots("a") == SLOTS
     _assert_stalls_and_leaves(ring, member)
-    member.wait_for("drained")
-    assert watching.read() == b"here,moved"
+    assert member.wait_for("drained") == [False]
+    with connection_breaks():
+        stream.read()
     _assert_stays_away(ring, member, peer)
 
 
@@ -74,6 +75,27 @@ def member_joins_again_after_its_session_has_ended(ring):
     until(lambda: len(member.said("take_over")) == 2)
     assert int(member.ask("k").headers["Epoch"]) > epoch
     assert (member.said("lose"), member.said("give_up")) == ([SLOTS], [])
+
+
+def session_is_lost_during_a_drain(ring):
+    """The drain fails, and a request ends without the rest of its grace period."""
+    member = ring.first_member()
+    stream = member.send("k", body=b"x", Do="hang").getresponse()
+    member.process.terminate()
+    member.wait_for("give_up")
+    ring.call("DELETE", f"/sessions/{ring.table().rows['a']['session']}?reason=test")
+    with connection_breaks():
+        stream.read()
+    assert member.wait_for("drained") == [False]
+    assert member.wait_for("left") == ["lost"]
+
+
+def last_member_saves_all_slots_at_once(ring):
+    """No member takes over, so batches would only delay it."""
+    member = ring.first_member()
+    member.process.terminate()
+    assert member.wait_for("drained") == [True]
+    assert member.said("give_up") == [SLOTS]
 
 
 def mixed_members_forward_to_each_other(ring):

@@ -35,6 +35,13 @@ def slot_of(key):
     return int.from_bytes(hashlib.sha1(key.encode()).digest()[:2], "big") >> 2
 
 
+@contextmanager
+def connection_breaks():
+    with suppress(ConnectionError, http.client.IncompleteRead):
+        yield
+        raise AssertionError("the response has ended as if it were complete")
+
+
 class Table:
     """The ring at one time."""
 
