@@ -49,7 +49,8 @@ pub(crate) async fn serve<C, E>(
             }
             () = stop.cancelled() => break,
         };
-        let (address, needs_no_token) = (from.ip(), access.tokens().is_empty());
+        let address = from.ip();
+        let needs_no_token = access.tokens().is_empty();
         match (access.connections.admit(address, needs_no_token), refusal) {
             (Ok(admitted), _) => {
                 let budget = Arc::clone(&admitted.budget);

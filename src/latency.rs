@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn old_samples_are_forgotten_when_new_ones_arrive() {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let start = Instant::now();
+        let ms = Duration::from_millis;
         let mut latencies = Latencies::default();
         assert_eq!(latencies.spread(), None);
         let mut add = |began, ended| {

@@ -123,9 +123,10 @@ impl Options {
     async fn run(&self) -> Result<()> {
         let out = self.out();
         let machine = machine::describe(&self.data_dir)?;
-        let mut results = match self.add {
-            true => Results::read(&out)?,
-            false => Results::new(machine.clone(), self.scale().leases)?,
+        let mut results = if self.add {
+            Results::read(&out)?
+        } else {
+            Results::new(machine.clone(), self.scale().leases)?
         };
         let before = &results.machine;
         ensure!(
@@ -140,9 +141,10 @@ impl Options {
         let systems = self.systems(&mut results)?;
         let rounds = self.rounds.unwrap_or(if self.quick { 1 } else { 3 });
         // If the run is interrupted, the published results must remain as they are.
-        let so_far: &Path = match out == Path::new(results::PUBLISHED) {
-            true => Path::new(UNPUBLISHED),
-            false => &out,
+        let so_far: &Path = if out == Path::new(results::PUBLISHED) {
+            Path::new(UNPUBLISHED)
+        } else {
+            &out
         };
         for round in 1..=rounds {
             results.floor.push(Floor::measure(&self.data_dir)?);
@@ -174,9 +176,10 @@ impl Options {
     }
 
     fn scale(&self) -> Scale {
-        let (measured, leases) = match self.quick {
-            true => (Duration::from_millis(300), 1_000),
-            false => (Duration::from_secs(3), 1_000_000),
+        let (measured, leases) = if self.quick {
+            (Duration::from_millis(300), 1_000)
+        } else {
+            (Duration::from_secs(3), 1_000_000)
         };
         Scale {
             measured,
@@ -233,7 +236,8 @@ impl Options {
         let attempts = if self.quick { 1 } else { ATTEMPTS };
         let mut attempt = 1;
         loop {
-            let (scale, data) = (self.scale(), self.data_dir.as_path());
+            let scale = self.scale();
+            let data = self.data_dir.as_path();
             let measured = match system {
                 System::Lockring => measure::<Lockring>(workloads, scale, data).await,
                 System::Etcd => measure::<Etcd>(workloads, scale, data).await,

@@ -143,9 +143,10 @@ fn floor(results: &Results, workload: Workload, metric: Metric) -> Option<String
 
 /// How many times as good the first value is.
 fn times_as_good(metric: Metric, one: Option<f64>, other: Option<f64>) -> Option<f64> {
-    match metric.is_better_if_higher() {
-        true => Some(one? / other?),
-        false => Some(other? / one?),
+    if metric.is_better_if_higher() {
+        Some(one? / other?)
+    } else {
+        Some(other? / one?)
     }
 }
 

@@ -175,7 +175,8 @@ impl Workload {
 
 /// Each client acquires one lock in each second, at a random time.
 async fn pace<T: Client>(clients: Vec<T>, servers: &Servers, scale: Scale) -> Result<Figures> {
-    let (tally, start) = (Tally::new(&servers.pids)?, Instant::now());
+    let tally = Tally::new(&servers.pids)?;
+    let start = Instant::now();
     let clients = (0..).zip(clients).map(async |(nth, mut client): (u32, T)| {
         for second in 0..=scale.measured.as_secs() {
             let due = Duration::from_secs(second) + Duration::from_millis(fastrand::u64(..1000));
@@ -295,7 +296,8 @@ async fn keep_acquiring(mut client: impl Client, tally: Rc<Tally>) {
 /// Acquires and releases a new lock, because a failed attempt may have acquired its lock. Returns
 /// whether both have succeeded.
 async fn attempt(client: &mut impl Client, tally: &Tally) -> bool {
-    let (lock, began) = (format!("failover-{}", fastrand::u64(..)), Instant::now());
+    let lock = format!("failover-{}", fastrand::u64(..));
+    let began = Instant::now();
     let Ok(Ok(())) = timeout(ATTEMPT_TIMEOUT, client.acquire(&lock)).await else {
         return false;
     };

@@ -299,7 +299,8 @@ mod tests {
 
     #[test]
     fn a_scan_visits_each_slot_once() {
-        let (mut cursor, mut visited) = (0, Vec::new());
+        let mut cursor = 0;
+        let mut visited = Vec::new();
         loop {
             let scan = planned(&format!("scan {cursor} match a* count 1000"));
             let Slots::Whole(slots) = &scan.parts[0].slots else {

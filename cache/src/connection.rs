@@ -119,7 +119,9 @@ impl Connection {
 
     /// Takes the requests that have arrived.
     fn batch(&mut self) -> (Vec<Step>, Next) {
-        let (mut steps, mut bytes, mut words_total) = (Vec::new(), 0, 0);
+        let mut steps = Vec::new();
+        let mut bytes = 0;
+        let mut words_total = 0;
         let refuse = |error: &str| {
             let error = format!("ERR Protocol error: {error}");
             Step::Close(Reply::Error(error.into()))
@@ -131,7 +133,8 @@ impl Connection {
                     let words = self.parser.args(&input[..length]).iter();
                     let words: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
                     self.input.bytes.advance(length);
-                    (bytes, words_total) = (bytes + length, words_total + words.len());
+                    bytes = bytes + length;
+                    words_total = words_total + words.len();
                     self.session.next(&self.node, &words)
                 }
                 Ok(Parsed::Nothing(length)) => {
@@ -165,7 +168,8 @@ impl Connection {
     /// Runs the requests together, and sends the replies, in several pieces if they are large.
     async fn answer(&mut self, steps: Vec<Step>) -> io::Result<()> {
         let parts = (1..).zip(&steps).map(|(number, step)| step.parts(number));
-        let (mut parts_of, mut all) = (Vec::new(), Vec::new());
+        let mut parts_of = Vec::new();
+        let mut all = Vec::new();
         for parts in parts {
             parts_of.push(parts.len());
             all.extend(parts);
@@ -185,9 +189,10 @@ impl Connection {
     }
 
     fn request_bytes_max(&self) -> usize {
-        match self.session.is_authenticated {
-            true => REQUEST_BYTES_MAX,
-            false => FIRST_REQUEST_BYTES_MAX,
+        if self.session.is_authenticated {
+            REQUEST_BYTES_MAX
+        } else {
+            FIRST_REQUEST_BYTES_MAX
         }
     }
 
@@ -266,7 +271,8 @@ mod tests {
     async fn large_buffer_is_released_after_the_request() {
         // The buffer doubles when it is full, so it is only a little longer than this request.
         let request = vec![b'x'; 4 * KEPT_BYTES - 4 * READ_BYTES];
-        let (mut input, mut stream) = (Input::default(), request.as_slice());
+        let mut input = Input::default();
+        let mut stream = request.as_slice();
         while input.read(&mut stream).await.unwrap() > 0 {}
         input.bytes.advance(request.len());
         input.read(&mut stream).await.unwrap();

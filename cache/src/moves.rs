@@ -60,7 +60,9 @@ impl Node {
     pub(crate) async fn is_reached(&self) -> Result<(), String> {
         // The other node needs time to find out that it cannot connect.
         let within = 2 * REACH_WITHIN;
-        let (now, me, mut result) = (self.ring.now(), self.identity(), Ok(()));
+        let now = self.ring.now();
+        let me = self.identity();
+        let mut result = Ok(());
         let live = now
             .members
             .iter()
@@ -69,7 +71,8 @@ impl Node {
             .filter_map(Peer::of)
             .filter(|it| it.member != me.member)
         {
-            let (name, at) = (&other.member, &other.address);
+            let name = &other.member;
+            let at = &other.address;
             let answer = self.peers.call(&other, Request::Reach(me.clone()), within);
             result = Err(match answer.await {
                 Ok(Response::Reached(Ok(()))) => return Ok(()),
@@ -146,7 +149,9 @@ impl Node {
     /// The next values to send, and their number. Removes the slots that are complete.
     fn next_values(&self, slots: &mut Vec<u16>, sent: &mut Option<Key>) -> (Vec<MovingSlot>, u64) {
         let (now, store) = (wall_millis(), self.store.lock());
-        let (mut moving, mut keys, mut bytes) = (Vec::new(), 0, 0);
+        let mut moving = Vec::new();
+        let mut keys = 0;
+        let mut bytes = 0;
         while let Some(slot) = slots.last().copied() {
             let mut entries = Vec::new();
             let after = sent.take();
@@ -157,7 +162,8 @@ impl Node {
                     expires - now
                 };
                 bytes += key.len() + value.len();
-                let (name, uses) = (Bytes::copy_from_slice(key), store.uses(key));
+                let name = Bytes::copy_from_slice(key);
+                let uses = store.uses(key);
                 entries.push((name, value.clone(), lives_for, uses));
                 if bytes > REQUEST_BYTES {
                     *sent = Some(key.clone());

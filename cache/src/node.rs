@@ -109,7 +109,8 @@ impl Node {
 
     /// This node, as others see it.
     pub(crate) fn identity(&self) -> Peer {
-        let (now, member) = (self.ring.now(), self.config.member.to_string());
+        let now = self.ring.now();
+        let member = self.config.member.to_string();
         let session = now.member(&member).map(|row| row.session.clone());
         Peer {
             member,
@@ -157,7 +158,9 @@ impl Node {
         };
         // When the replies are large, or the store was locked for long, the remaining parts are
         // left for another call. All of them, so that they stay in order.
-        let (begun, mut size, mut ran) = (Instant::now(), 0, Vec::new());
+        let begun = Instant::now();
+        let mut size = 0;
+        let mut ran = Vec::new();
         let mut is_over = false;
         for (nth, part) in parts.iter().enumerate() {
             let is_continued = nth > 0 && part.is_joined(&parts[nth - 1]);
@@ -176,7 +179,9 @@ impl Node {
                     }
                 }
                 Slots::Whole(slots) => {
-                    let (mut others, mut done, mut with_keys) = (Vec::new(), None, 0);
+                    let mut others = Vec::new();
+                    let mut done = None;
+                    let mut with_keys = 0;
                     for slot in slots {
                         if is_over || !serves(*slot) {
                             others.push(*slot);
@@ -201,15 +206,17 @@ impl Node {
         }
         drop(store);
         // If the process was paused, another node may have got the slots before the store was read.
-        match guards.values().flatten().all(SlotGuard::is_valid) {
-            true => ran,
-            false => vec![Ran::Uncertain; parts.len()],
+        if guards.values().flatten().all(SlotGuard::is_valid) {
+            ran
+        } else {
+            vec![Ran::Uncertain; parts.len()]
         }
     }
 
     /// Removes expired values, and those of slots that other nodes have taken.
     pub(crate) async fn sweep(&self) {
-        let (mut next, mut epoch) = (0, 0);
+        let mut next = 0;
+        let mut epoch = 0;
         loop {
             sleep(SWEEP_EVERY).await;
             next = self.store.lock().sweep(next, wall_millis());

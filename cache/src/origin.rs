@@ -98,7 +98,8 @@ impl Origin {
         if has_user || url.contains(['?', '#']) {
             return Err("--origin must not have a user name, a query or a fragment".to_owned());
         }
-        let (port, path) = (uri.port_u16().unwrap_or(80), uri.path());
+        let port = uri.port_u16().unwrap_or(80);
+        let path = uri.path();
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         Ok(Self {

@@ -252,7 +252,8 @@ impl Peers {
 
     async fn shake_hands(&self, peer: &Peer) -> io::Result<(Stream, u64)> {
         let mut stream = tls::connect(self.tls.as_ref(), &peer.address).await?;
-        let (own, mut line) = (nonce(), String::new());
+        let own = nonce();
+        let mut line = String::new();
         send(&mut stream, format!("LOCKRING.PEER {VERSION} {own}\r\n")).await?;
         let mut reply = BufReader::new(&mut stream).take(256);
         reply.read_line(&mut line).await?;
@@ -302,9 +303,10 @@ async fn send(stream: &mut Stream, bytes: impl AsRef<[u8]>) -> io::Result<()> {
 async fn check(stream: &mut Stream, proof: [u8; 32]) -> io::Result<()> {
     let mut given = [0; 32];
     let is_read = stream.read_exact(&mut given).await.is_ok();
-    match is_read && subtle::ConstantTimeEq::ct_eq(&given[..], &proof[..]).into() {
-        true => Ok(()),
-        false => Err(io::Error::other(STRANGER)),
+    if is_read && subtle::ConstantTimeEq::ct_eq(&given[..], &proof[..]).into() {
+        Ok(())
+    } else {
+        Err(io::Error::other(STRANGER))
     }
 }
 

@@ -36,7 +36,8 @@ impl Node {
     /// complete. Pauses when the replies are large, so that the caller can send them.
     pub(crate) async fn run(&self, batch: &mut Batch, wanted: usize) {
         let is_about_all = |it: &Pending| matches!(it.part.slots, Slots::Whole(_));
-        let (mut progress, mut pause) = (Instant::now(), Duration::ZERO);
+        let mut progress = Instant::now();
+        let mut pause = Duration::ZERO;
         while !batch.pending.is_empty() {
             match batch.has(wanted) {
                 true if batch.size >= REPLY_SIZE => return,
@@ -45,14 +46,17 @@ impl Node {
                 }
                 _ => {}
             }
-            let patience = match batch.pending.iter().any(is_about_all) {
-                true => PATIENCE_FOR_ALL,
-                false => PATIENCE,
+            let patience = if batch.pending.iter().any(is_about_all) {
+                PATIENCE_FOR_ALL
+            } else {
+                PATIENCE
             };
-            let (now, left) = (self.ring.now(), batch.left());
+            let now = self.ring.now();
+            let left = batch.left();
             self.attempt(&now, batch).await;
             if batch.left() < left {
-                (progress, pause) = (Instant::now(), Duration::ZERO);
+                progress = Instant::now();
+                pause = Duration::ZERO;
                 // Others can use the store between two attempts.
                 yield_now().await;
                 continue;
@@ -144,7 +148,8 @@ impl Node {
         now: &'a RingSnapshot,
         pending: Vec<Pending>,
     ) -> (Vec<(&'a str, Vec<Pending>)>, Vec<Pending>) {
-        let (mut groups, mut none) = (Vec::<(&str, Vec<Pending>)>::new(), Vec::new());
+        let mut groups = Vec::<(&str, Vec<Pending>)>::new();
+        let mut none = Vec::new();
         let mut push = |server: Option<&'a str>, pending| match server {
             None => none.push(pending),
             Some(server) => match groups.iter_mut().find(|(other, _)| *other == server) {

@@ -93,7 +93,8 @@ impl Tls {
 
 impl Loaded {
     fn read([certificate, key, ca]: &[PathBuf; 3]) -> Result<Self, String> {
-        let (chain, cas) = (certificates(certificate)?, certificates(ca)?);
+        let chain = certificates(certificate)?;
+        let cas = certificates(ca)?;
         let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
             format!("cannot read a private key from {}: {error}", key.display())
         })?;
@@ -119,7 +120,8 @@ impl Loaded {
             .with_no_client_auth()
             .with_single_cert(chain.clone(), private)
             .map_err(|error| {
-                let (key, certificate) = (key.display(), certificate.display());
+                let key = key.display();
+                let certificate = certificate.display();
                 format!("cannot use the key {key} with the certificate {certificate}: {error}")
             })?;
         Ok(Self {
@@ -134,7 +136,8 @@ impl Loaded {
     /// Checks that other members accept the certificate of this node, given its announced address.
     fn check(&self, address: &str) -> Result<(), String> {
         let name = server_name(address).map_err(|error| error.to_string())?;
-        let (own, intermediates) = (&self.chain[0], &self.chain[1..]);
+        let own = &self.chain[0];
+        let intermediates = &self.chain[1..];
         let verifier = &self.verifier;
         let verified = verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now());
         verified.map(drop).map_err(|error| {

@@ -232,7 +232,8 @@ impl Runner<'_> {
     }
 
     fn scan(&self, slot: u16, options: &[Bytes]) -> Result<Reply, Refusal> {
-        let (mut pattern, mut wants_strings) = (None, true);
+        let mut pattern = None;
+        let mut wants_strings = true;
         for option in options.chunks(2) {
             let [name, value] = option else {
                 return Err(SYNTAX.into());
@@ -244,9 +245,10 @@ impl Runner<'_> {
                 _ => return Err(SYNTAX.into()),
             }
         }
-        match wants_strings {
-            true => self.keys(slot, pattern),
-            false => Ok(Reply::Array(Vec::new())),
+        if wants_strings {
+            self.keys(slot, pattern)
+        } else {
+            Ok(Reply::Array(Vec::new()))
         }
     }
 
@@ -257,7 +259,8 @@ impl Runner<'_> {
         let [Some(epoch), Some(changes), Some(lives_for)] = numbers else {
             return Reply::Error(NO_INTEGER.into());
         };
-        let (value, expires) = (words.get(5).cloned(), self.now.saturating_add(lives_for));
+        let value = words.get(5).cloned();
+        let expires = self.now.saturating_add(lives_for);
         let version = SlotVersion { epoch, changes };
         self.store.fill(slot, key, value, expires, version);
         Reply::OK

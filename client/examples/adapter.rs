@@ -50,7 +50,8 @@ async fn main() -> Result<(), AnyError> {
     let mut tasks = JoinSet::new();
     // This blocks only the main thread. The tasks run in the worker.
     for line in io::stdin().lock().lines() {
-        let (client, command) = (client.clone(), serde_json::from_str::<Command>(&line?)?);
+        let client = client.clone();
+        let command = serde_json::from_str::<Command>(&line?)?;
         let id = command.id;
         match (&*command.action, command.of) {
             (_, Some(of)) => {
@@ -174,7 +175,8 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
 
 async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Command>) {
     let id = acquire.id;
-    let (mut is_lost, mut is_revoked) = (false, false);
+    let mut is_lost = false;
+    let mut is_revoked = false;
     loop {
         let command = tokio::select! {
             cause = lock.lost(), if !is_lost => {
@@ -192,7 +194,8 @@ async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Co
         let Some(command) = command else { return };
         match &*command.action {
             "state" => {
-                let (valid, fence) = (lock.is_valid(), lock.fence(&acquire.name));
+                let valid = lock.is_valid();
+                let fence = lock.fence(&acquire.name);
                 answer(command.id, json!({ "valid": valid, "fence": fence }));
             }
             "drop" => return answer(command.id, json!({ "destructor": true })),

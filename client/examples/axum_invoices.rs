@@ -44,7 +44,8 @@ impl App {
         if fence < *highest {
             return Err("the fence is stale".into());
         }
-        (*highest, *total) = (fence, write.unwrap_or(*total));
+        *highest = fence;
+        *total = write.unwrap_or(*total);
         Ok(*total)
     }
 }

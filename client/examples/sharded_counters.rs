@@ -56,8 +56,10 @@ async fn increment(
     Extension(slot): Extension<Arc<SlotGuard>>,
     uri: Uri,
 ) -> Result<String, StatusCode> {
-    let (key, fence) = (key_of(&uri).unwrap_or_default(), slot.epoch().cast_signed());
-    let (database, failed) = (&counters.database, |_| StatusCode::INTERNAL_SERVER_ERROR);
+    let key = key_of(&uri).unwrap_or_default();
+    let fence = slot.epoch().cast_signed();
+    let database = &counters.database;
+    let failed = |_| StatusCode::INTERNAL_SERVER_ERROR;
     let count = Arc::clone(
         counters
             .counts

@@ -26,7 +26,8 @@ pub async fn run<W: Future<Output = ()> + Send + 'static>(
     let task = Arc::new(task);
     let mut pool = JoinSet::new();
     for worker in 0..workers {
-        let (client, task) = (client.clone(), task.clone());
+        let client = client.clone();
+        let task = task.clone();
         pool.spawn(async move { work(&client, worker, &*task).await });
     }
     let mut done = 0;

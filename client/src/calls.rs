@@ -226,7 +226,8 @@ impl Client {
     #[doc(hidden)]
     pub async fn acquire_lock(&self, lock: &str, acquire: &Acquire) -> Result<Granted, Error> {
         self.sessions().check_open()?;
-        let (transport, path) = (self.transport(), route::acquire(valid(lock)?));
+        let transport = self.transport();
+        let path = route::acquire(valid(lock)?);
         let mut request = transport.request(Method::Post, path, to_json(acquire));
         let wait = Duration::from_millis(acquire.wait_ms.unwrap_or(0));
         let (_sent, granted) = transport.acquire(&mut request, wait).await?;

@@ -58,7 +58,8 @@ impl Client {
         let closed = Closed::watch(&directory, cluster).map_err(invalid)?;
         let turns = Arc::new(Semaphore::new(life::REPORTS_MAX));
         // Files whose process is being reported, or for which the cluster has refused that.
-        let (mut reports, mut skipped) = (JoinSet::new(), HashSet::new());
+        let mut reports = JoinSet::new();
+        let mut skipped = HashSet::new();
         let mut scans = interval(SCAN_EVERY);
         scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -35,7 +35,8 @@ impl Machine {
 
 /// Compares the indexes with new ones that are built from the rows.
 fn audit_indexes(machine: &Machine) -> Result<(), String> {
-    let (sessions, locks) = (&machine.sessions, &machine.locks);
+    let sessions = &machine.sessions;
+    let locks = &machine.locks;
     machine.replays.audit()?;
     sessions.rows.audit()?;
     sessions.ended.rows.audit()?;
@@ -64,7 +65,8 @@ fn audit_indexes(machine: &Machine) -> Result<(), String> {
 
 /// The first violation in the rows.
 pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
-    let (sessions, locks) = (&machine.sessions, &machine.locks);
+    let sessions = &machine.sessions;
+    let locks = &machine.locks;
     let fit = |rows: usize, most: usize| rows as u64 <= Room::Reserve.max(most as u64);
     let fits = fit(sessions.rows.len(), machine.bounds.sessions);
     check(fits, "there are too many sessions")?;
@@ -100,7 +102,8 @@ pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
 /// Checks the calls that still wait. The outcomes of finished calls are checked one by one when a
 /// snapshot is read.
 fn audit_replays(machine: &Machine) -> Result<(), String> {
-    let (replays, locks) = (&machine.replays, &machine.locks);
+    let replays = &machine.replays;
+    let locks = &machine.locks;
     let past = replays.forgotten <= machine.revision;
     check(past, "a dropped outcome has a future revision")?;
     if replays.waiting.len() == 0 {

@@ -180,9 +180,12 @@ impl Machine {
         let seconds = (wall_ms / 1000).saturating_sub(limits::NUMBERS_SINCE_S);
         let start = seconds * limits::NUMBERS_PER_SECOND;
         let skipped = limits::NUMBERS_SKIPPED_BY_RESTORE;
-        let next = |last: u64| match last < start {
-            true => start,
-            false => last + skipped + start % skipped,
+        let next = |last: u64| {
+            if last < start {
+                start
+            } else {
+                last + skipped + start % skipped
+            }
         };
         self.fence_counter = FenceCounter::at(next(self.fence_counter.last()));
         self.revision = next(self.revision);

@@ -76,9 +76,10 @@ impl Serialize for Mode {
 
 impl<'de> Deserialize<'de> for Mode {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        match from.is_human_readable() {
-            true => from.deserialize_any(ModeVisitor),
-            false => Self::deserialize(from),
+        if from.is_human_readable() {
+            from.deserialize_any(ModeVisitor)
+        } else {
+            Self::deserialize(from)
         }
     }
 }

@@ -202,18 +202,20 @@ impl SessionId {
 /// Hexadecimal digits in JSON, a number in the log.
 impl Serialize for SessionId {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        match to.is_human_readable() {
-            true => to.collect_str(self),
-            false => self.to_bits().serialize(to),
+        if to.is_human_readable() {
+            to.collect_str(self)
+        } else {
+            self.to_bits().serialize(to)
         }
     }
 }
 
 impl<'de> Deserialize<'de> for SessionId {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        match from.is_human_readable() {
-            true => from.deserialize_str(Parse(Self::parse)),
-            false => u128::deserialize(from).map(Self::from_bits),
+        if from.is_human_readable() {
+            from.deserialize_str(Parse(Self::parse))
+        } else {
+            u128::deserialize(from).map(Self::from_bits)
         }
     }
 }

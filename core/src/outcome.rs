@@ -273,9 +273,10 @@ pub enum RingRefusal {
 
 /// Refuses a call that would exceed a bound.
 pub(crate) fn within(fits: bool, limit: Limit) -> Result<(), Refusal> {
-    match fits {
-        true => Ok(()),
-        false => Err(Refusal::Limit { limit }),
+    if fits {
+        Ok(())
+    } else {
+        Err(Refusal::Limit { limit })
     }
 }
 
@@ -363,9 +364,10 @@ impl Limit {
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, max) = self.name_and_max();
-        let kind = match self.is_quota() {
-            true => "access token's quota",
-            false => "limit",
+        let kind = if self.is_quota() {
+            "access token's quota"
+        } else {
+            "limit"
         };
         write!(f, "the {kind} of {max} `{name}` is reached")
     }

@@ -277,7 +277,8 @@ mod tests {
     fn has_the_same_rows_as_a_btree_map_and_its_clones_do_not_change() {
         for seed in 0..40 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut map, mut plain) = (Small::default(), BTreeMap::new());
+            let mut map = Small::default();
+            let mut plain = BTreeMap::new();
             let mut clones = Vec::new();
             let keys = rng.random_range(1..400);
             for step in 0..3_000u64 {

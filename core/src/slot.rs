@@ -100,7 +100,8 @@ pub(crate) fn runs<T: PartialEq>(of: impl Fn(usize) -> T) -> Vec<(SlotRange, T)>
         match runs.last_mut() {
             Some((range, same)) if *same == value => range.last = number,
             _ => {
-                let (first, last) = (number, number);
+                let first = number;
+                let last = number;
                 runs.push((SlotRange { first, last }, value));
             }
         }

@@ -102,9 +102,10 @@ impl Machine {
     /// An immutable view for a snapshot. This is cheap: the view shares the machine's pages.
     #[must_use]
     pub fn freeze(&self) -> Frozen {
-        let (waiting, outcomes) = match planted::is(Plant::ReplaysNotInSnapshot) {
-            true => Default::default(),
-            false => (self.replays.waiting.clone(), self.replays.records.clone()),
+        let (waiting, outcomes) = if planted::is(Plant::ReplaysNotInSnapshot) {
+            Default::default()
+        } else {
+            (self.replays.waiting.clone(), self.replays.records.clone())
         };
         Frozen {
             header: Header {

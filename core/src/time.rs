@@ -120,7 +120,8 @@ impl Ttl {
             u64::MAX => Ok(Self::NEVER),
             limits::TTL_MS_MIN..=limits::TTL_MS_MAX => Ok(Self(ttl_ms)),
             _ => {
-                let (min, max) = (limits::TTL_MS_MIN, limits::TTL_MS_MAX);
+                let min = limits::TTL_MS_MIN;
+                let max = limits::TTL_MS_MAX;
                 Err(Invalid::new(format!("between {min} and {max} ms")))
             }
         }

@@ -230,7 +230,8 @@ impl Table {
                 Limit::TokenSessions,
             )?;
             // A wait can become a lease without another command.
-            let (leases, more) = (used.leases + used.waits, added.leases + added.waits);
+            let leases = used.leases + used.waits;
+            let more = added.leases + added.waits;
             check(leases, more, most.leases, Limit::TokenLeases)?;
             check(used.waits, added.waits, most.waits, Limit::TokenWaits)?;
             check(used.rings, added.rings, most.rings, Limit::TokenRings)?;

@@ -131,9 +131,10 @@ impl Cluster {
     /// # Errors
     /// If it cannot be started.
     pub fn start_another(&mut self) -> anyhow::Result<u64> {
-        let ports = match self.spares.is_empty() {
-            true => self.reserve()?,
-            false => self.spares.remove(0),
+        let ports = if self.spares.is_empty() {
+            self.reserve()?
+        } else {
+            self.spares.remove(0)
         };
         let id = self.add(ports)?;
         self.write_config(self.nodes.len() - 1)?;

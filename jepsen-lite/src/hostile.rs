@@ -198,7 +198,8 @@ impl Attack {
     }
 
     async fn run_on_redis(self, address: &str, nth: usize) -> io::Result<()> {
-        let (auth, channel) = (command(&["AUTH", TOKEN]), format!("hostile/{:032}", 0));
+        let auth = command(&["AUTH", TOKEN]);
+        let channel = format!("hostile/{:032}", 0);
         let publish = |text: &str| command(&["PUBLISH", &channel, text]).repeat(100);
         let (first, repeated) = match self {
             Self::Messages if nth.is_multiple_of(2) => {
@@ -216,7 +217,8 @@ impl Attack {
             Self::Storage => {
                 let script = "local at = table.concat(redis.call('time')) \
                     for i = 1, 60 do redis.call('set', ARGV[1] .. at .. i, ARGV[2]) end";
-                let (prefix, value) = (format!("hostile/{nth}/"), "x".repeat(8_192));
+                let prefix = format!("hostile/{nth}/");
+                let value = "x".repeat(8_192);
                 (auth, command(&["EVAL", script, "0", &prefix, &value]))
             }
             _ => (auth, scripts(nth)),

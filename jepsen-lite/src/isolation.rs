@@ -115,7 +115,8 @@ pub async fn measure(plan: &Plan) -> anyhow::Result<Effect> {
     nodes.push(leader);
     let urls = nodes.iter().map(|id| cluster.api(*id).url().to_owned());
     let urls: Vec<_> = urls.collect();
-    let (operator, client) = (cluster.operator(leader), cluster.api(leader));
+    let operator = cluster.operator(leader);
+    let client = cluster.api(leader);
     let client = client.with_token(TOKEN);
 
     let first = client.post("/v1/locks/other%2Ffirst/acquire", json!({}));

@@ -128,12 +128,13 @@ impl Options {
     /// The additional sections for every node.
     pub(crate) fn sections(&self) -> String {
         let sections = &self.sections;
-        match sections.contains("[[tokens]]") {
-            false => sections.clone(),
-            true => format!(
+        if sections.contains("[[tokens]]") {
+            format!(
                 "[[tokens]]\nname = \"jepsen-lite\"\nsha256 = \"{TOKEN_SHA256}\"\n\
                  permissions = [\"read\", \"lock\", \"operate\"]\n{sections}"
-            ),
+            )
+        } else {
+            sections.clone()
         }
     }
 

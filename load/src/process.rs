@@ -20,7 +20,8 @@ pub fn cpu_seconds(process: &str) -> Result<f64> {
 fn cpu_ticks(stat: &str) -> Option<f64> {
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut fields = fields.split(' ').skip(11);
-    let (user, system) = (fields.next()?, fields.next()?);
+    let user = fields.next()?;
+    let system = fields.next()?;
     Some(user.parse::<f64>().ok()? + system.parse::<f64>().ok()?)
 }
 

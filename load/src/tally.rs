@@ -158,7 +158,8 @@ impl Tally {
     pub fn figures(&self, pids: &[u32]) -> Result<Figures> {
         let operations = self.operations.get() as f64;
         ensure!(operations > 0.0, "no operation succeeded");
-        let (before, after) = (self.cpu_before.get(), CpuTime::of(pids)?);
+        let before = self.cpu_before.get();
+        let after = CpuTime::of(pids)?;
         let latencies = self.latencies.borrow();
         let quantile = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e6;
         Ok(Figures {

@@ -17,7 +17,8 @@ pub(crate) fn requests(
     cuts: &[usize],
 ) -> Result<Vec<Vec<Vec<u8>>>, Cow<'static, str>> {
     let mut parser = Parser::default();
-    let (mut start, mut requests) = (0, Vec::new());
+    let mut start = 0;
+    let mut requests = Vec::new();
     for end in cuts.iter().copied().chain([input.len()]) {
         loop {
             let seen = &input[start..end];

@@ -43,10 +43,12 @@ fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
         } else if text.is_empty() {
             return pattern.is_empty();
         } else if let Some(rest) = match_one(pattern, text[0]) {
-            (pattern, text) = (rest, &text[1..]);
+            pattern = rest;
+            text = &text[1..];
         } else if let Some((after, tried)) = &mut star {
             *tried = &tried[1..];
-            (pattern, text) = (*after, *tried);
+            pattern = *after;
+            text = *tried;
         } else {
             return false;
         }

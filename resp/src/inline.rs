@@ -79,7 +79,8 @@ fn unescaped(byte: u8) -> u8 {
 #[cfg(test)]
 mod tests {
     fn words(line: &str) -> Option<Vec<String>> {
-        let (mut text, mut words) = (Vec::new(), Vec::new());
+        let mut text = Vec::new();
+        let mut words = Vec::new();
         super::split(line.as_bytes(), &mut text, &mut words)?;
         let word = |word: std::ops::Range<usize>| String::from_utf8(text[word].to_vec()).unwrap();
         Some(words.into_iter().map(word).collect())

@@ -104,7 +104,8 @@ impl Parser {
                 return Ok(Step::Nothing(end));
             }
             self.is_inline = false;
-            (self.left, self.at) = (words, end);
+            self.left = words;
+            self.at = end;
         }
         while self.left > 0 {
             if !self.word(input)? {

@@ -117,13 +117,13 @@ impl Budget {
 
     /// Runs the task of the connection, but only while its account has time left.
     pub(crate) async fn run<T>(&self, mut task: Pin<&mut impl Future<Output = T>>) -> T {
-        let (mut ran, mut queue) = (None, Queue::Short);
+        let mut ran = None;
+        let mut queue = Queue::Short;
         loop {
-            let (account, scheduler) = (self.account(), &self.node.scheduler);
-            let (slices, is_known) = (
-                &account.slices,
-                !Arc::ptr_eq(&account, &self.node.anonymous),
-            );
+            let account = self.account();
+            let scheduler = &self.node.scheduler;
+            let slices = &account.slices;
+            let is_known = !Arc::ptr_eq(&account, &self.node.anonymous);
             let is_shared = scheduler.record(is_known.then_some(slices));
             if self.is_stream.load(Relaxed) {
                 queue = Queue::Streams;
@@ -156,7 +156,8 @@ impl Budget {
 
     /// Runs a request. After each of its waits, it continues only in a step that has time left.
     pub(crate) async fn request<T>(self: &Arc<Self>, request: impl Future<Output = T>) -> T {
-        let (mut request, _charge) = (pin!(request), self.charge(REQUEST_BYTES));
+        let mut request = pin!(request);
+        let _charge = self.charge(REQUEST_BYTES);
         loop {
             if let Poll::Ready(output) = poll!(&mut request) {
                 return output;
@@ -168,7 +169,8 @@ impl Budget {
 
     /// Begins requests in their order, and lets them run at the same time.
     pub(crate) async fn requests<F: Future>(self: &Arc<Self>, requests: Vec<F>) -> Vec<F::Output> {
-        let (mut running, mut done) = (FuturesOrdered::new(), Vec::with_capacity(requests.len()));
+        let mut running = FuturesOrdered::new();
+        let mut done = Vec::with_capacity(requests.len());
         for request in requests {
             self.step().await;
             running.push_back(self.request(request));

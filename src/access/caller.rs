@@ -112,18 +112,20 @@ impl Caller {
 
     /// Checks that the token has memory for work other than renewals and releases.
     pub(crate) fn check_room(&self) -> Result<(), AccessError> {
-        match self.budget.has_room() {
-            true => Ok(()),
-            false => Err(self
+        if self.budget.has_room() {
+            Ok(())
+        } else {
+            Err(self
                 .tenant
-                .over_quota("bytes_in_flight", WORK_BYTES_MAX as u32)),
+                .over_quota("bytes_in_flight", WORK_BYTES_MAX as u32))
         }
     }
 
     /// Checks that the client may send this operation now.
     async fn admit(&self, op: &Op) -> Result<(Allowance, Charge), AccessError> {
         let charge = self.budget.charge(COPIES * op.size());
-        let (rules, tenant) = (op.rules(), &self.tenant);
+        let rules = op.rules();
+        let tenant = &self.tenant;
         if !rules.is_upkeep {
             tenant.count_request()?;
             self.check_room()?;

@@ -114,7 +114,8 @@ impl Connections {
         }
         counts.total += 1;
         counts.newest += 1;
-        let (number, budget) = (counts.newest, Budget::new(&self.resources));
+        let number = counts.newest;
+        let budget = Budget::new(&self.resources);
         let here = counts.by_address.entry(address).or_default();
         here.open += 1;
         if !is_known {
@@ -208,7 +209,9 @@ mod tests {
     fn new_connection_replaces_the_oldest_without_a_token() {
         let connections = with_limits(3, 8);
         let admit = |from: u8| connections.admit([10, 0, 0, from].into(), false);
-        let (first, second, third) = (admit(1).unwrap(), admit(2).unwrap(), admit(3).unwrap());
+        let first = admit(1).unwrap();
+        let second = admit(2).unwrap();
+        let third = admit(3).unwrap();
         first.identify(&Tenant::default());
         let fourth = admit(4).unwrap();
         let closing = [&first, &second, &third, &fourth].map(|it| it.budget.closing.is_cancelled());

@@ -115,12 +115,14 @@ impl Slices {
         let used = started.elapsed().min(ALONE_SLICE);
         let mut slice = self.current.lock();
         if before.is_some_and(|before| before >= slice.begun) {
-            (slice.begun, slice.used) = (started, Duration::ZERO);
+            slice.begun = started;
+            slice.used = Duration::ZERO;
         }
         slice.used += used;
-        match used < SHARED_SLICE / 2 {
-            true => Queue::Short,
-            false => Queue::Long,
+        if used < SHARED_SLICE / 2 {
+            Queue::Short
+        } else {
+            Queue::Long
         }
     }
 }

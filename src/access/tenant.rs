@@ -91,9 +91,10 @@ impl Tenant {
         permission: Permission,
         on: AccessScope<'_>,
     ) -> Result<(), AccessError> {
-        match self.0.may(permission, on) {
-            true => Ok(()),
-            false => Err(self.forbidden(permission, on)),
+        if self.0.may(permission, on) {
+            Ok(())
+        } else {
+            Err(self.forbidden(permission, on))
         }
     }
 
@@ -132,18 +133,20 @@ impl Tenant {
     /// Checks that the client may read all locks with this prefix.
     pub(crate) fn check_prefix(&self, prefix: &str) -> Result<(), AccessError> {
         let all = Pattern(format!("{prefix}*"));
-        match self.readable_locks(prefix) == [all.clone()] {
-            true => Ok(()),
-            false => Err(self.forbidden(Permission::Read, AccessScope::Lock(&all.0))),
+        if self.readable_locks(prefix) == [all.clone()] {
+            Ok(())
+        } else {
+            Err(self.forbidden(Permission::Read, AccessScope::Lock(&all.0)))
         }
     }
 
     /// Counts a request. Fails if the token has no requests left in this second.
     pub(crate) fn count_request(&self) -> Result<(), AccessError> {
         let rate = self.0.token.quotas.requests_per_second;
-        match rate == u32::MAX || self.0.requests.take(rate) {
-            true => Ok(()),
-            false => Err(self.over_quota("requests_per_second", rate)),
+        if rate == u32::MAX || self.0.requests.take(rate) {
+            Ok(())
+        } else {
+            Err(self.over_quota("requests_per_second", rate))
         }
     }
 

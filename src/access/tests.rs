@@ -26,7 +26,8 @@ async fn steps_meanwhile(node: &Arc<Resources>, account: &Arc<Account>, is_reque
     let steps = Arc::new(AtomicU64::new(0));
     let mut connections = JoinSet::new();
     for _ in 0..100 {
-        let (budget, steps) = (connect(node, account), Arc::clone(&steps));
+        let budget = connect(node, account);
+        let steps = Arc::clone(&steps);
         budget.is_stream.store(true, Relaxed);
         let work = async move {
             for _ in 0..3 {
@@ -37,16 +38,18 @@ async fn steps_meanwhile(node: &Arc<Resources>, account: &Arc<Account>, is_reque
         };
         connections.spawn(async move { budget.run(pin!(work)).await });
     }
-    let (budget, counted) = (connect(node, account), Arc::clone(&steps));
+    let budget = connect(node, account);
+    let counted = Arc::clone(&steps);
     let work = async move {
         for _ in 0..5 {
             yield_now().await;
         }
         counted.load(Relaxed)
     };
-    let other = match is_request {
-        true => tokio::spawn(async move { budget.run(pin!(work)).await }),
-        false => tokio::spawn(work),
+    let other = if is_request {
+        tokio::spawn(async move { budget.run(pin!(work)).await })
+    } else {
+        tokio::spawn(work)
     };
     let meanwhile = other.await.unwrap();
     connections.join_all().await;
@@ -91,7 +94,8 @@ fn hold(node: &Arc<Resources>, account: &Arc<Account>, phase: Phase, kib: usize)
 
 #[tokio::test(start_paused = true)]
 async fn full_token_loses_its_longest_idle_large_connection_in_the_same_phase() {
-    let (node, own) = (Arc::default(), Arc::default());
+    let node = Arc::default();
+    let own = Arc::default();
     let foreign = hold(&node, &Arc::default(), Sending, 15_000);
     let arriving = hold(&node, &own, Receiving, 15_000);
     let [small, busy, idle] = [16, 15_000, 15_000].map(|kib| hold(&node, &own, Sending, kib));
@@ -104,10 +108,8 @@ async fn full_token_loses_its_longest_idle_large_connection_in_the_same_phase() 
 
 #[tokio::test(start_paused = true)]
 async fn full_node_closes_connections_of_the_largest_token() {
-    let (node, kib) = (
-        Arc::default(),
-        [1_000, 60_000, 61_000, 60_000, 60_000, 60_000],
-    );
+    let node = Arc::default();
+    let kib = [1_000, 60_000, 61_000, 60_000, 60_000, 60_000];
     let all = kib.map(|kib| hold(&node, &Arc::default(), Working, kib));
     let closed = all.map(|it| it.0.closing.is_cancelled());
     assert_eq!(closed, [false, false, true, false, false, false]);
@@ -115,7 +117,8 @@ async fn full_node_closes_connections_of_the_largest_token() {
 
 #[tokio::test(start_paused = true)]
 async fn busy_token_can_begin_only_small_requests() {
-    let (node, own) = (Arc::default(), Arc::default());
+    let node = Arc::default();
+    let own = Arc::default();
     let [_busy, small, large] = [50_000, 16, 100].map(|kib| hold(&node, &own, Working, kib));
     assert!(small.0.has_room() && !large.0.has_room());
 }

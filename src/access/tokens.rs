@@ -74,7 +74,8 @@ impl Tokens {
         }
         tenant.token_id()?;
         let has_same_token = |new: &&Tenant| {
-            let (new, old) = (new.token(), tenant.token());
+            let new = new.token();
+            let old = tenant.token();
             new.sha256 == old.sha256 && new.certificate == old.certificate
         };
         self.tenants.iter().find(has_same_token).cloned()
@@ -164,7 +165,8 @@ mod tests {
 
     #[test]
     fn client_has_the_new_permissions_of_its_token() {
-        let (read, lock) = ([Permission::Read], [Permission::Lock]);
+        let read = [Permission::Read];
+        let lock = [Permission::Lock];
         let old = ["same", "changed", "removed"].map(|name| token(name, &read));
         let old = Tokens::new(old.to_vec());
         let mut new = Tokens::new(vec![token("changed", &lock), token("same", &read)]);

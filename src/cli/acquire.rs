@@ -89,7 +89,8 @@ impl Acquire {
         if self.options.json {
             return print::json(&granted);
         }
-        let (session, fence) = (granted.session, granted.fence);
+        let session = granted.session;
+        let fence = granted.fence;
         let row = [
             name.to_owned(),
             mode::format(granted.mode),

@@ -67,7 +67,8 @@ impl Bench {
 
     async fn measure(&self) -> anyhow::Result<Figures> {
         let options = &self.options.endpoints;
-        let (token, tls) = (options.token()?, options.tls()?);
+        let token = options.token()?;
+        let tls = options.tls()?;
         let nodes = options.urls.iter();
         let nodes = nodes.map(|url| Endpoint::parse_with(url, tls.as_ref()));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;

@@ -50,7 +50,8 @@ impl Cert {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let dir = &self.dir;
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let (path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
+        let path = dir.join("ca.pem");
+        let key_path = dir.join("ca.key");
         let issuer = match (path.exists(), key_path.exists()) {
             (true, true) => read_authority(&path, &key_path)?,
             (false, false) => create_authority(&path, &key_path)?,

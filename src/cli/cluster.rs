@@ -195,7 +195,8 @@ async fn report_of(url: &str, options: &CallOptions) -> Option<wire::Cluster> {
 /// lists no nodes. That counts only if all endpoints say so: a member may be starting.
 async fn any_report(options: &CallOptions, within: Duration) -> anyhow::Result<wire::Cluster> {
     let report = options.client()?.admin().cluster().await?;
-    let (urls, deadline) = (&options.endpoints.urls, Instant::now() + within);
+    let urls = &options.endpoints.urls;
+    let deadline = Instant::now() + within;
     while report.nodes.is_empty() {
         let reports = join_all(urls.iter().map(|url| report_of(url, options))).await;
         if let Some(report) = reports.iter().flatten().find(|it| !it.nodes.is_empty()) {
@@ -312,10 +313,8 @@ fn require_majority(cluster: &wire::Cluster) -> Result<(), Exit> {
     }
     let voters = cluster.nodes.iter();
     let voters = voters.filter(|node| node.role != NodeRole::Learner);
-    let (all, up) = (
-        voters.clone().count(),
-        voters.filter(|node| node.reachable).count(),
-    );
+    let all = voters.clone().count();
+    let up = voters.filter(|node| node.reachable).count();
     if up * 2 > all {
         return Ok(());
     }
@@ -330,7 +329,8 @@ fn require_majority(cluster: &wire::Cluster) -> Result<(), Exit> {
 /// Adds a node, prints the cluster, and checks the node's address for clients. The other nodes do
 /// not use that address, so they would not notice an error.
 async fn join(node: &AddNode, options: &CallOptions) -> anyhow::Result<()> {
-    let (id, client) = (node.id, options.endpoints.client_for_long_calls()?);
+    let id = node.id;
+    let client = options.endpoints.client_for_long_calls()?;
     let progress = print::progress(format_args!("waiting for node {id} to catch up"));
     let cluster = &client.admin().add_node(node).await?;
     drop(progress);

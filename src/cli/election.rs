@@ -130,8 +130,10 @@ fn print_leader(leader: Option<&Leader>, json: bool) -> anyhow::Result<()> {
     let Some(leader) = leader else {
         return print::line("no leader");
     };
-    let (owner, session) = (&leader.owner, &leader.session);
-    let (fence, value) = (leader.fence, print::printable(&leader.value));
+    let owner = &leader.owner;
+    let session = &leader.session;
+    let fence = leader.fence;
+    let value = print::printable(&leader.value);
     let text = format!("leader {owner} ({session})  fence {fence}  {value}");
     print::line(text)
 }
@@ -171,7 +173,8 @@ impl Campaign {
 
     /// Prints `leads` or `resigns`; scripts rely on these words in the JSON.
     fn print_state(&self, state: &str, leadership: &LockGuard) -> anyhow::Result<()> {
-        let (election, fence) = (&self.name, leadership.fence().number());
+        let election = &self.name;
+        let fence = leadership.fence().number();
         if self.options.json {
             return print::json(&json!({
                 "election": election,

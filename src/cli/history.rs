@@ -87,7 +87,8 @@ impl History {
 
     async fn fetch(&self) -> anyhow::Result<Events> {
         let client = self.options.client()?;
-        let (mut found, mut after) = (Events::default(), self.after);
+        let mut found = Events::default();
+        let mut after = self.after;
         loop {
             let rows = self.limit.saturating_sub(found.events.len()).min(PAGE_SIZE);
             if rows == 0 {

@@ -149,10 +149,8 @@ impl Show {
 
 /// Says until when a lock is closed, and why.
 fn closed(lock: &wire::Lock) -> Option<String> {
-    let (time, cause) = (
-        crate::timestamp::lasting(lock.delayed_for_ms?),
-        lock.delay_cause?,
-    );
+    let time = crate::timestamp::lasting(lock.delayed_for_ms?);
+    let cause = lock.delay_cause?;
     Some(format!("{} is closed {time}: {cause}", lock.lock))
 }
 

@@ -213,7 +213,8 @@ pub fn main() -> ExitCode {
 pub fn command() -> clap::Command {
     let command = Cli::command();
     let styles = command.get_styles();
-    let (header, literal) = (*styles.get_header(), *styles.get_literal());
+    let header = *styles.get_header();
+    let literal = *styles.get_literal();
     let mut groups = String::new();
     for (title, names) in GROUPS {
         groups.push_str(&format!("{header}{title}:{header:#}\n"));

@@ -18,7 +18,8 @@ fn parse_permits(text: &str) -> Result<Mode, String> {
     let invalid = || "expected K/N with 1 <= K <= N, such as 2/10".to_owned();
     let (permits, of) = text.split_once('/').ok_or_else(invalid)?;
     let number = |text: &str| text.parse::<u32>().map_err(|_| invalid());
-    let (permits, of) = (number(permits)?, number(of)?);
+    let permits = number(permits)?;
+    let of = number(of)?;
     if permits == 0 || permits > of {
         return Err(invalid());
     }

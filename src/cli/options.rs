@@ -75,9 +75,10 @@ impl CallOptions {
         result: &T,
         as_text: impl FnOnce(&T) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        match self.json {
-            true => print::json(result),
-            false => as_text(result),
+        if self.json {
+            print::json(result)
+        } else {
+            as_text(result)
         }
     }
 }

@@ -52,8 +52,10 @@ impl Recover {
         let peer = self.peer.as_ref().unwrap_or(&moved.peer);
         let Member { api, peer, .. } =
             Member::parse(survivor.id, api, peer).map_err(Exit::usage)?;
-        (moved.api, moved.peer) = (api, peer);
-        let (cluster, id) = (survivor.cluster.clone(), survivor.id);
+        moved.api = api;
+        moved.peer = peer;
+        let cluster = survivor.cluster.clone();
+        let id = survivor.id;
         show(&survivor)?;
         if !self.yes {
             confirm(&cluster)?;
@@ -94,8 +96,9 @@ fn confirm(cluster: &str) -> anyhow::Result<()> {
     ));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
-    match answer.trim() == cluster {
-        true => Ok(()),
-        false => Err(Exit::usage("nothing was changed").into()),
+    if answer.trim() == cluster {
+        Ok(())
+    } else {
+        Err(Exit::usage("nothing was changed").into())
     }
 }

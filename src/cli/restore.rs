@@ -56,7 +56,8 @@ pub(super) struct Restore {
 impl Restore {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let mut config = self.settings.resolve().map_err(Exit::usage)?;
-        let (id, mut members) = (config.node.id, config.cluster.members.iter_mut());
+        let id = config.node.id;
+        let mut members = config.cluster.members.iter_mut();
         if let Some(member) = members.find(|member| member.id == id) {
             let api = self.api.as_ref().unwrap_or(&member.api);
             let peer = self.peer.as_ref().unwrap_or(&member.peer);

@@ -115,7 +115,8 @@ impl RingArgs {
 fn print_change(snapshot: &RingSnapshot) -> anyhow::Result<()> {
     let members = snapshot.members.iter();
     let members = members.map(|row| format!("{} {} {}", row.member, state(row), row.slots));
-    let (epoch, members) = (snapshot.epoch(), members.collect::<Vec<_>>().join(", "));
+    let epoch = snapshot.epoch();
+    let members = members.collect::<Vec<_>>().join(", ");
     let moves = moves(snapshot.table.moving()).into_iter();
     let moves: String = moves.map(|line| format!("  {line}")).collect();
     print::line(format_args!("epoch {epoch}: {members}{moves}"))
@@ -141,7 +142,8 @@ fn moves(moving: &[wire::Moving]) -> Vec<String> {
 }
 
 fn print_ring(ring: &wire::Ring) -> anyhow::Result<()> {
-    let (name, epoch) = (&ring.table.ring, ring.table.epoch);
+    let name = &ring.table.ring;
+    let epoch = ring.table.epoch;
     if ring.members.is_empty() {
         return print::line(format_args!("ring {name} has no members"));
     }

@@ -132,7 +132,8 @@ impl Id {
             let expires = duration::format_lifetime(renewed.expires_in_ms);
             print::line(format_args!("renewed, expires in {expires}"))?;
             for lease in &renewed.revoked {
-                let (lock, reason) = (&lease.lock, &lease.reason);
+                let lock = &lease.lock;
+                let reason = &lease.reason;
                 let ends = duration::format(lease.ends_in_ms);
                 let text = format!("  {lock} was revoked ({reason}), ends in {ends}");
                 print::line(text)?;
@@ -146,18 +147,23 @@ impl Id {
         if self.options.json {
             return print::json(&session);
         }
-        let (id, owner, leases) = (session.session, session.owner, session.leases_total);
+        let id = session.session;
+        let owner = session.owner;
+        let leases = session.leases_total;
         let [ttl, expires] = [session.ttl_ms, session.expires_in_ms].map(duration::format_lifetime);
         print::line(format_args!(
             "session     {id}\nowner       {owner}\nttl         {ttl}\nexpires in  {expires}\n\
              leases      {leases}"
         ))?;
         for lease in session.leases {
-            let (lock, mode, fence) = (lease.lock, lease.mode, lease.fence);
+            let lock = lease.lock;
+            let mode = lease.mode;
+            let fence = lease.fence;
             print::line(format_args!("  {lock}  {mode}  fence {fence}"))?;
         }
         for wait in session.waits {
-            let (lock, ahead) = (wait.lock, wait.position);
+            let lock = wait.lock;
+            let ahead = wait.position;
             let text = format!("  waiting for {lock}, {ahead} ahead in the queue");
             print::line(text)?;
         }

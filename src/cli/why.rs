@@ -42,9 +42,10 @@ impl Why {
             .admin()
             .explain_loss(&self.name, &query)
             .await?;
-        match self.options.json {
-            true => print::json(&why),
-            false => print::line(why.sentences.join("\n")),
+        if self.options.json {
+            print::json(&why)
+        } else {
+            print::line(why.sentences.join("\n"))
         }
     }
 }

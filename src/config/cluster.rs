@@ -192,7 +192,8 @@ const ELECTION_MS_MAX: u64 = 60_000;
 const MEMBERS_MAX: usize = 9;
 
 pub(super) fn resolve(draft: &Draft) -> Result<ClusterConfig, ConfigError> {
-    let (settings, source) = (&draft.cluster, &draft.source);
+    let settings = &draft.cluster;
+    let source = &draft.source;
     // The last two arguments of each call are the default and the valid range.
     let ttl_ms_min = source.number(
         "cluster.ttl_ms_min",

@@ -196,7 +196,8 @@ impl Source {
         let Some(setting) = setting else {
             return Ok(default);
         };
-        let (min, max) = (bounds.start(), bounds.end());
+        let min = bounds.start();
+        let max = bounds.end();
         match N::try_from(setting.value) {
             Ok(number) if bounds.contains(&number) => Ok(number),
             _ => {

@@ -204,7 +204,8 @@ pub struct History {
 }
 
 pub(super) fn resolve(draft: &Draft, cluster: &ClusterConfig) -> Result<NodeConfig, ConfigError> {
-    let (settings, source) = (&draft.node, &draft.source);
+    let settings = &draft.node;
+    let source = &draft.source;
     let id = settings.id.as_ref().ok_or(ConfigError::Missing {
         setting: "node.id",
         option: "--id",
@@ -322,7 +323,8 @@ fn check_exposure(draft: &Draft, node: &NodeConfig) -> Result<(), ConfigError> {
     if node.insecure || secure {
         return Ok(());
     }
-    let (settings, peer) = (&draft.node, node.peer_listen);
+    let settings = &draft.node;
+    let peer = node.peer_listen;
     let redis = node.redis_listen.map(|address| {
         let name = "node.redis_listen";
         (name, address, &settings.redis_listen)
@@ -395,7 +397,8 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
             "each rule of token {name:?} needs `allow`, and `locks` or `rings`"
         ));
     }
-    let (usual, stored_mib) = (Quotas::default().usage, token.stored_mib_max.map(u64::from));
+    let usual = Quotas::default().usage;
+    let stored_mib = token.stored_mib_max.map(u64::from);
     Ok(Token {
         sha256,
         certificate: token.certificate,
@@ -427,7 +430,8 @@ fn parse_sha256(digits: &str) -> Option<[u8; 32]> {
 }
 
 fn limits(draft: &Draft) -> Result<Limits, ConfigError> {
-    let (settings, source) = (&draft.limits, &draft.source);
+    let settings = &draft.limits;
+    let source = &draft.source;
     let connections_max = source.number(
         "limits.connections_max",
         settings.connections_max.as_ref(),
@@ -453,7 +457,8 @@ fn limits(draft: &Draft) -> Result<Limits, ConfigError> {
 }
 
 fn snapshots(draft: &Draft) -> Result<Snapshots, ConfigError> {
-    let (settings, source) = (&draft.snapshots, &draft.source);
+    let settings = &draft.snapshots;
+    let source = &draft.source;
     Ok(Snapshots {
         every_entries: source.number(
             "snapshots.every_entries",
@@ -465,7 +470,8 @@ fn snapshots(draft: &Draft) -> Result<Snapshots, ConfigError> {
 }
 
 fn history(draft: &Draft) -> Result<History, ConfigError> {
-    let (settings, source) = (&draft.history, &draft.source);
+    let settings = &draft.history;
+    let source = &draft.source;
     Ok(History {
         events_max: source.number(
             "history.events_max",

@@ -26,7 +26,8 @@ impl Parts {
         let mut timer = interval(self.settings.tick());
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // All that can take time runs in `work`, so that nothing delays a tick.
-        let (mut role, mut work) = (self.role.clone(), FuturesUnordered::new());
+        let mut role = self.role.clone();
+        let mut work = FuturesUnordered::new();
         loop {
             let leader = self.leadership.lock().leader();
             let leader_ends = async {
@@ -62,7 +63,8 @@ impl Parts {
                 });
             }
             Action::Campaign(terms) => {
-                let (slack_ms, pre_vote) = (self.links.health.slack().as_millis(), false);
+                let slack_ms = self.links.health.slack().as_millis();
+                let pre_vote = false;
                 tracing::info!(slack_ms, "there is no leader, starting an election");
                 for _ in 0..terms {
                     // If openraft has stopped, so does this task.

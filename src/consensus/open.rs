@@ -78,7 +78,8 @@ impl Replica {
 
     /// Opens a replica in the current runtime, continues its log, and starts to serve other nodes.
     pub async fn open(options: Options) -> Result<Self, OpenError> {
-        let (identity, settings) = (Arc::clone(&options.identity), options.raft_settings);
+        let identity = Arc::clone(&options.identity);
+        let settings = options.raft_settings;
         let position = Arc::clone(&identity.position);
         let journal = Journal::open(options.wal.clone(), &options.recovered, position);
         let journal = journal.map_err(OpenError::Storage)?;
@@ -172,7 +173,8 @@ async fn start(
         address: options.listen.clone(),
         source,
     })?;
-    let (role, own) = (Arc::new(role), || Arc::clone(parts));
+    let role = Arc::new(role);
+    let own = || Arc::clone(parts);
     let raft = parts.raft.clone();
     let bytes = parts.applied.bytes_since_snapshot.subscribe();
     let writer = Writer {

@@ -77,7 +77,8 @@ impl Parts {
 
     /// What this node says about itself.
     pub(super) fn pong(&self) -> Pong {
-        let (term, has_majority) = (self.stored_term(), self.links.has_majority());
+        let term = self.stored_term();
+        let has_majority = self.links.has_majority();
         Pong {
             term,
             leads: has_majority && self.is_elected() && self.leadership.lock().leads(),
@@ -97,7 +98,8 @@ impl Parts {
 
     /// Whether openraft takes this node for the leader, with or without a majority.
     pub(super) fn is_elected(&self) -> bool {
-        let (term, metrics) = (self.journal.term(), self.raft.server_metrics());
+        let term = self.journal.term();
+        let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         // The metrics stay as they are when openraft stops, and while it stores a later vote.
         let are_current = self.role.has_changed().is_ok() && metrics.vote.leader_id.term == term;
@@ -155,8 +157,10 @@ impl Parts {
     /// Gives an event to the state machine of `leadership`.
     pub(super) fn decide(&self, event: Event) -> Option<Action> {
         let (view, mut machine) = (self.view(), self.leadership.lock());
-        let (before, action) = (machine.state(), machine.step(event, &view));
-        let (View { id, tick, term, .. }, state) = (view, machine.state());
+        let before = machine.state();
+        let action = machine.step(event, &view);
+        let View { id, tick, term, .. } = view;
+        let state = machine.state();
         if discriminant(&state) != discriminant(&before) {
             tracing::debug!(id, tick, term, ?state, ?event, "leadership");
         }

@@ -118,7 +118,8 @@ impl Role {
     /// Rejects a vote of a peer if its term is implausible. Call this before openraft gets the
     /// vote.
     pub(super) fn check_term(&self, vote: &Vote) -> Result<(), String> {
-        let (term, own) = (vote.leader_id.term, self.term);
+        let term = vote.leader_id.term;
+        let own = self.term;
         if term.saturating_sub(own) > TERM_LEAP_MAX {
             tracing::error!(term, own, "a peer has sent an implausible term");
             return Err(format!("term {term} is not plausible after {own}"));

@@ -103,9 +103,10 @@ impl Replica {
     /// The current cluster time. It is exact on the leader, and a lower bound on other nodes.
     pub fn now(&self) -> ClusterTime {
         let role = self.parts.role.borrow().clone();
-        let counted = match role.leads {
-            true => self.parts.applied.clock.now(role.term),
-            false => None,
+        let counted = if role.leads {
+            self.parts.applied.clock.now(role.term)
+        } else {
+            None
         };
         counted.unwrap_or_else(|| self.view(Machine::clock))
     }

@@ -121,10 +121,7 @@ impl Parts {
             }
             wire::READ_POINT => {
                 let leads = self.role.borrow().leads;
-                let point = match leads {
-                    true => self.read_point().await,
-                    false => None,
-                };
+                let point = if leads { self.read_point().await } else { None };
                 self.links.commit_interest(from.id).need_next();
                 Ok(wire::encode(&point))
             }
@@ -150,7 +147,8 @@ impl Parts {
     async fn vote(&self, from: NodeId, mut request: VoteRequest<Types>) -> Result<Bytes, String> {
         self.role.borrow().check_term(&request.vote)?;
         if request.last_log_id >= self.journal.last() {
-            let (candidate, term) = (from, request.vote.leader_id.term);
+            let candidate = from;
+            let term = request.vote.leader_id.term;
             self.decide(Event::Election { candidate, term });
         }
         // openraft rejects candidates during its leader lease, unless the leader of this node has
@@ -266,7 +264,9 @@ impl PeerHandler for Parts {
         match from.number {
             wire::APPEND => self.append(stream).await,
             wire::SNAPSHOT => {
-                let (raft, role, store) = (&self.raft, &self.role, &self.snapshots);
+                let raft = &self.raft;
+                let role = &self.role;
+                let store = &self.snapshots;
                 let received = snapshot_stream::receive(raft, role, store, stream).await;
                 if let Err(why) = received {
                     tracing::warn!(peer = from.id, %why, "cannot receive a snapshot");

@@ -74,7 +74,8 @@ fn without_secret(path: &str) -> Cow<'_, str> {
 impl Drop for Audited {
     fn drop(&mut self) {
         let path = without_secret(&self.path);
-        let (call, path) = (&*self.served.operation.name, &*path);
+        let call = &*self.served.operation.name;
+        let path = &*path;
         let token = self.tenant.as_ref().and_then(Tenant::name);
         let token = token.unwrap_or_default();
         let address = self.peer.as_ref().map(|peer| peer.address);

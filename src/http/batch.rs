@@ -70,19 +70,22 @@ pub(super) async fn batch(
     let most = limits::REQUESTS_PER_BATCH_MAX;
     let count = body.requests.len();
     if !(1..=most).contains(&count) {
-        let (value, bound) = (format!("{count} requests"), format!("1 to {most} requests"));
+        let value = format!("{count} requests");
+        let bound = format!("1 to {most} requests");
         return Err(Failure::invalid("requests", value, bound));
     }
     let sender = Sender {
         authorization: headers.get(AUTHORIZATION),
         peer: &peer,
     };
-    let (budget, large_bytes) = (&peer.admitted.budget, &AtomicU64::new(0));
+    let budget = &peer.admitted.budget;
+    let large_bytes = &AtomicU64::new(0);
     let mut requests = Vec::with_capacity(count);
     for (at, request) in body.requests.into_iter().enumerate() {
         let length = request.body.as_ref().map_or(0, |body| body.get().len());
         let charge = budget.charge(PART_BYTES + request.path.len() + length);
-        let (request, mut router) = (sender.request(at, request)?, router.clone());
+        let request = sender.request(at, request)?;
+        let mut router = router.clone();
         requests.push(async move {
             let (Ok(response), mut charge) = (router.call(request).await, charge);
             let response = fit(response, large_bytes);
@@ -95,9 +98,10 @@ pub(super) async fn batch(
     let (responses, _charges): (Vec<_>, Vec<_>) =
         budget.requests(requests).await.into_iter().unzip();
     let bytes: usize = responses.iter().map(|(_, body)| body.len()).sum();
-    match bytes > RENDERED_BYTES_MAX {
-        true => budget.compute(Lane::Reads, move || render(responses)).await,
-        false => render(responses),
+    if bytes > RENDERED_BYTES_MAX {
+        budget.compute(Lane::Reads, move || render(responses)).await
+    } else {
+        render(responses)
     }
 }
 
@@ -179,10 +183,11 @@ fn read(parts: &Parts, body: Bytes) -> Result<wire::BatchResponse, Failure> {
             .and_then(|value| value.to_str().ok())
     };
     let revision = text(REVISION).and_then(|revision| revision.parse().ok());
-    let body = match body.is_empty() {
+    let body = if body.is_empty() {
         // Some responses have no body, for example those to `OPTIONS`.
-        true => Some("null".to_owned()),
-        false => String::from_utf8(body.into()).ok(),
+        Some("null".to_owned())
+    } else {
+        String::from_utf8(body.into()).ok()
     };
     let body = body.and_then(|body| RawValue::from_string(body).ok());
     Ok(wire::BatchResponse {

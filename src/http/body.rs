@@ -28,7 +28,8 @@ pub(super) async fn read(
         return Err(too_large());
     }
     let malformed = |why: String| Failure::new(ErrorCode::Malformed, why);
-    let (mut bytes, mut charge) = (Vec::new(), budget.charge(0));
+    let mut bytes = Vec::new();
+    let mut charge = budget.charge(0);
     let read = async {
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| malformed(error.to_string()))?;

@@ -96,7 +96,8 @@ async fn read_history(
         let found = found.filter_map(public_view).filter(|event| {
             event.lock.as_ref().is_some_and(is_readable) && has_owner(event, query.owner.as_deref())
         });
-        let (mut events, mut next) = (Vec::<wire::Event>::new(), page.next());
+        let mut events = Vec::<wire::Event>::new();
+        let mut next = page.next();
         for event in found {
             let last = events.last().map(|last| last.revision);
             // The next page can only begin after a revision.
@@ -189,7 +190,8 @@ pub(super) async fn session_events(
 ) -> Result<Success, Failure> {
     let after = last.or(query.after, EVENT_ID)?;
     caller.check_session(session).await?;
-    let (service, tenant) = (caller.service, caller.tenant);
+    let service = caller.service;
+    let tenant = caller.tenant;
     let answer = service.watch_session(session, after).await?;
     let events = stream::unfold((service, answer.body), |(service, mut watch)| async {
         let notices = watch.next().await?;

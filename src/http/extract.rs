@@ -143,9 +143,10 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<Api> for Json<T> {
             route::SESSIONS_RENEW => Lane::Upkeep,
             _ => Lane::Bodies,
         };
-        let parsed = match body.len() > LARGE_BYTES {
-            true => Box::pin(budget.compute(lane, move || parse(&body))).await,
-            false => parse(&body),
+        let parsed = if body.len() > LARGE_BYTES {
+            Box::pin(budget.compute(lane, move || parse(&body))).await
+        } else {
+            parse(&body)
         };
         parsed.map(Self)
     }

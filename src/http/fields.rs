@@ -135,7 +135,8 @@ enum What {
 
 impl Wrong {
     fn new(field: &str, what: What) -> Self {
-        let (field, value) = (field.to_owned(), String::new());
+        let field = field.to_owned();
+        let value = String::new();
         Self { field, value, what }
     }
 
@@ -144,9 +145,10 @@ impl Wrong {
         if self.field.is_empty() {
             self.value = shown(value);
         }
-        let dot = match self.field.is_empty() || self.field.starts_with('[') {
-            true => "",
-            false => ".",
+        let dot = if self.field.is_empty() || self.field.starts_with('[') {
+            ""
+        } else {
+            "."
         };
         self.field = format!("{name}{dot}{}", self.field);
         self
@@ -279,11 +281,12 @@ impl<'a> Field<'a> {
 
     fn parts(&self) -> Result<Fields<'a>, Wrong> {
         let parts: Fields<'a> = self.parse()?;
-        match parts.0.len() <= PARTS_MAX {
-            true => Ok(parts),
-            false => Err(Wrong::custom(format!(
+        if parts.0.len() <= PARTS_MAX {
+            Ok(parts)
+        } else {
+            Err(Wrong::custom(format!(
                 "no longer than {PARTS_MAX} elements"
-            ))),
+            )))
         }
     }
 
@@ -348,12 +351,11 @@ impl<'de> Deserializer<'de> for Field<'_> {
     ) -> Result<V::Value, Wrong> {
         // Only serde_json itself can create a `RawValue`. Every value is valid as one, and only
         // errors are of interest here, so null takes its place.
-        match name.starts_with("$serde_json") {
-            true => {
-                let read = Value::Null.deserialize_newtype_struct(name, visitor);
-                read.map_err(Wrong::custom)
-            }
-            false => visitor.visit_newtype_struct(self),
+        if name.starts_with("$serde_json") {
+            let read = Value::Null.deserialize_newtype_struct(name, visitor);
+            read.map_err(Wrong::custom)
+        } else {
+            visitor.visit_newtype_struct(self)
         }
     }
 

@@ -51,11 +51,13 @@ pub(super) async fn list_locks(
     caller: Caller,
     Query(query): Query<wire::LocksQuery>,
 ) -> Result<Success, Failure> {
-    let (rows, prefix) = (rows(query.limit), query.prefix.unwrap_or_default());
+    let rows = rows(query.limit);
+    let prefix = query.prefix.unwrap_or_default();
     let fresh = fresh(query.consistency, query.min_revision);
     let readable = caller.tenant.readable_locks(&prefix);
     let now = caller.service.read(fresh, |_, now| now).await?.body;
-    let (service, after) = (caller.service, query.after);
+    let service = caller.service;
+    let after = query.after;
     let list = move || {
         let (revision, now, (views, more)) = service.view(|machine| {
             let found = readable
@@ -79,7 +81,8 @@ pub(super) async fn list_locks(
 /// The first page of these locks, and whether there are more. It has at most `rows`, and fewer if
 /// many sessions hold or wait for them.
 fn page(locks: impl Iterator<Item = LockView>, rows: usize) -> (Vec<LockView>, bool) {
-    let (mut page, mut listed) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut listed = 0;
     for lock in locks {
         listed += lock.holders.len() + lock.queue.len();
         if page.len() == rows || listed > LISTED_PER_PAGE_MAX {

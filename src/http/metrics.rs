@@ -151,7 +151,8 @@ fn resident_memory() -> Option<u64> {
 impl Collector for NodeCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let now = self.service.metrics();
-        let (counts, replica) = (&now.counts, &now.replica);
+        let counts = &now.counts;
+        let replica = &now.replica;
         gauges! { to,
             sessions: "Live sessions", counts.sessions as u64;
             locks: "Locks that are held, waited for, or delayed", counts.locks as u64;
@@ -199,7 +200,8 @@ impl Collector for NodeCollector {
 }
 
 fn encode_latencies(now: &NodeMetrics, to: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
-    let (name, kind) = ("lockring_disk_sync_seconds", MetricType::Histogram);
+    let name = "lockring_disk_sync_seconds";
+    let kind = MetricType::Histogram;
     let help = "Time to write a batch to the log and to sync it";
     (now.replica.syncs).encode(to.encode_descriptor(name, help, None, kind)?)?;
     let name = "lockring_peer_round_trip_seconds";
@@ -212,7 +214,8 @@ impl NodeCollector {
     /// Encodes what each access token uses.
     fn encode_tokens(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         // While a token is replaced, two have the same name.
-        let (tokens, mut by_name) = (self.access.tokens(), BTreeMap::<_, Vec<_>>::new());
+        let tokens = self.access.tokens();
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
         for tenant in tokens.all() {
             let token = tenant.name().unwrap_or_default().to_owned();
             by_name.entry(ByToken { token }).or_default().push(tenant);

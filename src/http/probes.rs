@@ -40,9 +40,10 @@ pub(super) async fn health() -> Success {
 )]
 pub(super) async fn ready(State(service): State<Service>) -> Result<Success, Failure> {
     service.ready().await?;
-    let text = match service.disk_is_low() {
-        true => "ready, but the disk is almost full: the node will stop when it is full\n",
-        false => "ready\n",
+    let text = if service.disk_is_low() {
+        "ready, but the disk is almost full: the node will stop when it is full\n"
+    } else {
+        "ready\n"
     };
     Ok(Success::of(TEXT, text))
 }

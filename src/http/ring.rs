@@ -83,7 +83,8 @@ pub(super) async fn look_up(
 ) -> Result<Success, Failure> {
     let fresh = fresh(query.consistency, query.min_revision);
     let answer = service.ring(&ring, fresh).await?;
-    let (slot, table) = (slot_of(query.key.as_bytes()), &answer.body.table);
+    let slot = slot_of(query.key.as_bytes());
+    let table = &answer.body.table;
     let lookup = wire::Lookup {
         slot,
         member: table.server(slot).cloned(),
@@ -121,11 +122,13 @@ pub(super) async fn watch_ring(
     let events = stream::unfold(watching, |(mut watch, budget, since, sent)| async move {
         let view = watch.next().await?;
         // Only the views of rings with members are shared, so only these are cheap to keep.
-        let (epoch, kept) = (view.epoch, Some(Arc::clone(&view)));
+        let epoch = view.epoch;
+        let kept = Some(Arc::clone(&view));
         let kept = kept.filter(|view| !view.members.is_empty());
         let text = render(&budget, view, move |view| {
             let kind = if since.is_some() { "change" } else { "table" };
-            let (mut text, body) = (String::new(), body(view, since, sent.as_deref()));
+            let mut text = String::new();
+            let body = body(view, since, sent.as_deref());
             write_event(&mut text, Some(epoch), kind, &body);
             text
         });
@@ -144,9 +147,10 @@ async fn render<T: Send + 'static>(
     view: Arc<RingView>,
     render: impl FnOnce(&RingView) -> T + Send + 'static,
 ) -> T {
-    match view.members.is_empty() {
-        true => render(&view),
-        false => budget.compute(Lane::Reads, move || render(&view)).await,
+    if view.members.is_empty() {
+        render(&view)
+    } else {
+        budget.compute(Lane::Reads, move || render(&view)).await
     }
 }
 

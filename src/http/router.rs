@@ -64,9 +64,10 @@ impl Api {
             }));
             *handlers = std::mem::take(handlers).merge(handler);
         }
-        let mut router = match self.in_batch {
-            true => Router::new(),
-            false => ui::add_files(Router::new()),
+        let mut router = if self.in_batch {
+            Router::new()
+        } else {
+            ui::add_files(Router::new())
         };
         for (path, (mut allow, handlers)) in paths {
             if allow.contains("GET") {
@@ -80,9 +81,10 @@ impl Api {
         }
         let no_route = |State(api): State<Api>, uri: Uri| async move {
             let path = cut(uri.path());
-            let detail = match api.in_batch {
-                true => format!("a batch cannot have requests to {path}"),
-                false => format!("there is no path {path}; write `/` in a lock name as %2F"),
+            let detail = if api.in_batch {
+                format!("a batch cannot have requests to {path}")
+            } else {
+                format!("there is no path {path}; write `/` in a lock name as %2F")
             };
             api.respond(Failure::new(ErrorCode::NotFound, detail).into_response())
         };
@@ -162,7 +164,8 @@ impl Served {
             if scope == Scope::Session {
                 let id = segment(request.uri(), "id", 3).unwrap_or_default();
                 if let Ok(SessionRef::Digits(_)) = SessionRef::parse(&id) {
-                    (permission, scope) = (Permission::Operate, Scope::Everything);
+                    permission = Permission::Operate;
+                    scope = Scope::Everything;
                     audited.permission = Some(permission);
                 }
             }

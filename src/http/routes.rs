@@ -21,11 +21,17 @@ static DOCUMENT: LazyLock<Bytes> =
 
 /// All requests.
 pub(super) fn operations() -> Vec<Operation> {
-    let (open, read) = (None, Some(Permission::Read));
-    let (lock, operate) = (Some(Permission::Lock), Some(Permission::Operate));
-    let (all, some, session) = (Scope::Everything, Scope::Some, Scope::Session);
-    let (one_lock, one_ring) = (Scope::Lock, Scope::Ring);
-    let (batch, alone) = (true, false);
+    let open = None;
+    let read = Some(Permission::Read);
+    let lock = Some(Permission::Lock);
+    let operate = Some(Permission::Operate);
+    let all = Scope::Everything;
+    let some = Scope::Some;
+    let session = Scope::Session;
+    let one_lock = Scope::Lock;
+    let one_ring = Scope::Ring;
+    let batch = true;
+    let alone = false;
     // The permission, what it is needed for, and whether a batch can contain the request.
     let operations = [
         (lock, some, batch, routes!(sessions::open_session)),

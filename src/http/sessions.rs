@@ -136,7 +136,8 @@ pub(super) async fn renew_sessions(
     let most = limits::SESSIONS_PER_REQUEST_MAX;
     let count = body.sessions.len();
     if !(1..=most).contains(&count) {
-        let (value, bound) = (format!("{count} sessions"), format!("1 to {most} sessions"));
+        let value = format!("{count} sessions");
+        let bound = format!("1 to {most} sessions");
         return Err(Failure::invalid("sessions", value, bound));
     }
     let answer = caller.renew(&body.sessions).await?;
@@ -223,7 +224,8 @@ pub(super) async fn list_sessions(
     State(service): State<Service>,
     Query(query): Query<wire::SessionsQuery>,
 ) -> Result<Success, Failure> {
-    let (owner, rows) = (query.owner.as_deref(), rows(query.limit));
+    let owner = query.owner.as_deref();
+    let rows = rows(query.limit);
     let after = query.after.map(|cursor| match SessionRef::parse(&cursor) {
         Ok(SessionRef::Digits(first)) => Ok(first),
         _ => Err(Failure::invalid(

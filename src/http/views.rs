@@ -30,9 +30,10 @@ pub(super) fn lock_view(view: LockView, now: ClusterTime) -> wire::Lock {
     });
     wire::Lock {
         lock: view.lock,
-        state: match view.holders.is_empty() {
-            true => wire::LockState::Free,
-            false => wire::LockState::Held,
+        state: if view.holders.is_empty() {
+            wire::LockState::Free
+        } else {
+            wire::LockState::Held
         },
         holders: view
             .holders

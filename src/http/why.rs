@@ -45,7 +45,8 @@ pub(super) async fn explain_loss(
     let as_fresh = fresh(Some(Consistency::Stale), Some(now.revision));
     let history = service.history(as_fresh).await?;
     let explain = move || {
-        let (mut search, mut after) = (Search::default(), Some(0));
+        let mut search = Search::default();
+        let mut after = Some(0);
         // The history is limited, and newer events are left out. So this ends.
         while let Some(revision) = after.filter(|after| *after < now.revision) {
             let page = history.body.page(Some(&lock), revision)?;
@@ -129,9 +130,10 @@ impl Search {
 
     fn explain(self, query: &wire::WhyQuery, now: Option<&(LockView, ClusterTime)>) -> wire::Why {
         let mut sentences = Vec::new();
-        let wanted = match query.fence.is_some() || query.owner.is_some() {
-            true => "such lease",
-            false => "lease of this lock",
+        let wanted = if query.fence.is_some() || query.owner.is_some() {
+            "such lease"
+        } else {
+            "lease of this lock"
         };
         // Gaps before this revision cannot change the answer.
         let mut matters_from = 0;
@@ -263,10 +265,8 @@ impl Lease {
             Cause::Other => "lost the lock",
             _ => unreachable!("clippy checks that all variants are listed"),
         };
-        let (time, holder) = (
-            timestamp::format(end.wall_ms),
-            who(end.owner.as_ref(), end.session.as_ref()),
-        );
+        let time = timestamp::format(end.wall_ms);
+        let holder = who(end.owner.as_ref(), end.session.as_ref());
         let reason = reason.map(|reason| format!(" (\"{reason}\")"));
         format!("At {time}, {holder} {what}{}.", reason.unwrap_or_default())
     }
@@ -379,10 +379,8 @@ impl Lease {
         let Some(next) = &self.next else {
             return Some("The lock was not acquired again.".to_owned());
         };
-        let (holder, time) = (
-            who(next.owner.as_ref(), next.session.as_ref()),
-            timestamp::format(next.wall_ms),
-        );
+        let holder = who(next.owner.as_ref(), next.session.as_ref());
+        let time = timestamp::format(next.wall_ms);
         Some(format!(
             "Next, {holder} acquired the lock at {time}, with fence {}.",
             next.fence?

@@ -128,7 +128,8 @@ impl Calls {
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Bytes, CallError> {
         if body.len() > self.body_bytes_max {
-            let (bytes, bytes_max) = (body.len(), self.body_bytes_max);
+            let bytes = body.len();
+            let bytes_max = self.body_bytes_max;
             return Err(CallError::TooLong { bytes, bytes_max });
         }
         if let Link::Down { why, .. } = &*self.link.borrow() {
@@ -400,7 +401,8 @@ impl Connection {
         while !self.unanswered.is_empty() {
             ready!(self.ticker.poll_tick(cx));
             self.ticks += 1;
-            let (ticks, frames_received) = (self.ticks, self.frames_received);
+            let ticks = self.ticks;
+            let frames_received = self.frames_received;
             let mut silent = false;
             self.unanswered.retain(|_, unanswered| {
                 let timed_out = ticks > unanswered.deadline;

@@ -60,11 +60,13 @@ pub fn check(files: &TlsFiles, addresses: &[&str]) -> Result<(), TlsError> {
 /// Checks that a trusted CA has issued the certificate of the node. The other nodes have the same
 /// CAs, so they would reject any other.
 fn check_signature(files: &TlsFiles, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
-    let (path, ca) = (&files.certificate, files.ca.display());
+    let path = &files.certificate;
+    let ca = files.ca.display();
     let verified = ParsedCertificate::try_from(&chain[0]).and_then(|leaf| {
         let algorithms = ring::default_provider().signature_verification_algorithms;
         let roots = roots(&files.ca).map_err(|why| rustls::Error::General(why.to_string()))?;
-        let (others, now) = (&chain[1..], UnixTime::now());
+        let others = &chain[1..];
+        let now = UnixTime::now();
         verify_server_cert_signed_by_trust_anchor(&leaf, &roots, others, now, algorithms.all)
     });
     verified.map_err(|why| invalid(path, format!("no CA in {ca} has issued it: {why}")))
@@ -111,7 +113,8 @@ fn check_with<T>(
 /// Fails if the certificate is not valid now. Logs a warning if it expires soon.
 fn check_validity(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), String> {
     let validity = certificate.validity();
-    let (from, to) = (validity.not_before, validity.not_after);
+    let from = validity.not_before;
+    let to = validity.not_after;
     let Some(left) = validity.time_to_expiration() else {
         return Err(format!("it is only valid from {from} to {to}"));
     };
@@ -122,9 +125,10 @@ fn check_validity(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), 
 }
 
 fn check_authority(certificate: &X509Certificate<'_>) -> Result<(), String> {
-    match certificate.is_ca() {
-        true => Ok(()),
-        false => Err("it is not the certificate of a CA".to_owned()),
+    if certificate.is_ca() {
+        Ok(())
+    } else {
+        Err("it is not the certificate of a CA".to_owned())
     }
 }
 
@@ -140,9 +144,10 @@ fn check_purposes(certificate: &X509Certificate<'_>) -> Result<(), String> {
     let Some(usage) = usage.map(|extension| extension.value) else {
         return Ok(());
     };
-    match usage.any || usage.server_auth && usage.client_auth {
-        true => Ok(()),
-        false => Err("its extendedKeyUsage needs both serverAuth and clientAuth".to_owned()),
+    if usage.any || usage.server_auth && usage.client_auth {
+        Ok(())
+    } else {
+        Err("its extendedKeyUsage needs both serverAuth and clientAuth".to_owned())
     }
 }
 

@@ -101,7 +101,8 @@ impl Dialer {
         if let Some(expected) = target.incarnation
             && !planted::is(Plant::TwinVotes)
         {
-            let (id, found) = (target.id, welcome.incarnation);
+            let id = target.id;
+            let found = welcome.incarnation;
             if expected != found {
                 let refusal = Rejection::WrongIncarnation {
                     id,

@@ -141,7 +141,9 @@ impl Decoder for FrameCodec {
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         let mut body = bytes.freeze();
-        let (kind, id, within_ms) = (body.get_u8(), body.get_u32(), body.get_u32());
+        let kind = body.get_u8();
+        let id = body.get_u32();
+        let within_ms = body.get_u32();
         Ok(Some(Frame {
             kind,
             id,
@@ -163,7 +165,8 @@ mod tests {
             within_ms: 3,
             body: Bytes::from_static(b"body"),
         };
-        let (mut codec, mut bytes) = (FrameCodec::new(4), BytesMut::new());
+        let mut codec = FrameCodec::new(4);
+        let mut bytes = BytesMut::new();
         codec.encode(frame.clone(), &mut bytes).unwrap();
         assert_eq!(bytes[..], *b"\0\0\0\x0d\x01\0\0\0\x02\0\0\0\x03body");
         assert_eq!(codec.decode(&mut bytes).unwrap(), Some(frame));

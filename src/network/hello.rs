@@ -201,9 +201,10 @@ impl Confirmed {
             position.term < confirmed.term || position.log_end < confirmed.log_end
         });
         // If the node has seen a newer term, a newer leader may have replaced the end of its log.
-        match has_less && position.term <= self.term {
-            true => Err(Rejection::LostData(node)),
-            false => Ok(()),
+        if has_less && position.term <= self.term {
+            Err(Rejection::LostData(node))
+        } else {
+            Ok(())
         }
     }
 }
@@ -234,7 +235,8 @@ pub(super) async fn send_hello(
         .map_err(CallError::Refused)?;
     let welcome = reply.map_err(CallError::Refused)?;
     if welcome.id != hello.to {
-        let (expected, found) = (hello.to, welcome.id);
+        let expected = hello.to;
+        let found = welcome.id;
         return Err(CallError::Refused(Rejection::WrongNode { expected, found }));
     }
     stream.set_body_bytes_max(limits.body_bytes_max);
@@ -316,12 +318,13 @@ fn open(frame: &Frame, kind: u8) -> Result<Bytes, Rejection> {
     }
     body.advance(MAGIC.len());
     let found = body.get_u32();
-    match found == FORMAT {
-        true => Ok(body),
-        false => Err(Rejection::WrongFormat {
+    if found == FORMAT {
+        Ok(body)
+    } else {
+        Err(Rejection::WrongFormat {
             expected: FORMAT,
             found,
-        }),
+        })
     }
 }
 
@@ -390,7 +393,8 @@ impl Identity {
     /// expects this node.
     fn check(&self, hello: Hello) -> Result<Hello, Rejection> {
         if hello.cluster != self.cluster {
-            let (expected, found) = (self.cluster.clone(), hello.cluster);
+            let expected = self.cluster.clone();
+            let found = hello.cluster;
             return Err(Rejection::WrongCluster { expected, found });
         }
         if hello.to != self.id {
@@ -400,7 +404,8 @@ impl Identity {
             });
         }
         if hello.fingerprint != self.fingerprint {
-            let (expected, found) = (self.fingerprint, hello.fingerprint);
+            let expected = self.fingerprint;
+            let found = hello.fingerprint;
             return Err(Rejection::WrongFingerprint { expected, found });
         }
         Ok(hello)

@@ -263,7 +263,9 @@ async fn serve(accepted: Accepted<'_>, shared: &Shared<impl PeerHandler>) {
     match hello.purpose {
         Purpose::Handshake => {}
         Purpose::Calls(number) => {
-            let (handler, limits, stop) = (&*shared.handler, &shared.limits, &shared.stop);
+            let handler = &*shared.handler;
+            let limits = &shared.limits;
+            let stop = &shared.stop;
             let served = answer::serve(stream, caller(number), handler, limits, stop).await;
             if let Err(why) = served {
                 tracing::debug!(peer = hello.from, error = %why, "peer connection failed");

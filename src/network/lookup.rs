@@ -75,12 +75,13 @@ impl Resolver {
             let lookup = entry.lookup.get_or_insert_with(start);
             (lookup.clone(), entry.known.clone())
         };
-        let found = match known.is_empty() {
-            true => lookup.await,
-            false => match timeout(REFRESH_WITHIN, lookup).await {
+        let found = if known.is_empty() {
+            lookup.await
+        } else {
+            match timeout(REFRESH_WITHIN, lookup).await {
                 Ok(found) => found,
                 Err(_) => return Ok(known),
-            },
+            }
         };
         let mut names = self.names.lock();
         let entry = names.entry(name.to_owned()).or_default();

@@ -132,7 +132,8 @@ impl TlsSettings {
 impl Loaded {
     fn read(files: &TlsFiles, clients: ClientCertificates) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
-        let (chain, key) = (certificates(&files.certificate)?, private_key(files)?);
+        let chain = certificates(&files.certificate)?;
+        let key = private_key(files)?;
         let certificate = CertifiedKey::from_der(chain, key, &provider).map_err(unfit)?;
         let certificate = Arc::new(certificate);
         let own = Arc::new(SingleCertAndKey::from(Arc::clone(&certificate)));

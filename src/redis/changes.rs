@@ -24,7 +24,9 @@ impl Transaction<'_> {
     /// Each release can leave one mark: a number or an item in a list, with which libraries
     /// recognize a repeated request or wake a waiter.
     pub(super) fn is_upkeep(&self) -> bool {
-        let (mut renewals, mut releases, mut marks) = (0, 0, 0);
+        let mut renewals = 0;
+        let mut releases = 0;
+        let mut marks = 0;
         for entry in self.keys.values().filter(|entry| entry.is_changed) {
             let Some(after) = &entry.data else {
                 releases += usize::from(entry.found.is_some());
@@ -61,7 +63,8 @@ impl Transaction<'_> {
     pub(super) fn changes(&self) -> Result<Option<Keys>, Error> {
         // A script can have caught the error of a limit.
         self.work.spend(0, 0)?;
-        let (mut steps, mut bytes) = (Vec::with_capacity(self.keys.len()), 0);
+        let mut steps = Vec::with_capacity(self.keys.len());
+        let mut bytes = 0;
         for (lock, entry) in &self.keys {
             let change = self.change_of(lock, entry)?;
             if let Some(KeyChange::Set { value, .. }) = &change {
@@ -123,7 +126,8 @@ impl Transaction<'_> {
         if is_same && entry.expiry == Expiry::Kept && !matches!(before, Some(Data::Text(_))) {
             return Ok(None);
         }
-        let (tenant, on) = (&self.caller.tenant, AccessScope::Lock(lock.as_str()));
+        let tenant = &self.caller.tenant;
+        let on = AccessScope::Lock(lock.as_str());
         tenant.check(Permission::Lock, on)?;
         let is_foreign = self.is_foreign(lock, entry);
         if is_foreign {

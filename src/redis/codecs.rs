@@ -13,7 +13,8 @@ const DEPTH_MAX: usize = 16;
 
 /// Returns `cjson` and `cmsgpack`.
 pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
-    let (json, pack) = (lua.create_table()?, lua.create_table()?);
+    let json = lua.create_table()?;
+    let pack = lua.create_table()?;
     let encode = |lua: &Lua, value: Value| {
         let text = serde_json::to_string(&plain(lua, &value, true, 0)?).map_err(Error::runtime)?;
         Ok(text.replace('/', "\\/"))
@@ -34,7 +35,8 @@ pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
         lua.create_string(bytes)
     };
     let decode = |lua: &Lua, text: LuaString| {
-        let (bytes, mut values) = (counted(lua, &text)?, Variadic::new());
+        let bytes = counted(lua, &text)?;
+        let mut values = Variadic::new();
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
             // The decoder counts each table twice.

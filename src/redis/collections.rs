@@ -182,10 +182,12 @@ pub(super) fn pop(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let count = count.map(usize::try_from).transpose();
     let count = count.map_err(|_| "ERR value is out of range, must be positive")?;
     change(keys, words, |List(list): &mut List| {
-        let (length, taken) = (list.len(), count.unwrap_or(1).min(list.len()));
-        let mut items: Vec<_> = match is_left {
-            true => list.drain(..taken).collect(),
-            false => list.drain(length - taken..).rev().collect(),
+        let length = list.len();
+        let taken = count.unwrap_or(1).min(list.len());
+        let mut items: Vec<_> = if is_left {
+            list.drain(..taken).collect()
+        } else {
+            list.drain(length - taken..).rev().collect()
         };
         Ok(match (count, length) {
             (None, _) => text(items.pop()),

@@ -83,7 +83,9 @@ pub(super) async fn run<T: Send + 'static>(
         lane: None,
         begun: Instant::now(),
     };
-    let (mut turn, mut has_lost, mut has_warned) = (None, false, false);
+    let mut turn = None;
+    let mut has_lost = false;
+    let mut has_warned = false;
     loop {
         let next = match run.lane {
             None => attempt(caller, client, words, &request, run),
@@ -97,7 +99,8 @@ pub(super) async fn run<T: Send + 'static>(
                 run.refresh(caller, Freshness::default()).await?;
             }
             Next::Commit(result, changes) => {
-                let (is_new, is_upkeep) = (turn.is_none(), changes.keys.is_upkeep);
+                let is_new = turn.is_none();
+                let is_upkeep = changes.keys.is_upkeep;
                 let own = turn.get_or_insert_with(|| join(caller, client, &changes.keys, has_lost));
                 if is_new && !own.is_first() {
                     drop((result, changes));
@@ -175,7 +178,9 @@ async fn attempt_in<T: Send + 'static>(
 ) -> Next<T> {
     let words: Vec<_> = words.iter().map(|word| word.to_vec()).collect();
     let _charge = caller.budget.charge(words.iter().map(Vec::len).sum());
-    let (own, client, request) = (caller.clone(), client.clone(), request.clone());
+    let own = caller.clone();
+    let client = client.clone();
+    let request = request.clone();
     let attempt = move || {
         let words: Vec<_> = words.iter().map(Vec::as_slice).collect();
         attempt(&own, &client, &words, &request, run)
@@ -240,12 +245,14 @@ fn attempt<T>(
 }
 
 async fn commit(caller: &Caller, client: &Client, changes: Changes) -> Result<(), AccessError> {
-    let (op, take) = (Op::Keys(changes.keys), outcome!(Outcome::KeysChanged => ()));
+    let op = Op::Keys(changes.keys);
+    let take = outcome!(Outcome::KeysChanged => ());
     let committed = caller.commit(Key::Absent, op, take).await;
     if let Some(call) = changes.call
         && let Ok(_) | Err(AccessError::Service(ServiceError::Indeterminate)) = committed
     {
-        let (token, owner) = (caller.tenant.name().unwrap_or_default(), &client.owner);
+        let token = caller.tenant.name().unwrap_or_default();
+        let owner = &client.owner;
         tracing::info!(target: "audit", call, token, %owner, "operated");
     }
     let newest = &client.node.turns.revision;

@@ -53,7 +53,8 @@ async fn ask_child(source: &[u8]) -> io::Result<Result<Vec<u8>, String>> {
     let mut input = child.stdin.take().expect("it is a pipe");
     input.write_all(source).await?;
     drop(input);
-    let (mut output, mut pipe) = (Vec::new(), child.stdout.take().expect("it is a pipe"));
+    let mut output = Vec::new();
+    let mut pipe = child.stdout.take().expect("it is a pipe");
     pipe.read_to_end(&mut output).await?;
     // There is no status if the node was started with SIGCHLD ignored.
     let status = child.wait().await;
@@ -99,9 +100,10 @@ fn limit(resource: Resource, most: u64) -> io::Result<()> {
 /// Compiles a script in this process, without limits.
 pub(super) fn compile_here(source: &[u8]) -> Result<Vec<u8>, String> {
     // The first line may be a header, such as `#!lua flags=no-writes`.
-    let header = match source.starts_with(b"#!") {
-        true => source.iter().take_while(|byte| **byte != b'\n').count(),
-        false => 0,
+    let header = if source.starts_with(b"#!") {
+        source.iter().take_while(|byte| **byte != b'\n').count()
+    } else {
+        0
     };
     let source = with_steps(&source[header..])?;
     Compiler::new().compile(source).map_err(|error| {

@@ -211,11 +211,12 @@ impl Data {
 }
 
 fn short(value: String, bytes_max: usize) -> Result<String, Error> {
-    match value.len() <= bytes_max {
-        true => Ok(value),
-        false => Err(Error::OverLimit(
+    if value.len() <= bytes_max {
+        Ok(value)
+    } else {
+        Err(Error::OverLimit(
             "the value is too long: lockring is not a store for data".into(),
-        )),
+        ))
     }
 }
 

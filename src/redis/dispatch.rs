@@ -90,7 +90,8 @@ impl Connection {
             b"script" => self.script_command(words).await,
             _ => self.with_keys(words).await,
         };
-        let (has_failed, in_multi) = (reply.is_err(), self.multi.is_open());
+        let has_failed = reply.is_err();
+        let in_multi = self.multi.is_open();
         self.multi.has_failed |= has_failed && in_multi;
         self.reply(words, reply, out);
         // The client may already have sent a transaction that relies on this `WATCH`.
@@ -188,18 +189,21 @@ impl Connection {
             }
             Some(call) => call?,
         };
-        let code = match script.is_digest {
-            true => self.find_script(&caller, script.text).await?,
-            false => self.load(&caller, script.text).await?,
+        let code = if script.is_digest {
+            self.find_script(&caller, script.text).await?
+        } else {
+            self.load(&caller, script.text).await?
         };
         let count = script.names.len();
         let is_read_only = words[0].to_ascii_lowercase().ends_with(b"_ro") || code.is_read_only();
         let server = Arc::clone(&self.server);
         let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
-            (keys.is_script, keys.is_read_only) = (true, is_read_only);
+            keys.is_script = true;
+            keys.is_read_only = is_read_only;
             keys.is_upkeep_only =
                 is_repeated || server.is_being_left() && drops_requests(&code.text, words);
-            let ((names, arguments), work) = (words.split_at(count), Rc::clone(&keys.work));
+            let (names, arguments) = words.split_at(count);
+            let work = Rc::clone(&keys.work);
             code.run(names, arguments, &work, &mut |words| {
                 commands::run(keys, words)
             })
@@ -210,7 +214,8 @@ impl Connection {
     /// Answers `SCAN`. A cursor is a number, but a node continues after a name. So it remembers the
     /// names of the newest cursors.
     async fn scan(&self, words: &[&[u8]]) -> Result<Value, Error> {
-        let (caller, cursors) = (self.caller()?, &self.server.cursors);
+        let caller = self.caller()?;
+        let cursors = &self.server.cursors;
         let [_, cursor, options @ ..] = words else {
             return Err(wrong_words("scan"));
         };
@@ -233,7 +238,8 @@ impl Connection {
 
     /// Answers `FLUSHDB` and `FLUSHALL`.
     async fn flush(&self, databases: impl IntoIterator<Item = u8>) -> Result<Value, Error> {
-        let (caller, on) = (self.caller()?, AccessScope::Everything);
+        let caller = self.caller()?;
+        let on = AccessScope::Everything;
         caller.tenant.check(Permission::Operate, on)?;
         if !self.server.may_flush {
             return Err(NO_FLUSH.into());

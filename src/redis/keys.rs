@@ -47,13 +47,15 @@ pub(super) fn mget(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 
 pub(super) fn getrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let token = keys.token(words[1])?.unwrap_or_default();
-    let (first, last) = (number(words[2])?, number(words[3])?);
+    let first = number(words[2])?;
+    let last = number(words[3])?;
     // Other than in a list, an end before the text means its first byte.
     let is_before = last < -i64::try_from(token.len()).unwrap_or(i64::MAX);
     let is_reversed = first < 0 && last < 0 && first > last;
-    let last: &[u8] = match is_before && !is_reversed {
-        true => b"0",
-        false => words[3],
+    let last: &[u8] = if is_before && !is_reversed {
+        b"0"
+    } else {
+        words[3]
     };
     let range = range_of(words[2], last, token.len())?;
     Ok(Value::text(&token[range]))
@@ -158,9 +160,12 @@ fn condition<'a>(words: &[&'a [u8]]) -> Result<Condition<'a>, Error> {
 }
 
 pub(super) fn set(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let (key, token) = (words[1], words[2]);
+    let key = words[1];
+    let token = words[2];
     let mut condition = Condition::Always;
-    let (mut expires_in_ms, mut keeps_ttl, mut returns_old) = (None, false, false);
+    let mut expires_in_ms = None;
+    let mut keeps_ttl = false;
+    let mut returns_old = false;
     let mut options = words[3..].iter().copied();
     while let Some(option) = options.next() {
         let mut value = || options.next().ok_or(SYNTAX);
@@ -229,10 +234,11 @@ fn expiry(option: &[u8], word: &[u8]) -> Result<u64, Error> {
     };
     let ms = number(word)?.checked_mul(unit_ms).filter(|ms| *ms > 0);
     let ms = ms.ok_or("ERR invalid expire time")?;
-    match is_time_of_day {
+    if is_time_of_day {
         // A time in the past deletes the key. The shortest TTL is as good.
-        true => Ok(u64::try_from(ms - time_of_day_us() / 1000).unwrap_or(1)),
-        false => Ok(ms.unsigned_abs()),
+        Ok(u64::try_from(ms - time_of_day_us() / 1000).unwrap_or(1))
+    } else {
+        Ok(ms.unsigned_abs())
     }
 }
 
@@ -306,9 +312,10 @@ pub(super) fn del(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn delex(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    match condition(&words[2..])?.holds(keys.token(words[1])?.as_deref()) {
-        true => del(keys, &words[..2]),
-        false => Ok(Value::Integer(0)),
+    if condition(&words[2..])?.holds(keys.token(words[1])?.as_deref()) {
+        del(keys, &words[..2])
+    } else {
+        Ok(Value::Integer(0))
     }
 }
 
@@ -368,7 +375,8 @@ pub(super) fn pexpireat(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 
 /// Sets the expiry of a key, if the condition after it is met.
 fn expire_in(keys: &mut Transaction<'_>, words: &[&[u8]], ms: Option<i64>) -> Reply {
-    let (key, ms) = (words[1], ms.ok_or(NO_INTEGER)?);
+    let key = words[1];
+    let ms = ms.ok_or(NO_INTEGER)?;
     if keys.get(key)?.is_none() {
         return Ok(Value::Integer(0));
     }

@@ -33,9 +33,10 @@ pub(super) fn is_fence_counter(key: &[u8]) -> bool {
 
 /// The key of the counter that Redisson has for this lock, if it is an `RFencedLock`.
 pub(super) fn fence_counter_of(key: &[u8]) -> Vec<u8> {
-    match key.contains(&b'{') {
-        true => [REDISSON_COUNTER.as_bytes(), key].concat(),
-        false => [REDISSON_COUNTER.as_bytes(), b"{", key, b"}"].concat(),
+    if key.contains(&b'{') {
+        [REDISSON_COUNTER.as_bytes(), key].concat()
+    } else {
+        [REDISSON_COUNTER.as_bytes(), b"{", key, b"}"].concat()
     }
 }
 
@@ -122,7 +123,8 @@ impl WakeUps {
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
 async fn wake_ups_are_kept_for_a_minute_in_bounded_memory() {
-    let (mut all, channel) = (WakeUps::default(), |nth| format!("{SEMAPHORE}{nth}"));
+    let mut all = WakeUps::default();
+    let channel = |nth| format!("{SEMAPHORE}{nth}");
     (0..=2 * WAKE_UPS_MAX).for_each(|nth| all.add(&channel(nth), "1"));
     all.add(&channel(WAKE_UPS_MAX), "2");
     assert_eq!(all.last(&channel(0)), None);

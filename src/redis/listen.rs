@@ -73,7 +73,9 @@ pub(crate) async fn serve(
         |limit| format!("-ERR this node has reached its limit of `{limit}`\r\n").into_bytes();
     let refusal = tls.is_none().then_some(refusal);
     let connect = |stream, _, admitted| {
-        let (server, tls, stop) = (Arc::clone(&server), tls.clone(), stop.clone());
+        let server = Arc::clone(&server);
+        let tls = tls.clone();
+        let stop = stop.clone();
         let connections = server.connections.clone();
         connections.track_future(serve_connection(server, tls, stream, admitted, stop))
     };
@@ -151,14 +153,17 @@ impl Connection {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let (server, budget) = (Arc::clone(&self.server), Arc::clone(&self.admitted.budget));
+        let server = Arc::clone(&self.server);
+        let budget = Arc::clone(&self.admitted.budget);
         let mut buffers = Buffers {
             parser: Parser::default(),
             input: Vec::new(),
             out: Vec::new(),
             charge: budget.charge(0),
         };
-        let (begun, mut has_answered, mut is_last) = (Instant::now(), false, false);
+        let begun = Instant::now();
+        let mut has_answered = false;
+        let mut is_last = false;
         let mut roles = server.service.roles();
         let mut is_cut_off = std::pin::pin!(roles.wait_for(|role| !role.in_touch).map(drop));
         loop {
@@ -339,7 +344,8 @@ impl Connection {
             if let Some((_, next)) = requests.get(done)
                 && (self.pop.is_some() || buffers.out.len() >= ROUND_BYTES)
             {
-                (used, buffers.parser) = (next.start, Parser::default());
+                used = next.start;
+                buffers.parser = Parser::default();
                 progress = match self.pop {
                     Some(_) => Progress::Done,
                     None => Progress::HasMore,
@@ -354,14 +360,16 @@ impl Connection {
     /// Answers requests that can run at the same time. Returns `false` if the connection must be
     /// closed.
     async fn answer_together(&mut self, requests: &[Vec<&[u8]>], out: &mut Vec<u8>) -> bool {
-        let (budget, begun) = (Arc::clone(&self.admitted.budget), Instant::now());
+        let budget = Arc::clone(&self.admitted.budget);
+        let begun = Instant::now();
         *budget.phase.lock() = Phase::Working;
         let mut stays_open = true;
         if let [words] = requests {
             budget.step().await;
             stays_open = budget.request(self.request(words, out)).await;
         } else {
-            let (connection, budget) = (&*self, &budget);
+            let connection = &*self;
+            let budget = &budget;
             let replies = requests.iter().map(|words| async move {
                 let mut reply = Vec::new();
                 connection.reply(words, connection.with_keys(words).await, &mut reply);

@@ -55,10 +55,11 @@ impl Multi {
 
     /// Returns how many requests, from the first one on, can run at the same time.
     pub(super) fn independent(&self, requests: &[Vec<&[u8]>]) -> usize {
-        match self.is_open() {
+        if self.is_open() {
             // They are queued in their order.
-            true => 1,
-            false => commands::independent(requests),
+            1
+        } else {
+            commands::independent(requests)
         }
     }
 
@@ -77,9 +78,10 @@ impl Multi {
     fn count(&mut self, words: &[&[u8]]) -> Result<(), Error> {
         let sizes = words.iter().map(|word| word.len() + WORD_BYTES);
         self.bytes += sizes.sum::<usize>();
-        match self.bytes <= BYTES_MAX {
-            true => Ok(()),
-            false => Err(format!("ERR a transaction can have at most {BYTES_MAX} bytes").into()),
+        if self.bytes <= BYTES_MAX {
+            Ok(())
+        } else {
+            Err(format!("ERR a transaction can have at most {BYTES_MAX} bytes").into())
         }
     }
 

@@ -26,11 +26,12 @@ pub(super) const KEY_BYTES_MAX: usize = 1024;
 const USED_BYTES_MAX: usize = 2 * KEY_BYTES_MAX;
 
 pub(super) fn check_length(key: &[u8]) -> Result<(), Error> {
-    match key.len() <= USED_BYTES_MAX {
-        true => Ok(()),
-        false => Err(Error::OverLimit(format!(
+    if key.len() <= USED_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(Error::OverLimit(format!(
             "a key or a channel has at most {USED_BYTES_MAX} bytes"
-        ))),
+        )))
     }
 }
 
@@ -71,9 +72,10 @@ fn name_of(key: &[u8]) -> LockName {
     };
     for chunk in key[..key.len().min(limits::LOCK_NAME_BYTES_MAX + 1)].utf8_chunks() {
         for letter in chunk.valid().chars() {
-            match letter.is_control() {
-                true => escape(&mut name, letter.encode_utf8(&mut [0; 4]).as_bytes()),
-                false => name.push(letter),
+            if letter.is_control() {
+                escape(&mut name, letter.encode_utf8(&mut [0; 4]).as_bytes())
+            } else {
+                name.push(letter)
             }
         }
         escape(&mut name, chunk.invalid());
@@ -95,9 +97,10 @@ pub(super) fn key_of(name: &str) -> Vec<u8> {
             None => key.extend(b"\\x".iter().chain(part.as_bytes())),
         }
     }
-    match key == name.as_bytes() || name_of(&key).as_str() == name {
-        true => key,
-        false => name.into(),
+    if key == name.as_bytes() || name_of(&key).as_str() == name {
+        key
+    } else {
+        name.into()
     }
 }
 

@@ -45,9 +45,10 @@ impl Connection {
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
         let verb = words[0].to_ascii_lowercase();
-        let kind = match verb.starts_with(b"p") {
-            true => Kind::Prefix,
-            false => Kind::Channel,
+        let kind = if verb.starts_with(b"p") {
+            Kind::Prefix
+        } else {
+            Kind::Channel
         };
         let verb = shown(&verb);
         let begins = !verb.contains("unsub");
@@ -88,7 +89,8 @@ impl Connection {
     /// Sends a new subscriber the message that it may have missed. A message on the channel of a
     /// semaphore wakes only one waiter, so it is repeated for each free permit.
     fn wake_up(&self, channel: &[u8], out: &mut Vec<u8>) {
-        let (name, wake_ups) = (channel_name(channel), &self.server.subscriptions.wake_ups);
+        let name = channel_name(channel);
+        let wake_ups = &self.server.subscriptions.wake_ups;
         let last = name.ok().and_then(|it| wake_ups.lock().last(it.as_str()));
         let Some(text) = last.map(|number| number.to_string()) else {
             return;
@@ -229,9 +231,10 @@ impl Connection {
                 self.waiting.add(Kind::Key, name.as_str(), &[]);
             }
         }
-        let pop: &[u8] = match name.eq_ignore_ascii_case(b"blpop") {
-            true => b"lpop",
-            false => b"rpop",
+        let pop: &[u8] = if name.eq_ignore_ascii_case(b"blpop") {
+            b"lpop"
+        } else {
+            b"rpop"
         };
         let pop_first = move |keys: &mut Transaction<'_>, lists: &[&[u8]]| {
             for list in lists {

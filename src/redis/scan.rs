@@ -28,7 +28,8 @@ fn page(
     most: usize,
 ) -> Result<Page, Error> {
     keys.needs_fresh = true;
-    let (glob, database) = (Glob::parse(pattern)?, keys.client.database);
+    let glob = Glob::parse(pattern)?;
+    let database = keys.client.database;
     let mut prefix = prefix_of(database);
     let skipped = prefix.len();
     let is_plain = |byte: &&u8| byte.is_ascii_graphic() && !b"*?[\\".contains(byte);
@@ -42,7 +43,8 @@ fn page(
             .take(most);
         locks.map(|view| view.lock).collect::<Vec<_>>()
     };
-    let (mut names, mut found) = (keys.caller.service.view(list), Vec::new());
+    let mut names = keys.caller.service.view(list);
+    let mut found = Vec::new();
     for name in &names {
         let key = key_of(name.as_str()).split_off(skipped);
         keys.work
@@ -57,7 +59,8 @@ fn page(
 
 /// All keys that match.
 fn all(keys: &mut Transaction<'_>, pattern: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
-    let (mut all, mut after) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut after = None;
     loop {
         let (found, next) = page(keys, pattern, after.as_ref(), PAGE_MAX)?;
         keys.work.spend(0, found.iter().map(Vec::len).sum())?;
@@ -82,7 +85,9 @@ pub(super) fn scan(
     options: &[&[u8]],
     after: Option<&LockName>,
 ) -> Result<Page, Error> {
-    let (mut pattern, mut most, mut kind) = (&b"*"[..], 10, None);
+    let mut pattern = &b"*"[..];
+    let mut most = 10;
+    let mut kind = None;
     let (pairs, rest) = options.as_chunks::<2>();
     for [name, value] in pairs {
         match name.to_ascii_lowercase().as_slice() {
@@ -98,7 +103,8 @@ pub(super) fn scan(
     let Some(kind) = kind else {
         return page(keys, pattern, after, most.min(PAGE_MAX));
     };
-    let ((all, next), mut found) = (page(keys, pattern, after, most.min(READ_MAX))?, Vec::new());
+    let (all, next) = page(keys, pattern, after, most.min(READ_MAX))?;
+    let mut found = Vec::new();
     for key in all {
         let data = keys.get(&key)?;
         if data.is_some_and(|it| kind.eq_ignore_ascii_case(it.kind().as_bytes())) {

@@ -172,10 +172,11 @@ impl Script {
     ) -> Result<Value, Error> {
         let mut run =
             |interpreter: &Interpreter| interpreter.run(self, names, arguments, work, commands);
-        let result = match work.is_on_separate_thread() {
+        let result = if work.is_on_separate_thread() {
             // With a new interpreter, the memory that a script needs does not depend on others.
-            true => Interpreter::new().and_then(|interpreter| run(&interpreter)),
-            false => INTERPRETER
+            Interpreter::new().and_then(|interpreter| run(&interpreter))
+        } else {
+            INTERPRETER
                 .take()
                 .map_or_else(Interpreter::new, Ok)
                 .and_then(|interpreter| {
@@ -183,7 +184,7 @@ impl Script {
                     interpreter.collect_garbage()?;
                     INTERPRETER.set(Some(interpreter));
                     result
-                }),
+                })
         };
         result.map_err(|error| match cause_of(&error) {
             mlua::Error::MemoryError(_) => {
@@ -234,7 +235,8 @@ impl Interpreter {
         work: &Rc<Work>,
         commands: &mut Commands<'_>,
     ) -> mlua::Result<Value> {
-        let (lua, counted) = (&self.lua, Rc::clone(work));
+        let lua = &self.lua;
+        let counted = Rc::clone(work);
         let step = move || counted.spend(1, 0).map_err(mlua::Error::external);
         let strings = |words: &[&[u8]]| {
             let strings = words
@@ -251,9 +253,10 @@ impl Interpreter {
         let script = script.set_environment(self.view.clone()).into_function()?;
         let commands = RefCell::new(commands);
         let bytes_max = lua.used_memory()
-            + match work.is_on_separate_thread() {
-                true => MEMORY_BYTES_MAX,
-                false => SERVING_BYTES_MAX,
+            + if work.is_on_separate_thread() {
+                MEMORY_BYTES_MAX
+            } else {
+                SERVING_BYTES_MAX
             };
         let call = |words: mlua::Variadic<mlua::Value>| {
             let words = words
@@ -395,9 +398,10 @@ fn message_of(error: &mlua::Error) -> Error {
     let text = text.lines().next().unwrap_or_default().to_owned();
     // Clients expect a code at the beginning. The script may have chosen one.
     let code = text.split(' ').next().unwrap_or_default();
-    match !code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase()) {
-        true => text.into(),
-        false => format!("ERR Error running script: {text}").into(),
+    if !code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase()) {
+        text.into()
+    } else {
+        format!("ERR Error running script: {text}").into()
     }
 }
 

@@ -111,9 +111,10 @@ impl Server {
     fn address(&self, member: &MemberStatus) -> Option<Address> {
         let (_, address) = member.api.split_once("://")?;
         let (host, _) = address.rsplit_once(':')?;
-        let port = match member.id == self.service.node_id() {
-            true => Some(self.port),
-            false => self.nodes.lock().ports.get(&member.id).copied(),
+        let port = if member.id == self.service.node_id() {
+            Some(self.port)
+        } else {
+            self.nodes.lock().ports.get(&member.id).copied()
         };
         Some(Address {
             host: host.trim_matches(['[', ']']).to_owned(),

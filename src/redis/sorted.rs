@@ -55,7 +55,9 @@ pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
         .map(|[score, member]| Ok((score_of(score)?, member)));
     let pairs = pairs.collect::<Result<Vec<_>, Error>>()?;
     change(keys, words, |set: &mut Sorted| {
-        let (mut added, mut changed, mut score) = (0, 0, Value::Nil);
+        let mut added = 0;
+        let mut changed = 0;
+        let mut score = Value::Nil;
         for (new, member) in pairs {
             let old = set.score(member);
             let new = new + old.filter(|_| incr).unwrap_or_default();
@@ -69,9 +71,10 @@ pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
                 score = Value::Score(new);
             }
         }
-        Ok(match incr {
-            true => score,
-            false => count(if ch { changed } else { added }),
+        Ok(if incr {
+            score
+        } else {
+            count(if ch { changed } else { added })
         })
     })
 }
@@ -105,7 +108,8 @@ pub(super) fn zcard(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
 }
 
 pub(super) fn zcount(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let (from, to) = (bound(words[2])?, bound(words[3])?);
+    let from = bound(words[2])?;
+    let to = bound(words[3])?;
     let Some(set) = look::<Sorted>(keys, words)? else {
         return Ok(Value::Integer(FULL));
     };
@@ -133,7 +137,8 @@ fn is_between(score: f64, from: Bound, to: Bound) -> bool {
 }
 
 pub(super) fn zremrangebyscore(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let (from, to) = (bound(words[2])?, bound(words[3])?);
+    let from = bound(words[2])?;
+    let to = bound(words[3])?;
     if look::<Sorted>(keys, words)?.is_none() {
         return Ok(Value::Integer(0));
     }
@@ -155,7 +160,9 @@ pub(super) fn zremrangebyrank(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Re
 pub(super) fn zrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let mut is_reverse = words[0].eq_ignore_ascii_case(b"zrevrange");
     let mut by_score = words[0].eq_ignore_ascii_case(b"zrangebyscore");
-    let (mut with_scores, mut skipped, mut most) = (false, 0, usize::MAX);
+    let mut with_scores = false;
+    let mut skipped = 0;
+    let mut most = usize::MAX;
     let mut options = words[4..].iter();
     while let Some(option) = options.next() {
         let mut next = || number(options.next().ok_or(SYNTAX)?);
@@ -176,7 +183,8 @@ pub(super) fn zrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
         members.reverse();
     }
     if by_score {
-        let (mut from, mut to) = (bound(words[2])?, bound(words[3])?);
+        let mut from = bound(words[2])?;
+        let mut to = bound(words[3])?;
         if is_reverse {
             std::mem::swap(&mut from, &mut to);
         }
@@ -186,8 +194,9 @@ pub(super) fn zrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
         members = members.drain(places).collect();
     }
     let members = members.into_iter().skip(skipped).take(most);
-    Ok(match with_scores {
-        true => Value::Scored(members.cloned().collect()),
-        false => Value::List(members.map(|(member, _)| Value::text(member)).collect()),
+    Ok(if with_scores {
+        Value::Scored(members.cloned().collect())
+    } else {
+        Value::List(members.map(|(member, _)| Value::text(member)).collect())
     })
 }

@@ -156,7 +156,8 @@ impl Inbox {
             unread.bytes += MESSAGE_BYTES + name.len() + text.len();
             unread.notices.push(notice.clone());
             if unread.bytes > UNREAD_BYTES_MAX {
-                (unread.has_gap, unread.notices) = (true, Vec::new());
+                unread.has_gap = true;
+                unread.notices = Vec::new();
             }
         }
         self.arrived.notify_one();
@@ -273,7 +274,8 @@ impl Subscriptions {
         if let Some(group) = groups.find(|group| group.tenant.is(tenant)) {
             return group;
         }
-        let (topics, budget) = (Arc::<Topics>::default(), budget.for_task());
+        let topics = Arc::<Topics>::default();
+        let budget = budget.for_task();
         let (queue, messages) = mpsc::channel(QUEUED_MAX);
         let group = Arc::new(Group {
             tenant: tenant.clone(),
@@ -321,7 +323,8 @@ impl Subscriptions {
                 }
             }
             for message in &applied.messages {
-                let (channel, text) = (message.channel.as_str(), Some(&*message.text));
+                let channel = message.channel.as_str();
+                let text = Some(&*message.text);
                 steps.run(|| group.offer(channel, text)).await;
             }
         }
@@ -347,7 +350,8 @@ impl Group {
             }
         };
         if is_wanted {
-            let (name, text) = (name.into(), text.map(bytes_of));
+            let name = name.into();
+            let text = text.map(bytes_of);
             let queued = self.queue.try_send(Some(Arc::new(Message { name, text })));
             queued.unwrap_or_else(|_| self.miss());
         }
@@ -388,11 +392,12 @@ impl Topics {
 
     /// A notice for each subscription that may want the message.
     fn notices(&self, message: &Arc<Message>) -> Vec<Notice> {
-        let (name, notice) = (message.name.as_bytes(), |kind, length| Notice {
+        let name = message.name.as_bytes();
+        let notice = |kind, length| Notice {
             message: Arc::clone(message),
             kind,
             length,
-        });
+        };
         if message.text.is_none() {
             return vec![notice(Kind::Key, name.len())];
         }
@@ -438,7 +443,8 @@ mod tests {
 
     #[tokio::test]
     async fn slow_reader_loses_its_connection_and_no_memory_is_kept() {
-        let (all, tenant) = (Subscriptions::default(), Tenant::default());
+        let all = Subscriptions::default();
+        let tenant = Tenant::default();
         let slow = subscriber(&all, &tenant, Kind::Prefix, "a");
         let last = subscriber(&all, &tenant, Kind::Channel, "b");
         for _ in 0..UNREAD_BYTES_MAX / 1000 + 1 {

@@ -60,7 +60,8 @@ impl Client {
     pub(super) fn warn(&self, tenant: &Tenant, lock: &LockName, why: &str) {
         self.node.renewals_at_risk.inc();
         if let Some(left_out) = self.node.warnings.count() {
-            let (token, owner) = (tenant.name().unwrap_or_default(), &self.owner);
+            let token = tenant.name().unwrap_or_default();
+            let owner = &self.owner;
             tracing::warn!(
                 %lock, token, %owner, why, left_out,
                 "a request for a held key is refused or late; if it is a renewal, locks can expire"

@@ -111,7 +111,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn turn_waits_for_those_with_the_same_keys_and_leaves_nothing_behind() {
-        let (all, budget) = (Turns::default(), Budget::new(&Arc::default()));
+        let all = Turns::default();
+        let budget = Budget::new(&Arc::default());
         let key = |name| LockName::parse(name).unwrap();
         let join = |keys: &'static str| {
             all.join(

@@ -289,9 +289,10 @@ fn tls_settings(
 
 /// Clients can send a certificate if it can replace one of the access tokens.
 fn client_certificates(node: &NodeConfig) -> ClientCertificates {
-    match node.tokens.iter().any(|token| token.certificate.is_some()) {
-        true => ClientCertificates::Accepted,
-        false => ClientCertificates::Unused,
+    if node.tokens.iter().any(|token| token.certificate.is_some()) {
+        ClientCertificates::Accepted
+    } else {
+        ClientCertificates::Unused
     }
 }
 
@@ -313,7 +314,8 @@ fn open_identity(
     node: &NodeConfig,
     adopt: bool,
 ) -> Result<IdentityFile, IdentityError> {
-    let (dir, new) = (&node.data_dir, rand::random());
+    let dir = &node.data_dir;
+    let new = rand::random();
     IdentityFile::open(&RealDisk, dir, &cluster.id, node.id, new, adopt)
 }
 

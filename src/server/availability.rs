@@ -89,19 +89,21 @@ fn log_outage(cluster: &ClusterView) {
         .chain(cluster.obstacles())
         .collect::<Vec<_>>()
         .join("; ");
-    let (reachable, unreachable) = (ids(reachable), ids(unreachable));
-    match has_majority {
-        true => warn!(
+    let reachable = ids(reachable);
+    let unreachable = ids(unreachable);
+    if has_majority {
+        warn!(
             ?reachable,
             ?unreachable,
             reasons,
             "no leader, cannot commit changes"
-        ),
-        false => warn!(
+        )
+    } else {
+        warn!(
             ?reachable,
             ?unreachable,
             reasons,
             "no quorum, cannot commit changes"
-        ),
+        )
     }
 }

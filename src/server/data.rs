@@ -101,7 +101,8 @@ impl Contents {
         }
         let age = |contents: &Self| (contents.lineage.generation, contents.revision);
         (age(self) > age(newer)).then(|| {
-            let (revision, newer) = (self.revision, newer.revision);
+            let revision = self.revision;
+            let newer = newer.revision;
             format!("it has revision {revision}, and the cluster only {newer}")
         })
     }
@@ -145,9 +146,10 @@ pub fn restore(
     let mut saved = saved.map_err(failed("cannot read the backup", backup))?;
     check_clock(&saved)?;
     let contents = Contents::of(&saved);
-    match options.is_trial {
-        true => check_trial(member, &saved)?,
-        false => check_cluster_stopped(config, &saved)?,
+    if options.is_trial {
+        check_trial(member, &saved)?;
+    } else {
+        check_cluster_stopped(config, &saved)?;
     }
     let _lock = DirectoryLock::acquire(dir)?;
     if dir.join(IDENTITY).exists() || dir.join(WAL_DIR).exists() {
@@ -161,10 +163,11 @@ pub fn restore(
             let events = saved.end_sessions(&reason, cluster.outcomes_max);
             record(dir, contents.revision, saved.machine.revision(), events)?;
         }
-        let lineage = match options.is_trial {
+        let lineage = if options.is_trial {
             // So that the nodes of the old cluster ignore this one.
-            true => Lineage::new(clock::wall_ms()),
-            false => saved.lineage().next(clock::wall_ms()),
+            Lineage::new(clock::wall_ms())
+        } else {
+            saved.lineage().next(clock::wall_ms())
         };
         let member = Member {
             api: member.api.clone(),
@@ -306,7 +309,8 @@ impl Survivor {
         finish_recovery(dir).map_err(failed("cannot write to", dir))?;
         let identity = IdentityFile::read(&RealDisk, dir)?;
         let saved = Saved::from_directory(&real_disk(), dir).map_err(failed("cannot read", dir))?;
-        let (cluster, id) = (identity.cluster, identity.node);
+        let cluster = identity.cluster;
+        let id = identity.node;
         let Some(member) = saved.members.get(&id).cloned() else {
             let why = "was not a member, so there is nothing to recover";
             return Err(DataError::Usage(format!("node {id} {why}")));

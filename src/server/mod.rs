@@ -100,7 +100,8 @@ async fn run_node(
 ) -> Result<(), Failed> {
     let id = config.node.id;
     let mut hangup = signal(SignalKind::hangup()).expect("the runtime can handle this signal");
-    let (loaded, (changed, mut changes)) = (Reloadable::read(&config), mpsc::channel(1));
+    let loaded = Reloadable::read(&config);
+    let (changed, mut changes) = mpsc::channel(1);
     tokio::spawn(reload::watch(loaded, Arc::clone(&reread), changed));
     let requested = shutdown.requested();
     tokio::pin!(requested);

@@ -47,7 +47,8 @@ pub(super) async fn watch(
     reread: Reread,
     changes: mpsc::Sender<Result<Config, ConfigError>>,
 ) {
-    let (mut last, mut is_sent) = (Ok(loaded), true);
+    let mut last = Ok(loaded);
+    let mut is_sent = true;
     loop {
         sleep(READ_EVERY).await;
         let reread = Arc::clone(&reread);
@@ -60,7 +61,8 @@ pub(super) async fn watch(
             return;
         };
         if now != last {
-            (last, is_sent) = (now, false);
+            last = now;
+            is_sent = false;
         } else if !is_sent {
             is_sent = changes.send(config).await.is_ok();
         }

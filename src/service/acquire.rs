@@ -71,9 +71,10 @@ impl Service {
         acquire: Acquire,
         may_wait: bool,
     ) -> Result<Answer<Acquired>, ServiceError> {
-        let poll_window = match may_wait {
-            true => self.inner.settings.poll_window,
-            false => Duration::ZERO,
+        let poll_window = if may_wait {
+            self.inner.settings.poll_window
+        } else {
+            Duration::ZERO
         };
         let keyed = matches!(key, Key::Client { .. });
         let wait = Duration::from_millis(acquire.wait_ms);
@@ -95,9 +96,10 @@ impl Service {
         };
         // Without any key, the client cannot continue to wait. Its wait is shorter than the window,
         // but the commit and a change of the leader take time, too.
-        let window = match keyed || exceeds_window {
-            true => poll_window,
-            false => poll_window + COMMIT_WITHIN + self.inner.replica.slack(),
+        let window = if keyed || exceeds_window {
+            poll_window
+        } else {
+            poll_window + COMMIT_WITHIN + self.inner.replica.slack()
         };
         call.run(window).await
     }
@@ -182,7 +184,8 @@ impl AcquireCall<'_> {
             quotas: self.allowance.quotas,
             op: Op::Acquire(self.acquire.clone()),
         };
-        let (service, allowance) = (self.service.clone(), self.allowance.clone());
+        let service = self.service.clone();
+        let allowance = self.allowance.clone();
         let is_new = std::mem::take(&mut self.is_new);
         let proposal = async move { service.propose(&allowance, command, is_new).await };
         self.stage = Stage::Proposed(Box::pin(proposal));
@@ -291,8 +294,11 @@ impl AcquireCall<'_> {
         if matches!(stage, Stage::Done) {
             return None;
         }
-        let (service, acquire, keyed) = (self.service.clone(), self.acquire.clone(), self.keyed);
-        let (inner, allowance) = (&self.service.inner, self.allowance.clone());
+        let service = self.service.clone();
+        let acquire = self.acquire.clone();
+        let keyed = self.keyed;
+        let inner = &self.service.inner;
+        let allowance = self.allowance.clone();
         let undo = async move { service.undo(&allowance, stage, acquire, keyed).await };
         Some(inner.tasks.spawn_on(undo, &inner.runtime))
     }

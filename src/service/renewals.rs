@@ -79,10 +79,11 @@ impl Service {
             self.commit(&allowance, Key::Absent, Op::Renew(Renew { sessions }), take)
         });
         let answers = try_join_all(commits).await.map_err(|error| {
-            match sessions.len() > COMMAND_SESSIONS_MAX {
+            if sessions.len() > COMMAND_SESSIONS_MAX {
                 // Another one of the commands may have had an effect.
-                true => ServiceError::Indeterminate,
-                false => error,
+                ServiceError::Indeterminate
+            } else {
+                error
             }
         })?;
         let revision = answers.iter().map(|answer| answer.revision).max();

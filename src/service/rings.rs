@@ -56,7 +56,8 @@ impl Rings {
             let mut views = self.views.lock();
             let (epoch, view) = views.entry(state.name().clone()).or_default();
             if *epoch != state.epoch() {
-                (*epoch, *view) = (state.epoch(), LazyView::default());
+                *epoch = state.epoch();
+                *view = LazyView::default();
             }
             Arc::clone(view)
         };
@@ -158,7 +159,8 @@ mod tests {
     #[test]
     fn view_is_computed_once_for_all_watchers() {
         let name = |text| MemberName::parse(text).unwrap();
-        let (ring, session) = (RingName::parse("r").unwrap(), SessionId::from_bits(1));
+        let ring = RingName::parse("r").unwrap();
+        let session = SessionId::from_bits(1);
         let new = NewSession {
             session,
             ttl: Ttl::parse(10_000).unwrap(),
@@ -180,7 +182,8 @@ mod tests {
         };
         machine.apply(1, &entry);
         let state = machine.ring(&ring);
-        let (rings, start) = (Rings::default(), Barrier::new(4));
+        let rings = Rings::default();
+        let start = Barrier::new(4);
         let watch = || {
             start.wait();
             rings.view(&state)

@@ -267,9 +267,10 @@ impl IdentityFile {
         }
         let fields = lines.next().unwrap_or_default();
         let identity: Self = serde_json::from_str(fields).map_err(|_| "its fields are invalid")?;
-        match identity.encode() == text {
-            true => Ok(identity),
-            false => Err("its checksum is wrong"),
+        if identity.encode() == text {
+            Ok(identity)
+        } else {
+            Err("its checksum is wrong")
         }
     }
 }
@@ -395,7 +396,8 @@ mod tests {
     #[test]
     fn copied_directory_is_refused_until_it_is_adopted() {
         let root = tempfile::tempdir().unwrap();
-        let (original, copy) = (root.path().join("original"), root.path().join("copy"));
+        let original = root.path().join("original");
+        let copy = root.path().join("copy");
         let open = |dir: &Path, adopt| IdentityFile::open(&RealDisk, dir, "home", 1, 5, adopt);
         let identity = open(&original, false).unwrap();
         std::fs::create_dir(&copy).unwrap();

@@ -76,9 +76,10 @@ fn examples_of_settings_in_the_documentation_parse() {
         for example in examples {
             // TOML allows each section only once, so add to an existing one.
             let section = example.split_inclusive('\n').next().unwrap();
-            let text = match minimal.contains(section) {
-                true => minimal.replace(section, example),
-                false => format!("{minimal}{example}"),
+            let text = if minimal.contains(section) {
+                minimal.replace(section, example)
+            } else {
+                format!("{minimal}{example}")
             };
             draft(&text).resolve().unwrap();
         }

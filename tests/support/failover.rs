@@ -36,7 +36,8 @@ pub(crate) async fn kill_leader_under_load() -> Duration {
     let mut workers = JoinSet::new();
     for nth in 0..8 {
         let lock = format!("work-{nth}");
-        let (stop, grants) = (Arc::clone(&stop), Arc::clone(&grants));
+        let stop = Arc::clone(&stop);
+        let grants = Arc::clone(&grants);
         workers.spawn(work(all_nodes.clone(), lock, stop, grants));
     }
     wait_for_more(&grants, 100).await;
@@ -141,7 +142,8 @@ fn longest_gap(worked: &[Worked], from: Instant) -> Duration {
 /// and that the queue is unchanged.
 fn assert_unchanged(before: &Value, after: &Value, passed: Duration) {
     let remaining = |lock: &Value| lock["holders"][0]["expires_in_ms"].as_u64().unwrap();
-    let (was, is) = (remaining(before), remaining(after));
+    let was = remaining(before);
+    let is = remaining(after);
     let kept = u128::from(is) + passed.as_millis() >= u128::from(was);
     assert!(kept, "{was} ms before, {is} ms after {passed:?}");
     let tickets = |lock: &Value| -> Vec<_> {

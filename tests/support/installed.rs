@@ -165,8 +165,10 @@ impl Server {
         command: impl Fn(u16, &Path) -> Command,
     ) -> Self {
         let reserved = ReservedPort::open().unwrap();
-        let (port, log) = (reserved.address.port(), dir.path().join("server.log"));
-        let (mut command, output) = (command(port, dir.path()), File::create(&log).unwrap());
+        let port = reserved.address.port();
+        let log = dir.path().join("server.log");
+        let mut command = command(port, dir.path());
+        let output = File::create(&log).unwrap();
         command.stdout(output.try_clone().unwrap()).stderr(output);
         let mut server = Self {
             port,

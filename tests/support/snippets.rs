@@ -20,7 +20,8 @@ pub(crate) fn run<'a>(
     directory: &Path,
     endpoints: &[String],
 ) -> String {
-    let (mut script, mut shown) = (String::from("exec 2>&1\nset -euo pipefail\n"), Vec::new());
+    let mut script = String::from("exec 2>&1\nset -euo pipefail\n");
+    let mut shown = Vec::new();
     for (nth, (language, code)) in blocks.enumerate() {
         script += &match language {
             "sh" => format!("echo '== {nth}'\n{code}"),
@@ -82,9 +83,10 @@ fn shape(line: &str) -> String {
     let words = line.split_inclusive(|c: char| !c.is_ascii_alphanumeric());
     let words = words.map(|word| {
         let bare = word.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
-        match is_id(bare) {
-            true => format!("#{}", &word[bare.len()..]),
-            false => word.to_owned(),
+        if is_id(bare) {
+            format!("#{}", &word[bare.len()..])
+        } else {
+            word.to_owned()
         }
     });
     let words: String = words.collect();

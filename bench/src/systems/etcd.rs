@@ -50,7 +50,8 @@ impl Cluster for Etcd {
         let members = (0..3).map(|node| format!("{node}={}", peers[node]));
         let members = members.collect::<Vec<_>>().join(",");
         for node in 0..3 {
-            let (client, peer) = (url(ports[node]), url(ports[node + 3]));
+            let client = url(ports[node]);
+            let peer = url(ports[node + 3]);
             let mut command = Command::new(program());
             command.args(["--name", &node.to_string()]);
             command.args(["--data-dir", &format!("data-{node}")]);

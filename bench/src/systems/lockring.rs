@@ -44,9 +44,11 @@ impl Lockring {
         let ports: [u16; 9] = free_ports()?;
         let (ports, _) = ports.as_chunks::<3>();
         let address = |port: u16| format!("127.0.0.1:{port}");
-        let (mut nodes, mut members) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut members = Vec::new();
         for (id, [api, peer, _]) in (1..).zip(ports) {
-            let (api, peer) = (address(*api), address(servers.peer_port(*peer)?));
+            let api = address(*api);
+            let peer = address(servers.peer_port(*peer)?);
             members.push(format!("--member={id}={scheme}://{api},{peer}"));
             nodes.push(format!("{scheme}://{api}"));
         }
@@ -65,13 +67,11 @@ impl Lockring {
             tls,
             neighbour: JoinSet::new(),
         };
-        let (client, init) = (
-            cluster.client(BUSY)?,
-            InitCluster {
-                single: false,
-                new_nodes: true,
-            },
-        );
+        let client = cluster.client(BUSY)?;
+        let init = InitCluster {
+            single: false,
+            new_nodes: true,
+        };
         servers
             .wait(async || Ok(client.admin().init_cluster(&init).await?))
             .await?;

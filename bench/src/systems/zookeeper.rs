@@ -36,7 +36,8 @@ impl Cluster for ZooKeeper {
         let ports: [u16; 9] = free_ports()?;
         let address = |port: u16| format!("127.0.0.1:{port}");
         let members = (0..3).map(|node| {
-            let (peer, election) = (ports[node + 3], ports[node + 6]);
+            let peer = ports[node + 3];
+            let election = ports[node + 6];
             format!("server.{node}=127.0.0.1:{peer}:{election}\n")
         });
         let members: String = members.collect();
@@ -147,7 +148,8 @@ impl Client for Task {
         let path = format!("/{lock}");
         // Without `sync`, the answer could be outdated. The read does not have to wait for the
         // response to `sync`, because the server handles the requests of a client in order.
-        let (synced, read) = (self.client.sync(&path), self.client.get_data(&path));
+        let synced = self.client.sync(&path);
+        let read = self.client.get_data(&path);
         synced.await?;
         read.await?;
         Ok(())

@@ -29,7 +29,8 @@ async fn listen() -> (TcpListener, Peer) {
 /// Starts a node of the ring `r` that needs this time to accept each connection.
 async fn node(delay: Duration) -> Peer {
     let (listener, peer) = listen().await;
-    let (me, peers) = (peer.clone(), peers("r", "secret"));
+    let me = peer.clone();
+    let peers = peers("r", "secret");
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut line = String::new();
@@ -82,7 +83,8 @@ async fn stranger_gets_no_password_and_cannot_reflect_the_proof() {
     let (listener, peer) = listen().await;
     let stranger = async {
         let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-        let (mut seen, mut proof) = (Vec::new(), [0; 32]);
+        let mut seen = Vec::new();
+        let mut proof = [0; 32];
         stream.read_until(b'\n', &mut seen).await.unwrap();
         let nonce = seen.rsplit(|byte| *byte == b' ').next().unwrap();
         stream.write_all(&[b"+", nonce].concat()).await.unwrap();

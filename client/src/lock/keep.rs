@@ -53,7 +53,8 @@ impl Acquisition {
             Ok(acquired) => acquired,
             Err(error) => return drop(caller.send(Err(error))),
         };
-        let (validity, (release, mut released)) = (&acquired.validity, oneshot::channel());
+        let validity = &acquired.validity;
+        let (release, mut released) = oneshot::channel();
         drop(caller.send(Ok(Held {
             session: acquired.session,
             leases: acquired.leases.clone(),
@@ -88,7 +89,8 @@ impl Acquisition {
                 drop(session);
             }
             Some(cause) => {
-                let (lock, fence) = (self.name(), acquired.leases[0].fence);
+                let lock = self.name();
+                let fence = acquired.leases[0].fence;
                 log!(WARN, lock, %fence, %cause, "lock lost");
                 // The cluster may still have leases. Others must not get them before the holder has
                 // stopped, or the whole TTL has passed.
@@ -107,7 +109,8 @@ impl Acquisition {
     }
 
     async fn release_dropped(&self, session: LockSession, acquired: &Acquired) {
-        let (dropped, leases) = (&self.pool.dropped, || acquired.leases.iter());
+        let dropped = &self.pool.dropped;
+        let leases = || acquired.leases.iter();
         dropped.send_modify(|all| all.extend(leases().map(|it| (it.fence, it.lock.clone()))));
         let _ = self.release(session, acquired, None).await;
         dropped.send_modify(|all| leases().for_each(|it| drop(all.remove(&it.fence))));
@@ -123,9 +126,10 @@ impl Acquisition {
         let [lease] = &*acquired.leases else {
             let closed = session.session.close().await.map_err(as_loss)?;
             let had_all = closed.released.len() >= acquired.leases.len().min(LISTED_MAX);
-            return match had_all || closed.replayed {
-                true => Ok(()),
-                false => Err(Error::Lost(LostCause::Broken { reason: None })),
+            return if had_all || closed.replayed {
+                Ok(())
+            } else {
+                Err(Error::Lost(LostCause::Broken { reason: None }))
             };
         };
         let body = to_json(&Release {
@@ -133,7 +137,8 @@ impl Acquisition {
             fence: lease.fence,
             once_per_ms: once_per.map(millis),
         });
-        let (transport, path) = (self.transport(), route::release(lease.lock.as_str()));
+        let transport = self.transport();
+        let path = route::release(lease.lock.as_str());
         let mut request = transport.request(Method::Post, path, body);
         // The release can wait for its turn among thousands of others.
         let renew = async {

@@ -167,7 +167,8 @@ impl<G> LockRequest<G> {
             wants: wants.map_err(|error| Error::invalid("locks", error))?,
             options,
         };
-        let (sessions, (caller, held)) = (client.sessions(), oneshot::channel());
+        let sessions = client.sessions();
+        let (caller, held) = oneshot::channel();
         sessions.check_open()?;
         sessions.spawn(acquisition.run(caller, sessions.begin_work()));
         let held = held.await.unwrap_or(Err(Error::Closed))?;

@@ -120,7 +120,8 @@ impl Validity {
     /// So many further leases were granted. `end` is that of their maximum hold time.
     pub(super) fn grant(&self, leases: usize, end: BootTime) {
         self.change(|state| {
-            (state.leases, state.granted) = (state.leases + leases, BootTime::now());
+            state.leases = state.leases + leases;
+            state.granted = BootTime::now();
             state.lease_end = state.lease_end.min(end);
         });
     }

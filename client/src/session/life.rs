@@ -311,7 +311,8 @@ pub(crate) async fn report_death(
 async fn report_deaths(transport: &Arc<Transport>, files: Vec<PathBuf>) {
     let turns = Arc::new(Semaphore::new(REPORTS_MAX));
     let reports = files.into_iter().map(|path| {
-        let (transport, turns) = (transport.clone(), turns.clone());
+        let transport = transport.clone();
+        let turns = turns.clone();
         async move {
             let _turn = turns.acquire().await;
             report_if_dead(&transport, &path).await
@@ -334,7 +335,8 @@ pub(crate) async fn report_if_dead(transport: &Arc<Transport>, path: &Path) -> R
         reported.into_iter().collect::<Result<(), _>>()?;
     }
     if let Some(first) = sessions.first() {
-        let (session, sessions) = (first.short(), sessions.len());
+        let session = first.short();
+        let sessions = sessions.len();
         log!(INFO, session, sessions, "reported the death of a process");
     }
     let _ = fs::remove_file(path);
@@ -347,10 +349,12 @@ mod tests {
 
     #[test]
     fn process_is_dead_when_its_life_file_is_unlocked() {
-        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let directory = tempfile::tempdir().unwrap();
+        let lives = Lives::default();
         let session = SessionId::from_bits;
         let begin = |bits| lives.begin(directory.path(), 1, session(bits)).unwrap();
-        let (ended, alive) = (begin(7), begin(8));
+        let ended = begin(7);
+        let alive = begin(8);
         ended.end();
         let paths = files(directory.path(), 1).unwrap();
         assert_eq!(paths, std::slice::from_ref(&alive.file.path));
@@ -364,7 +368,8 @@ mod tests {
 
     #[test]
     fn life_file_is_deleted_with_its_last_session() {
-        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let directory = tempfile::tempdir().unwrap();
+        let lives = Lives::default();
         let begin = || lives.begin(directory.path(), 1, SessionId::from_bits(7));
         let count = || files(directory.path(), 1).unwrap().len();
         let first = begin().unwrap();
@@ -376,7 +381,8 @@ mod tests {
 
     #[test]
     fn copies_links_and_fifos_prove_no_death() {
-        let (directory, lives) = (tempfile::tempdir().unwrap(), Lives::default());
+        let directory = tempfile::tempdir().unwrap();
+        let lives = Lives::default();
         let life = lives.begin(directory.path(), 1, SessionId::from_bits(7));
         let life = life.unwrap();
         let [copy, link, fifo] = ["copy", "link", "fifo"].map(|name| directory.path().join(name));

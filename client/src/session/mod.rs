@@ -75,12 +75,13 @@ impl Sessions {
 
     /// A forked process has no thread that would answer.
     pub(crate) fn check_process(&self) -> Result<(), Error> {
-        match self.process == std::process::id() {
-            true => Ok(()),
-            false => Err(Error::invalid(
+        if self.process == std::process::id() {
+            Ok(())
+        } else {
+            Err(Error::invalid(
                 "client",
                 "was created before a fork; create a new one",
-            )),
+            ))
         }
     }
 
@@ -116,7 +117,8 @@ impl Sessions {
         self.is_closed.send_replace(true);
         self.closing.notify_waiters();
         // The session of a ring member does not end while its runtime or a request hangs.
-        let (work, within) = (self.is_closed.clone(), self.transport.timeouts.call);
+        let work = self.is_closed.clone();
+        let within = self.transport.timeouts.call;
         let ended = async move { timeout(within, work.closed()).await };
         let _ = self.background.runtime.spawn(ended).await;
     }
@@ -140,7 +142,8 @@ impl Sessions {
             lock_delay_ms: settings.lock_delay.map(millis),
             no_expiry: None,
         };
-        let (sessions, work) = (self.clone(), self.begin_work());
+        let sessions = self.clone();
+        let work = self.begin_work();
         self.check_open()?;
         let (caller, opened) = oneshot::channel();
         self.spawn(async move { drop(caller.send(sessions.send_open(&open, work).await)) });
@@ -148,10 +151,12 @@ impl Sessions {
     }
 
     async fn send_open(self: Arc<Self>, open: &OpenSession, work: Work) -> Result<Session, Error> {
-        let (transport, path) = (&self.transport, route::SESSIONS.to_owned());
+        let transport = &self.transport;
+        let path = route::SESSIONS.to_owned();
         let mut request = transport.request(Method::Post, path, to_json(open));
         let answer = transport.call(&mut request, from_json::<Opened>).await?;
-        let (id, ttl) = (answer.body.session, lifetime(answer.body.ttl_ms));
+        let id = answer.body.session;
+        let ttl = lifetime(answer.body.ttl_ms);
         Ok(Session {
             id,
             ttl,
@@ -208,7 +213,8 @@ enum OnDrop {
 impl Session {
     /// Releases all its locks. After an error, that is repeated in the background.
     pub(crate) async fn close(mut self) -> Result<Closed, Error> {
-        let (path, life) = (route::session(self.id), self.life.as_deref());
+        let path = route::session(self.id);
+        let life = self.life.as_deref();
         let closed = self.sessions.send_end(path, life).await?;
         self.on_drop = OnDrop::Nothing;
         Ok(closed)
@@ -227,8 +233,10 @@ impl Drop for Session {
             OnDrop::GiveUp => route::expire_session(self.id),
             OnDrop::Nothing => return,
         };
-        let (sessions, life) = (self.sessions.clone(), self.life.take());
-        let (work, expiry) = (sessions.begin_work(), BootTime::now().plus(self.ttl));
+        let sessions = self.sessions.clone();
+        let life = self.life.take();
+        let work = sessions.begin_work();
+        let expiry = BootTime::now().plus(self.ttl);
         self.sessions.spawn(async move {
             while let Err(error) = sessions.send_end(path.clone(), life.as_deref()).await
                 && error.is_temporary()

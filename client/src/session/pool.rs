@@ -91,7 +91,8 @@ impl SessionPool {
 
     /// Keeps a session that has no lease and no wait, and for which no request can still arrive.
     pub(crate) fn keep(self: &Arc<Self>, settings: Settings, idle: LockSession) {
-        let (now, session) = (BootTime::now(), &idle.session);
+        let now = BootTime::now();
+        let session = &idle.session;
         let spare = now.until(session.end).saturating_sub(session.ttl / 2);
         let until = now.plus(spare.min(IDLE_TIME_MAX));
         let mut all = locked(&self.idle);

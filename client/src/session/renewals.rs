@@ -130,7 +130,8 @@ impl Renewals {
     }
 
     fn begin_round(self: &Arc<Self>) {
-        let (now, mut sessions) = (BootTime::now(), Vec::new());
+        let now = BootTime::now();
+        let mut sessions = Vec::new();
         let mut schedules = locked(&self.schedules);
         self.last_round.store(now.nanos(), Relaxed);
         let joins = |schedule: &Schedule| schedule.joins_at <= now;
@@ -148,7 +149,8 @@ impl Renewals {
     }
 
     async fn attempt_renewal(self: Arc<Self>, sessions: Vec<SessionId>, patience: Duration) {
-        let (endpoints, begun) = (&self.transport.endpoints, BootTime::now());
+        let endpoints = &self.transport.endpoints;
+        let begun = BootTime::now();
         let server = endpoints.pick();
         let mut request = pin!(self.renew_at(&server, &sessions));
         let error = match timeout(patience, &mut request).await {
@@ -205,8 +207,8 @@ impl Renewals {
                 return Err(Error::Lost(LostCause::Gone { cause, reason }));
             }
             if let Some(code) = row.error {
-                let (problem, certainty) =
-                    (Problem::new(code, code.title()).into(), code.certainty());
+                let problem = Problem::new(code, code.title()).into();
+                let certainty = code.certainty();
                 return Err(Error::Refused { problem, certainty });
             }
             let body = Renewed {
@@ -254,7 +256,8 @@ impl Renewals {
         }
         drop(schedules);
         if is_new {
-            let (sessions, error) = (sessions.len(), error.clone());
+            let sessions = sessions.len();
+            let error = error.clone();
             log!(WARN, sessions, %error, "not renewed, trying again");
         }
     }

@@ -88,7 +88,8 @@ impl Known {
         self.newest = fence;
         let mut violations = Vec::new();
         for holder in &self.holders {
-            let (program, guard) = (holder.program, &holder.guard);
+            let program = holder.program;
+            let guard = &holder.guard;
             if guard.fence().number() >= fence {
                 continue;
             }

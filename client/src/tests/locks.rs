@@ -108,9 +108,10 @@ async fn release_that_is_dropped_or_fails_goes_on() {
     for is_dropped in [true, false] {
         let guard = client.try_lock("db").ttl(600 * SECOND).await.unwrap();
         inject(ALWAYS, "", Refuse(ErrorCode::Unready));
-        match is_dropped {
-            true => assert!(timeout(SECOND, guard.release()).await.is_err()),
-            false => assert!(guard.release().await.is_err()),
+        if is_dropped {
+            assert!(timeout(SECOND, guard.release()).await.is_err());
+        } else {
+            assert!(guard.release().await.is_err());
         }
         pass(60_000).await;
         heal();

@@ -28,7 +28,8 @@ async fn session_has_one_acquisition_at_a_time_and_its_settings() {
     }
     guard.release().await.unwrap();
     assert_eq!(sent(OPEN).len(), 2);
-    let (lock, time) = (|| client.lock("db"), Duration::from_secs(5));
+    let lock = || client.lock("db");
+    let time = Duration::from_secs(5);
     for other in [lock().ttl(time), lock().owner("b"), lock().lock_delay(time)] {
         other.await.unwrap().release().await.unwrap();
     }

@@ -99,10 +99,8 @@ pub(super) fn apply(op: Op) {
 }
 
 pub(super) fn revoke() {
-    let (lock, reason) = (
-        LockName::parse("db").unwrap(),
-        Reason::parse("why").unwrap(),
-    );
+    let lock = LockName::parse("db").unwrap();
+    let reason = Reason::parse("why").unwrap();
     apply(Op::Revoke(Revoke {
         lock,
         reason,
@@ -111,10 +109,8 @@ pub(super) fn revoke() {
 }
 
 pub(super) fn break_lock() {
-    let (lock, reason) = (
-        LockName::parse("db").unwrap(),
-        Reason::parse("why").unwrap(),
-    );
+    let lock = LockName::parse("db").unwrap();
+    let reason = Reason::parse("why").unwrap();
     apply(Op::Break(Break { lock, reason }));
 }
 

@@ -408,7 +408,8 @@ impl Simulation {
         self.sessions[self.links[link].program].extend(opens);
         self.follow(events);
         if let Outcome::Queued(queued) = &reply.outcome {
-            let (session, attachment) = (queued.session, queued.attachment);
+            let session = queued.session;
+            let attachment = queued.attachment;
             let is_open = self.links[link].stream.is_some();
             self.links[link].waits = is_open.then_some((session, attachment));
             if !is_open {
@@ -444,7 +445,8 @@ impl Simulation {
         for event in events {
             match event {
                 What::Granted { grant, .. } => {
-                    let (now, processes) = (self.now, &self.processes);
+                    let now = self.now;
+                    let processes = &self.processes;
                     let mut known = self.checker.known();
                     known.found.grants += 1;
                     let runs = |program: usize| {

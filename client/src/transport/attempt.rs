@@ -54,7 +54,8 @@ impl Transport {
                 sleep(ASKED_EVERY).await;
                 if server.may_be_asked(Instant::now()) {
                     let request = self.request(Method::Get, route::HEALTHZ.to_owned(), Vec::new());
-                    let (decode, mut certainty) = (|_, _: &[u8]| Ok(()), Certainty::NoEffect);
+                    let decode = |_, _: &[u8]| Ok(());
+                    let mut certainty = Certainty::NoEffect;
                     let answer = self.send::<()>(server, &request, decode, &mut certainty);
                     // An error response is a sign of life, too.
                     if let Err(_) | Ok(Err(Error::NoAnswer { .. })) =

@@ -48,7 +48,8 @@ impl Transport {
             let attempt = self.attempt_while_alive(&server, request, decode, &mut first_copy);
             let attempt = timeout_at(until, attempt).await;
             if first_copy == Certainty::Unknown {
-                (certainty, request.is_in_doubt) = (first_copy, true);
+                certainty = first_copy;
+                request.is_in_doubt = true;
             }
             // If the end of the call has cut the attempt short, the one before says what is wrong.
             let cause = earlier.filter(|_| attempt.is_err() && until == deadline);

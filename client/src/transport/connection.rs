@@ -294,7 +294,8 @@ fn write_request(
     headers: &[u8],
     call: Call<'_>,
 ) -> io::Result<()> {
-    let (path, body) = (call.path, call.body);
+    let path = call.path;
+    let body = call.body;
     if !is_visible_ascii(path)
         || !path.starts_with('/')
         || call.key.is_some_and(|key| !is_visible_ascii(key))

@@ -104,7 +104,8 @@ impl Server {
     /// Takes the idle connection of the current runtime that was used last. Closes those that were
     /// idle for too long.
     pub(crate) fn take_idle(&self, pool: Pool) -> Option<Connection> {
-        let (now, runtime) = (BootTime::now(), Handle::current().id());
+        let now = BootTime::now();
+        let runtime = Handle::current().id();
         let mut idle = locked(&self.idle);
         let expired = idle.partition_point(|one| one.since.until(now) >= IDLE_TIME_MAX);
         idle.drain(..expired);
@@ -418,7 +419,8 @@ mod tests {
             let _entered = runtimes[nth].enter();
             server.batcher()
         };
-        let (first, second) = (queue(0), queue(1));
+        let first = queue(0);
+        let second = queue(1);
         assert!(!Arc::ptr_eq(&first, &second));
         assert!(Arc::ptr_eq(&first, &queue(0)));
 

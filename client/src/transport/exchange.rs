@@ -75,16 +75,20 @@ impl Transport {
         let response = connection.call(call).await;
         let response = response
             .map_err(|error| no_answer(server, request.timeout, error, Certainty::Unknown))?;
-        let (status, revision) = (response.status, response.revision);
+        let status = response.status;
+        let revision = response.revision;
         let known = self.endpoints.responded(server, response.cluster);
-        known.map_err(|why| match self.endpoints.are_all_foreign() {
-            // The cluster was created again, so no later attempt can succeed.
-            true => Error::Distrusted {
-                server: server.endpoint.url().to_owned(),
-                certainty: Certainty::Unknown,
-                source: Source::new(why),
-            },
-            false => no_answer(server, request.timeout, why, Certainty::Unknown),
+        known.map_err(|why| {
+            if self.endpoints.are_all_foreign() {
+                // The cluster was created again, so no later attempt can succeed.
+                Error::Distrusted {
+                    server: server.endpoint.url().to_owned(),
+                    certainty: Certainty::Unknown,
+                    source: Source::new(why),
+                }
+            } else {
+                no_answer(server, request.timeout, why, Certainty::Unknown)
+            }
         })?;
         if let Some(leader) = response.leader {
             self.endpoints.set_leader(leader, server);

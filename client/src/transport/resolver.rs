@@ -36,7 +36,8 @@ impl Resolver {
         if host.parse::<IpAddr>().is_ok() || !self.0.send_if_modified(begin) {
             return;
         }
-        let (resolver, host) = (self.clone(), host.to_owned());
+        let resolver = self.clone();
+        let host = host.to_owned();
         // Not `spawn_blocking`: the runtime would wait for that when it shuts down.
         let look_up = move || resolver.finish((host, port).to_socket_addrs().map(Vec::from_iter));
         if let Err(error) = std::thread::Builder::new().spawn(look_up) {
@@ -63,24 +64,27 @@ impl Resolver {
         if let Ok(address) = host.parse() {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
-        let within = match self.has_addresses() {
-            true => ALTERNATIVE_AFTER,
-            false => Duration::MAX,
+        let within = if self.has_addresses() {
+            ALTERNATIVE_AFTER
+        } else {
+            Duration::MAX
         };
         self.refresh(host, port);
         let mut changes = self.0.subscribe();
         drop(timeout(within, changes.wait_for(|lookup| !lookup.is_running)).await);
         let lookup = self.0.borrow();
-        match lookup.addresses.is_empty() {
-            true => Err(io::Error::other(lookup.error.clone())),
-            false => Ok(lookup.addresses.clone()),
+        if lookup.addresses.is_empty() {
+            Err(io::Error::other(lookup.error.clone()))
+        } else {
+            Ok(lookup.addresses.clone())
         }
     }
 }
 
 /// Connects to the first address that accepts. One that is silent delays the next only briefly.
 pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
-    let (mut addresses, mut attempts) = (addresses.iter(), JoinSet::new());
+    let mut addresses = addresses.iter();
+    let mut attempts = JoinSet::new();
     loop {
         if let Some(address) = addresses.next() {
             attempts.spawn(TcpStream::connect(*address));

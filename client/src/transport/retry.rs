@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn keys_are_unique_and_valid() {
-        let (one, other) = (Keys::draw().unwrap(), Keys::draw().unwrap());
+        let one = Keys::draw().unwrap();
+        let other = Keys::draw().unwrap();
         let keys = [one.key(), one.key(), other.key()];
         for (at, key) in keys.iter().enumerate() {
             assert!(lockring_core::RequestId::of_key(key).is_ok(), "{key}");

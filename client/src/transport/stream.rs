@@ -56,7 +56,8 @@ impl EventStream {
 
     /// Continues after the event with the id `after`, over a new connection.
     pub(crate) fn restart(&mut self, after: String) {
-        (self.after, self.open) = (Some(after), None);
+        self.after = Some(after);
+        self.open = None;
     }
 
     /// Connects, unless there is a connection. Retries after temporary errors, until the client's
@@ -138,7 +139,8 @@ impl Transport {
             let head = head.map_err(failed)?;
             let known = self.endpoints.responded(server, head.cluster);
             known.map_err(|why| failed(io::Error::other(why)))?;
-            let (status, revision) = (head.status, head.revision);
+            let status = head.status;
+            let revision = head.revision;
             if status == 200 {
                 return Ok((connection, revision));
             }

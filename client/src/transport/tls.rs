@@ -149,7 +149,8 @@ mod enabled {
     }
 
     fn roots_in(ca: &[u8]) -> Result<RootCertStore, Error> {
-        let (what, mut roots) = ("CA certificate", RootCertStore::empty());
+        let what = "CA certificate";
+        let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(ca) {
             let certificate = certificate.map_err(|error| invalid(what, &error))?;
             let added = roots.add(certificate);

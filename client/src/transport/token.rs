@@ -20,7 +20,8 @@ impl Token {
     }
 
     pub(crate) fn of_file(path: PathBuf) -> Self {
-        let (file, last) = (Some(path), Arc::default());
+        let file = Some(path);
+        let last = Arc::default();
         Self { file, last }
     }
 
@@ -30,12 +31,13 @@ impl Token {
             let unread = |error| format!("cannot be read from {}: {error}", path.display());
             std::fs::read(path).map_err(|error| Error::invalid("access token", unread(error)))?;
         }
-        match is_visible_ascii(&self.get()) {
-            true => Ok(()),
-            false => Err(Error::invalid(
+        if is_visible_ascii(&self.get()) {
+            Ok(())
+        } else {
+            Err(Error::invalid(
                 "access token",
                 "must be non-empty visible ASCII",
-            )),
+            ))
         }
     }
 

@@ -19,14 +19,18 @@ const RELEASED: &str = r#"{"released":true,"replayed":false}"#;
 fn respond(request: &Request) -> Act {
     let stale = format!(r#""fence":{STALE_FENCE}}}"#);
     if request.line != BATCH {
-        return match request.body.contains(&stale) {
-            true => Act::code(ErrorCode::FenceStale),
-            false => Act::ok(RELEASED),
+        return if request.body.contains(&stale) {
+            Act::code(ErrorCode::FenceStale)
+        } else {
+            Act::ok(RELEASED)
         };
     }
-    respond_to_batch(request, |release| match release.contains(&stale) {
-        true => rejected(&Problem::new(ErrorCode::FenceStale, "ended")),
-        false => format!(r#"{{"status":200,"revision":7,"body":{RELEASED}}}"#),
+    respond_to_batch(request, |release| {
+        if release.contains(&stale) {
+            rejected(&Problem::new(ErrorCode::FenceStale, "ended"))
+        } else {
+            format!(r#"{{"status":200,"revision":7,"body":{RELEASED}}}"#)
+        }
     })
 }
 
@@ -39,7 +43,8 @@ fn respond_to_batch(request: &Request, respond: impl Fn(&str) -> String) -> Act 
 }
 
 fn rejected(problem: &Problem) -> String {
-    let (status, body) = (problem.status, serde_json::to_string(problem).unwrap());
+    let status = problem.status;
+    let body = serde_json::to_string(problem).unwrap();
     format!(r#"{{"status":{status},"revision":7,"body":{body}}}"#)
 }
 
@@ -86,9 +91,10 @@ async fn failed_batch_is_repeated_with_the_same_keys() {
     let fake = Fake::start(move |request| {
         // The first batch with many releases gets no response.
         let is_large_batch = request.line == BATCH && request.body.len() > 10_000;
-        match is_large_batch && is_first.swap(false, Ordering::Relaxed) {
-            true => Act::Cut,
-            false => respond(request),
+        if is_large_batch && is_first.swap(false, Ordering::Relaxed) {
+            Act::Cut
+        } else {
+            respond(request)
         }
     })
     .await;
@@ -104,20 +110,23 @@ async fn failed_batch_is_repeated_with_the_same_keys() {
 #[tokio::test]
 async fn batch_is_sent_again_if_its_idle_connection_was_broken() {
     let batches = AtomicUsize::new(0);
-    let fake = Fake::start(move |request| match request.line == BATCH {
-        true => match batches.fetch_add(1, Ordering::Relaxed) {
-            // The second batch is sent on an idle connection, which the server closes.
-            1 => Act::Cut,
-            // After this error, a client uses new keys if no earlier attempt can have had an
-            // effect. Here, the attempt that got no response may have had an effect.
-            2 => respond_to_batch(request, |_| {
-                let mut limit = Problem::new(ErrorCode::Limit, "too many at once");
-                limit.retry_after_ms = Some(1);
-                rejected(&limit)
-            }),
-            _ => respond(request),
-        },
-        false => respond(request),
+    let fake = Fake::start(move |request| {
+        if request.line == BATCH {
+            match batches.fetch_add(1, Ordering::Relaxed) {
+                // The second batch is sent on an idle connection, which the server closes.
+                1 => Act::Cut,
+                // After this error, a client uses new keys if no earlier attempt can have had an
+                // effect. Here, the attempt that got no response may have had an effect.
+                2 => respond_to_batch(request, |_| {
+                    let mut limit = Problem::new(ErrorCode::Limit, "too many at once");
+                    limit.retry_after_ms = Some(1);
+                    rejected(&limit)
+                }),
+                _ => respond(request),
+            }
+        } else {
+            respond(request)
+        }
     })
     .await;
     let other = Fake::start(respond).await;

@@ -84,7 +84,8 @@ async fn final_rejection_is_returned_immediately() {
     let mut delayed = Problem::new(ErrorCode::Delayed, "its job has run in this period");
     delayed.retry_after_ms = Some(1);
     let fake = Fake::script([Act::problem(&held), Act::problem(&delayed)]).await;
-    let (client, acquire) = (client(&fake), Acquire::default());
+    let client = client(&fake);
+    let acquire = Acquire::default();
     let error = client.acquire_lock("db", &acquire).await.unwrap_err();
     assert!(error.is_held());
     assert_eq!(error.problem().unwrap().queue, Some(4));
@@ -305,9 +306,10 @@ async fn idle_connections_are_closed_after_a_timeout() {
     let requests = AtomicUsize::new(0);
     let fake = Fake::start(move |request| {
         let were_dropped = requests.fetch_add(1, Ordering::Relaxed) >= 3;
-        match were_dropped && request.connection < 3 {
-            true => Act::Hang,
-            false => Act::ok(CLUSTER),
+        if were_dropped && request.connection < 3 {
+            Act::Hang
+        } else {
+            Act::ok(CLUSTER)
         }
     })
     .await;

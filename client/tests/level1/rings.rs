@@ -62,9 +62,10 @@ async fn drain_ends_when_the_member_has_left_the_ring() {
             Act::ok(r#"{"epoch":3}"#)
         }
         line if line.starts_with("GET /v1/rings/r/watch") => {
-            match has_left.load(Ordering::Relaxed) {
-                true => stream(&ring(3, &[])),
-                false => stream(&ring(2, &["m", "other"])),
+            if has_left.load(Ordering::Relaxed) {
+                stream(&ring(3, &[]))
+            } else {
+                stream(&ring(2, &["m", "other"]))
             }
         }
         _ => healthy(request),
@@ -87,9 +88,10 @@ async fn member_without_slots_leaves_if_an_operator_drains_it() {
         move |request| match &*request.line {
             "PUT /v1/rings/r/members/m" => Act::ok(r#"{"epoch":2}"#),
             line if line.starts_with("GET /v1/rings/r/watch") => {
-                match is_drained.load(Ordering::Relaxed) {
-                    true => stream(&ring(3, &["other"])),
-                    false => stream(&ring(2, &["m", "other"])),
+                if is_drained.load(Ordering::Relaxed) {
+                    stream(&ring(3, &["other"]))
+                } else {
+                    stream(&ring(2, &["m", "other"]))
                 }
             }
             _ => healthy(request),

@@ -32,7 +32,8 @@ impl Operation for Abandon {
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
-        let (id, lock) = (self.session, &self.lock);
+        let id = self.session;
+        let lock = &self.lock;
         if let Some((_, waiter)) = machine.locks.wait_of(id, lock)
             && waiter.attachment == self.attachment
         {

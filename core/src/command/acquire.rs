@@ -81,20 +81,22 @@ impl Operation for Acquire {
         self.check_room(machine, is_open)?;
         let until = machine.until(self.wait_ms);
         if let Acquirer::OneLease(new) = &self.by {
-            let (expires_at, state) = match is_open {
-                true => (
+            let (expires_at, state) = if is_open {
+                (
                     machine.clock.plus_ms(new.ttl.ms()),
                     State::Holding(lock.clone()),
-                ),
-                false => (until, State::Waiting(lock.clone())),
+                )
+            } else {
+                (until, State::Waiting(lock.clone()))
             };
             machine.begin_session(new, expires_at, state);
         }
         let spec = spec_of(self.mode, self.max_hold_ms, &self.value);
-        Ok(match is_open {
+        Ok(if is_open {
             // No caller waited for the lease, so its attachment is 0.
-            true => Outcome::Granted(machine.grant(id, lock, spec)),
-            false => Outcome::Queued(machine.enqueue(id, lock, spec, until)),
+            Outcome::Granted(machine.grant(id, lock, spec))
+        } else {
+            Outcome::Queued(machine.enqueue(id, lock, spec, until))
         })
     }
 }
@@ -102,9 +104,10 @@ impl Operation for Acquire {
 impl Acquire {
     /// Refuses the new lease, or else the wait, if there is no room for it.
     fn check_room(&self, machine: &Machine, is_open: bool) -> Result<(), Refusal> {
-        let added = match is_open {
-            true => Usage::lease(&self.lock, &self.value),
-            false => Usage::wait(&self.lock, &self.value) + Usage::waiting_calls(1),
+        let added = if is_open {
+            Usage::lease(&self.lock, &self.value)
+        } else {
+            Usage::wait(&self.lock, &self.value) + Usage::waiting_calls(1)
         };
         match &self.by {
             Acquirer::Session(id) => machine.check_room(machine.token_of(*id), added),

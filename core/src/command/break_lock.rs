@@ -36,7 +36,8 @@ impl Operation for Break {
         let latest = machine.clock.plus_ms(limits::LOCK_DELAY_MS_MAX);
         let delay = machine.locks.get(&self.lock).and_then(Lock::delay);
         if let Some(mut delay) = delay.filter(|delay| delay.until > latest) {
-            (delay.until, delay.cause) = (latest, crate::DelayCause::Broken);
+            delay.until = latest;
+            delay.cause = crate::DelayCause::Broken;
             machine.set_delay(&self.lock, Some(delay));
         }
         let leases = as_count(fences.len());

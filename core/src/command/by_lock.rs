@@ -31,7 +31,8 @@ impl<T: ForLock> ByLock<T> {
     /// # Errors
     /// [`Invalid`] if there are none, too many, or two for one lock.
     pub fn parse(mut rows: Vec<T>) -> Result<Self, Invalid> {
-        let (count, most) = (rows.len(), T::ROWS_MAX);
+        let count = rows.len();
+        let most = T::ROWS_MAX;
         rows.truncate(most);
         rows.sort_by(|a, b| a.lock().cmp(b.lock()));
         let twice = rows.windows(2).any(|pair| pair[0].lock() == pair[1].lock());

@@ -188,7 +188,9 @@ impl Operation for Keys {
                     }),
                     Some(lease),
                 ) => {
-                    let (id, fence, value) = (lease.session, lease.fence, value_of(value));
+                    let id = lease.session;
+                    let fence = lease.fence;
+                    let value = value_of(value);
                     let is_same = lease.value() == value.as_ref();
                     if !is_same && *changes_holder {
                         machine.replace(lock, fence, &self.owner, value, *ttl);
@@ -218,7 +220,8 @@ impl Operation for Keys {
                     machine.end_lease(lock, fence, LeaseEnd::Released);
                 }
                 (Some(KeyChange::Break { reason }), _) => {
-                    let (lock, reason) = (lock.clone(), reason.clone());
+                    let lock = lock.clone();
+                    let reason = reason.clone();
                     Break { lock, reason }.run(machine)?;
                 }
             }
@@ -275,13 +278,15 @@ impl Keys {
         let mut messages = self.messages.iter();
         let are_short = messages.all(|message| message.text.len() <= limits::VALUE_BYTES_MAX);
         within(are_short, Limit::ValueBytes)?;
-        let room = match self.is_upkeep {
-            true => Room::Reserve,
-            false => Room::Normal,
+        let room = if self.is_upkeep {
+            Room::Reserve
+        } else {
+            Room::Normal
         };
         let fits =
             |rows: usize, most: usize| new == 0 || (rows + new) as u64 <= room.max(most as u64);
-        let (sessions, locks) = (machine.sessions.rows.len(), machine.locks.rows.len());
+        let sessions = machine.sessions.rows.len();
+        let locks = machine.locks.rows.len();
         within(fits(sessions, machine.bounds.sessions), Limit::Sessions)?;
         within(fits(locks, machine.bounds.locks), Limit::Locks)?;
         // The quotas of other tokens are not known here, so those of this one stand for them.

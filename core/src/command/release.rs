@@ -44,7 +44,8 @@ impl Operation for Release {
             next_at = next_at.min(machine.clock.plus_ms(limits::LOCK_DELAY_MS_MAX));
         }
         if next_at > machine.clock {
-            let (until, token_id) = (next_at, machine.token_of(holder));
+            let until = next_at;
+            let token_id = machine.token_of(holder);
             machine.delay(
                 &self.lock,
                 Delay {

@@ -40,9 +40,10 @@ fn renew(machine: &mut Machine, id: SessionId) -> Renewal {
     let waiting = matches!(session.state, State::Waiting(_));
     if before <= machine.clock {
         // It has expired, and ends as soon as the machine handles its deadline.
-        return Renewal::Gone(match waiting {
-            true => SessionEndCause::Closed,
-            false => SessionEndCause::Expired,
+        return Renewal::Gone(if waiting {
+            SessionEndCause::Closed
+        } else {
+            SessionEndCause::Expired
         });
     }
     // A session that was opened for a wait ends with this wait, even if it is renewed.

@@ -40,7 +40,8 @@ impl Operation for Revoke {
         let deadline = machine
             .clock
             .plus_ms(self.deadline_ms.min(limits::REVOKE_MS_MAX));
-        let (mut last_end, mut without_expiry) = (None, 0);
+        let mut last_end = None;
+        let mut without_expiry = 0;
         // A lease may now end at once, so later commands of this entry must check the lock again.
         machine.effects.checked.remove(lock);
         let fences = machine.fences(lock);

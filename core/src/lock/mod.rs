@@ -189,7 +189,8 @@ impl Table {
 
     /// Replaces a lease with a new one, in one step.
     pub(crate) fn swap_lease(&mut self, name: &LockName, fence: Fence, lease: Lease) {
-        let (session, revocation) = (lease.session, revocation(name, &lease));
+        let session = lease.session;
+        let revocation = revocation(name, &lease);
         let old = self.change(name, |full| {
             let at = full.leases.binary_search_by_key(&fence, |l| l.fence);
             let old = full.leases.remove(at.expect("the lease is there"));
@@ -212,7 +213,8 @@ impl Table {
     ) -> Option<Deadline> {
         let lease = self.get(name).and_then(|row| row.lease(fence));
         let lease = lease.expect("the lease is there");
-        let (session, before) = (lease.session, lease.hold_until());
+        let session = lease.session;
+        let before = lease.hold_until();
         if let Some(revocation) = revocation(name, lease) {
             self.revoked.remove(&revocation);
         }

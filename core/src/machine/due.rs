@@ -41,7 +41,9 @@ impl Machine {
             self.end_delay(lock);
         }
         while let Some(next) = self.locks.get(lock).and_then(Lock::next_waiter) {
-            let (id, ticket, until) = (next.session, next.ticket, next.until);
+            let id = next.session;
+            let ticket = next.ticket;
+            let until = next.until;
             let ended = self.sessions.get(id).is_none();
             let expired = self.has_expired(id) || until <= self.clock;
             if !expired || !self.effects.try_count_end() {

@@ -109,7 +109,8 @@ impl Machine {
         let row = self.locks.get(lock).expect("the lock is held");
         let lease = row.lease(fence).expect("the lease exists");
         let [old, new] = [&before, &value].map(|it| Usage::value(it.as_deref().unwrap_or("")));
-        let (id, value) = (lease.session, lease.shown_value().cloned());
+        let id = lease.session;
+        let value = lease.shown_value().cloned();
         let session = self.sessions.row(id).expect("every lease has a session");
         self.usage.replace(session.token_id, old, new);
         self.emit(What::ValueSet {
@@ -149,7 +150,8 @@ impl Machine {
         self.finish_lease(lock, &lease, cause);
         let session = self.sessions.row(lease.session);
         let session = session.expect("every lease has a session");
-        let (token_id, delay_ms) = (session.token_id, u64::from(session.lock_delay_ms));
+        let token_id = session.token_id;
+        let delay_ms = u64::from(session.lock_delay_ms);
         if session.was_opened_for_lease(lock) {
             let ending = (lease.session, session_cause);
             self.effects.ending.push_back(ending);
@@ -282,12 +284,14 @@ impl Machine {
     /// rest. The grants are limited, too. The lock then gets a delay that is over at once, so that
     /// the next entry continues.
     pub(super) fn grant_next(&mut self, lock: &LockName) {
-        let (holders_max, mut is_first) = (self.bounds.holders_per_lock, true);
+        let holders_max = self.bounds.holders_per_lock;
+        let mut is_first = true;
         while let Some(row) = self.locks.get(lock)
             && let Some(waiter) = row.next_waiter()
         {
             let admitted = row.admits(waiter, holders_max);
-            let (id, ticket) = (waiter.session, waiter.ticket);
+            let id = waiter.session;
+            let ticket = waiter.ticket;
             let grants_to_expired = planted::is(Plant::GrantToExpired);
             let timed_out = waiter.until <= self.clock && !grants_to_expired;
             let session = self.sessions.row(id).expect("every waiter has a session");
@@ -308,7 +312,8 @@ impl Machine {
             } else if !admitted {
                 return;
             } else if !is_first && self.effects.grants_left == 0 {
-                let (until, token_id) = (self.clock, self.token_of(id));
+                let until = self.clock;
+                let token_id = self.token_of(id);
                 return self.delay(
                     lock,
                     Delay {

@@ -30,9 +30,10 @@ impl Machine {
 
     /// Refuses a new session if its id was used before, even if that session has ended.
     pub(crate) fn check_unused(&self, id: SessionId) -> Result<(), Refusal> {
-        match self.sessions.knows(id) {
-            true => Err(Refusal::RequestIdReused),
-            false => Ok(()),
+        if self.sessions.knows(id) {
+            Err(Refusal::RequestIdReused)
+        } else {
+            Ok(())
         }
     }
 
@@ -99,7 +100,9 @@ impl Machine {
     pub(crate) fn held(&self, lock: &LockName) -> Refusal {
         let row = self.locks.get(lock);
         if let Some(delay) = row.and_then(Lock::delay) {
-            let (lock, until, cause) = (lock.clone(), delay.until, delay.cause);
+            let lock = lock.clone();
+            let until = delay.until;
+            let cause = delay.cause;
             return Refusal::Delayed { lock, until, cause };
         }
         Refusal::Held {

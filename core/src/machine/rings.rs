@@ -57,9 +57,10 @@ impl Machine {
         for ring in self.rings.rings_of(session) {
             self.effects.ends_left = self.effects.ends_left.saturating_sub(RING_CHANGE_COST);
             let lost = self.change_ring(&ring, |ring| {
-                match is_closed {
-                    true => ring.leave(session, clock),
-                    false => ring.lose(session, serves_until, clock),
+                if is_closed {
+                    ring.leave(session, clock);
+                } else {
+                    ring.lose(session, serves_until, clock);
                 }
                 Ok(())
             });
@@ -76,7 +77,8 @@ impl Machine {
     ) -> Result<R, Refusal> {
         let before = self.rings.rows.get(name).cloned();
         let (done, event) = self.rings.change(name, self.clock, change)?;
-        let (before, after) = (before.as_deref(), self.rings.get(name));
+        let before = before.as_deref();
+        let after = self.rings.get(name);
         for (token_id, used) in before.into_iter().flat_map(Ring::usage) {
             self.usage.remove(token_id, used);
         }

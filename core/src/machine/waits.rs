@@ -68,7 +68,8 @@ impl Machine {
         }
         let calls = self.replays.sharing(ticket);
         within(calls < CALLS_PER_WAIT_MAX, Limit::CallsPerWait)?;
-        let (wait, until) = (self.queued(lock, ticket), self.until(wait_ms));
+        let wait = self.queued(lock, ticket);
+        let until = self.until(wait_ms);
         self.check_room(self.token_of(wait.session), Usage::waiting_calls(1))?;
         if until > wait.until {
             let due = Due::Wait(ticket, lock.clone());

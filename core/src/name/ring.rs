@@ -80,7 +80,8 @@ impl Addresses {
     /// [`Invalid`] if there are too many, or a purpose or address is empty, too long or has a
     /// control character.
     pub fn parse(addresses: BTreeMap<String, String>) -> Result<Self, Invalid> {
-        let (most, bytes_max) = (limits::ADDRESSES_PER_MEMBER_MAX, limits::ADDRESS_BYTES_MAX);
+        let most = limits::ADDRESSES_PER_MEMBER_MAX;
+        let bytes_max = limits::ADDRESS_BYTES_MAX;
         let mut texts = addresses
             .iter()
             .flat_map(|(purpose, address)| [purpose, address]);

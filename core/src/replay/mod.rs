@@ -114,7 +114,8 @@ impl Replays {
         // Tests keep fewer outcomes than `OUTCOMES_MAX_MIN`. They have the same bound on the bytes
         // as that minimum.
         let bytes_max = max.max(OUTCOMES_MAX_MIN as usize) * OUTCOME_BYTES;
-        let (len, bytes) = (self.records.len(), self.records.bytes());
+        let len = self.records.len();
+        let bytes = self.records.bytes();
         self.max = max.max(len.saturating_sub(SHRINKS_BY));
         self.bytes_max = bytes_max.max(bytes.saturating_sub(SHRINKS_BY * OUTCOME_BYTES));
     }
@@ -134,7 +135,8 @@ impl Replays {
         self.buffer = postcard::to_extend(&(call, revision, outcome), buffer)
             .expect("every outcome can be encoded");
         let at = self.records.push(&self.buffer);
-        let (records, hasher) = (&self.records, &self.hasher);
+        let records = &self.records;
+        let hasher = &self.hasher;
         let is_same = |at: &usize| records.key(*at) == call.key;
         let rehash = |at: &usize| hasher.hash_one(records.key(*at));
         match self.index.entry(hasher.hash_one(call.key), is_same, rehash) {

@@ -31,7 +31,8 @@ impl Ring {
         let known = |number| number == NO_MEMBER || self.members.contains_key(&number);
         for (slot, planned) in self.plan().into_iter().enumerate() {
             let slots = &self.slots;
-            let (owner, server) = (slots.owner[slot], slots.server[slot]);
+            let owner = slots.owner[slot];
+            let server = slots.server[slot];
             let all = known(owner) && known(server);
             check(all, "a slot refers to a member that does not exist")?;
             let past = slots.epoch[slot] <= self.epoch;

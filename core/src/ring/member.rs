@@ -201,7 +201,8 @@ impl Ring {
     ) {
         for member in self.members.values_mut() {
             if member.session == session && member.is_alive() {
-                (member.phase, member.loads) = (Phase::Lost { serves_until }, None);
+                member.phase = Phase::Lost { serves_until };
+                member.loads = None;
             }
         }
         self.wait_if_lost(clock);

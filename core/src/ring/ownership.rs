@@ -155,7 +155,8 @@ impl Ring {
     fn assign(&mut self, servers: &[Option<MemberNumber>]) {
         // By server: slots that should move.
         let mut pending: BTreeMap<MemberNumber, Vec<usize>> = BTreeMap::new();
-        let (plan, loading) = (self.plan(), self.loading(servers));
+        let plan = self.plan();
+        let loading = self.loading(servers);
         for (slot, &planned) in plan.iter().enumerate() {
             let owner = &mut self.slots.owner[slot];
             if *owner == planned {
@@ -193,7 +194,8 @@ impl Ring {
 
     /// Notes for which members the ring waits. Returns whether one is no longer stalled.
     fn watch_progress(&mut self, servers: &[Option<MemberNumber>], clock: ClusterTime) -> bool {
-        let (loading, releasing) = (self.loading(servers), self.releasing(servers));
+        let loading = self.loading(servers);
+        let releasing = self.releasing(servers);
         let mut has_recovered = false;
         for (number, member) in &mut self.members {
             let is_awaited = loading.contains(number) || releasing[usize::from(*number)] > 0;
@@ -248,7 +250,8 @@ impl Ring {
             if ring.slots.owner[slot] != number || !may {
                 return false;
             }
-            (ring.slots.server[slot], ring.slots.epoch[slot]) = (number, next);
+            ring.slots.server[slot] = number;
+            ring.slots.epoch[slot] = next;
             true
         })
     }
@@ -285,9 +288,10 @@ impl Ring {
     ) -> Result<(MemberNumber, &mut Member), RingRefusal> {
         let found = self.members.iter_mut().find(|(_, it)| it.name == *name);
         let (number, member) = found.ok_or(RingRefusal::NoMember)?;
-        match member.session == session && member.is_alive() {
-            true => Ok((*number, member)),
-            false => Err(RingRefusal::NotTheMember),
+        if member.session == session && member.is_alive() {
+            Ok((*number, member))
+        } else {
+            Err(RingRefusal::NotTheMember)
         }
     }
 
@@ -300,7 +304,8 @@ impl Ring {
         change: impl Fn(&mut Self, MemberNumber, usize) -> bool,
     ) -> Result<u32, RingRefusal> {
         let (number, _) = self.live_member(&slots.member, slots.session)?;
-        let (mut changed, mut next) = (0, 0);
+        let mut changed = 0;
+        let mut next = 0;
         // The ranges are in order. Those that are not have no effect, so that a call cannot take
         // long.
         for range in &slots.ranges {
@@ -312,7 +317,8 @@ impl Ring {
             }
         }
         if let Some(member) = self.members.get_mut(&number).filter(|_| changed > 0) {
-            (member.loads, member.progress) = (loads.or(member.loads), Progress::Idle);
+            member.loads = loads.or(member.loads);
+            member.progress = Progress::Idle;
         }
         Ok(changed)
     }

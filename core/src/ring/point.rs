@@ -105,7 +105,8 @@ mod tests {
 
     #[test]
     fn weight_adds_points_and_moves_none() {
-        let (light, heavy) = (of("a", 1), of("a", 3));
+        let light = of("a", 1);
+        let heavy = of("a", 3);
         assert!(light.len() <= 800 && heavy.len() > light.len());
         // With more weight, the first point in a range can only be an earlier one.
         for point in light.iter() {

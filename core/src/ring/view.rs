@@ -52,7 +52,8 @@ impl Ring {
         let owners = runs(|slot| self.slots.owner[slot]).into_iter();
         let epochs = runs(|slot| self.slots.epoch[slot]).into_iter();
         let moving = runs(|slot| {
-            let (server, owner) = (self.server(slot), self.slots.owner[slot]);
+            let server = self.server(slot);
+            let owner = self.slots.owner[slot];
             (server != known(owner)).then_some((server, owner))
         });
         let moving = moving.into_iter().filter_map(|(run, moved)| {

@@ -182,7 +182,8 @@ pub(crate) struct Table {
 impl Table {
     /// Builds the table and its indexes from rows; `None` if they contradict each other.
     pub(crate) fn rebuild(rows: Rows, ended: EndedRows) -> Option<Self> {
-        let (mut openings, mut owners) = (BTreeMap::new(), BTreeSet::new());
+        let mut openings = BTreeMap::new();
+        let mut owners = BTreeSet::new();
         for (id, session) in rows.iter() {
             if !session.has_ended() {
                 owners.insert((session.owner.clone(), *id));

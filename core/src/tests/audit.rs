@@ -150,7 +150,8 @@ fn audit_finds_inconsistent_indexes() {
 /// lease of `short` reaches its `max_hold_ms` at 5100; the delay of `lost` ends at 1100.
 fn rich() -> Machine {
     let mut machine = machine();
-    let (s1, s2) = (session(1), session(2));
+    let s1 = session(1);
+    let s2 = session(2);
     let with = |id, name: &str, mode, wait_ms, max_hold_ms| {
         Op::Acquire(Acquire {
             by: Acquirer::Session(id),
@@ -195,7 +196,8 @@ fn in_rich(expected: &str, change: impl Fn(&mut Machine)) {
 
 #[test]
 fn audit_finds_inconsistent_locks() {
-    let (db, doc) = (lock("db"), lock("doc"));
+    let db = lock("db");
+    let doc = lock("doc");
     in_rich("I1: incompatible leases coexist", |m| {
         m.locks.change(&doc, |row| {
             row.leases[1].change(|extras| extras.mode = Mode::Exclusive)

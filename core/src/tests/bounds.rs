@@ -51,7 +51,8 @@ fn settle(machine: &mut Machine) -> usize {
 #[test]
 fn closing_a_large_session_is_spread_over_several_entries() {
     let slice = limits::ENDED_PER_ENTRY_MAX;
-    let (large, other) = (session(1), session(2));
+    let large = session(1);
+    let other = session(2);
     let mut machine = Machine::new();
     machine.apply(1, &entry(0, [open(large, 60_000), open(other, 60_000)]));
     let name = |number: usize| std::format!("lock/{number:06}");
@@ -150,7 +151,8 @@ fn commands_for_a_lock_with_many_holders_are_fast_while_sessions_expire() {
         machine.apply(1, &entry);
         begun.elapsed()
     };
-    let (one, many) = (time_of(1), time_of(4_000));
+    let one = time_of(1);
+    let many = time_of(4_000);
     assert!(many < 1_000 * one, "one: {one:?}, 4000: {many:?}");
 }
 

@@ -46,7 +46,8 @@ fn grants(events: &[Event]) -> Vec<(&LockName, SessionId)> {
 
 #[test]
 fn no_waiter_is_overtaken() {
-    let (mut waited, mut beside_others) = (0, 0);
+    let mut waited = 0;
+    let mut beside_others = 0;
     for seed in seeds() {
         let mut log = Log::new(seed);
         let mut machine = Machine::new();

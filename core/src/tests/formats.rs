@@ -58,7 +58,8 @@ fn machine_with(bounds: [usize; 8]) -> Machine {
 fn random(seed: u64) -> StoredLog {
     let mut log = Log::new(seed);
     let bounds = stored(log.bounds());
-    let (mut machine, mut entries) = (machine_with(bounds), Vec::new());
+    let mut machine = machine_with(bounds);
+    let mut entries = Vec::new();
     let mut quotas = Usage::UNLIMITED;
     match seed {
         0 => quotas.sessions = 1,
@@ -94,7 +95,8 @@ fn share(nth: u128) -> [Op; 2] {
 /// Too many holders, and a wait above the quota.
 fn full_lock() -> StoredLog {
     let mut wait = entry(0, [acquire(session(2), "a", 60_000)]);
-    let (waits, unlimited) = (0, Usage::UNLIMITED);
+    let waits = 0;
+    let unlimited = Usage::UNLIMITED;
     wait.commands[0].quotas = Some(Usage { waits, ..unlimited });
     let bounds = Bounds {
         holders_per_lock: 1,
@@ -112,7 +114,8 @@ fn crowds() -> Vec<Entry> {
     let crowd = 2..=(limits::GRANTED_PER_ENTRY_MAX + 10) as u128;
     let mut calls = entry(0, vec![share(2)[1].clone(); limits::CALLS_PER_WAIT_MAX + 1]);
     for (call, command) in (0..).zip(&mut calls.commands) {
-        let (id, seen) = (RequestId::from_bits(call.into()), 0);
+        let id = RequestId::from_bits(call.into());
+        let seen = 0;
         command.request = Some(Request { id, seen, call });
     }
     let change = Some(KeyChange::Set {
@@ -120,7 +123,8 @@ fn crowds() -> Vec<Entry> {
         value: "x".repeat(limits::KEY_VALUE_BYTES_MAX + 1),
         changes_holder: true,
     });
-    let (lock, seen) = (lock("key"), None);
+    let lock = lock("key");
+    let seen = None;
     let long_key = Op::Keys(Keys {
         session: session(9_999),
         owner: Owner::parse("").unwrap(),
@@ -172,7 +176,8 @@ fn rings() -> Vec<Entry> {
         session: None,
     });
     let mut over_quota = entry(0, [join(1, 0, 1)]);
-    let (rings, unlimited) = (1, Usage::UNLIMITED);
+    let rings = 1;
+    let unlimited = Usage::UNLIMITED;
     over_quota.commands[0].quotas = Some(Usage { rings, ..unlimited });
     vec![
         entry(
@@ -205,9 +210,11 @@ fn new_logs() -> Vec<StoredLog> {
 
 /// The digests of the replies, events and last state of each log, and the real bounds.
 fn decisions(logs: &[StoredLog]) -> Vec<String> {
-    let (mut lines, mut reached) = (Vec::new(), BTreeSet::new());
+    let mut lines = Vec::new();
+    let mut reached = BTreeSet::new();
     for (nth, (bounds, entries)) in logs.iter().enumerate() {
-        let (mut machine, mut results) = (machine_with(*bounds), Sha1::new());
+        let mut machine = machine_with(*bounds);
+        let mut results = Sha1::new();
         for (term, entry) in entries {
             let applied = machine.apply(*term, entry);
             results.update(postcard::to_allocvec(&(&applied.replies, &applied.events)).unwrap());
@@ -233,7 +240,8 @@ fn decisions(logs: &[StoredLog]) -> Vec<String> {
 fn stored_logs_of_all_versions_have_the_same_results() {
     let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/formats");
     if std::env::var_os("UPDATE").is_some() {
-        let (folder, logs) = (formats.join(env!("CARGO_PKG_VERSION")), new_logs());
+        let folder = formats.join(env!("CARGO_PKG_VERSION"));
+        let logs = new_logs();
         fs::create_dir_all(&folder).unwrap();
         let bytes = postcard::to_allocvec(&logs).unwrap();
         fs::write(folder.join("logs.bin"), bytes).unwrap();

@@ -186,7 +186,8 @@ impl Simulation {
         };
         for (slot, (was, is)) in (0..).zip(self.seen.servers.iter().zip(&servers)) {
             let Some(before) = &self.seen.view else { break };
-            let (old, new) = (before.table.slot_epoch(slot), table.slot_epoch(slot));
+            let old = before.table.slot_epoch(slot);
+            let new = table.slot_epoch(slot);
             assert!(
                 old <= new,
                 "I11: the epoch of slot {slot} fell from {old} to {new}"

@@ -214,7 +214,8 @@ fn restored_cluster_uses_no_fence_revision_or_epoch_twice() {
     };
     let numbers = |machine: &Machine| {
         let table = machine.ring(&ring).view().table;
-        let (ring, slot) = (table.epoch(), table.slot_epoch(0));
+        let ring = table.epoch();
+        let slot = table.slot_epoch(0);
         // New rings start above this epoch.
         let deleted = machine.rings.deleted_epoch;
         [

@@ -102,7 +102,8 @@ fn token_cannot_exceed_its_quotas_with_commands_at_the_same_time() {
         acquire(session(1), "a", 0),
         acquire(session(2), "b", 0),
     ];
-    let (sessions, leases) = (Limit::TokenSessions(2), Limit::TokenLeases(1));
+    let sessions = Limit::TokenSessions(2);
+    let leases = Limit::TokenLeases(1);
     assert_eq!(
         limits(&mut Machine::new(), quotas, ops),
         [None, None, Some(sessions), None, None, Some(leases)]
@@ -112,7 +113,8 @@ fn token_cannot_exceed_its_quotas_with_commands_at_the_same_time() {
 #[test]
 fn waits_count_as_leases_in_the_quotas_of_a_token() {
     let mut machine = Machine::new();
-    let (holder, waiter) = (session(1), session(2));
+    let holder = session(1);
+    let waiter = session(2);
     let ops = [
         open_with("another", holder),
         open(waiter, 10_000),
@@ -132,7 +134,8 @@ fn waits_count_as_leases_in_the_quotas_of_a_token() {
 #[test]
 fn full_token_can_add_nothing_but_keeps_what_it_has() {
     let mut machine = Machine::new();
-    let (one, two) = (session(1), session(2));
+    let one = session(1);
+    let two = session(2);
     let ops = [
         open(one, 10_000),
         open(two, 10_000),
@@ -154,7 +157,8 @@ fn full_token_can_add_nothing_but_keeps_what_it_has() {
             max_hold_ms: None,
         })
     };
-    let (quotas, long) = (full(&machine), "x".repeat(100));
+    let quotas = full(&machine);
+    let long = "x".repeat(100);
     for op in [
         open(session(3), 10_000),
         acquire(one, "free", 0),
@@ -226,7 +230,8 @@ fn rings_count_for_the_token_that_has_created_them() {
         rings: 2,
         ..Usage::UNLIMITED
     };
-    let (a, b) = (session(1), session(2));
+    let a = session(1);
+    let b = session(2);
     machine.apply(1, &entry(0, [open_with("a", a), open_with("b", b)]));
     let ops = vec![
         join(a, "a1", 1),
@@ -292,7 +297,8 @@ fn lock_with_many_shared_waiters_is_granted_in_parts() {
 #[test]
 fn ending_a_ring_member_costs_as_much_as_a_change_of_its_ring() {
     let mut machine = Machine::new();
-    let (member, other) = (session(1), session(2));
+    let member = session(1);
+    let other = session(2);
     let ops = [
         open(member, 10_000),
         open(other, 10_000),

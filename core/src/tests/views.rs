@@ -149,7 +149,8 @@ fn sessions_are_listed_by_owner_in_pages() {
 #[test]
 fn view_of_a_session_has_its_leases_and_waits_by_name() {
     let mut machine = Machine::new();
-    let (one, two) = (session(1), session(2));
+    let one = session(1);
+    let two = session(2);
     let ops = [
         open(one, 10_000),
         open(two, 10_000),

@@ -132,7 +132,8 @@ impl State {
 
     fn deliver(&mut self, message: Message) {
         let Message { client, sent, .. } = message;
-        let (now, own) = (self.cluster.now, &mut self.clients[client]);
+        let now = self.cluster.now;
+        let own = &mut self.clients[client];
         match message.content {
             Content::Request(Call::Acquire) => self.acquire(client),
             Content::Request(Call::Renew) => self.renew(client, sent),
@@ -297,7 +298,8 @@ impl Model for World {
             Action::ChangeLeader => state.cluster.change_leader(),
         }
         // A client that has stopped ignores its replies.
-        let (clients, now) = (&state.clients, state.cluster.now);
+        let clients = &state.clients;
+        let now = state.cluster.now;
         let is_request = |it: &Message| matches!(it.content, Content::Request(_));
         (state.messages).retain(|it| is_request(it) || clients[it.client].goes_on(now));
         state.messages.sort_unstable();

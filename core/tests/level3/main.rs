@@ -28,7 +28,8 @@ where
 {
     let checker = world.checker().finish_when(HasDiscoveries::AnyFailures);
     let checker = checker.spawn_bfs().join();
-    let (world, mut found) = (checker.model(), checker.discoveries());
+    let world = checker.model();
+    let mut found = checker.discoveries();
     let is_guarantee = |it: &stateright::Property<M>| it.expectation == Expectation::Always;
     let (guarantees, situations): (Vec<_>, _) =
         world.properties().into_iter().partition(is_guarantee);

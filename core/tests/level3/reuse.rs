@@ -84,7 +84,8 @@ impl State {
 
     /// The cluster receives a request.
     fn reply_to(&mut self, request: Message) -> Option<Message> {
-        let (session, lock) = (session(0), lock());
+        let session = session(0);
+        let lock = lock();
         let op = match request {
             Message::Acquire => Op::Acquire(Acquire {
                 by: Acquirer::Session(session),

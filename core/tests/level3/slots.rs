@@ -115,7 +115,8 @@ impl Member {
             return None;
         }
         self.table_epoch = row.table_epoch;
-        let (is_owner, is_server) = (row.owner == Some(own), row.server == Some(own));
+        let is_owner = row.owner == Some(own);
+        let is_server = row.server == Some(own);
         self.is_serving = is_owner && is_server && self.released != Some(row.slot_epoch);
         if is_server && !is_owner {
             self.released = Some(row.slot_epoch);

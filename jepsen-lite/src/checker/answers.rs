@@ -21,7 +21,8 @@ pub(super) const RULE: Rule = Rule {
 };
 
 fn check(history: &History, findings: &mut Findings) {
-    let (calls, log) = (history.calls(), history.log());
+    let calls = history.calls();
+    let log = history.log();
     check_order(calls, &log, findings);
     check_reads(calls, &log, findings);
     let mut requests: HashMap<&str, u32> = HashMap::new();
@@ -120,7 +121,8 @@ fn check_order(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
             continue;
         };
         if revision < seen || (revision == seen && is_change(call)) {
-            let (node, f) = (call.events[0].node.unwrap_or(0), &call.f);
+            let node = call.events[0].node.unwrap_or(0);
+            let f = &call.f;
             let what = format!(
                 "node {node} answered {f} with revision {revision} after {seen} had been \
                  acknowledged"
@@ -229,7 +231,9 @@ fn check_grant(call: &Call, is_only_request: bool, log: &Log<'_>, findings: &mut
 
 /// Compares a release, or a check whether a lease is still held, with the log.
 fn check_fence(call: &Call, log: &Log<'_>, findings: &mut Findings) {
-    let (lock, session, fence) = (call.key(), call.session(), call.fence.unwrap_or(0));
+    let lock = call.key();
+    let session = call.session();
+    let fence = call.fence.unwrap_or(0);
     if !log.is_complete(lock) || call.end == CallEnd::Info {
         return;
     }
@@ -406,7 +410,9 @@ fn check_synced(history: &History, findings: &mut Findings) {
             let took = call.stop - call.start;
             // The delay is not exact, so allow a deviation of 10 %.
             if took < delay - delay / 10 {
-                let (f, took, delay) = (&call.f, took / MS, delay / MS);
+                let f = &call.f;
+                let took = took / MS;
+                let delay = delay / MS;
                 let what = format!(
                     "{f} was acknowledged after {took} ms while each flush took {delay} ms"
                 );

@@ -30,7 +30,8 @@ const SLACK: u64 = 2_500 * MS;
 const FOR_EACH_CHANGE: u64 = 2_500 * MS;
 
 fn check(history: &History, findings: &mut Findings) {
-    let (calls, log) = (history.calls(), history.log());
+    let calls = history.calls();
+    let log = history.log();
     let lifetimes = lifetimes(history);
     for call in calls.iter().filter(|call| call.failed_with("session_gone")) {
         let Some(lifetime) = lifetimes.get(call.session()) else {
@@ -38,7 +39,8 @@ fn check(history: &History, findings: &mut Findings) {
         };
         findings.checked += 1;
         if call.stop + ROUNDING <= lifetime.until() {
-            let (session, early) = (call.session(), (lifetime.until() - call.stop) / MS);
+            let session = call.session();
+            let early = (lifetime.until() - call.stop) / MS;
             let what = format!("session {session} was gone {early} ms before its time");
             findings.report_calls(what, [call]);
         }
@@ -51,7 +53,8 @@ fn check(history: &History, findings: &mut Findings) {
         findings.checked += 1;
         let (at, response) = latest_time(row, &seen);
         if at + ROUNDING < lifetime.expires {
-            let (session, early) = (row.session, (lifetime.expires - at) / MS);
+            let session = row.session;
+            let early = (lifetime.expires - at) / MS;
             let what = format!("session {session} expired {early} ms before its time");
             let renews = |call: &&Call| ["open", "acquire", "renew"].contains(&&*call.f);
             let renewals = calls
@@ -80,7 +83,9 @@ fn check(history: &History, findings: &mut Findings) {
         let allowed = delays.allowed(lifetime.renewed, ended_at);
         if ended_at > lifetime.latest() + SLACK + allowed {
             let late = (ended_at - lifetime.latest()) / MS;
-            let (lock, fence, explained) = (grant.lock, grant.fence, allowed / MS);
+            let lock = grant.lock;
+            let fence = grant.fence;
+            let explained = allowed / MS;
             let what = format!(
                 "{lock}: fence {fence} was held {late} ms after its session should have expired, \
                  and {explained} ms are explained by the leader"
@@ -113,7 +118,9 @@ fn check_revoked(calls: &[Call], log: &Log<'_>, seen: &Seen<'_>, findings: &mut 
         findings.checked += 1;
         let (at, _) = latest_time(row, seen);
         if at + ROUNDING < until {
-            let (lock, fence, early) = (row.lock, row.fence, (until - at) / MS);
+            let lock = row.lock;
+            let fence = row.fence;
+            let early = (until - at) / MS;
             let what = format!("{lock}: fence {fence} ended {early} ms before its holder stopped");
             findings.report_rows(what, grant.into_iter().chain([row]));
         }
@@ -129,7 +136,8 @@ fn countdown(calls: &[Call], session: &str, fence: u64) -> Option<u64> {
     let opens = |call: &&Call| call.is_ok() && !call.is_replayed() && call.ttl_ms.is_some();
     let opened = calls.find(opens)?;
     let ttl_ms = opened.ttl_ms?;
-    let (mut session_end, mut lease_end) = (end(opened, ttl_ms), u64::MAX);
+    let mut session_end = end(opened, ttl_ms);
+    let mut lease_end = u64::MAX;
     for call in calls {
         match call.f.as_str() {
             "close" => return Some(session_end.min(lease_end).min(call.start)),

@@ -99,7 +99,8 @@ impl<'a> Lock<'a> {
     }
 
     fn check_grant(&mut self, grant: &Row<'a>, findings: &mut Findings) {
-        let (lock, fence) = (grant.lock, grant.fence);
+        let lock = grant.lock;
+        let fence = grant.fence;
         let held: Vec<&Row<'_>> = self.held.iter().chain([grant]).collect();
         if !are_compatible(&held) {
             let others: Vec<u64> = self.held.iter().map(|row| row.fence).collect();
@@ -140,7 +141,8 @@ impl<'a> Lock<'a> {
         };
         let deadline = self.deadlines.get(&row.fence).copied();
         if row.kind == "released" && deadline.is_some_and(|deadline| deadline <= row.at_ms()) {
-            let (lock, fence) = (row.lock, row.fence);
+            let lock = row.lock;
+            let fence = row.fence;
             let what = format!("{lock}: fence {fence} was released after its revocation deadline");
             findings.report_rows(what, [&grant, row]);
         }
@@ -154,7 +156,9 @@ impl<'a> Lock<'a> {
             _ => return,
         };
         if due.is_none_or(|due| row.at_ms() < due) {
-            let (lock, fence, kind) = (row.lock, row.fence, row.kind);
+            let lock = row.lock;
+            let fence = row.fence;
+            let kind = row.kind;
             let what = format!("{lock}: fence {fence} was {kind} too early");
             findings.report_rows(what, [&grant, row]);
         }
@@ -191,7 +195,8 @@ fn check_sessions(log: &Log<'_>, findings: &mut Findings) {
         if row.kind == "session_ended" {
             ended.insert(row.session, row);
         } else if row.kind == "granted" {
-            let (lock, fence) = (row.lock, row.fence);
+            let lock = row.lock;
+            let fence = row.fence;
             let expires_at = row.number("expires_at_ms");
             if let Some(end) = ended.get(row.session) {
                 let what = format!("{lock}: fence {fence} was granted to an ended session");
@@ -207,7 +212,8 @@ fn check_sessions(log: &Log<'_>, findings: &mut Findings) {
 /// Checks that no lease went to a session whose time was over.
 fn check_expiries(log: &Log<'_>, findings: &mut Findings) {
     for end in expired(log).filter(|end| end.is_end()) {
-        let (lock, fence) = (end.lock, end.fence);
+        let lock = end.lock;
+        let fence = end.fence;
         if let Some(grant) = log.granted(fence).filter(|it| end.at_ms() <= it.at_ms()) {
             let what = format!("{lock}: fence {fence} expired as soon as it was granted");
             findings.report_rows(what, [grant, end]);

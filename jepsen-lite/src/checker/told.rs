@@ -41,7 +41,8 @@ struct Excuse {
 }
 
 fn check(history: &History, findings: &mut Findings) {
-    let (calls, log) = (history.calls(), history.log());
+    let calls = history.calls();
+    let log = history.log();
     let seen = Seen::by(calls);
     let end = history.events().last().map_or(0, |event| event.t);
     let of_clients = excuses(history, &OF_CLIENTS);
@@ -119,7 +120,8 @@ fn check_waits(
             }
             findings.checked += 1;
             if call.answered.min(end) > told_by {
-                let (lock, fence) = (grant.lock, grant.fence);
+                let lock = grant.lock;
+                let fence = grant.fence;
                 let what =
                     format!("{lock}: a waiting call did not learn that it had fence {fence}");
                 findings.report_events(what, call.events.iter().chain([grant.event]));

@@ -91,7 +91,9 @@ fn check_against_log(view: &View<'_>, log: &Log<'_>, findings: &mut Findings) {
     fn key(revision: u64, value: &Value) -> Key<'_> {
         let text = |field: &str| value[field].as_str();
         let kind = text("event").unwrap_or_default();
-        let (lock, session, fence) = (text("lock"), text("session"), value["fence"].as_u64());
+        let lock = text("lock");
+        let session = text("session");
+        let fence = value["fence"].as_u64();
         (revision, kind, lock, session, fence)
     }
     let Some(prefix) = view.prefix else { return };

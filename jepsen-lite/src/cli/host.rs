@@ -138,7 +138,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         }
         None => None,
     };
-    let (began, mut programs) = (clock::now(), Programs::default());
+    let began = clock::now();
+    let mut programs = Programs::default();
     // This also ends the cluster.
     let ran = tokio::select! {
         biased;
@@ -190,9 +191,10 @@ async fn host(
         nemeses.retain(|nemesis| !matches!(nemesis, Nemesis::Holder | Nemesis::Crash));
     }
     let cluster = start_cluster(args, &nemeses).await?;
-    let _reporter = match nemeses.contains(&Nemesis::Crash) {
-        true => Some(report_deaths(args, &cluster)?),
-        false => None,
+    let _reporter = if nemeses.contains(&Nemesis::Crash) {
+        Some(report_deaths(args, &cluster)?)
+    } else {
+        None
     };
     if let Some(recorder) = recorder {
         recorder.follow(cluster.endpoints()).await?;
@@ -311,7 +313,8 @@ async fn start_cluster(args: &Args, nemeses: &[Nemesis]) -> anyhow::Result<Clust
     .await?;
     say("The cluster is ready, and will have faults:");
     for id in cluster.ids() {
-        let (api, redis) = (cluster.url_for(0, id), cluster.redis_url(id));
+        let api = cluster.url_for(0, id);
+        let redis = cluster.redis_url(id);
         say(&format!(
             "  node {id}   {api}  {}",
             redis.unwrap_or_default()

@@ -56,7 +56,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         let effect = measure(&plan).await?;
         let mut sign = "ok";
         if effect.is_slow() || effect.elections > 0 || !effect.problems.is_empty() {
-            (sign, verdict) = ("BROKEN", Verdict::Invalid);
+            sign = "BROKEN";
+            verdict = Verdict::Invalid;
         }
         let times = [effect.p99_before, effect.p99, effect.longest];
         let times = times.map(|time| format!("{:>9.1} ms", time.as_secs_f64() * 1e3));

@@ -151,9 +151,10 @@ async fn interrupted() -> std::io::Result<&'static str> {
     let mut terminate = signal(SignalKind::terminate())?;
     // Without a terminal, SIGHUP stays as it is. `nohup` ignores it.
     let has_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
-    let mut hang_up = signal(match has_terminal {
-        true => SignalKind::hangup(),
-        false => SignalKind::terminate(),
+    let mut hang_up = signal(if has_terminal {
+        SignalKind::hangup()
+    } else {
+        SignalKind::terminate()
     })?;
     tokio::select! {
         _ = interrupt.recv() => Ok("interrupted"),
@@ -200,7 +201,9 @@ fn say_properties(properties: &[Property]) {
             Verdict::Unknown => "unknown",
             Verdict::Unchecked => "-      ",
         };
-        let (name, checked, found) = (property.name, property.checked, &property.found);
+        let name = property.name;
+        let checked = property.checked;
+        let found = &property.found;
         say(&format!("{sign} {name} ({checked} checked) {found}"));
         if property.verdict == Verdict::Invalid {
             for sentence in words::sentences(&property.counterexample).iter().take(6) {

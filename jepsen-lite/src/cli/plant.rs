@@ -55,8 +55,10 @@ const BUGS: [&str; 17] = [
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     let is_wanted = |bug: &str| args.only.is_empty() || args.only.iter().any(|it| it == bug);
-    let (mut workloads, mut nemeses) = (Vec::new(), Vec::new());
-    let (mut tested, mut failed) = (0, 0);
+    let mut workloads = Vec::new();
+    let mut nemeses = Vec::new();
+    let mut tested = 0;
+    let mut failed = 0;
     for line in BUGS {
         let fields: Vec<&str> = line.split(' ').collect();
         let [bug, of_clients, faults, seconds, rules] = fields[..] else {

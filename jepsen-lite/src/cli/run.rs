@@ -97,7 +97,8 @@ pub(super) fn say_results(results: &Results, seed: u64) {
         Verdict::Unchecked | Verdict::Unknown => "INCONCLUSIVE, see `unknown` above:",
         Verdict::Invalid => "VIOLATED, see `BROKEN` above:",
     };
-    let (calls, faults) = (results.calls, results.faults.len());
+    let calls = results.calls;
+    let faults = results.faults.len();
     say(&format!(
         "{verdict} {calls} successful calls under {faults} faults, with seed {seed}"
     ));

@@ -80,10 +80,15 @@ impl Cluster {
             writeln!(text, "  {{ id = {id}, api = {api:?}, peer = {peer:?} }},")?;
         }
         let node = &self.nodes[at];
-        let (id, data, api, peer) = (node.id, node.data_dir(), node.api.address(), &node.peer);
+        let id = node.id;
+        let data = node.data_dir();
+        let api = node.api.address();
+        let peer = &node.peer;
         let redis = &node.redis;
-        let (cluster, sections) = (&self.options.cluster, self.options.sections());
-        let (dial, workers) = (self.dial(id), self.options.surroundings.workers_of(id));
+        let cluster = &self.options.cluster;
+        let sections = self.options.sections();
+        let dial = self.dial(id);
+        let workers = self.options.surroundings.workers_of(id);
         let redis_link = self.mesh.link(End::Redis, End::Node(id));
         let redis_port = redis_link.map_or(String::new(), |link| {
             format!("redis_port = {}\n", link.address().port())
@@ -109,9 +114,10 @@ impl Cluster {
                 detours.push(format!("{peer:?} = \"{}\"", link.address()));
             }
         }
-        match detours.is_empty() {
-            true => String::new(),
-            false => format!("dial = {{ {} }}\n", detours.join(", ")),
+        if detours.is_empty() {
+            String::new()
+        } else {
+            format!("dial = {{ {} }}\n", detours.join(", "))
         }
     }
 }

@@ -196,7 +196,8 @@ async fn connections_to_a_missing_target_are_reset() {
 /// Both nodes open connections to the other one.
 #[tokio::test]
 async fn a_fault_affects_one_direction_of_all_connections() {
-    let (one, other) = (End::Node(1), End::Node(2));
+    let one = End::Node(1);
+    let other = End::Node(2);
     let mut mesh = Mesh::default();
     let mut ends = Vec::new();
     for (from, to) in [(one, other), (other, one)] {

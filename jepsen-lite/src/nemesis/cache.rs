@@ -53,7 +53,8 @@ impl CacheNode {
         mut command: Command,
         log: PathBuf,
     ) -> anyhow::Result<Self> {
-        let (port, proxy) = (ReservedPort::open()?, TcpListener::bind("127.0.0.1:0")?);
+        let port = ReservedPort::open()?;
+        let proxy = TcpListener::bind("127.0.0.1:0")?;
         let address = port.address.to_string();
         let link = Proxy::open(proxy, port.address, Duration::ZERO)?;
         command
@@ -67,7 +68,8 @@ impl CacheNode {
             .stderr(File::create(&log)?)
             .process_group(0)
             .kill_on_drop(true);
-        let (command, process) = (Mutex::new(command), Mutex::default());
+        let command = Mutex::new(command);
+        let process = Mutex::default();
         let node = Self {
             name,
             address,
@@ -82,7 +84,8 @@ impl CacheNode {
     }
 
     async fn start(&self) -> anyhow::Result<()> {
-        let (name, mut line) = (&self.name, String::new());
+        let name = &self.name;
+        let mut line = String::new();
         let mut process = self
             .command
             .lock()
@@ -147,10 +150,8 @@ impl Faults<'_> {
         let mut nodes: Vec<&CacheNode> = target.caches.iter().collect();
         ensure!(!nodes.is_empty(), "it needs the workload `cache`");
         nodes.shuffle(&mut self.rng);
-        let (is_full, delay) = (
-            self.rng.random_ratio(1, 3),
-            random::ms(&mut self.rng, 1_000..=1_500),
-        );
+        let is_full = self.rng.random_ratio(1, 3);
+        let delay = random::ms(&mut self.rng, 1_000..=1_500);
         let excuses = || nodes.iter().map(|node| node.excuses()).sum::<usize>();
         settled(target).await?;
         let (mut client, excused) = (Resp::connect(&nodes[2].address).await?, excuses());
@@ -176,10 +177,8 @@ impl Faults<'_> {
             sleep(2 * delay).await;
             nodes[1].link.change(|it| it.back = Flow::Clear);
         };
-        let (first, second) = (
-            nodes[0].restart(Duration::ZERO, target),
-            nodes[1].restart(delay, target),
-        );
+        let first = nodes[0].restart(Duration::ZERO, target);
+        let second = nodes[1].restart(delay, target);
         let restarted = tokio::join!(first, second, slow_answers);
         restarted.0.and(restarted.1)?;
         settled(target).await?;

@@ -155,7 +155,8 @@ mod tests {
         assert_eq!((used, can_be_cut), (19_999, false));
         let preallocated = data_dir(&[("wal/1.wal", 20_000, 2 << 20)]);
         assert!(newest_log(preallocated.path()).unwrap().3);
-        let (early, late) = ("snapshots/0999-a.snapshot", "snapshots/1000-b.snapshot");
+        let early = "snapshots/0999-a.snapshot";
+        let late = "snapshots/1000-b.snapshot";
         assert!(only_snapshot(data_dir(&[(late, 9, 0)]).path()).is_ok());
         for files in [&[(early, 9, 0)][..], &[(early, 9, 0), (late, 9, 0)]] {
             assert!(only_snapshot(data_dir(files).path()).is_err());

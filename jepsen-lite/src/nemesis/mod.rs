@@ -142,9 +142,10 @@ impl Nemesis {
 
 /// What these faults need in the configuration of the nodes.
 pub(crate) fn sections(kinds: &[Nemesis]) -> &'static str {
-    match kinds.contains(&Nemesis::Hostile) {
-        true => hostile::TOKEN_SECTIONS,
-        false => "",
+    if kinds.contains(&Nemesis::Hostile) {
+        hostile::TOKEN_SECTIONS
+    } else {
+        ""
     }
 }
 

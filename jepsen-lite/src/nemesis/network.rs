@@ -30,7 +30,8 @@ fn set_flows(target: &Target, from: &[u64], to: &[u64], flow: Flow) {
     let cluster = target.cluster();
     for from in from {
         for to in to {
-            let (from, to) = (End::Node(*from), End::Node(*to));
+            let from = End::Node(*from);
+            let to = End::Node(*to);
             cluster.mesh().set_flow(from, to, flow);
         }
     }
@@ -40,7 +41,8 @@ impl Faults<'_> {
     /// Cuts a minority off from the other nodes, in one or both directions, or interrupts a single
     /// link, so that the other nodes are a bridge. Clients can reach all nodes.
     pub(super) async fn partition(&mut self, hold: Duration) -> anyhow::Result<String> {
-        let (target, rng) = (self.target, &mut self.rng);
+        let target = self.target;
+        let rng = &mut self.rng;
         let mut nodes = target.victims(rng).await;
         let mut others = nodes.split_off(rng.random_range(1..=(nodes.len() - 1) / 2));
         if rng.random_ratio(1, 4) {
@@ -71,7 +73,8 @@ impl Faults<'_> {
     /// Degrades a few links, each in a different way. Most are between nodes, because faults matter
     /// most there.
     pub(super) async fn degrade(&mut self, hold: Duration) -> anyhow::Result<String> {
-        let (target, rng) = (self.target, &mut self.rng);
+        let target = self.target;
+        let rng = &mut self.rng;
         let is_of_nodes = |(from, _): &(End, End)| matches!(from, End::Node(_));
         let links = target.cluster().mesh().ends().into_iter();
         let (mut bad, mut of_clients): (Vec<_>, Vec<_>) = links.partition(is_of_nodes);

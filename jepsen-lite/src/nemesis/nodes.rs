@@ -28,14 +28,16 @@ impl Faults<'_> {
     /// Ends one node, a minority or all nodes, and restarts them. Acknowledged changes must be on
     /// disk.
     pub(super) async fn kill(&mut self, hold: Duration) -> anyhow::Result<String> {
-        let (target, rng) = (self.target, &mut self.rng);
+        let target = self.target;
+        let rng = &mut self.rng;
         let mut victims = target.victims(rng).await;
         if rng.random_ratio(3, 4) {
             victims.truncate(rng.random_range(1..=(victims.len() - 1) / 2));
         }
-        let (signal, name) = match rng.random() {
-            true => (Signal::KILL, "killed"),
-            false => (Signal::TERM, "shut down"),
+        let (signal, name) = if rng.random() {
+            (Signal::KILL, "killed")
+        } else {
+            (Signal::TERM, "shut down")
         };
         for id in &victims {
             // This fails if the node has ended already.

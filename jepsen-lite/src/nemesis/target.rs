@@ -167,7 +167,8 @@ impl Target {
     pub(super) async fn join(&self, via: u64, id: u64) -> anyhow::Result<()> {
         let (api, body) = {
             let cluster = self.cluster();
-            let (api, peer) = (cluster.url_for(0, id), cluster.peer(id));
+            let api = cluster.url_for(0, id);
+            let peer = cluster.peer(id);
             (
                 cluster.operator(via),
                 json!({"id": id, "api": api, "peer": peer}),

@@ -30,7 +30,8 @@ pub(crate) fn write(out: &Path, history: &History, results: &Results) -> anyhow:
         steps.unwrap_or_default(),
         timeline::render(history, &results.faults, events),
     );
-    let (calls, faults) = (results.calls, results.faults.len());
+    let calls = results.calls;
+    let faults = results.faults.len();
     let note = format!("The run had {calls} successful calls and {faults} faults.");
     write_page(out, &results.properties, &[note], &body)
 }
@@ -43,7 +44,8 @@ pub(crate) fn write_page(
     body: &str,
 ) -> anyhow::Result<()> {
     let worst = worst(properties).context("no rules were checked")?;
-    let (promise, found) = (text(worst.promise), text(&worst.found));
+    let promise = text(worst.promise);
+    let found = text(&worst.found);
     let (class, _) = label(worst.verdict);
     let headline = match worst.verdict {
         Verdict::Valid => "<h1>No violation found</h1>".to_owned(),
@@ -81,9 +83,11 @@ fn worst(properties: &[Property]) -> Option<&Property> {
 }
 
 fn table_row(property: &Property) -> String {
-    let (name, checked, (class, result)) =
-        (property.name, property.checked, label(property.verdict));
-    let (promise, found) = (text(property.promise), text(&property.found));
+    let name = property.name;
+    let checked = property.checked;
+    let (class, result) = label(property.verdict);
+    let promise = text(property.promise);
+    let found = text(&property.found);
     format!("<tr><td>{name}<td class={class}>{result}<td>{checked}<td>{promise}<br><i>{found}</i>")
 }
 

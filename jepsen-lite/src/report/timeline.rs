@@ -86,7 +86,8 @@ fn leaders(history: &History, end: u64) -> Vec<Bar> {
 
 /// The times in which each client may have assumed that it held a lock.
 fn leases(history: &History) -> Vec<Bar> {
-    let (calls, lifetimes) = (history.calls(), lifetimes(history));
+    let calls = history.calls();
+    let lifetimes = lifetimes(history);
     let releases = calls.iter().filter(|call| call.f == "release");
     let releases = releases.map(|call| ((call.session(), call.fence), call.start));
     let released: HashMap<_, u64> = releases.collect();
@@ -149,12 +150,15 @@ pub(crate) fn draw(
         let _ = write!(out, "<text x=0 y={:.1}>{}</text>", y + 13.0, text(row));
         let mut last = (0.0, "");
         for bar in bars {
-            let (from, until, class) = (x(bar.from), x(bar.until), &*bar.class);
+            let from = x(bar.from);
+            let until = x(bar.until);
+            let class = &*bar.class;
             if until < last.0 + STEP_MIN && class == last.1 {
                 continue;
             }
             last = (from, class);
-            let (about, ms) = (text(&bar.about), (bar.until - bar.from) / MS);
+            let about = text(&bar.about);
+            let ms = (bar.until - bar.from) / MS;
             let _ = write!(
                 out,
                 "<rect class={class} x={from:.1} y={:.1} width={:.1} height=14>\
@@ -166,7 +170,8 @@ pub(crate) fn draw(
     }
     for nth in 0..10 {
         let at = start + (end - start) * nth / 10;
-        let (x, seconds) = (x(at), at as f64 / 1e9);
+        let x = x(at);
+        let seconds = at as f64 / 1e9;
         let _ = write!(
             out,
             "<line x1={x:.1} y1=0 x2={x:.1} y2={height:.1} /><text x={x:.1} y={:.1}>{seconds:.2} s\

@@ -10,7 +10,9 @@ pub(crate) fn sentences(events: &[Event]) -> Vec<String> {
     let mut rest = events.iter().peekable();
     while let Some(event) = rest.next() {
         let seconds = |event: &Event| event.t as f64 / 1e9;
-        let (at, process, f) = (seconds(event), event.process, &event.f);
+        let at = seconds(event);
+        let process = event.process;
+        let f = &event.f;
         if event.f == LOGGED {
             // The log was read after the run, so its time says nothing.
             sentences.push(format!("The service recorded: {}.", details(event)));

@@ -147,13 +147,15 @@ fn fill_gaps(log: Vec<Value>, other: &[Value]) -> Vec<Value> {
         if value["event"] != "gap" {
             return vec![value];
         }
-        let (from, to) = (number(&value, "from"), number(&value, "to"));
+        let from = number(&value, "from");
+        let to = number(&value, "to");
         let within = other.iter().filter_map(|other| {
             if other["event"] != "gap" {
                 let is_missing = (from..=to).contains(&number(other, "revision"));
                 return is_missing.then(|| other.clone());
             }
-            let (from, to) = (number(other, "from").max(from), number(other, "to").min(to));
+            let from = number(other, "from").max(from);
+            let to = number(other, "to").min(to);
             (from <= to).then(|| json!({"event": "gap", "from": from, "to": to}))
         });
         within.collect()

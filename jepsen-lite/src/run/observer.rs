@@ -101,7 +101,8 @@ async fn observe(id: u64, api: Api, began: u64, observed: Arc<Mutex<Observed>>) 
 /// The periods in which there may have been no leader. There was one at some time during each read.
 fn gaps(mut reads: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
     reads.sort_by_key(|(_, answered)| *answered);
-    let (mut led_at, mut covered) = (0, 0);
+    let mut led_at = 0;
+    let mut covered = 0;
     let mut gaps = Vec::new();
     for (sent, answered) in reads {
         if answered - led_at > GAP_MIN {

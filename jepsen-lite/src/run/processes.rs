@@ -75,9 +75,10 @@ impl Processes {
         };
         let mut worker = 0;
         for workload in &plan.workloads {
-            let resource = match workload.has_resource() {
-                true => Some(processes.serve(*workload).await?),
-                false => None,
+            let resource = if workload.has_resource() {
+                Some(processes.serve(*workload).await?)
+            } else {
+                None
             };
             for _ in 0..WORKERS_EACH {
                 worker += 1;

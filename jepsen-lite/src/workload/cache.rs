@@ -38,7 +38,8 @@ async fn request(client: &mut Client, event: &mut Event, words: &[&str]) -> anyh
 }
 
 async fn write(client: &mut Client) {
-    let (mut nth, mut value) = (0, 0_u64);
+    let mut nth = 0;
+    let mut value = 0_u64;
     while client.is_working() {
         let name = key(client.number, nth);
         value += 1;

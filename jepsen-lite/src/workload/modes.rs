@@ -50,9 +50,10 @@ async fn acquire(
 
 /// Acquires the lock as a reader or a writer.
 async fn use_shared_lock(client: &mut Client, session: &mut Open) {
-    let mode = match client.happens(70) {
-        true => "shared",
-        false => "exclusive",
+    let mode = if client.happens(70) {
+        "shared"
+    } else {
+        "exclusive"
     };
     let Some(fence) = acquire(client, session, SHARED_LOCK, json!(mode), 400).await else {
         client.holders(SHARED_LOCK).await;

@@ -122,7 +122,8 @@ fn check(history: &History, findings: &mut Findings) {
             for second in grants.iter().filter(|second| second.start >= read.stop) {
                 findings.checked += 1;
                 if second.fence < first.fence {
-                    let (first_session, second_session) = (first.session(), second.session());
+                    let first_session = first.session();
+                    let second_session = second.session();
                     let what = format!(
                         "{key}: session {first_session} was seen to wait, and {second_session}, \
                          whose request was later, was granted before it"

@@ -49,7 +49,8 @@ async fn connect(address: &str) -> anyhow::Result<Resp> {
 /// Acquires a lock, holds it for a while, and releases it. Returns `None` if the connection must be
 /// closed.
 async fn hold(client: &mut Client, node: &mut Resp, at: usize, token: &str) -> Option<()> {
-    let (key, ttl_ms) = (client.random_key(), client.spec.ttl_ms);
+    let key = client.random_key();
+    let ttl_ms = client.spec.ttl_ms;
     let acquire = Event {
         ttl_ms: Some(ttl_ms),
         node: u64::try_from(at + 1).ok(),

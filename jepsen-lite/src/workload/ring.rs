@@ -121,9 +121,10 @@ fn due(table: &TableParts, member: &str, released: &HashMap<u16, u64>) -> Due {
 /// Reads the ring. If a member reads it, returns what follows for this member.
 async fn read(client: &mut Client, member: Option<&Member>) -> Option<Due> {
     // Half of the reads may be stale.
-    let consistency = match client.happens(50) {
-        true => "stale",
-        false => "linearizable",
+    let consistency = if client.happens(50) {
+        "stale"
+    } else {
+        "linearizable"
     };
     let request = Request::get(format!("{}?consistency={consistency}", route::ring(RING)));
     let name = member.map(|member| &member.name);

@@ -89,9 +89,10 @@ async fn acquire(
                 ..event
             };
             client.complete(kind_of(&error), result);
-            match error.is_held() {
-                true => Ok(None),
-                false => Err(error.into()),
+            if error.is_held() {
+                Ok(None)
+            } else {
+                Err(error.into())
             }
         }
     }

@@ -110,7 +110,8 @@ async fn follow(
     stream: &mut Stream,
     until: Instant,
 ) -> (Vec<Sent>, Vec<u64>, Option<String>) {
-    let (mut seen, mut at) = (Vec::new(), Vec::new());
+    let mut seen = Vec::new();
+    let mut at = Vec::new();
     while seen.len() < EVENTS_MAX {
         let ended = match timeout_at(until, stream.next()).await {
             Err(_) => None,

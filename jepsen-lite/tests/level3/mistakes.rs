@@ -43,9 +43,10 @@ async fn all_mistakes_of_a_service_are_found_if_they_lose_an_update() {
             .unwrap();
         // The mistake `repeats` only shows if a holder is paused between two certain steps.
         assert!(mistake == "repeats" || lost.is_empty() == (mistake == "none"));
-        match lost.is_empty() {
-            true => exits_with(&output, 0, "no violation found"),
-            false => exits_with(&output, 1, r#"the invariant returned [{"id": 7"#),
+        if lost.is_empty() {
+            exits_with(&output, 0, "no violation found")
+        } else {
+            exits_with(&output, 1, r#"the invariant returned [{"id": 7"#)
         }
     }
 }

@@ -100,7 +100,8 @@ impl Database {
                 .find(|it| it.starts_with("http"))
                 .map(Api::new));
             if line.starts_with("Press Ctrl-C") {
-                let (database, api) = (self, api.unwrap());
+                let database = self;
+                let api = api.unwrap();
                 return Host {
                     process,
                     database,

@@ -68,7 +68,8 @@ impl Layout {
         caches: u16,
         base: SocketAddrV4,
     ) -> anyhow::Result<Self> {
-        let (listen, base_port) = (*base.ip(), base.port());
+        let listen = *base.ip();
+        let base_port = base.port();
         let host = match listen {
             Ipv4Addr::UNSPECIFIED => Ipv4Addr::LOCALHOST,
             host => host,
@@ -243,8 +244,10 @@ impl Layout {
             _ => write_private(&path, &cluster)?,
         }
         for member in &self.members {
-            let (id, redis) = (member.id, redis_address(member).unwrap_or_default());
-            let (api, redis) = (self.listen_for(&member.api), self.listen_for(&redis));
+            let id = member.id;
+            let redis = redis_address(member).unwrap_or_default();
+            let api = self.listen_for(&member.api);
+            let redis = self.listen_for(&redis);
             let insecure = !self.listen.is_loopback();
             let data = self.dir.join(format!("node-{id}"));
             let path = self.config_path(id);

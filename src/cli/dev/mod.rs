@@ -249,10 +249,13 @@ impl Dev {
             print::line(format_args!("  node {id}   {api}  {redis}  pid {pid}"))?;
         }
         for cache in &ready.cache {
-            let (member, address, pid) = (&cache.member, &cache.address, cache.pid);
+            let member = &cache.member;
+            let address = &cache.address;
+            let pid = cache.pid;
             print::line(format_args!("  {member}  redis://{address}  pid {pid}"))?;
         }
-        let (api, dir) = (&layout.members[0].api, layout.dir.display());
+        let api = &layout.members[0].api;
+        let dir = layout.dir.display();
         let program = layout::program();
         let endpoints = match self.base_port {
             BASE_PORT => String::new(),
@@ -311,7 +314,8 @@ async fn wait_until<F: Future<Output = bool>>(
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         if let Some((id, status)) = nodes.exited()? {
-            let (name, log) = (layout.name(id), layout.log_tail(id));
+            let name = layout.name(id);
+            let log = layout.log_tail(id);
             anyhow::bail!("{name} exited during its start ({status}). The end of its log:\n{log}");
         }
         if are_ready().await {
@@ -324,7 +328,8 @@ async fn wait_until<F: Future<Output = bool>>(
             let cache = layout.caches.last();
             let cache = cache.filter(|cache| nodes.pid(cache.id).is_some());
             let id = cache.map_or(1, |cache| cache.id);
-            let (name, log) = (layout.name(id), layout.log_tail(id));
+            let name = layout.name(id);
+            let log = layout.log_tail(id);
             anyhow::bail!("not ready after {seconds} s. The end of the log of {name}:\n{log}");
         }
         sleep(Duration::from_millis(20)).await;

@@ -85,18 +85,18 @@ impl ExecGuardian {
             // Also without SIGCHLD, which never arrives if the parent of `exec` has blocked it.
             watch.reap();
         }
-        let (exec_is_dead, deadline) = (watch.exec_is_dead, watch.deadline);
+        let exec_is_dead = watch.exec_is_dead;
+        let deadline = watch.deadline;
         let is_all_dead = watch.finish();
         if exec_is_dead {
             // After the deadline, the session expires anyway.
             let left = BootTime::now().until(deadline);
-            match is_all_dead {
-                true => {
-                    let client = start.endpoints.client()?;
-                    let _ = timeout(left, client.report_death(start.session)).await;
-                }
+            if is_all_dead {
+                let client = start.endpoints.client()?;
+                let _ = timeout(left, client.report_death(start.session)).await;
+            } else {
                 // The guardian keeps the life file locked for a process of another user.
-                false => sleep(left).await,
+                sleep(left).await
             }
         }
         Ok(())
@@ -161,7 +161,9 @@ impl Watch {
     }
 
     fn reap(&mut self) {
-        let (channel, command, exit_code) = (&self.channel, self.command, &mut self.exit_code);
+        let channel = &self.channel;
+        let command = self.command;
+        let exit_code = &mut self.exit_code;
         descendants::reap(WaitOptions::UNTRACED, |pid, status| {
             if pid != command {
                 return;
@@ -182,7 +184,8 @@ impl Watch {
         if self.exit_code.is_none() {
             self.signal(Signal::KILL);
         }
-        let (command, exit_code) = (self.command, &mut self.exit_code);
+        let command = self.command;
+        let exit_code = &mut self.exit_code;
         let is_all_dead = descendants::kill_all(|pid, status| {
             if pid == command && !status.stopped() {
                 *exit_code = Some(exit_code_of(status));

@@ -137,9 +137,10 @@ impl Batcher {
             _ = deposed => {}
             () = sleep_until(deadline) => {}
         }
-        match queued.withdraw() {
-            true => Err(Failure::NoEffect),
-            false => Err(Failure::Unknown),
+        if queued.withdraw() {
+            Err(Failure::NoEffect)
+        } else {
+            Err(Failure::Unknown)
         }
     }
 
@@ -341,12 +342,15 @@ mod tests {
 
     /// How many entries a leader writes until a deadline, if nothing else happens.
     fn entries_until(deadline: Deadline) -> u64 {
-        let (mut now, mut applied, mut entries) = (ClusterTime(0), ClusterTime(0), 0);
+        let mut now = ClusterTime(0);
+        let mut applied = ClusterTime(0);
+        let mut entries = 0;
         let step_ms = u64::try_from(DUE_EVERY.as_millis()).unwrap();
         while now < deadline.min(ClusterTime(200_000_000)) {
             now = now.plus_ms(step_ms);
             if is_time_needed(now, applied, deadline) {
-                (applied, entries) = (now, entries + 1);
+                applied = now;
+                entries = entries + 1;
             }
         }
         entries

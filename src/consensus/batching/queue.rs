@@ -136,12 +136,15 @@ impl<T> FairQueue<T> {
             let periods = (now - share.credited_at).as_nanos() / CREDIT_EVERY.as_nanos();
             let periods = u32::try_from(periods).unwrap_or(u32::MAX);
             share.credited_at += CREDIT_EVERY * periods;
-            share.credit = match is_alone {
-                true => ENTRY_COST.into(),
-                false => (share.credit + QUANTUM * i64::from(periods)).min(ENTRY_COST.into()),
+            share.credit = if is_alone {
+                ENTRY_COST.into()
+            } else {
+                (share.credit + QUANTUM * i64::from(periods)).min(ENTRY_COST.into())
             };
         }
-        let (mut taken, mut cost, mut passed) = (Vec::new(), 0, 0);
+        let mut taken = Vec::new();
+        let mut cost = 0;
+        let mut passed = 0;
         while cost < ENTRY_COST.into() && passed < self.shares.len() {
             let used = self.shares[0].take_turn(&mut taken);
             self.shares.rotate_left(1);
@@ -159,7 +162,8 @@ impl<T> FairQueue<T> {
 impl<T> Share<T> {
     /// Moves commands to an entry, and returns their cost.
     fn take_turn(&mut self, entry: &mut Vec<T>) -> i64 {
-        let (most, mut used) = (self.credit.min(QUANTUM), 0);
+        let most = self.credit.min(QUANTUM);
+        let mut used = 0;
         while used < most
             && let Some((_, (cost, command))) = self.commands.pop_first()
         {
@@ -185,7 +189,8 @@ mod tests {
 
     impl Leader {
         fn new() -> Self {
-            let (queue, now) = (FairQueue::new(), Instant::now());
+            let queue = FairQueue::new();
+            let now = Instant::now();
             Self { queue, now }
         }
 
@@ -260,7 +265,9 @@ mod tests {
 
     #[test]
     fn upkeep_goes_first_and_a_removed_command_is_not_taken() {
-        let (mut queue, now, token_id) = (FairQueue::new(), Instant::now(), TokenId::default());
+        let mut queue = FairQueue::new();
+        let now = Instant::now();
+        let token_id = TokenId::default();
         let places = [false, false, false, true].map(|is_upkeep| {
             let claim = Claim {
                 token_id,

@@ -43,9 +43,10 @@ impl Progress {
         let now = (leader.term, applied_end, view.snapshot_bytes);
         let has_moved = now != (self.term, self.applied_end, self.snapshot_bytes);
         (self.term, self.applied_end, self.snapshot_bytes) = now;
-        self.stalled_ticks = match has_moved || applied_end >= leader.log_end {
-            true => 0,
-            false => self.stalled_ticks + 1,
+        self.stalled_ticks = if has_moved || applied_end >= leader.log_end {
+            0
+        } else {
+            self.stalled_ticks + 1
         };
     }
 

@@ -83,19 +83,24 @@ impl Node {
     }
 
     fn run(&mut self, line: &str) {
-        let (mut words, said, view) = (line.split(' '), pong(line), &mut self.view);
+        let mut words = line.split(' ');
+        let said = pong(line);
+        let view = &mut self.view;
         let command = words.next().unwrap();
         let number = words.next().and_then(|it| it.parse().ok()).unwrap_or(0);
         match command {
             "ticks" => (0..number).for_each(|_| self.tick()),
             "own" => {
-                (view.own, view.term, view.is_elected) = (said, said.term, said.leads);
+                view.own = said;
+                view.term = said.term;
+                view.is_elected = said.leads;
                 view.last_log_id = last_log_id(said.log_end);
             }
             "up" => drop(view.peers.insert(number, PeerState::Up(said))),
             "silent" => drop(view.peers.insert(number, PeerState::Silent)),
             "ended" => {
-                let (why, since) = (CallError::NotListening, clock::instant());
+                let why = CallError::NotListening;
+                let since = clock::instant();
                 view.peers.insert(number, PeerState::Down { why, since });
                 self.step(Event::Changed);
             }

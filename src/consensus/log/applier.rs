@@ -141,10 +141,8 @@ impl Applier {
             let mut machine = shared.machine.write();
             let revision_before = machine.revision();
             let outcome = machine.apply(term, proposal.entry());
-            let (interval, revision) = (
-                machine.clock().0 / shared.compare_every_ms,
-                machine.revision(),
-            );
+            let interval = machine.clock().0 / shared.compare_every_ms;
+            let revision = machine.revision();
             // Replicas compare the checksums of their states at the same revision. An entry that
             // only advances the clock changes the state without a new revision, so the state after
             // it cannot be compared, and the next one is.

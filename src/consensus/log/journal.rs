@@ -133,12 +133,11 @@ impl Journal {
             None => None,
         };
         let entries = &recovered.entries;
-        let last = match entries.is_empty() {
-            true => purged,
-            false => {
-                let last = wal.read(entries.end - 1..entries.end)?;
-                Some(decode::<LogEntry>(&last[0])?.log_id)
-            }
+        let last = if entries.is_empty() {
+            purged
+        } else {
+            let last = wal.read(entries.end - 1..entries.end)?;
+            Some(decode::<LogEntry>(&last[0])?.log_id)
         };
         let state = State {
             vote: recovered.vote.as_deref().map(decode).transpose()?,
@@ -288,12 +287,13 @@ fn encode_at(level: u8, content: &impl Serialize) -> Bytes {
 /// Checks that this version of lockring supports a feature level.
 pub(crate) fn check_level(level: u8) -> io::Result<()> {
     let newest = level::newest();
-    match level <= newest {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
+    if level <= newest {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!(
             "the cluster uses feature level {level}, and this version of lockring supports only \
              {newest}; install a newer version"
-        ))),
+        )))
     }
 }
 

@@ -164,7 +164,8 @@ impl Saved {
         let leader = openraft::alias::LeaderIdOf::<crate::consensus::raft::Types>::new(term, id);
         let last = LogId::new(leader.to_committed(), index + 1);
 
-        let (options, poison) = (wal::Options::default(), Poison::new());
+        let options = wal::Options::default();
+        let poison = Poison::new();
         let opened = Wal::open(
             Arc::clone(&disk),
             &dir.join(WAL_DIR),

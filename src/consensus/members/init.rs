@@ -94,9 +94,10 @@ impl Parts {
         }
         let first = new.founders.iter().min_by_key(|founder| founder.id);
         let first = first.expect("this node is one of them");
-        match first.id == id {
-            true => self.create(&new).await,
-            false => self.ask(first, wire::INIT, &new).await.map_err(refused)?,
+        if first.id == id {
+            self.create(&new).await
+        } else {
+            self.ask(first, wire::INIT, &new).await.map_err(refused)?
         }
     }
 
@@ -108,9 +109,10 @@ impl Parts {
     ) -> Result<(), MembershipError> {
         self.create(new).await?;
         let member = self.links.member(from.id);
-        match member.is_some_and(|member| member.incarnation == from.incarnation) {
-            true => Ok(()),
-            false => Err(refused(self.how_to_join(from.id))),
+        if member.is_some_and(|member| member.incarnation == from.incarnation) {
+            Ok(())
+        } else {
+            Err(refused(self.how_to_join(from.id)))
         }
     }
 
@@ -123,12 +125,11 @@ impl Parts {
         }
         let answers = new.founders.iter().map(|founder| async move {
             let is_certainly_new = new.is_certainly_new;
-            match founder.id == identity.id {
-                true => self.check_new(founder.id, is_certainly_new).await,
-                false => {
-                    let answer = self.ask(founder, wire::IS_NEW, &is_certainly_new);
-                    answer.await.flatten()
-                }
+            if founder.id == identity.id {
+                self.check_new(founder.id, is_certainly_new).await
+            } else {
+                let answer = self.ask(founder, wire::IS_NEW, &is_certainly_new);
+                answer.await.flatten()
             }
         });
         let answers = join_all(answers).await;
@@ -165,7 +166,8 @@ impl Parts {
         if *identity.lineage.get_or_init(|| lineage) != lineage {
             return Err(refused("another cluster has just added this node"));
         }
-        let (candidate, term) = (self.id, 1);
+        let candidate = self.id;
+        let term = 1;
         self.decide(Event::Election { candidate, term });
         // In a task of its own, because the caller may disconnect.
         let raft = self.raft.clone();

@@ -32,11 +32,12 @@ impl Parts {
              --help`"
         );
         // This call may repeat an earlier one, whose change is in the log.
-        match self.is_committed() {
-            true => Err(MembershipError::Refused(why)),
-            false => Err(MembershipError::Indeterminate(format!(
+        if self.is_committed() {
+            Err(MembershipError::Refused(why))
+        } else {
+            Err(MembershipError::Indeterminate(format!(
                 "{why}. An earlier change of the members may still take effect"
-            ))),
+            )))
         }
     }
 

@@ -324,9 +324,10 @@ impl Parts {
         if is_voter {
             self.check_majority_without(id).await?;
         }
-        let removal = match is_voter {
-            true => ChangeMembers::RemoveVoters(BTreeSet::from([id])),
-            false => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
+        let removal = if is_voter {
+            ChangeMembers::RemoveVoters(BTreeSet::from([id]))
+        } else {
+            ChangeMembers::RemoveNodes(BTreeSet::from([id]))
         };
         let change = self.with_rejoining(removal, id, returns_at);
         self.change_members(change).await
@@ -403,8 +404,9 @@ fn incomplete(error: MembershipError) -> MembershipError {
 
 fn cannot_join(id: NodeId, peer: &str, error: &CallError) -> MembershipError {
     let why = format!("node {id} at {peer} cannot join: {error}");
-    match error.may_have_been_served() {
-        true => MembershipError::Indeterminate(why),
-        false => MembershipError::Refused(why),
+    if error.may_have_been_served() {
+        MembershipError::Indeterminate(why)
+    } else {
+        MembershipError::Refused(why)
     }
 }

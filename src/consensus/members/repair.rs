@@ -45,7 +45,8 @@ impl Parts {
 
     /// Takes the next step, if there is one.
     async fn repair(&self) -> Result<(), MembershipError> {
-        let (before, members) = (self.links.membership(), self.status().members);
+        let before = self.links.membership();
+        let members = self.status().members;
         // An operator may have removed the node since `before`. And without a majority, a change
         // would wait in the log, and take effect when the member returns with its data.
         let permit = || {
@@ -65,7 +66,8 @@ impl Parts {
         let changed = members.into_iter();
         let changed = changed.filter(|it| has_other_incarnation(&self.links.peer(it.id)));
         let changed = changed.map(|it| {
-            let (api, peer) = (it.api, it.peer);
+            let api = it.api;
+            let peer = it.peer;
             (it.id, Addresses { api, peer })
         });
         for (id, addresses) in changed.chain(self.rejoining()) {

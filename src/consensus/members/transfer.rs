@@ -62,7 +62,8 @@ impl Parts {
         let applied_end = self.applied.progress.borrow().next_index;
         let deadline = self.deadline(TRANSFER_WITHIN);
         loop {
-            let (to, members) = (self.possible_leader(wanted)?, self.status().members);
+            let to = self.possible_leader(wanted)?;
+            let members = self.status().members;
             let has_all =
                 |it: &MemberStatus| it.id == to && it.matched >= applied_end.checked_sub(1);
             if to == self.id || members.iter().any(has_all) {

@@ -84,9 +84,10 @@ pub(crate) fn check_lineage(
         // It has no log, and asks whether there is a cluster.
         return Ok(());
     };
-    let lineage = match hello.to_incarnation == Some(own.incarnation) {
-        true => Some(own.lineage.get_or_init(|| theirs)),
-        false => own.lineage.get(),
+    let lineage = if hello.to_incarnation == Some(own.incarnation) {
+        Some(own.lineage.get_or_init(|| theirs))
+    } else {
+        own.lineage.get()
     };
     match (lineage, hello.to_incarnation) {
         (Some(lineage), _) if *lineage == theirs => Ok(()),

@@ -99,7 +99,8 @@ impl Health {
 
     /// Begins the next tick, and estimates the times again.
     pub(crate) fn advance(&self, membership: &Membership, own_sync: Spread) {
-        let (tick, membership) = (self.tick() + 1, membership.membership());
+        let tick = self.tick() + 1;
+        let membership = membership.membership();
         let mut state = self.state.lock();
         let members = &mut state.members;
         members.retain(|id, _| membership.get_node(id).is_some());

@@ -447,7 +447,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn member_that_is_alive_gets_more_time_for_a_while() {
-        let (links, mut patience) = (links(), Patience::default());
+        let links = links();
+        let mut patience = Patience::default();
         let mut waited = async || {
             let requests = stream::iter([request(0..1)]).chain(stream::pending());
             let waited = closed_after(requests, &links, &mut patience).await;
@@ -464,7 +465,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stream_to_a_member_that_lags_too_far_is_closed_at_once() {
         for (first_sendable, is_at_once) in [(4, false), (5, true)] {
-            let (links, patience) = (links(), &mut Patience::default());
+            let links = links();
+            let patience = &mut Patience::default();
             (links.first_sendable).store(first_sendable, Ordering::Relaxed);
             let requests = stream::iter([request(4..6)]).chain(stream::pending());
             let waited = closed_after(requests, &links, patience).await;
@@ -474,7 +476,8 @@ mod tests {
 
     #[tokio::test]
     async fn rejected_snapshot_is_not_sent_again_at_once() {
-        let ((_grow, log_end), links) = (watch::channel(0), links());
+        let (_grow, log_end) = watch::channel(0);
+        let links = links();
         let mut peers = Peers { links, log_end };
         let peer = peers.new_snapshot_client(2, &Member::default()).await;
         let pause = peer.backoff().unwrap().next().unwrap();

@@ -119,13 +119,12 @@ async fn install(
     let _permit = permit.map_err(|_| "another snapshot is being received")?;
     // The node may have installed the snapshot and stopped before it could reply. Then it needs no
     // bytes of the file.
-    match store.current().is_some_and(|(_, known)| known.name == name) {
-        true => {
-            let discard = &mut tokio::io::sink();
-            let received = transfer::receive(stream, offer, offer.bytes, discard, STEP_WITHIN);
-            received.await.map_err(text)?;
-        }
-        false => receive_file(store, stream, offer, &name).await?,
+    if store.current().is_some_and(|(_, known)| known.name == name) {
+        let discard = &mut tokio::io::sink();
+        let received = transfer::receive(stream, offer, offer.bytes, discard, STEP_WITHIN);
+        received.await.map_err(text)?;
+    } else {
+        receive_file(store, stream, offer, &name).await?;
     }
     let files = store.files().clone();
     let snapshot = Snapshot { name, files };

@@ -79,7 +79,8 @@ impl Parts {
 
     /// Runs the rounds for [`Self::read_point`].
     pub(crate) async fn confirm_reads(self: Arc<Self>) {
-        let (mut rounds, mut began_at) = (FuturesUnordered::new(), clock::now());
+        let mut rounds = FuturesUnordered::new();
+        let mut began_at = clock::now();
         loop {
             let can_begin = rounds.is_empty() || clock::now() >= began_at + ROUND_GAP;
             tokio::select! {
@@ -122,7 +123,8 @@ impl Parts {
         let clock = &self.applied.clock;
         if planted::is(Plant::StaleLeaderRead) {
             let applied = self.raft.metrics().borrow_watched().last_applied;
-            let (next_index, now) = (applied?.index() + 1, clock.now(role.term)?);
+            let next_index = applied?.index() + 1;
+            let now = clock.now(role.term)?;
             return Some(ReadPoint { next_index, now });
         }
         // This only finds the entry to wait for: the last committed one, or the first one of this

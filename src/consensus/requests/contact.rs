@@ -34,7 +34,8 @@ impl Replica {
     /// its old address.
     pub async fn wait_reachable(&self, within: Duration) -> Result<(), String> {
         let health = &self.parts.links.health;
-        let (deadline, mut ticks) = (clock::now() + within + health.link_slack(), health.ticks());
+        let deadline = clock::now() + within + health.link_slack();
+        let mut ticks = health.ticks();
         loop {
             let checked = self.parts.check_reachable();
             if checked.is_ok() || timeout_at(deadline, ticks.changed()).await.is_err() {
@@ -115,12 +116,11 @@ impl Parts {
             }
             let known = roles.borrow_and_update().clone();
             next_at = asked_at + INTERVAL;
-            match is_reached {
-                true => sleep_until(next_at).await,
+            if is_reached {
+                sleep_until(next_at).await
+            } else {
                 // A new leader is asked at once.
-                false => {
-                    wait_for_new_leader(&mut roles, &known, INTERVAL, next_at).await;
-                }
+                wait_for_new_leader(&mut roles, &known, INTERVAL, next_at).await;
             }
         }
     }

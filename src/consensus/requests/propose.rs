@@ -127,9 +127,8 @@ impl Parts {
 
     /// Waits until a command can be forwarded.
     async fn room(&self, leader: NodeId, claim: Claim) -> OwnedSemaphorePermit {
-        let (key, new) = ((leader, claim.token_id, claim.is_upkeep), || {
-            Arc::new(Semaphore::new(WINDOW as usize))
-        });
+        let key = (leader, claim.token_id, claim.is_upkeep);
+        let new = || Arc::new(Semaphore::new(WINDOW as usize));
         let window = Arc::clone(self.windows.lock().entry(key).or_insert_with(new));
         let cost = claim.cost.min(WINDOW);
         // `acquire` can yield although there is room, and a later command could then go first.
@@ -152,12 +151,13 @@ impl Parts {
         let proposal = (trace::current(), token_id, command);
         let links = &self.links;
         let reply = links.ask_holding(leader, wire::PROPOSE, &proposal, within, Some(room));
-        reply
-            .await
-            .unwrap_or_else(|error| match error.may_have_been_served() {
-                true => Err(Failure::Unknown),
-                false => Err(Failure::NoEffect),
-            })
+        reply.await.unwrap_or_else(|error| {
+            if error.may_have_been_served() {
+                Err(Failure::Unknown)
+            } else {
+                Err(Failure::NoEffect)
+            }
+        })
     }
 
     /// Waits until this node has applied enough entries for `reached` to return `true`. Gives up at

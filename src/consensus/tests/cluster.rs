@@ -143,9 +143,10 @@ impl Cluster {
 
     /// The current address of a node for connections of other nodes.
     fn address(&self, id: NodeId) -> String {
-        match self.moved.contains(&id) {
-            true => format!("moved-{id}"),
-            false => peer(id),
+        if self.moved.contains(&id) {
+            format!("moved-{id}")
+        } else {
+            peer(id)
         }
     }
 

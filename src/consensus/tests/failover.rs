@@ -173,7 +173,8 @@ async fn stopped_node_is_dialed_with_pauses() {
     let leader = cluster.leader().await;
     cluster.stop(down).await;
     let session = open_session(&cluster.nodes[&leader], 60_000).await;
-    let (before, since) = (cluster.network.refused(), clock::instant());
+    let before = cluster.network.refused();
+    let since = clock::instant();
     let mut number = 0;
     while since.elapsed() < Duration::from_secs(1) {
         granted(&cluster.nodes[&leader], session, &format!("lock-{number}")).await;

@@ -52,7 +52,8 @@ fn new_session(number: u128) -> NewSession {
 }
 
 fn wants(name: &str) -> Wants {
-    let (lock, mode) = (lock(name), Mode::Permits { permits: 1, of: 3 });
+    let lock = lock(name);
+    let mode = Mode::Permits { permits: 1, of: 3 };
     Wants::parse(vec![Want { lock, mode }]).unwrap()
 }
 
@@ -137,7 +138,8 @@ fn acquisitions() -> Vec<Op> {
 }
 
 fn changes() -> Vec<Op> {
-    let (fence, reason) = (Fence::claimed(1), Reason::parse("maintenance").unwrap());
+    let fence = Fence::claimed(1);
+    let reason = Reason::parse("maintenance").unwrap();
     vec![
         Op::SetValue(SetValue {
             session: session(1),
@@ -167,10 +169,8 @@ fn changes() -> Vec<Op> {
 }
 
 fn rings() -> Vec<Op> {
-    let (ring, member) = (
-        RingName::parse("ring").unwrap(),
-        MemberName::parse("a").unwrap(),
-    );
+    let ring = RingName::parse("ring").unwrap();
+    let member = MemberName::parse("a").unwrap();
     let addresses = BTreeMap::from([("resp".to_owned(), "10.0.0.1:7000".to_owned())]);
     let slots = |epoch| SlotsOf {
         ring: ring.clone(),
@@ -335,7 +335,8 @@ fn files() -> Vec<(&'static str, Vec<u8>)> {
 #[test]
 fn formats_of_stored_and_sent_data_are_unchanged() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (formats, version) = (root.join("tests/formats"), env!("CARGO_PKG_VERSION"));
+    let formats = root.join("tests/formats");
+    let version = env!("CARGO_PKG_VERSION");
     let inputs = [stored(), messages::raft(), messages::calls()].concat();
     let samples = [inputs.clone(), files(), messages::handshake()].concat();
     let mut text = String::new();

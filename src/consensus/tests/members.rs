@@ -162,7 +162,8 @@ async fn voter_cannot_be_removed_if_the_others_have_no_majority() {
     let leader = cluster.leader().await;
     let others = cluster.nodes.keys().filter(|id| **id != leader);
     let others: Vec<u64> = others.copied().collect();
-    let (needed, down) = (others[0], others[1]);
+    let needed = others[0];
+    let down = others[1];
     cluster.stop(down).await;
     let replica = &cluster.nodes[&leader];
     eventually("the leader notices that the node is down", || {
@@ -345,7 +346,8 @@ async fn returned_node_follows_a_leader_that_has_moved() {
     let leader = cluster.leader().await;
     let followers = cluster.nodes.keys().filter(|id| **id != leader);
     let followers: Vec<u64> = followers.copied().collect();
-    let (moved, down) = (followers[0], followers[1]);
+    let moved = followers[0];
+    let down = followers[1];
     cluster.stop(down).await;
     cluster.stop(moved).await;
     // This node starts again at a new address.

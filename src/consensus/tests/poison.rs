@@ -85,7 +85,8 @@ async fn leader_whose_disk_hangs_shows_it_and_stops() {
 async fn follower_whose_disk_hangs_does_not_block() {
     let disk = FaultDisk::new();
     let disks = BTreeMap::from([(1, disk.clone())]);
-    let (raft_settings, limits) = (RaftSettings::default(), PeerLimits::default());
+    let raft_settings = RaftSettings::default();
+    let limits = PeerLimits::default();
     let mut cluster = Cluster::begin_on(&[1, 2, 3], raft_settings, disks, limits).await;
     while cluster.leader().await == 1 {
         let _ = cluster.nodes[&1].transfer(None).await;

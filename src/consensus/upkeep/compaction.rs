@@ -46,7 +46,8 @@ impl Parts {
     /// If the log exceeds its limit in bytes, deletes the oldest entries that a snapshot covers.
     /// Also updates `first_sendable` of the links, which ends the log streams of slow members.
     pub(crate) async fn trim_log(self: Arc<Self>) {
-        let (kept_bytes, wal) = (self.settings.kept_bytes, &self.wal);
+        let kept_bytes = self.settings.kept_bytes;
+        let wal = &self.wal;
         let slow_bytes = SLOW_MEMBER_FACTOR * (kept_bytes + self.settings.snapshot_bytes);
         loop {
             sleep(TRIM_EVERY).await;

@@ -31,13 +31,15 @@ impl Parts {
     /// Runs until the replica or the disk stops. Adds up checks instead of reading a clock, because
     /// this process may have been paused.
     pub(crate) async fn watch_disk(self: Arc<Self>) {
-        let (mut last, mut longest) = (None, Duration::ZERO);
+        let mut last = None;
+        let mut longest = Duration::ZERO;
         loop {
             sleep(CHECK_EVERY).await;
             let unfinished = self.wal.unfinished_batch();
-            let length = match unfinished.is_some() && unfinished == last {
-                true => longest + CHECK_EVERY,
-                false => Duration::ZERO,
+            let length = if unfinished.is_some() && unfinished == last {
+                longest + CHECK_EVERY
+            } else {
+                Duration::ZERO
             };
             last = unfinished;
             let ms = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);

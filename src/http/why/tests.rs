@@ -93,12 +93,14 @@ impl Log {
     }
 
     fn report_death(&mut self) -> &mut Self {
-        let (session, cause) = (session(1), CloseCause::Died);
+        let session = session(1);
+        let cause = CloseCause::Died;
         self.apply(Some(Op::Close(Close { session, cause })))
     }
 
     fn give_up(&mut self) -> &mut Self {
-        let (session, cause) = (session(1), CloseCause::GaveUp);
+        let session = session(1);
+        let cause = CloseCause::GaveUp;
         self.apply(Some(Op::Close(Close { session, cause })))
     }
 
@@ -176,7 +178,8 @@ fn expiry_is_explained_with_holder_renewal_leader_and_successor() {
 
 #[test]
 fn causes_are_told_apart_also_if_the_holder_stops_by_itself() {
-    let (held, died) = (|| Log::held(None), "its process had ended");
+    let held = || Log::held(None);
+    let died = "its process had ended";
     assert_causes(held().work(1).report_death(), &[died]);
     assert_causes(held().work(10), &["gone silent"]);
     assert_causes(held().work(8).report_death(), &[died, "gone silent"]);

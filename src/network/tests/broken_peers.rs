@@ -43,7 +43,8 @@ async fn raw(network: &Memory, bytes: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 async fn garbage_is_refused_while_other_connections_continue() {
-    let (network, node) = (Memory::new(), Arc::default());
+    let network = Memory::new();
+    let node = Arc::default();
     let _listener = serve(&network, "two", &node).await;
     let calls = dialer(&network, 1).calls(target(2, "two"), 0);
     calls.call(ECHO, Bytes::new(), TIMEOUT).await.unwrap();
@@ -93,7 +94,8 @@ async fn peer_without_the_key_learns_only_the_protocol_version() {
 /// A peer may be faulty even after a successful handshake.
 #[tokio::test]
 async fn too_long_frame_ends_the_connection() {
-    let (network, node) = (Memory::new(), Arc::default());
+    let network = Memory::new();
+    let node = Arc::default();
     let _listener = serve(&network, "two", &node).await;
     let (_, stream) = dialer(&network, 1)
         .open(&target(2, "two"), Purpose::Calls(0))
@@ -196,7 +198,8 @@ async fn peer_that_stops_reading_uses_bounded_memory() {
 /// A peer that sends requests and does not read the replies.
 #[tokio::test(start_paused = true)]
 async fn no_more_requests_are_read_from_a_caller_that_stops_reading() {
-    let (network, node) = (Memory::new(), Arc::<TestNode>::default());
+    let network = Memory::new();
+    let node = Arc::<TestNode>::default();
     let _listener = serve(&network, "two", &node).await;
     let (_, stream) = dialer(&network, 1)
         .open(&target(2, "two"), Purpose::Calls(0))
@@ -231,14 +234,16 @@ async fn no_more_requests_are_read_from_a_caller_that_stops_reading() {
 
 #[tokio::test]
 async fn idle_connections_do_not_block_peers() {
-    let (network, node) = (Memory::new(), Arc::default());
+    let network = Memory::new();
+    let node = Arc::default();
     let _listener = serve(&network, "two", &node).await;
     let mut silent = Vec::new();
     for _ in 0..300 {
         silent.push(network.connect("two").await.unwrap());
         tokio::task::yield_now().await;
     }
-    let (dialer, target) = (dialer(&network, 1), target(2, "two"));
+    let dialer = dialer(&network, 1);
+    let target = target(2, "two");
     let completed = tokio::time::timeout(Duration::from_secs(1), dialer.handshake(&target)).await;
     completed.expect("in time").unwrap();
     // The oldest connections were closed.

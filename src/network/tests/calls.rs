@@ -6,7 +6,8 @@ use super::*;
 
 /// Node 2, and the calls of node 1 to it.
 async fn pair() -> (Listener, Arc<TestNode>, Calls) {
-    let (network, node) = (Memory::new(), Arc::default());
+    let network = Memory::new();
+    let node = Arc::default();
     let listener = serve(&network, "two", &node).await;
     let calls = dialer(&network, 1).calls(target(2, "two"), 0);
     (listener, node, calls)
@@ -107,7 +108,8 @@ async fn call_to_a_missing_peer_fails_at_once() {
 
 #[tokio::test]
 async fn calls_succeed_after_a_restart_of_the_peer() {
-    let (network, node) = (Memory::new(), Arc::default());
+    let network = Memory::new();
+    let node = Arc::default();
     let listener = serve(&network, "two", &node).await;
     let calls = dialer(&network, 1).calls(target(2, "two"), 0);
     let in_flight = calls.clone();
@@ -200,7 +202,8 @@ async fn thousands_of_concurrent_calls_succeed() {
 
 #[tokio::test]
 async fn shutdown_completes_calls_and_ends_streams() {
-    let (network, node) = (Memory::new(), Arc::default());
+    let network = Memory::new();
+    let node = Arc::default();
     let listener = serve(&network, "two", &node).await;
     let dialer = dialer(&network, 1);
     let calls = dialer.calls(target(2, "two"), 0);

@@ -121,7 +121,8 @@ async fn too_many_connections_are_refused() {
     };
     let listener = Listener::start(&network, "two", Arc::new(identity(2)), node, limits);
     let _listener = listener.await.unwrap();
-    let (dialer, target) = (dialer(&network, 1), target(2, "two"));
+    let dialer = dialer(&network, 1);
+    let target = target(2, "two");
     let first = dialer.stream(&target, 0).await.unwrap();
     let _second = dialer.stream(&target, 0).await.unwrap();
     let third = dialer.stream(&target, 0).await.map(drop);
@@ -186,7 +187,8 @@ impl PeerHandler for GrowingLogs {
 
 #[tokio::test]
 async fn only_nodes_that_have_lost_data_are_refused_while_logs_grow() {
-    let (network, logs) = (Memory::new(), Arc::<GrowingLogs>::default());
+    let network = Memory::new();
+    let logs = Arc::<GrowingLogs>::default();
     let with_log = |id, log: &Arc<Mutex<Position>>| {
         Arc::new(Identity {
             position: Arc::clone(log),

@@ -60,13 +60,15 @@ async fn reply(client: &Tcp, server: &Tcp) -> Result<Bytes, CallError> {
 #[tokio::test]
 async fn nodes_of_the_same_authority_connect() {
     let ours = Authority::new();
-    let (one, two) = (ours.node("127.0.0.1", &ours), ours.node("127.0.0.1", &ours));
+    let one = ours.node("127.0.0.1", &ours);
+    let two = ours.node("127.0.0.1", &ours);
     assert_eq!(reply(&one, &two).await, Ok("secret".into()));
 }
 
 #[tokio::test]
 async fn client_of_another_authority_is_refused() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let theirs = Authority::new();
     let server = ours.node("127.0.0.1", &ours);
     let stranger = theirs.node("127.0.0.1", &ours);
     let error = reply(&stranger, &server).await.unwrap_err();
@@ -75,7 +77,8 @@ async fn client_of_another_authority_is_refused() {
 
 #[tokio::test]
 async fn server_of_another_authority_or_address_is_refused() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let theirs = Authority::new();
     let client = ours.node("127.0.0.1", &ours);
     for server in [
         theirs.node("127.0.0.1", &ours),

@@ -47,7 +47,8 @@ async fn receive(mut stream: FrameStream, copy: &mut Vec<u8>) -> Result<(), Tran
 async fn source_arrives_completely() {
     for source in [Vec::new(), vec![7], source()] {
         let (mut near, far) = connected();
-        let (mut copy, offer) = (Vec::new(), offer(&source));
+        let mut copy = Vec::new();
+        let offer = offer(&source);
         let mut reader = Cursor::new(&source);
         let send = transfer::send(&mut near, &offer, &mut reader, TIMEOUTS);
         let both = futures_util::future::join(send, receive(far, &mut copy));
@@ -99,7 +100,8 @@ impl tokio::io::AsyncSeek for CutAt<'_> {
 async fn interrupted_transfer_resumes_without_sending_twice() {
     let source = source();
     let bytes = source.len() as u64;
-    let (mut copy, mut read) = (Vec::new(), 0);
+    let mut copy = Vec::new();
+    let mut read = 0;
     for percent in [0, 5, 37, 38, 80, 100] {
         let mut cut = CutAt {
             source: Cursor::new(&source),
@@ -137,7 +139,8 @@ async fn receiver_can_reject_an_offer() {
             .await
             .unwrap();
     };
-    let (offer, mut reader) = (offer(&source), Cursor::new(&source));
+    let offer = offer(&source);
+    let mut reader = Cursor::new(&source);
     let send = transfer::send(&mut near, &offer, &mut reader, TIMEOUTS);
     let (sent, ()) = within(futures_util::future::join(send, refuse)).await;
     assert!(matches!(sent, Err(TransferError::Refused(why)) if why == "older than mine"));
@@ -155,7 +158,8 @@ async fn verdict_may_arrive_before_the_sender_waits_for_it() {
         let accepted = transfer::conclude(&mut far, Ok("installed".into()), STEP);
         accepted.await.unwrap();
     };
-    let (offer, mut reader) = (offer(&source), Cursor::new(&source));
+    let offer = offer(&source);
+    let mut reader = Cursor::new(&source);
     let send = transfer::send(&mut near, &offer, &mut reader, TIMEOUTS);
     let (verdict, ()) = within(futures_util::future::join(send, accept)).await;
     assert_eq!(verdict.unwrap(), "installed");
@@ -200,7 +204,8 @@ async fn stalled_transfer_times_out_on_both_sides() {
     let silent = transfer::receive(&mut far, &offer(&source), 0, &mut copy, STEP).await;
     assert!(matches!(silent, Err(TransferError::TimedOut)), "{silent:?}");
     // The receiver has already requested the first chunk, but reads none.
-    let (offer, mut reader) = (offer(&source), Cursor::new(&source));
+    let offer = offer(&source);
+    let mut reader = Cursor::new(&source);
     let not_reading = transfer::send(&mut near, &offer, &mut reader, TIMEOUTS).await;
     assert!(
         matches!(not_reading, Err(TransferError::TimedOut)),

@@ -104,9 +104,10 @@ impl Subject {
         let last = events.len().saturating_sub(1);
         let numbered = events.into_iter().enumerate();
         numbered.map(move |(nth, (place, event))| {
-            let id = match nth == last {
-                true => EventId::last_of(revision),
-                false => EventId::within(revision, place),
+            let id = if nth == last {
+                EventId::last_of(revision)
+            } else {
+                EventId::within(revision, place)
             };
             Notice::Event(id, event)
         })

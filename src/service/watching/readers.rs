@@ -171,7 +171,8 @@ pub(in crate::service) async fn run(service: Service, mut applied: Receiver<Arc<
     let stopping = service.inner.stopping.cancelled();
     tokio::pin!(stopping);
     let mut role = service.roles();
-    let (mut is_due, mut steps) = (false, Steps::default());
+    let mut is_due = false;
+    let mut steps = Steps::default();
     loop {
         is_due = tokio::select! {
             biased;

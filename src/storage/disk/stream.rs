@@ -51,7 +51,8 @@ impl DiskStream {
         context: &mut Context<'_>,
         begin: impl FnOnce(Arc<dyn DiskFile>, u64) -> BoxFuture<'static, io::Result<Step>>,
     ) -> Poll<io::Result<Step>> {
-        let (file, at) = (&self.file, self.at);
+        let file = &self.file;
+        let at = self.at;
         let step = self.step.get_or_insert_with(|| begin(Arc::clone(file), at));
         let done = ready!(step.poll_unpin(context));
         self.step = None;

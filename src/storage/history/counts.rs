@@ -85,8 +85,9 @@ pub(super) const fn nth(sum: u32) -> usize {
 
 /// How many events of a lock or a group are always kept, unless they are too old.
 const fn limit_of(sum: u32, options: &Options) -> u64 {
-    match row::is_group(sum) {
-        true => options.events_max / PART_OF_GROUP,
-        false => options.lock_events_max,
+    if row::is_group(sum) {
+        options.events_max / PART_OF_GROUP
+    } else {
+        options.lock_events_max
     }
 }

@@ -153,7 +153,8 @@ impl History {
     /// full, the events are dropped, which causes a gap.
     pub fn record(&self, after: u64, up_to: u64, events: Events) {
         assert!(after <= up_to, "revisions {after} to {up_to}");
-        let (queued, count) = (&self.shared.queued_events, (*events).as_ref().len());
+        let queued = &self.shared.queued_events;
+        let count = (*events).as_ref().len();
         let job = Job::Record(Recorded {
             after,
             up_to,

@@ -176,7 +176,8 @@ impl Store {
         }
         let is_new = |event: &&Event| event.revision > known;
         let fresh = || events.iter().copied().filter(is_new);
-        let (gaps_before, groups_before) = (state.gaps.clone(), state.groups.clone());
+        let gaps_before = state.gaps.clone();
+        let groups_before = state.groups.clone();
         state.gaps.push(known, after);
         let mut batch = Batch::default();
         if let Some(newest_event) = fresh().next_back() {
@@ -219,7 +220,8 @@ impl Store {
             if length > row.events.len() || row.events.len() + length > bytes_max {
                 break;
             }
-            let (row_key, locks_key) = (row::row_key(row.previous), row::locks_key(row.previous));
+            let row_key = row::row_key(row.previous);
+            let locks_key = row::locks_key(row.previous);
             let locks = self.db.get(&locks_key)?.unwrap_or_default();
             row.prepend(Row::parse(&bytes, &locks)?);
             batch.remove(row_key);
@@ -275,7 +277,8 @@ impl Store {
             state.counts.note_excess(&self.options);
         }
         let from = state.examined.max(state.gaps.floor()) + 1;
-        let (mut examined, mut rows_thinned) = (0, 0);
+        let mut examined = 0;
+        let mut rows_thinned = 0;
         // If the previous row is empty: its key, and that of the row before it.
         let mut empty = None;
         let rows = self

@@ -322,7 +322,8 @@ fn open(dir: &Path, options: Options) -> Result<Store, StoreError> {
 
 /// Replaces the database by a copy. The leaked store still has its files open and locked.
 fn replace_by_copy(dir: &Path) -> io::Result<()> {
-    let (new, old) = (beside(dir, "new"), beside(dir, "old"));
+    let new = beside(dir, "new");
+    let old = beside(dir, "old");
     // Either may be left from an earlier attempt.
     let _ = (fs::remove_dir_all(&new), fs::remove_dir_all(&old));
     if !dir.exists() {

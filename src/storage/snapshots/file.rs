@@ -253,7 +253,9 @@ impl SnapshotReader {
     /// As [`SnapshotReader::next_chunk`].
     pub fn check(&mut self) -> Result<(), SnapshotError> {
         while self.next_chunk()?.is_some() {}
-        (self.at, self.total, self.ended) = (self.first_chunk, 0, false);
+        self.at = self.first_chunk;
+        self.total = 0;
+        self.ended = false;
         Ok(())
     }
 

@@ -235,11 +235,12 @@ impl Snapshots {
     ) -> Result<IncomingSnapshot, SnapshotError> {
         self.remove(PART, |other| other != name)?;
         let incoming = IncomingSnapshot::open(self.clone(), name.clone())?;
-        match bytes.saturating_sub(incoming.offset) > self.free_bytes()? {
-            true => Err(failed("receiving", &incoming.path)(
+        if bytes.saturating_sub(incoming.offset) > self.free_bytes()? {
+            Err(failed("receiving", &incoming.path)(
                 io::ErrorKind::StorageFull.into(),
-            )),
-            false => Ok(incoming),
+            ))
+        } else {
+            Ok(incoming)
         }
     }
 

@@ -138,7 +138,8 @@ fn flipped_bits_and_wrong_lengths_are_detected() {
 
 #[tokio::test]
 async fn interrupted_transfer_is_resumed() {
-    let (here, there) = (FaultDisk::new(), FaultDisk::new());
+    let here = FaultDisk::new();
+    let there = FaultDisk::new();
     let sender = open(&here);
     let receiver = open(&there);
     write(&sender, 5, 300_000);
@@ -182,7 +183,8 @@ async fn corrupt_transfer_is_reported_and_starts_again() {
 
 #[tokio::test]
 async fn transfer_starts_again_after_a_failed_sync() {
-    let (here, there) = (FaultDisk::new(), FaultDisk::new());
+    let here = FaultDisk::new();
+    let there = FaultDisk::new();
     let sender = open(&here);
     let path = sender.path(&write(&sender, 5, 1000), WHOLE);
     let sent = read_all(&*here.open(&path).unwrap()).unwrap();

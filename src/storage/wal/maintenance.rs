@@ -208,9 +208,10 @@ impl Files {
     /// Checks that a spare segment leaves space for the log, a snapshot and other programs. If the
     /// disk were full for only a moment, this node would stop.
     fn check_space(&self) -> io::Result<()> {
-        match self.disk.free_bytes(&self.dir)? < 2 * self.segment_bytes {
-            true => Err(io::ErrorKind::StorageFull.into()),
-            false => Ok(()),
+        if self.disk.free_bytes(&self.dir)? < 2 * self.segment_bytes {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(())
         }
     }
 

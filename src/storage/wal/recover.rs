@@ -47,11 +47,12 @@ impl ReadOnlyLog {
     /// There is no log, the disk failed, or the log is corrupt.
     pub fn open(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
         let replay = replay(disk, dir)?;
-        match replay.segments.is_empty() {
-            true => Err(WalError::io("no log in", dir)(
+        if replay.segments.is_empty() {
+            Err(WalError::io("no log in", dir)(
                 io::ErrorKind::NotFound.into(),
-            )),
-            false => Ok(Self(replay)),
+            ))
+        } else {
+            Ok(Self(replay))
         }
     }
 

@@ -279,7 +279,8 @@ mod tests {
             offset: 44,
             length: 33,
         };
-        let (old, new) = (Bytes::from_static(b"old"), Bytes::from_static(b"new"));
+        let old = Bytes::from_static(b"old");
+        let new = Bytes::from_static(b"new");
         view.append(0, std::slice::from_ref(&old));
         view.truncate_from(0);
         view.append(0, std::slice::from_ref(&new));

@@ -118,7 +118,8 @@ impl Writer {
         last_batch_start: u64,
     ) -> Result<(), Failure> {
         if let Some(current) = &self.current {
-            let (file, path) = (&current.segment.file, &current.segment.path);
+            let file = &current.segment.file;
+            let path = &current.segment.path;
             let length = usize::try_from(current.end - last_batch_start)
                 .expect("the replay has read the batch into memory");
             let mut batch = vec![0; length];
@@ -250,7 +251,8 @@ impl Writer {
             .current
             .as_ref()
             .expect("a segment was prepared before the thread started");
-        let (segment, base) = (Arc::clone(&current.segment), current.end);
+        let segment = Arc::clone(&current.segment);
+        let base = current.end;
         self.encode(records, segment.number, base);
         segment
             .file
@@ -267,9 +269,10 @@ impl Writer {
         current.end += self.buffer.len() as u64;
         current.fresh = false;
         let half = self.segment_bytes / 2;
-        let next_needed_at = match current.filled {
-            true => half,
-            false => half.min(UNFILLED_BYTES),
+        let next_needed_at = if current.filled {
+            half
+        } else {
+            half.min(UNFILLED_BYTES)
         };
         if current.end > next_needed_at {
             self.maintainer.prepare();
@@ -312,7 +315,8 @@ impl Writer {
         };
         let path = segment::path(&self.dir, number);
         let new = self.maintainer.take().map_err(failed("creating", &path))?;
-        let (file, filled) = (new.file, new.filled);
+        let file = new.file;
+        let filled = new.filled;
         let header = Header {
             segment: number,
             previous_end,

@@ -22,7 +22,8 @@ fn the_ready_line_has_the_addresses_of_the_cache_nodes() {
 async fn cache_nodes_use_the_ttl_from_the_environment() {
     let dev = Dev::start();
     let api = dev.ready["nodes"][0]["api"].as_str().unwrap();
-    let (client, all) = (Client::new([api]).unwrap(), SessionsQuery::default());
+    let client = Client::new([api]).unwrap();
+    let all = SessionsQuery::default();
     let sessions = client.admin().list_sessions(&all).await.unwrap().sessions;
     let ttls: Vec<_> = sessions.iter().map(|session| session.ttl_ms).collect();
     assert_eq!(ttls, [Some(3_600_000); 3], "{sessions:?}");

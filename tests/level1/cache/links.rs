@@ -31,11 +31,13 @@ impl Pair {
     async fn start(ttl: &str) -> Self {
         let setup = Setup::new().await;
         let port = ReservedPort::open().unwrap();
-        let (proxy, address) = (TcpListener::bind("127.0.0.1:0").unwrap(), port.address);
+        let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = port.address;
         let link = Proxy::open(proxy, address, Duration::ZERO).unwrap();
         // With this weight, few slots have to move.
         let near = setup.start_one("near", &["--ttl", ttl, "--weight", "16"]);
-        let (listen, announce) = (address.to_string(), link.address().to_string());
+        let listen = address.to_string();
+        let announce = link.address().to_string();
         let far = setup.start_one("far", &["--listen", &listen, "--announce", &announce]);
         let api = setup.cluster.api(1);
         settled(&api, &["far", "near"]).await;
@@ -91,7 +93,8 @@ async fn write_that_has_failed_does_not_replace_a_later_one() {
 async fn large_value_passes_a_slow_link() {
     let mut pair = Pair::start(TTL).await;
     // The proxy forwards 256 pieces in each direction.
-    let (value, slow) = (vec![7; 4 << 20], Flow::Late(Duration::from_millis(18)));
+    let value = vec![7; 4 << 20];
+    let slow = Flow::Late(Duration::from_millis(18));
     pair.link
         .change(|link| (link.there, link.back) = (slow, slow));
     pair.set(&value).await;

@@ -150,9 +150,11 @@ async fn dead_node_costs_only_its_own_values() {
 
     nodes[2].signal(Signal::KILL);
     let begun = Instant::now();
-    let (mut slowest, mut is_served) = (Duration::ZERO, 0);
+    let mut slowest = Duration::ZERO;
+    let mut is_served = 0;
     while is_served < 500 {
-        let (asked, key) = (Instant::now(), format!("probe:{is_served}"));
+        let asked = Instant::now();
+        let key = format!("probe:{is_served}");
         let written: RedisResult<()> = connection.set(&key, 1).await;
         slowest = slowest.max(asked.elapsed());
         // Begins again with the first key until all of them were written in one go.

@@ -30,7 +30,8 @@ impl Origin {
         let url = format!("http://{}/values", listener.local_addr().unwrap());
         let asked = Arc::new(Mutex::new(BTreeMap::new()));
         let answers = watch::Sender::new(false);
-        let (count, gate) = (asked.clone(), answers.clone());
+        let count = asked.clone();
+        let gate = answers.clone();
         let answer = async move |axum::extract::Path(key): axum::extract::Path<String>| {
             *count.lock().entry(key.clone()).or_insert(0) += 1;
             let mut open = gate.subscribe();

@@ -61,7 +61,8 @@ async fn node_loads_a_renewed_certificate_and_token() {
     let new = token("new", "permissions = ['read', 'lock']").replace("new", "old");
     fs::write(file("token"), "new").unwrap();
     for id in cluster.ids() {
-        let (path, api) = (cluster.config_path(id), cluster.api(id).with_token("new"));
+        let path = cluster.config_path(id);
+        let api = cluster.api(id).with_token("new");
         fs::write(
             &path,
             fs::read_to_string(&path).unwrap().replace(&old, &new),

@@ -48,7 +48,8 @@ fn long_name(nth: usize) -> String {
 
 /// Creates the lock `shared` with many holders and waiters, many other locks, and the ring `ring`.
 pub(crate) fn preparation(session: &Value) -> Request {
-    let (value, owner) = ("\u{1}".repeat(1024), "\"".repeat(128));
+    let value = "\u{1}".repeat(1024);
+    let owner = "\"".repeat(128);
     let lease = |mode, wait_ms| {
         json!({
             "mode": mode, "ttl_ms": 3_600_000, "wait_ms": wait_ms, "owner": owner, "value": value
@@ -71,9 +72,10 @@ pub(crate) fn preparation(session: &Value) -> Request {
 pub(crate) fn request(sizes: &mut Sizes, node: &Node) -> Request {
     let count = sizes.pick(&[1, 1, 1, 16, 256]);
     let call = Generator { sizes, node }.call(REQUEST_BYTES / count);
-    match count > 1 && sizes.one_in(2) {
-        true => pipeline([batch(vec![call; count])]),
-        false => pipeline(vec![call; count]),
+    if count > 1 && sizes.one_in(2) {
+        pipeline([batch(vec![call; count])])
+    } else {
+        pipeline(vec![call; count])
     }
 }
 

@@ -65,7 +65,8 @@ impl Case {
                 pause: 5 * SILENCE,
             };
         }
-        let (is_http, has_listeners) = (sizes.one_in(2), sizes.one_in(12));
+        let is_http = sizes.one_in(2);
+        let has_listeners = sizes.one_in(12);
         let (listeners, request) = match (is_http, has_listeners) {
             (true, true) => http::fan_out(sizes, node, LISTENERS),
             (false, true) => resp::fan_out(sizes, LISTENERS),
@@ -97,9 +98,10 @@ impl Case {
             node.settle(self.pause).await;
         }
         node.call(&self.request).await;
-        let during = match open.is_empty() {
-            true => node.metrics().await,
-            false => node.settle(self.pause).await,
+        let during = if open.is_empty() {
+            node.metrics().await
+        } else {
+            node.settle(self.pause).await
         };
         let connections = open.len();
         drop(open);

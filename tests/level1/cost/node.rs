@@ -117,10 +117,8 @@ impl Node {
     async fn finish(&self, request: &Request) -> Vec<u8> {
         let (mut replies, mut requests) = self.connect(request.port).await.into_split();
         let mut all = Vec::new();
-        let (sent, read) = (
-            requests.write_all(&request.bytes),
-            replies.read_to_end(&mut all),
-        );
+        let sent = requests.write_all(&request.bytes);
+        let read = replies.read_to_end(&mut all);
         tokio::try_join!(sent, read).unwrap();
         all
     }

@@ -75,9 +75,10 @@ pub(crate) fn request(sizes: &mut Sizes, node: &Node) -> Request {
             command(words(sizes, &name, room))
         }
     };
-    match is_transaction {
-        true => pipeline([command(["MULTI"]), one.repeat(count), command(["EXEC"])]),
-        false => pipeline([one.repeat(count)]),
+    if is_transaction {
+        pipeline([command(["MULTI"]), one.repeat(count), command(["EXEC"])])
+    } else {
+        pipeline([one.repeat(count)])
     }
 }
 
@@ -101,10 +102,8 @@ pub(crate) fn rivals(sizes: &mut Sizes) -> Request {
 
 /// Clients that wait, and a request that wakes them all.
 pub(crate) fn fan_out(sizes: &mut Sizes, clients: usize) -> (Vec<Request>, Request) {
-    let (channel, kind) = (
-        "x".repeat(512),
-        sizes.pick(&["nested", "similar", "many", "list"]),
-    );
+    let channel = "x".repeat(512);
+    let kind = sizes.pick(&["nested", "similar", "many", "list"]);
     let client = |nth: usize| {
         let prefix = |at: usize| &channel[..(32 * nth + at) % 440];
         let (name, count, topic): (_, _, &dyn Fn(usize) -> String) = match kind {
@@ -151,7 +150,8 @@ fn words(sizes: &mut Sizes, first: &str, room: usize) -> Vec<String> {
     let count = count.min(room / 10);
     let limit = sizes.pick(&[1, 99, 512, 1_024, 8 * 1024, REQUEST_BYTES]);
     let bytes = sizes.around(limit, (room / count.max(1)).saturating_sub(10));
-    let (text, kind) = (sizes.text(bytes), sizes.pick(&[0, 0, 1, 1, 2, 3, 4]));
+    let text = sizes.text(bytes);
+    let kind = sizes.pick(&[0, 0, 1, 1, 2, 3, 4]);
     words.extend((0..count).map(|nth| match kind {
         0 => text.clone(),
         1 => format!("{nth:0bytes$}", bytes = bytes.min(512)),
@@ -178,9 +178,10 @@ fn script(sizes: &mut Sizes, node: &Node) -> String {
         x=math.max(unpack(t)); error(s); do return {t,t,t,t} end; \
         do return {err=s} end; x=function() end; \
         redis.call('set',#t..x,s:sub(-8000)) x=x+1; redis.pcall('mget',unpack(t))";
-    let statement = match sizes.one_in(3) {
-        true => &call,
-        false => sizes.pick(&statements.split("; ").collect::<Vec<_>>()),
+    let statement = if sizes.one_in(3) {
+        &call
+    } else {
+        sizes.pick(&statements.split("; ").collect::<Vec<_>>())
     };
     let items = sizes.pick(&[1, 100, 7_000]);
     let start = format!("local s,u,x,t=ARGV[1],ARGV[1]..1,1,{{}} for i=1,{items} do t[i]=i end");

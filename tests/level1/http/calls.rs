@@ -98,7 +98,8 @@ async fn sessions_are_listed_in_pages() {
         opened.push(node.session("pages").await[..8].to_owned());
     }
     opened.sort();
-    let (mut seen, mut after) = (Vec::new(), String::new());
+    let mut seen = Vec::new();
+    let mut after = String::new();
     loop {
         let page = node.get(&format!("/v1/sessions?limit=3{after}")).await;
         let page = page.success(200);

@@ -399,7 +399,8 @@ async fn only_stale_reads_work_without_a_majority() {
 
 #[tokio::test]
 async fn write_is_indeterminate_when_the_majority_is_lost() {
-    let (network, disk) = (Memory::new(), FaultDisk::new());
+    let network = Memory::new();
+    let disk = FaultDisk::new();
     let of = |id| {
         let options = Options {
             disk: Arc::new(disk.clone()),

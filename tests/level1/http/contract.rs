@@ -7,13 +7,13 @@ use super::node::Node;
 /// A path with its parameters filled in. `id` is the id of a session or of a node.
 fn fill(path: &str) -> String {
     let session = "0".repeat(32);
-    match path.starts_with("/v1/sessions") {
-        true => path.replace("{id}", &session),
-        false => path
-            .replace("{id}", "9")
+    if path.starts_with("/v1/sessions") {
+        path.replace("{id}", &session)
+    } else {
+        path.replace("{id}", "9")
             .replace("{name}", "a%2Fb")
             .replace("{ring}", "r")
-            .replace("{member}", "m"),
+            .replace("{member}", "m")
     }
 }
 

@@ -73,7 +73,8 @@ impl Reader<'_> {
         for parameter in rows(&call["parameters"]) {
             let mut field = parameter["schema"].clone();
             field["description"] = parameter["description"].clone();
-            let (kind, name) = (&parameter["in"], &parameter["name"]);
+            let kind = &parameter["in"];
+            let name = &parameter["name"];
             let place = format!(
                 "{place} {}:{}",
                 kind.as_str().unwrap(),

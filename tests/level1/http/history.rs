@@ -56,7 +56,8 @@ async fn history_is_read_in_pages() {
     let all = node.get("/v1/locks/p/history").await.success(200);
     let all = all["events"].as_array().unwrap();
     assert_eq!(all.len(), 8);
-    let (mut seen, mut after) = (Vec::new(), 0);
+    let mut seen = Vec::new();
+    let mut after = 0;
     loop {
         let path = format!("/v1/locks/p/history?limit=3&after={after}");
         let page = node.get(&path).await.success(200);
@@ -76,10 +77,8 @@ async fn history_is_read_in_pages() {
 async fn history_is_searched_by_prefix_owner_and_time() {
     let node = Node::alone().await;
     for (lock, owner) in [("db1", "w1"), ("db2", "w10"), ("web", "w1")] {
-        let (path, body) = (
-            format!("/v1/locks/{lock}/acquire"),
-            format!(r#"{{"owner":"{owner}"}}"#),
-        );
+        let path = format!("/v1/locks/{lock}/acquire");
+        let body = format!(r#"{{"owner":"{owner}"}}"#);
         node.post(&path, &body).await.success(200);
     }
     // The wall clock of this node stands still.

@@ -146,7 +146,8 @@ async fn slot_is_released_after_its_last_request() {
     let refused = first.serve(key.as_bytes()).unwrap_err();
     assert_eq!(refused, NotServed::Unavailable);
     assert!(calls.slots("give_up") > 0);
-    let (from, to) = (Some("second".to_owned()), Some("first".to_owned()));
+    let from = Some("second".to_owned());
+    let to = Some("first".to_owned());
     assert_eq!(look_up(&client, &key).await, (from, to.clone()));
 
     drop(request);
@@ -198,7 +199,8 @@ async fn member_loses_its_slots_if_its_session_is_ended_during_a_drain() {
     let drain = async { tokio::join!(member.drain(), lose_session) };
     let (drained, ()) = timeout(TIMEOUT, drain).await.unwrap();
     assert_eq!(drained, Err(LeftCause::Lost));
-    let (given_up, lost) = (calls.slots("give_up"), calls.slots("lose"));
+    let given_up = calls.slots("give_up");
+    let lost = calls.slots("lose");
     assert!(lost > 0);
     assert_eq!(calls.slots("take_over"), given_up + lost);
     drop(member);

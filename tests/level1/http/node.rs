@@ -137,9 +137,10 @@ impl Node {
         .await;
         let founder = |founder: &NodeId| Founder {
             id: *founder,
-            api: match *founder == id {
-                true => format!("http://{at}"),
-                false => format!("http://node-{founder}"),
+            api: if *founder == id {
+                format!("http://{at}")
+            } else {
+                format!("http://node-{founder}")
             },
             peer: peer(*founder),
         };

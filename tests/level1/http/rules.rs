@@ -183,7 +183,8 @@ async fn repeated_writes_take_effect_once() {
     ];
     node.hold("b").await;
     for (nth, (method, path, body)) in calls.iter().enumerate() {
-        let (key, body) = (format!("once-{nth}"), body.to_string());
+        let key = format!("once-{nth}");
+        let body = body.to_string();
         let first = node.keyed(method, path, &key, &body).await.success(200);
         // The repetition has no effect, and returns the first outcome.
         let again = node.keyed(method, path, &key, &body).await.success(200);
@@ -192,7 +193,8 @@ async fn repeated_writes_take_effect_once() {
             (&false.into(), &true.into()),
             "{path}"
         );
-        let (mut first, mut again) = (first, again);
+        let mut first = first;
+        let mut again = again;
         for answer in [&mut first, &mut again] {
             answer["replayed"] = Value::Null;
             answer["deadline_in_ms"] = Value::Null;

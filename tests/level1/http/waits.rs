@@ -117,7 +117,8 @@ async fn wait_that_is_almost_too_long_for_one_request_times_out() {
 #[tokio::test]
 async fn short_call_does_not_end_a_longer_wait_of_its_session() {
     let node = Node::alone().await;
-    let (path, ttl) = ("/v1/locks/j/acquire", r#"{"ttl_ms":60000}"#);
+    let path = "/v1/locks/j/acquire";
+    let ttl = r#"{"ttl_ms":60000}"#;
     node.post(path, ttl).await.success(200);
     let opened = node.post("/v1/sessions", ttl).await.success(201);
     let session = opened["session"].as_str().unwrap();
@@ -150,7 +151,8 @@ async fn wait_ends_although_the_majority_is_lost() {
         () = two.wait_until_leader() => (two, one),
     };
     leader.hold("l").await;
-    let (path, wait) = ("/v1/locks/l/acquire", r#"{"wait_ms":3000}"#);
+    let path = "/v1/locks/l/acquire";
+    let wait = r#"{"wait_ms":3000}"#;
     let mut keyed = begin(&leader, path, "idempotency-key: k\r\n", wait).await;
     let mut bare = begin(&leader, path, "", wait).await;
     let session = leader.session("s").await;
@@ -287,7 +289,8 @@ async fn closed_connection_does_not_release_the_lease_of_another_call() {
     let session = Acquirer::Session(SessionId::parse(&session).unwrap());
     acquire_and_disconnect(&node, session, "twice", 20_000).await;
     // The release is the next command. The one after it undoes the second call.
-    let (release, allowance) = (release(&holder, "twice", fence), Allowance::default());
+    let release = release(&holder, "twice", fence);
+    let allowance = Allowance::default();
     let released = node
         .service
         .commit(&allowance, Key::Absent, release, Ok)

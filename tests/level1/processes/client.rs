@@ -69,7 +69,8 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
         lock(&client, "one").follow_events().await,
         lock(&client, "two").follow_events().await,
     );
-    let (broken, revoked) = (broken.unwrap(), revoked.unwrap());
+    let broken = broken.unwrap();
+    let revoked = revoked.unwrap();
     client
         .admin()
         .break_lock("one", Reason::parse("a stuck deployment").unwrap())
@@ -174,7 +175,8 @@ async fn blocking_calls_work_in_a_runtime_and_a_dropped_client_leaves_nothing() 
 #[tokio::test]
 async fn blocked_runtime_keeps_its_locks_and_loses_its_slots() {
     let cluster = one_node().await;
-    let (client, ttl) = (client(&cluster), Duration::from_secs(5));
+    let client = client(&cluster);
+    let ttl = Duration::from_secs(5);
     let ring = client.follow_ring("r").await.unwrap();
     let _member = ring.member("m").ttl(ttl).join(()).await.unwrap();
     let guard = client.lock("db").ttl(ttl).await.unwrap();

@@ -108,7 +108,8 @@ impl Waiters {
             guard.release().await.unwrap();
         }
         while let Some(lock) = self.waiting.join_next().await {
-            let (lock, after) = (lock.unwrap(), released.elapsed());
+            let lock = lock.unwrap();
+            let after = released.elapsed();
             println!("{lock} after {after:?}");
             assert!(after < TOLD_WITHIN, "{lock}: {after:?}");
         }
@@ -162,7 +163,8 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
     let mut events = client.events().prefix("revoked").subscribe().await.unwrap();
 
     for other in &others {
-        let (leader, other) = (End::Node(leader), End::Node(*other));
+        let leader = End::Node(leader);
+        let other = End::Node(*other);
         cluster.mesh().set_flow(leader, other, Flow::Lost);
         cluster.mesh().set_flow(other, leader, Flow::Lost);
     }

@@ -149,7 +149,8 @@ async fn nodes_stop_when_dev_is_killed() {
 #[tokio::test]
 async fn killed_node_is_restarted_only_with_the_restart_option() {
     let dev = Dev::start(base_port(), &["--ephemeral", "--restart"]);
-    let (first, api) = (dev.pids()[0], dev.api(0));
+    let first = dev.pids()[0];
+    let api = dev.api(0);
     kill_process(first, Signal::KILL).unwrap();
     let back = async || {
         let ready = api.get("/readyz").await.ok()?;

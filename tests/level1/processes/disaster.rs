@@ -28,7 +28,8 @@ async fn add_other_nodes(cluster: &mut Cluster, survivor: u64) {
     for id in cluster.others(survivor) {
         cluster.wipe(id).unwrap();
         cluster.restart(id).unwrap();
-        let (remaining, added) = (cluster.api(survivor), cluster.api(id));
+        let remaining = cluster.api(survivor);
+        let added = cluster.api(id);
         let peer = cluster.peer(id).to_owned();
         let add = async || {
             let endpoint = ["--endpoints", remaining.url()];
@@ -121,7 +122,8 @@ async fn recovered_node_can_have_new_addresses() {
     }
     let data = cluster.data_dir(1).display().to_string();
     let recover = ["recover", "--data-dir", &data, "--yes"];
-    let (api, peer) = ("http://new.example:7420", "new.example:7421");
+    let api = "http://new.example:7420";
+    let peer = "new.example:7421";
     let invalid = lockring(&[&recover[..], &["--api", peer]].concat());
     assert_eq!(invalid.status.code(), Some(2), "{invalid:?}");
     succeeds(&[&recover[..], &["--api", api, "--peer", peer]].concat());

@@ -123,11 +123,13 @@ async fn only_one_candidate_leads_at_a_time() {
 #[tokio::test]
 async fn permits_limit_concurrent_workers() {
     let cluster = three_nodes().await;
-    let (working, most) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+    let working = Arc::new(AtomicU32::new(0));
+    let most = Arc::new(AtomicU32::new(0));
     let task = {
         let most = most.clone();
         move |_| {
-            let (working, most) = (working.clone(), most.clone());
+            let working = working.clone();
+            let most = most.clone();
             async move {
                 most.fetch_max(
                     working.fetch_add(1, Ordering::Relaxed) + 1,
@@ -161,7 +163,8 @@ async fn batch_jobs_in_opposite_orders_lose_no_updates() {
             // The locks of both accounts, and the shared lock of the books.
             assert_eq!(guards.leases().len(), 3);
             // Read, wait and write without synchronization: only the locks prevent lost updates.
-            let (from, to) = (&accounts[from], &accounts[to]);
+            let from = &accounts[from];
+            let to = &accounts[to];
             let from_before = from.load(Ordering::Relaxed);
             let to_before = to.load(Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -54,7 +54,8 @@ async fn queue_is_served_once_and_in_order() {
     let (send, mut received) = mpsc::channel(WAITERS);
     let mut waiting = JoinSet::new();
     for nth in 0..WAITERS {
-        let (waiter, send) = (caller.clone(), send.clone());
+        let waiter = caller.clone();
+        let send = send.clone();
         let session = caller.open(&format!("waiter {nth}")).await;
         waiting.spawn(async move {
             let lease = waiter.acquire(&session, "db", LONG_MS).await;
@@ -101,7 +102,8 @@ async fn read_events(
     path: String,
     last_lock: String,
 ) -> (usize, Vec<(String, Value)>) {
-    let (mut streams, mut received) = (0, Vec::<(String, Value)>::new());
+    let mut streams = 0;
+    let mut received = Vec::<(String, Value)>::new();
     for address in urls.iter().cycle() {
         let last = received.last().map(|(id, _)| id.clone());
         let Ok(mut lines) = subscribe(address, &path, last.as_deref()).await else {

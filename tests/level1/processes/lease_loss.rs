@@ -29,7 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn boot_nanos() -> u64 {
     let at = clock_gettime(ClockId::Boottime);
-    let (seconds, nanos) = (at.tv_sec.unsigned_abs(), at.tv_nsec.unsigned_abs());
+    let seconds = at.tv_sec.unsigned_abs();
+    let nanos = at.tv_nsec.unsigned_abs();
     seconds * 1_000_000_000 + nanos
 }
 

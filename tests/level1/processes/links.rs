@@ -32,7 +32,8 @@ async fn leader_whose_messages_are_lost_is_replaced() {
     cluster.leader_among(&others).await.unwrap();
 
     // Interrupt the connection between a client and one node.
-    let (worker, interrupted) = (End::Worker(1), End::Node(others[0]));
+    let worker = End::Worker(1);
+    let interrupted = End::Node(others[0]);
     let through = |id| Api::new(&cluster.url_for(1, id));
     assert_eq!(
         through(others[0]).get("/healthz").await.unwrap().status,

@@ -41,7 +41,8 @@ async fn node_without_its_log_does_not_start() {
 async fn copied_data_directory_is_rejected() {
     let mut cluster = three_nodes().await;
     cluster.kill(3).unwrap();
-    let (data, copy) = (cluster.data_dir(3), cluster.dir().join("copy"));
+    let data = cluster.data_dir(3);
+    let copy = cluster.dir().join("copy");
     let copied = isolated_command("cp")
         .arg("-a")
         .args([&data, &copy])
@@ -65,7 +66,8 @@ async fn copied_data_directory_is_rejected() {
 async fn copy_that_is_written_over_the_data_directory_is_rejected() {
     let mut cluster = three_nodes().await;
     cluster.kill(3).unwrap();
-    let (data, copy) = (cluster.data_dir(3), cluster.dir().join("copy"));
+    let data = cluster.data_dir(3);
+    let copy = cluster.dir().join("copy");
     let run = |from: &Path, to: &Path| {
         let copied = isolated_command("cp").arg("-rf").args([from, to]).status();
         assert!(copied.unwrap().success());

@@ -108,7 +108,8 @@ async fn change_of_members_without_a_majority_is_refused() {
 #[tokio::test]
 async fn secret_is_replaced_node_by_node() {
     let mut cluster = three_nodes().await;
-    let (old, new) = ("the-old-secret-of-all", "the-new-secret-of-all");
+    let old = "the-old-secret-of-all";
+    let new = "the-new-secret-of-all";
     // At first, the cluster has no secret.
     for (secret, previous) in [(old, ""), (new, old), (new, new)] {
         for id in 1..=3 {

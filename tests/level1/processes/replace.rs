@@ -98,7 +98,8 @@ async fn fourth_node_joins_and_another_leaves() {
     let mut cluster = three_nodes().await;
     let fourth = cluster.start_another().unwrap();
     let leader = cluster.leader_among(&[1, 2, 3]).await.unwrap();
-    let (api, caller) = (cluster.api(fourth), Caller::of_nodes(&cluster, [1, 2, 3]));
+    let api = cluster.api(fourth);
+    let caller = Caller::of_nodes(&cluster, [1, 2, 3]);
     // The node is running, and waits until it is added.
     let waiting = first_response(&api).await;
     assert_eq!(waiting.status, 503, "{}", waiting.body);
@@ -216,7 +217,8 @@ async fn add_waits_for_a_member_instead_of_believing_an_empty_node() {
     options.nodes = 1;
     let mut cluster = Cluster::start(options).await.unwrap();
     let id = cluster.start_another().unwrap();
-    let (member, new) = (cluster.api(1), cluster.api(id));
+    let member = cluster.api(1);
+    let new = cluster.api(id);
     first_response(&new).await;
     cluster.kill(1).unwrap();
     let mut add = lockring_command()

@@ -16,10 +16,8 @@ const STALLED_MAX: Duration = Duration::from_secs(60);
 #[tokio::test]
 async fn ten_thousand_leases_expire_while_other_clients_continue() {
     let cluster = three_nodes().await;
-    let (client, other) = (
-        Client::new(cluster.endpoints()).unwrap(),
-        Caller::of(&cluster),
-    );
+    let client = Client::new(cluster.endpoints()).unwrap();
+    let other = Caller::of(&cluster);
     let session = other.open("other").await;
     hold_all(&client).await;
     let gone = async || {

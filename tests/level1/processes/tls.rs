@@ -90,7 +90,8 @@ async fn cluster_with_tls_and_tokens_serves_only_allowed_requests() {
     let ours = Authority::new();
     let cluster = ours.three_nodes().await;
     for id in cluster.ids() {
-        let (api, lock) = (cluster.api(id), format!("job-{id}"));
+        let api = cluster.api(id);
+        let lock = format!("job-{id}");
         let worker = api.with_token(WORKER);
         let reader = api.with_token(READER);
         assert_eq!(acquire(&api, &lock).await, (401, json!("unauthenticated")));
@@ -213,7 +214,8 @@ async fn command_line_uses_the_given_ca_and_token() {
 
 #[tokio::test]
 async fn ca_of_a_running_cluster_is_replaced_without_downtime() {
-    let (old, new) = (Authority::new(), Authority::new());
+    let old = Authority::new();
+    let new = Authority::new();
     let both = format!("{}{}", old.pem, new.pem);
     let mut cluster = old.three_nodes_for(&both).await;
     let ids: Vec<u64> = cluster.ids().collect();
@@ -352,7 +354,8 @@ async fn certificate_is_loaded_when_it_becomes_valid() {
 async fn node_restarts_before_the_file_of_a_new_token_exists() {
     let ours = Authority::new();
     let mut cluster = ours.three_nodes().await;
-    let (path, file) = (cluster.config_path(1), ours.files.path().join("new"));
+    let path = cluster.config_path(1);
+    let file = ours.files.path().join("new");
     let new = format!("[[tokens]]\nname = 'new'\nfile = {file:?}\npermissions = ['lock']\n");
     let never = "[[tokens]]\nname = 'never'\nfile = '/absent'\npermissions = ['lock']\n";
     std::fs::write(

@@ -39,12 +39,12 @@ async fn restart_with(cluster: &mut Cluster, id: u64, binary: &str, plant: &str)
 async fn clients_do_not_notice_a_rolling_upgrade() {
     let mut cluster = Cluster::start(Options::new(old())).await.unwrap();
     let client = Client::new(cluster.endpoints()).unwrap();
-    let (stop, done) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let done = Arc::new(AtomicU64::new(0));
     let load = (0..8).map(|worker| {
-        let (client, stop, done) = (client.clone(), Arc::clone(&stop), Arc::clone(&done));
+        let client = client.clone();
+        let stop = Arc::clone(&stop);
+        let done = Arc::clone(&done);
         tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
                 let guard = client

@@ -62,7 +62,8 @@ async fn token_that_stores_too_much_can_only_extend_and_release() {
     let join = "redis.call('hset', 'lock', 'other', 1) redis.call('set', 'mark', 1, 'px', 9000)";
     let joined: Result<Value, _> = Script::new(join).invoke_async(&mut client).await;
     assert_eq!(joined.unwrap_err().code(), Some("OOM"));
-    let (new, long) = ("n".repeat(500), "x".repeat(2_000));
+    let new = "n".repeat(500);
+    let long = "x".repeat(2_000);
     for commands in [
         format!("PEXPIRE lock 600000, SET {new} token NX PX 9000"),
         format!("PEXPIRE lock 600000, SET {new} 1 NX PX 9000"),
@@ -81,7 +82,8 @@ async fn token_that_stores_too_much_can_only_extend_and_release() {
     let mut other = connect_with("b", nodes.port(1)).await;
     assert_eq!(send(&mut other, "SET b t").await, Ok(Value::Okay));
     for mark in ["first", "second"] {
-        let (release, mark) = (Script::new(RELEASE), mark.repeat(50));
+        let release = Script::new(RELEASE);
+        let mark = mark.repeat(50);
         let mut release = release.key(&["lock", &mark]);
         let released = release.arg("holder").invoke_async(&mut client).await;
         assert_eq!(released, Ok(Value::Okay));
@@ -157,7 +159,8 @@ async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() 
     let mut client = connect_with("a", nodes.port(1)).await;
     let wide = format!("HSET h f {}", "x".repeat(100_000));
     send(&mut client, &wide).await.unwrap();
-    let (redis, spaces) = (nodes.cluster.redis(1), " ".repeat(1_000_000));
+    let redis = nodes.cluster.redis(1);
+    let spaces = " ".repeat(1_000_000);
     let head = "POST /v1/sessions HTTP/1.1\r\nhost: x\r\nauthorization: Bearer a\r\n\
                 content-length: 1000001\r\n\r\n";
     let reads = format!("HMGET h{}\r\n", " f".repeat(15)).repeat(20);

@@ -195,7 +195,8 @@ async fn all_keys_are_listed_in_parts() {
         send(&mut client, &set).await.unwrap();
     }
     send(&mut client, "SET b t").await.unwrap();
-    let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+    let mut cursor = "0".to_owned();
+    let mut found = Vec::new();
     loop {
         let mut scan = redis::cmd("SCAN");
         scan.arg(&[&cursor, "MATCH", "a*", "COUNT", "7"]);

@@ -44,7 +44,9 @@ async fn get(nodes: &Nodes, path: &str) -> Json {
 async fn key_is_a_lock_with_a_token_and_an_expiry() {
     let nodes = Nodes::start().await;
     let mut client = nodes.connect(2).await;
-    let (ok, nil, int) = (Value::Okay, Value::Nil, Value::Int);
+    let ok = Value::Okay;
+    let nil = Value::Nil;
+    let int = Value::Int;
     check(&mut client, &[("SET a one NX PX 60000", ok.clone())]).await;
     let fence = send(&mut client, "FENCE a").await.unwrap();
     assert!(matches!(fence, Value::Int(1..)), "{fence:?}");

@@ -63,7 +63,8 @@ async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
 async fn node_names_a_live_node_or_none() {
     let mut nodes = Nodes::start().await;
     let leader = nodes.cluster.leader().await.unwrap();
-    let (others, dead) = (nodes.cluster.others(leader), nodes.port(leader));
+    let others = nodes.cluster.others(leader);
+    let dead = nodes.port(leader);
     assert_eq!(named(&nodes, others[0]).await, Some(dead));
     // There can be no new leader.
     nodes.cluster.kill(others[1]).unwrap();
@@ -126,7 +127,8 @@ async fn node_that_stops_lets_redisson_release_but_not_acquire() {
             .await;
         reply.map_err(|error| error.code().map(str::to_owned))
     };
-    let (acquire, release) = ("'hincrby', KEYS[1], ARGV[1], 1", "'del', KEYS[1]");
+    let acquire = "'hincrby', KEYS[1], ARGV[1], 1";
+    let release = "'del', KEYS[1]";
     run(acquire, 0, holder).await.unwrap();
     run(release, 1, holder).await.unwrap();
     terminate(&nodes, 1);

@@ -18,7 +18,8 @@ const REFUSED: &str = "lockring_redis_refused_scripts_total";
 
 async fn one_node(sections: &str) -> Nodes {
     let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    (options.nodes, options.sections) = (1, sections.to_owned());
+    options.nodes = 1;
+    options.sections = sections.to_owned();
     let cluster = Cluster::start(options).await.unwrap();
     Nodes { cluster }
 }
@@ -163,7 +164,8 @@ async fn all_commands_have_the_same_limit_for_keys_and_channels() {
 async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
     let nodes = one_node("").await;
     let client = nodes.connect(1).await;
-    let (longest, too_long) = ("n".repeat(1024), "n".repeat(1025));
+    let longest = "n".repeat(1024);
+    let too_long = "n".repeat(1025);
     let acquire = "redis.call('hset', KEYS[1], 'me', 1)";
     let release = "redis.call('del', KEYS[1]) redis.call('publish', 'free:' .. KEYS[1], 0) \
         redis.call('set', 'released:' .. KEYS[1], 1, 'px', 20000)";

@@ -106,7 +106,8 @@ async fn scripts_of_lock_clients_return_the_same_as_in_redis() {
     assert_eq!(value, Value::BulkString(b"token1-changed".to_vec()));
 
     let checked = |rest: &str| format!("{CHECK}{rest}");
-    let (release, extend) = (checked(RELEASE_ALL), checked(EXTEND_ALL));
+    let release = checked(RELEASE_ALL);
+    let extend = checked(EXTEND_ALL);
     let ttl = checked(SHORTEST_TTL);
     let holder = ["token1-changed", "90000"];
     assert_eq!(run(&extend, &["x"], &holder).await, Value::Okay);

@@ -37,7 +37,8 @@ pub(super) fn page(document: &Value) -> String {
     }
     page.push('\n');
     for tag in document["tags"].as_array().unwrap() {
-        let (title, description) = (text(tag, "x-displayName"), text(tag, "description"));
+        let title = text(tag, "x-displayName");
+        let description = text(tag, "description");
         page += &format!("## {title}\n\n{description}\n\n");
         for (_, method, path, operation) in &operations {
             if operation["tags"][0] == tag["name"] {
@@ -83,11 +84,13 @@ fn section(method: &str, path: &str, operation: &Value, schemas: &Value) -> Stri
     let rows: Vec<_> = parameters.chain(body).collect();
     section += &table("parameter", &rows);
 
-    let (mut answers, mut errors) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut errors = Vec::new();
     for (status, response) in operation["responses"].as_object().unwrap() {
-        match status.starts_with('2') {
-            true => answers.push(format!("{status}{}", content(response, operation))),
-            false => errors.extend(text(response, "description").split("; ").filter_map(code)),
+        if status.starts_with('2') {
+            answers.push(format!("{status}{}", content(response, operation)))
+        } else {
+            errors.extend(text(response, "description").split("; ").filter_map(code))
         }
     }
     section += &format!("Response: {}", answers.join(", or "));
@@ -212,9 +215,10 @@ fn table(title: &str, rows: &[(String, String, &str)]) -> String {
         format!("| `{name}` | {kind} | {} |\n", cell(description))
     });
     let rows: String = rows.collect();
-    match rows.is_empty() {
-        true => rows,
-        false => format!("| {title} | type | |\n|---|---|---|\n{rows}\n"),
+    if rows.is_empty() {
+        rows
+    } else {
+        format!("| {title} | type | |\n|---|---|---|\n{rows}\n")
     }
 }
 

@@ -11,7 +11,8 @@ pub(super) fn page() -> String {
     command.build();
     let mut page = "| command | |\n|---|---|\n".to_owned();
     for subcommand in visible(&command) {
-        let (name, about) = (subcommand.get_name(), about(subcommand));
+        let name = subcommand.get_name();
+        let about = about(subcommand);
         page += &format!("| [`{name}`](#lockring-{name}) | {about} |\n");
     }
     let after = command.get_after_help().unwrap().to_string();
@@ -70,9 +71,10 @@ fn options(command: &Command, is_listed: fn(&Arg) -> bool) -> String {
         is_listed(argument) && !is_help && !argument.is_hide_set()
     });
     let rows: String = arguments.map(row).collect();
-    match rows.is_empty() {
-        true => rows,
-        false => format!("| option | |\n|---|---|\n{rows}"),
+    if rows.is_empty() {
+        rows
+    } else {
+        format!("| option | |\n|---|---|\n{rows}")
     }
 }
 

@@ -107,8 +107,9 @@ fn labels(metrics: &str, name: &str) -> String {
     let names = labels.split(',').filter_map(|label| label.split_once('='));
     let names = names.map(|(name, _)| name).filter(|name| *name != "le");
     let names: Vec<_> = names.collect();
-    match names.is_empty() {
-        true => String::new(),
-        false => format!("{{{}}}", names.join(", ")),
+    if names.is_empty() {
+        String::new()
+    } else {
+        format!("{{{}}}", names.join(", "))
     }
 }

@@ -33,7 +33,8 @@ fn compare(page: &str, generated: &str) {
         let text = format!("{introduction}{MARKER}{expected}");
         return std::fs::write(&path, text).unwrap();
     }
-    let (found, expected) = (found.lines().chain([END]), expected.lines().chain([END]));
+    let found = found.lines().chain([END]);
+    let expected = expected.lines().chain([END]);
     let different = found.zip(expected).find(|(one, other)| one != other);
     panic!(
         "docs/reference/{page} differs from the code; write it again with \
@@ -69,7 +70,8 @@ fn reference_of_the_limits_is_current() {
     let limits = source::limits(include_str!("../../../core/src/limits.rs"));
     assert!(limits.len() > 40, "{}", limits.len());
     let rows = limits.into_iter().map(|limit| {
-        let (names, values) = (limit.names.join("<br>"), limit.values.join("<br>"));
+        let names = limit.names.join("<br>");
+        let values = limit.values.join("<br>");
         format!("| {names} | {values} | {} |\n", limit.meaning)
     });
     let rows: String = rows.collect();

@@ -9,7 +9,8 @@ pub(super) struct Limit {
 
 /// Each documentation comment, and the line of code below it.
 pub(super) fn documented(source: &str) -> Vec<(String, &str)> {
-    let (mut found, mut comment) = (Vec::new(), String::new());
+    let mut found = Vec::new();
+    let mut comment = String::new();
     for line in source.lines().map(str::trim) {
         if let Some(more) = line.strip_prefix("///") {
             comment += more;
@@ -48,9 +49,12 @@ fn plain(comment: &str) -> String {
     let comment = comment.replace("[`", "`").replace("`]", "`");
     let parts = comment.split('`').enumerate();
     let is_constant = |part: &str| part.chars().all(|c| c.is_ascii_uppercase() || c == '_');
-    let parts = parts.map(|(nth, part)| match nth % 2 == 1 && is_constant(part) {
-        true => part.to_lowercase(),
-        false => part.to_owned(),
+    let parts = parts.map(|(nth, part)| {
+        if nth % 2 == 1 && is_constant(part) {
+            part.to_lowercase()
+        } else {
+            part.to_owned()
+        }
     });
     parts.collect::<Vec<_>>().join("`")
 }

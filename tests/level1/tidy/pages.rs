@@ -81,7 +81,8 @@ fn has_heading(text: &str, anchor: &str) -> bool {
 /// Lines of code blocks and inline code that begin with `cargo`, `lockring` or a script's path.
 fn commands(text: &str) -> Vec<String> {
     let mut commands = Vec::new();
-    let (mut in_block, mut is_go) = (false, false);
+    let mut in_block = false;
+    let mut is_go = false;
     for line in text.lines() {
         if line.trim_start().starts_with("```") {
             in_block = !in_block;
@@ -221,9 +222,10 @@ mod tests {
         }
 
         fn read(&self, path: &str) -> String {
-            match path.ends_with(".md") {
-                true => "## To `start`: two steps\n".to_owned(),
-                false => format!("name = {path:?}\nname = \"lockring\""),
+            if path.ends_with(".md") {
+                "## To `start`: two steps\n".to_owned()
+            } else {
+                format!("name = {path:?}\nname = \"lockring\"")
             }
         }
     }

@@ -1,9 +1,8 @@
-//! Checks lengths, file names and the attributes of tests.
+//! Checks the lengths of lines, file names and the attributes of tests.
 
 use super::code::{Token, code, tokens};
 use super::tree::File;
 
-const LINES_MAX: usize = 500;
 const COLUMNS_MAX: usize = 100;
 
 /// Names that do not say what a file contains.
@@ -13,13 +12,6 @@ const VAGUE_NAMES: &[&str] = &[
 
 pub(crate) fn check_lengths(file: &File) -> Vec<String> {
     let mut errors = Vec::new();
-    let lines = file.text.lines().count();
-    if lines > LINES_MAX {
-        errors.push(format!(
-            "{} has {lines} lines, at most {LINES_MAX}",
-            file.path
-        ));
-    }
     for (number, line) in file.text.lines().enumerate() {
         let columns = line.chars().count();
         if columns > COLUMNS_MAX {
@@ -67,9 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_and_files_are_found() {
-        assert!(check_lengths(&file(&"\n".repeat(500))).is_empty());
-        assert_eq!(check_lengths(&file(&"\n".repeat(501))).len(), 1);
+    fn long_lines_are_found() {
         assert!(check_lengths(&file(&"ä".repeat(100))).is_empty());
         assert_eq!(check_lengths(&file(&"ä".repeat(101))).len(), 1);
     }

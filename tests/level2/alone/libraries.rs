@@ -65,7 +65,8 @@ async fn redisson_works_with_tls_and_a_token_for_a_prefix() {
     const KEYTOOL: &str =
         "keytool -importcert -noprompt -file ca.pem -keystore ca.p12 -storepass changeit";
     assert!(std::fs::read_to_string(PAGE).unwrap().contains(KEYTOOL));
-    let (files, lockring) = (tempfile::tempdir().unwrap(), env!("CARGO_BIN_EXE_lockring"));
+    let files = tempfile::tempdir().unwrap();
+    let lockring = env!("CARGO_BIN_EXE_lockring");
     let create = [
         "-c",
         &format!("\"$0\" cert 127.0.0.1 && {KEYTOOL}"),
@@ -101,10 +102,8 @@ fn page_prints_the_settings_that_are_tested() {
         include_str!("../../support/libraries/node.cjs"),
     ];
     let bare = |text: &str| text.split_whitespace().collect::<String>();
-    let (programs, page) = (
-        bare(&programs.concat()),
-        std::fs::read_to_string(PAGE).unwrap(),
-    );
+    let programs = bare(&programs.concat());
+    let page = std::fs::read_to_string(PAGE).unwrap();
     for block in page.split("```").skip(1).step_by(2) {
         let (_, code) = block.split_once('\n').unwrap();
         assert!(programs.contains(&bare(code)), "{code}");

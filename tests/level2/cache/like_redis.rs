@@ -136,7 +136,8 @@ async fn replies_are_the_same_as_those_of_redis() {
     let mut rng = StdRng::seed_from_u64(seed);
     for step in 0..20_000 {
         let words = random_words(&mut rng);
-        let (theirs, ours) = (ask(&mut redis, &words), ask(&mut cache, &words));
+        let theirs = ask(&mut redis, &words);
+        let ours = ask(&mut cache, &words);
         assert!(
             ours == theirs || differs_by_time(&words, &ours, &theirs),
             "seed {seed}, step {step}: {words:?}\n ours {ours:?}\n redis {theirs:?}"

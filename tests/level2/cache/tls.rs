@@ -24,7 +24,8 @@ async fn redis_cli_connects_with_tls() {
     ];
     let options = options.each_ref().map(String::as_str);
     let start = |member| CacheNode::start(&cluster, dir.path(), member, &options);
-    let (a, b) = (start("a"), start("b"));
+    let a = start("a");
+    let b = start("b");
     settled(&cluster.api(1), &["a", "b"]).await;
 
     let redis_cli = async |port: &str, words: &[&str]| {

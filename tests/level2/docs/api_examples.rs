@@ -86,9 +86,10 @@ async fn curl_examples_run_in_the_order_of_the_documentation() {
     for operation in &operations {
         let example = operation["x-codeSamples"][0]["source"].as_str().unwrap();
         let example = with_addresses(example, &cluster);
-        let example = match example.starts_with("curl -N") {
-            true => format!("stream {example}"),
-            false => example,
+        let example = if example.starts_with("curl -N") {
+            format!("stream {example}")
+        } else {
+            example
         };
         script += &format!("RESPONSE={}\n{example}\n", file(operation).display());
     }

@@ -89,7 +89,8 @@ async fn contend(api: &Api) -> JoinSet<()> {
     let mut waiting = JoinSet::new();
     for nth in 1..=WAITERS {
         let session = session(api, &format!("report-{nth}")).await;
-        let (api, acquire) = (api.clone(), acquire.clone());
+        let api = api.clone();
+        let acquire = acquire.clone();
         waiting.spawn(async move {
             let body = json!({ "session": session, "wait_ms": 600_000 });
             // The test does not need the answer.

@@ -80,9 +80,11 @@ impl Both {
             .spawn()
             .expect("run tests/setup");
         let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-        (options.nodes, options.sections) = (1, "redis_flush = true".to_owned());
+        options.nodes = 1;
+        options.sections = "redis_flush = true".to_owned();
         let cluster = Cluster::start(options).await.unwrap();
-        let (nodes, is_open) = (Nodes { cluster }, async || socket.exists().then_some(()));
+        let nodes = Nodes { cluster };
+        let is_open = async || socket.exists().then_some(());
         let waited = jepsen_lite::wait_for("redis-server", TIMEOUT, is_open);
         waited.await.unwrap();
         let url = format!("redis+unix://{}", socket.display());
@@ -94,7 +96,8 @@ impl Both {
 
     /// The replies of lockring and of Redis. All errors count as equal.
     async fn replies(&mut self, words: &[Vec<u8>]) -> Vec<Option<Value>> {
-        let (name, mut replies) = (str::from_utf8(&words[0]).unwrap(), Vec::new());
+        let name = str::from_utf8(&words[0]).unwrap();
+        let mut replies = Vec::new();
         for connection in &mut self.connections {
             let mut reply = cmd(name)
                 .arg(&words[1..])
@@ -118,7 +121,8 @@ impl Both {
 #[tokio::test]
 async fn random_requests_get_the_replies_of_redis() {
     let (mut both, seed) = (Both::start().await, seed());
-    let (mut rng, mut sent) = (StdRng::seed_from_u64(seed), Vec::new());
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut sent = Vec::new();
     let keys: [&[u8]; 4] = [b"n", b"\xacinary\0", &[b'x'; 600], b""];
     let all: Vec<&str> = REQUESTS.split(';').collect();
     for _ in 0..2_000 {

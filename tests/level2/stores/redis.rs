@@ -85,7 +85,8 @@ async fn run_test(test: &str, writes: Writes) -> Option<Outcome> {
         return None;
     }
     let (server, connection) = server().await;
-    let (test, port) = (format!("stores::redis::{test}"), server.port.to_string());
+    let test = format!("stores::redis::{test}");
+    let port = server.port.to_string();
     Some(paused_holder::run(&test, &port, &mut ByScript(connection), writes).await)
 }
 

@@ -112,7 +112,8 @@ impl Client {
             response: Response::Unknown,
         });
         let process = node.process.as_ref().expect("the node is up");
-        let (replica, service) = (process.replica.clone(), process.service.clone());
+        let replica = process.replica.clone();
+        let service = process.service.clone();
         let answers = answers.clone();
         let tenant = self.behaviour.tenant();
         let allowance = Allowance {

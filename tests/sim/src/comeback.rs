@@ -83,7 +83,8 @@ impl Comeback {
             && now_ms > returns_at_ms + self.transfer_after_ms
             && now_ms.is_multiple_of(5)
         {
-            let (by, to) = (&world.nodes[leader], self.id);
+            let by = &world.nodes[leader];
+            let to = self.id;
             let process = by.process.as_ref().expect("the leader is up");
             let replica = process.replica.clone();
             process.runtime.spawn(async move {

@@ -58,9 +58,8 @@ impl World {
     pub(crate) fn draw_conditions(&mut self, rng: &mut Rng) {
         let conditions = Conditions::draw(rng);
         let is_even = rng.coin();
-        self.vary_conditions(conditions, |most| match is_even {
-            true => most,
-            false => rng.between(0, most),
+        self.vary_conditions(conditions, |most| {
+            if is_even { most } else { rng.between(0, most) }
         });
     }
 

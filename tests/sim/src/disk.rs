@@ -255,7 +255,8 @@ mod tests {
 
     #[test]
     fn damaged_header_of_a_log_file_is_refused() {
-        let (disk, dir) = (FaultDisk::new(), Path::new("log"));
+        let disk = FaultDisk::new();
+        let dir = Path::new("log");
         // The file of a new log has only a header.
         drop(open_log(disk.clone(), dir).unwrap());
         for seed in 0..20 {

@@ -107,10 +107,9 @@ impl Nemesis {
         }
         if let Some((links, every_ms)) = &self.flapping {
             let is_healed = (now_ms / every_ms).is_multiple_of(2);
-            world.net.cut_only(match is_healed {
-                true => Vec::new(),
-                false => links.clone(),
-            });
+            world
+                .net
+                .cut_only(if is_healed { Vec::new() } else { links.clone() });
         }
         if self.slow_until_ms == now_ms {
             world.net.speed_up();
@@ -288,7 +287,8 @@ impl Nemesis {
             .process
             .as_ref()
             .expect("the leader is up");
-        let (replica, choice) = (by.replica.clone(), self.rng.between(0, 2));
+        let replica = by.replica.clone();
+        let choice = self.rng.between(0, 2);
         let member = replica.status().members.iter().any(|it| it.id == spare);
         let at = spare as usize - 1;
         by.runtime.spawn(async move {
@@ -424,7 +424,8 @@ mod tests {
             // The seed determines the pattern of the partition.
             for seed in 0..10 {
                 let mut nemesis = Nemesis::of(seed, vec![kind]);
-                let (previous, heals_at_ms) = (Some((vec![(1, 2)], 1)), world.now_ms + 1);
+                let previous = Some((vec![(1, 2)], 1));
+                let heals_at_ms = world.now_ms + 1;
                 nemesis.flapping = previous.clone();
                 nemesis.links_heal_at_ms = heals_at_ms;
                 nemesis.inject(kind, &mut world);

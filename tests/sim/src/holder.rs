@@ -79,9 +79,10 @@ impl Holder {
 
     fn command(&self, rng: &mut Rng, op: Op) -> Request {
         let request = RequestId::from_bits(rng.number());
-        match self.by_service {
-            true => Request::ServiceCall(request, op),
-            false => Request::Command(request, op),
+        if self.by_service {
+            Request::ServiceCall(request, op)
+        } else {
+            Request::Command(request, op)
         }
     }
 
@@ -106,9 +107,10 @@ impl Holder {
             86..94 => operate(rng, others),
             94..97 => Op::Close(Close {
                 session,
-                cause: match rng.coin() {
-                    true => lockring_core::CloseCause::Died,
-                    false => lockring_core::CloseCause::Done,
+                cause: if rng.coin() {
+                    lockring_core::CloseCause::Died
+                } else {
+                    lockring_core::CloseCause::Done
                 },
             }),
             _ => Op::Renew(Renew {
@@ -281,9 +283,10 @@ fn mode(rng: &mut Rng) -> Mode {
 }
 
 fn new_session(rng: &mut Rng) -> NewSession {
-    let lock_delay_ms = match rng.happens_per_million(250_000) {
-        true => rng.between(50, 500),
-        false => 0,
+    let lock_delay_ms = if rng.happens_per_million(250_000) {
+        rng.between(50, 500)
+    } else {
+        0
     };
     NewSession {
         session: SessionId::from_bits(rng.number()),
@@ -295,9 +298,10 @@ fn new_session(rng: &mut Rng) -> NewSession {
 }
 
 fn wait_ms(rng: &mut Rng) -> u64 {
-    match rng.happens_per_million(350_000) {
-        true => 0,
-        false => *rng.pick(&SPANS_MS) - 200,
+    if rng.happens_per_million(350_000) {
+        0
+    } else {
+        *rng.pick(&SPANS_MS) - 200
     }
 }
 

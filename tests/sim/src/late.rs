@@ -108,12 +108,13 @@ impl Late {
             return Ok(());
         };
         let lost_ms = before.ms_since(clock);
-        match lost_ms <= (left_ms / 100).clamp(1_000, 10_000) + self.unnoticed_ms_max {
-            true => Ok(()),
-            false => Err(format!(
+        if lost_ms <= (left_ms / 100).clamp(1_000, 10_000) + self.unnoticed_ms_max {
+            Ok(())
+        } else {
+            Err(format!(
                 "nothing ends too late: a new leader sets cluster time back by {lost_ms} ms, \
                  {left_ms} ms before a deadline"
-            )),
+            ))
         }
     }
 
@@ -127,16 +128,18 @@ impl Late {
         let passed = deadline.filter(|deadline| *deadline <= clock);
         // While an entry is waiting, the next one may have to wait, too.
         let is_idle = self.applied.1 == self.observed_ms;
-        self.passed = match passed.is_some() && passed == self.passed.0 {
-            true => (passed, self.passed.1 + if is_idle { since_ms } else { 0 }),
-            false => (passed, 0),
+        self.passed = if passed.is_some() && passed == self.passed.0 {
+            (passed, self.passed.1 + if is_idle { since_ms } else { 0 })
+        } else {
+            (passed, 0)
         };
-        match self.passed.1 <= UNNOTICED_MS_MAX {
-            true => Ok(()),
-            false => Err(format!(
+        if self.passed.1 <= UNNOTICED_MS_MAX {
+            Ok(())
+        } else {
+            Err(format!(
                 "nothing ends too late: the leader has ignored a deadline for {} ms",
                 self.passed.1
-            )),
+            ))
         }
     }
 }

@@ -224,7 +224,8 @@ impl Run {
         if self.rng.coin() {
             self.world.until(700, |world| world.is_syncing(index(id)));
         }
-        let (length_ms, node) = (self.rng.between(0, 3_500), &mut self.world.nodes[index(id)]);
+        let length_ms = self.rng.between(0, 3_500);
+        let node = &mut self.world.nodes[index(id)];
         match self.rng.between(0, 4) {
             0 | 1 => {
                 node.paused_until_ms = node.paused_until_ms.max(self.world.now_ms + length_ms);
@@ -248,10 +249,12 @@ impl Run {
         let Some(at) = self.world.leader() else {
             return;
         };
-        let (choice, to) = (self.rng.between(0, 3), *self.rng.pick(&self.voters));
+        let choice = self.rng.between(0, 3);
+        let to = *self.rng.pick(&self.voters);
         let process = self.world.nodes[at].process.as_ref();
         let process = process.expect("the leader is up");
-        let (runtime, replica) = (&process.runtime, process.replica.clone());
+        let runtime = &process.runtime;
+        let replica = process.replica.clone();
         let what = match (choice, self.change) {
             (0 | 1, Change::Join(id)) => {
                 runtime.spawn(async move { replica.join(id, api(id), address(id)).await });
@@ -314,7 +317,8 @@ impl Run {
 impl World {
     /// Asks these nodes for new locks until one is granted, and returns how long that took.
     pub fn grant_ms(&mut self, nodes: &[NodeId], within_ms: u64) -> Option<u64> {
-        let (began_ms, first) = (self.now_ms, self.history.len());
+        let began_ms = self.now_ms;
+        let first = self.history.len();
         let is_granted = self.until(within_ms, |world| {
             if (world.now_ms - began_ms).is_multiple_of(REQUEST_EVERY_MS) {
                 for id in nodes {
@@ -370,7 +374,8 @@ impl World {
         let sessions = (0..100)
             .map(|nth| SessionId::from_bits(u128::MAX - nth))
             .collect();
-        let (replica, command) = (leader.replica.clone(), Op::Renew(Renew { sessions }).into());
+        let replica = leader.replica.clone();
+        let command = Op::Renew(Renew { sessions }).into();
         let within = Duration::from_millis(GRANT_MS_MAX);
         leader
             .runtime

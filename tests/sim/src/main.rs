@@ -112,7 +112,8 @@ fn on_all_cores<T: Send + 'static>(
     let (sender, results) = mpsc::sync_channel(0);
     std::thread::scope(|threads| {
         for _ in 0..cores {
-            let (sender, seeds) = (sender.clone(), &seeds);
+            let sender = sender.clone();
+            let seeds = &seeds;
             threads.spawn(move || {
                 let next = || seeds.lock().expect("no thread panics with it").next();
                 for seed in std::iter::from_fn(next) {

@@ -116,7 +116,8 @@ impl Member {
 
     /// The next operation, or `None` to read the table.
     fn choose(&mut self, session: SessionId, now_ms: u64, rng: &mut Rng) -> Option<Op> {
-        let (ring, member) = (self.ring.clone(), self.name.clone());
+        let ring = self.ring.clone();
+        let member = self.name.clone();
         let epoch = self.epoch;
         let slots = |ranges| SlotsOf {
             ring: ring.clone(),
@@ -183,8 +184,10 @@ impl Member {
                 self.session = Some((*session, ttl.ms()));
                 self.certain_until_ms = certain_until_ms(call, ttl.ms());
                 self.renewed_ms = call.sent_ms;
-                (self.joined, self.epoch) = (false, 0);
-                (self.takes, self.releases) = (Vec::new(), Vec::new());
+                self.joined = false;
+                self.epoch = 0;
+                self.takes = Vec::new();
+                self.releases = Vec::new();
             }
             Outcome::Renewed(rows) => match (rows[0].1, self.session) {
                 (Renewal::Until(_), Some((_, ttl_ms))) => {
@@ -214,14 +217,16 @@ impl Member {
             return;
         }
         self.epoch = view.epoch;
-        (self.takes, self.releases) = (Vec::new(), Vec::new());
+        self.takes = Vec::new();
+        self.releases = Vec::new();
         let mut members = view.members.iter();
         if !members.any(|row| row.member == self.name && row.session == session) {
             self.stop(now_ms, |_| true);
             self.joined = false;
             return;
         }
-        let (me, table) = (Some(&self.name), &view.table);
+        let me = Some(&self.name);
+        let table = &view.table;
         let may_serve = |slot: &u16| {
             let released = self.released.get(slot);
             let has_taken = released.is_none_or(|epoch| table.slot_epoch(*slot) > *epoch);
@@ -277,9 +282,10 @@ impl Behaviour for Member {
         match self.choose(session, now_ms, rng) {
             Some(op) => Some(Request::ServiceCall(request, op)),
             None => {
-                let fresh = match rng.coin() {
-                    true => Fresh::Linearizable,
-                    false => Fresh::Stale,
+                let fresh = if rng.coin() {
+                    Fresh::Linearizable
+                } else {
+                    Fresh::Stale
                 };
                 Some(Request::Table(self.ring.clone(), fresh))
             }

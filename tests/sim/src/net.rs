@@ -141,7 +141,8 @@ impl Net {
         }
         for pipe in state.connections.iter().flatten() {
             let mut pipe = pipe.lock();
-            let (from, to) = (pipe.from, pipe.to);
+            let from = pipe.from;
+            let to = pipe.to;
             let has = |fault| state.faults.contains(&(from, to, fault));
             if has(LinkFault::Cut) || state.dark.contains(&to) {
                 continue;
@@ -265,7 +266,8 @@ impl State {
     /// Opens a connection, or refuses it if the node does not listen. The connection stays pending
     /// until it is due, its links are not cut, and the node has power.
     fn answer(&mut self, dial: Dial) {
-        let (from, to) = (dial.from, dial.to);
+        let from = dial.from;
+        let to = dial.to;
         if dial.answer.is_closed() {
             return;
         }
@@ -282,7 +284,8 @@ impl State {
                 .send(Err(io::Error::other("certificate expired")));
             return;
         }
-        let (forth, back) = (Pipe::new(from, to), Pipe::new(to, from));
+        let forth = Pipe::new(from, to);
+        let back = Pipe::new(to, from);
         let near = duplex(&back, &forth);
         let accepted = match self.listeners.get(&to) {
             None => false,

@@ -213,7 +213,8 @@ impl Node {
         let rng = Rng::of(self.incarnation, "disk");
         let syncs = [&self.sync_ms, &self.sync_ms_max].map(Arc::clone);
         tokio::spawn(write_in_turns(wal.clone(), syncs, rng));
-        let (now_ms, off) = (Arc::clone(&self.now_ms), Arc::clone(&self.wall_off));
+        let now_ms = Arc::clone(&self.now_ms);
+        let off = Arc::clone(&self.wall_off);
         let date_ms = self.date_ms;
         let wall = move || {
             let now = now_ms.load(Ordering::Relaxed) as i64;

@@ -90,7 +90,8 @@ struct Operator {
 pub fn operate(seed: u64) -> Operated {
     random::repeat_from(seed);
     panics::forget();
-    let (trace, clock) = (Trace::default(), Arc::new(AtomicU64::new(0)));
+    let trace = Trace::default();
+    let clock = Arc::new(AtomicU64::new(0));
     let net = Net::new(Rng::of(seed, "net"), trace.clone());
     let mut rng = Rng::of(seed, "operations");
     let nodes = (1..=NODES + 1).map(|id| Node::new(id, &mut rng, &net, &trace, &clock));
@@ -200,8 +201,10 @@ impl Operator {
             let Some(process) = &node.process else {
                 continue;
             };
-            let (replica, granted) = (process.replica.clone(), Arc::clone(&self.granted));
-            let (id, highest_before) = (node.id, self.highest);
+            let replica = process.replica.clone();
+            let granted = Arc::clone(&self.granted);
+            let id = node.id;
+            let highest_before = self.highest;
             process.runtime.spawn(async move {
                 if let Some(fence) = acquire(&replica).await {
                     granted.lock().push(Granted {
@@ -219,7 +222,8 @@ impl Operator {
         let all = std::mem::take(&mut *self.granted.lock());
         for granted in all {
             self.count("lock granted");
-            let (node, fence) = (granted.node, granted.fence);
+            let node = granted.node;
+            let fence = granted.fence;
             if granted.lineage.is_some_and(|it| self.is_outdated(it)) {
                 continue;
             }
@@ -241,12 +245,11 @@ impl Operator {
                 let mut members = members.map(|id| id as usize - 1);
                 members.any(|other| self.lineage(other).is_some_and(|it| old.is_before(it)))
             });
-            let since_ms = match has_met {
-                true => *self.met_since_ms[at].get_or_insert(self.now_ms),
-                false => {
-                    self.met_since_ms[at] = None;
-                    continue;
-                }
+            let since_ms = if has_met {
+                *self.met_since_ms[at].get_or_insert(self.now_ms)
+            } else {
+                self.met_since_ms[at] = None;
+                continue;
             };
             if self.now_ms - since_ms > STOPS_WITHIN_MS {
                 let id = self.nodes[at].id;
@@ -263,13 +266,12 @@ impl Operator {
         }
         if let Err(why) = self.nodes[at].start(&self.setup) {
             self.refused[at] = true;
-            match why.contains("recovered or restored") {
-                true => self.count("old data refused"),
-                false => {
-                    let id = self.nodes[at].id;
-                    let what = format!("nodes start: node {id}: {why}");
-                    self.result.violations.push(what);
-                }
+            if why.contains("recovered or restored") {
+                self.count("old data refused")
+            } else {
+                let id = self.nodes[at].id;
+                let what = format!("nodes start: node {id}: {why}");
+                self.result.violations.push(what);
             }
         }
     }
@@ -376,7 +378,8 @@ impl Operator {
         for node in &mut self.nodes {
             node.kill();
         }
-        let (root, id) = (Path::new("/"), self.nodes[at].id);
+        let root = Path::new("/");
+        let id = self.nodes[at].id;
         let old: Arc<dyn Disk> = Arc::new(self.nodes[at].disk.clone());
         let saved = Saved::from_directory(&old, root).expect("the data is complete");
         let Some(member) = saved.members.get(&id).cloned() else {

@@ -102,7 +102,8 @@ fn new_world(seed: u64, rng: &mut Rng) -> World {
 /// later conditions. Half of the runs stay fast, because they reach more states.
 fn draw_world(world: &mut World) -> Option<Rng> {
     let mut rng = Rng::of(world.seed, "conditions");
-    let (date_ms, has_priorities) = (rng.between(DATES_MS[0], DATES_MS[1]), rng.coin());
+    let date_ms = rng.between(DATES_MS[0], DATES_MS[1]);
+    let has_priorities = rng.coin();
     for node in &mut world.nodes {
         node.date_ms = date_ms.cast_signed();
         node.leader_priority = u8::from(has_priorities && rng.coin());
@@ -341,7 +342,8 @@ impl Verdict {
     /// The command that repeats this run.
     #[must_use]
     pub fn reproduce(&self, plant: Option<&str>) -> String {
-        let (seed, next) = (self.seed, self.seed + 1);
+        let seed = self.seed;
+        let next = self.seed + 1;
         let (environment, feature) = match plant {
             None => (String::new(), ""),
             Some(plant) => {

@@ -267,7 +267,8 @@ impl World {
     }
 
     fn record_pause(&mut self, at: usize) {
-        let (id, now_ms) = (self.nodes[at].id, self.now_ms);
+        let id = self.nodes[at].id;
+        let now_ms = self.now_ms;
         if self.nodes[at].paused_until_ms <= now_ms {
             return;
         }
@@ -395,7 +396,8 @@ impl World {
         for (number, client) in self.clients.iter_mut().enumerate() {
             // A client also sends requests about the leases of the next client.
             let others = &leases[(number + 1) % leases.len()];
-            let (nodes, history) = (&self.nodes, &mut self.history);
+            let nodes = &self.nodes;
+            let history = &mut self.history;
             client.act(self.now_ms, nodes, others, history, &self.answers);
         }
     }
@@ -417,7 +419,8 @@ impl World {
             request: request.clone(),
             response: Response::Unknown,
         });
-        let (replica, service) = (process.replica.clone(), process.service.clone());
+        let replica = process.replica.clone();
+        let service = process.service.clone();
         let answers = self.answers.clone();
         process.runtime.spawn(async move {
             let response = call(&replica, &service, Allowance::default(), request).await;

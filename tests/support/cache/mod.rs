@@ -126,9 +126,10 @@ pub(crate) async fn settled(api: &Api, members: &[&str]) {
         let names = active.filter_map(|member| member["member"].as_str());
         let is_still = ring["table"]["moving"].as_array()?.is_empty();
         Some(
-            match is_still && list.len() == members.len() && names.eq(members.iter().copied()) {
-                true => Progress::Done(()),
-                false => Progress::At(ring["table"]["epoch"].as_u64()),
+            if is_still && list.len() == members.len() && names.eq(members.iter().copied()) {
+                Progress::Done(())
+            } else {
+                Progress::At(ring["table"]["epoch"].as_u64())
             },
         )
     };

@@ -139,7 +139,9 @@ impl Library {
         assert!(output.status.success(), "{}: {errors}", self.name);
         let features = String::from_utf8(output.stdout).unwrap();
         let features: Vec<&str> = features.lines().collect();
-        let (name, version, client) = (self.name, self.version(), self.client);
+        let name = self.name;
+        let version = self.version();
+        let client = self.client;
         format!(
             "| {name} | {version} | {} | {client} |\n",
             features.join(", ")
@@ -200,7 +202,8 @@ impl Contest {
         contenders: usize,
         are_alone: bool,
     ) -> Self {
-        let (mut programs, holds) = (JoinSet::new(), Arc::<Mutex<Vec<Hold>>>::default());
+        let mut programs = JoinSet::new();
+        let holds = Arc::<Mutex<Vec<Hold>>>::default();
         for (nth, &library) in (0..).zip(libraries) {
             let at = matches!(route, Route::Spread).then_some(nth % 3 + 1);
             let mut command = library.command(nodes, at, contenders / libraries.len());
@@ -229,9 +232,10 @@ impl Contest {
             let holds = self.holds.lock();
             let wanted = holds[after..].iter().filter(|hold| is_wanted(hold));
             let served: BTreeSet<_> = wanted.map(|hold| hold.library.clone()).collect();
-            Some(match served.len() == self.libraries {
-                true => Progress::Done(()),
-                false => Progress::At(served),
+            Some(if served.len() == self.libraries {
+                Progress::Done(())
+            } else {
+                Progress::At(served)
             })
         };
         let waited = wait_with_progress("a lock for each library", 2 * TIMEOUT, look);

@@ -138,15 +138,16 @@ impl Naive {
         let outcome = self.with_current_expiry(done.outcome);
         let outcome = self.unless_ended(&call.op, outcome);
         // If the numbers are equal, a node has repeated the command, and not the client.
-        Some(match done.call.number == call.number {
-            true => Reply {
+        Some(if done.call.number == call.number {
+            Reply {
                 revision: done.revision,
                 ..self.new_reply(outcome)
-            },
-            false => Reply {
+            }
+        } else {
+            Reply {
                 replayed: true,
                 ..self.new_reply(outcome)
-            },
+            }
         })
     }
 

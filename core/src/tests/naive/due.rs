@@ -180,7 +180,9 @@ impl Naive {
             self.end_delay(lock);
         }
         while let Some(next) = self.queue(lock).first() {
-            let (session, ticket, until) = (next.session, next.ticket, next.until);
+            let session = next.session;
+            let ticket = next.ticket;
+            let until = next.until;
             let expired = self.has_expired(session) || until <= self.clock;
             if !expired || !self.try_count_end() {
                 return;

@@ -58,9 +58,10 @@ impl Naive {
         let began = session.expires_at.0.saturating_sub(session.ttl.ms());
         session
             .last_ttl
-            .unwrap_or(match session.is_granted || session.opened_for.is_none() {
-                true => (session.ttl, ClusterTime(began)),
-                false => (Ttl::NEVER, ClusterTime(0)),
+            .unwrap_or(if session.is_granted || session.opened_for.is_none() {
+                (session.ttl, ClusterTime(began))
+            } else {
+                (Ttl::NEVER, ClusterTime(0))
             })
     }
 
@@ -172,7 +173,8 @@ impl Naive {
             cause,
             reason: reason.cloned(),
         });
-        let (clock, last_ttl) = (self.clock, Some(self.last_ttl(id)));
+        let clock = self.clock;
+        let last_ttl = Some(self.last_ttl(id));
         let session = self.row_mut(id).unwrap();
         session.last_ttl = last_ttl;
         session.expires_at = clock;

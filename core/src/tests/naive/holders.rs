@@ -63,7 +63,8 @@ impl Naive {
     }
 
     fn begin_lease(&mut self, waited_ms: u64, lease: Lease) -> Outcome {
-        let (id, lock) = (lease.session, lease.lock.clone());
+        let id = lease.session;
+        let lock = lease.lock.clone();
         self.leases.push(lease);
         let owner = self.session(id).unwrap().owner.clone();
         let grant = self.grant_of(id, &lock);
@@ -78,7 +79,9 @@ impl Naive {
 
     pub(super) fn grant(&mut self, wait: &Wait) -> Outcome {
         self.fence += 1;
-        let (id, lock, since) = (wait.session, &wait.lock, self.clock);
+        let id = wait.session;
+        let lock = &wait.lock;
+        let since = self.clock;
         let session = self.row_mut(id).unwrap();
         if session.opened_for.as_ref() == Some(lock) {
             session.expires_at = since.plus_ms(session.ttl.ms());
@@ -183,7 +186,8 @@ impl Naive {
     /// would expire without another renewal. An earlier end stays.
     pub(super) fn revoke(&mut self, lock: &LockName, reason: &Reason, asked: Deadline) -> Outcome {
         let held: Vec<_> = self.leases_on(lock).iter().map(|l| l.fence).collect();
-        let (mut ends, mut without_expiry) = (std::vec![], 0);
+        let mut ends = std::vec![];
+        let mut without_expiry = 0;
         for fence in &held {
             let lease = self.leases.iter().find(|l| l.fence == *fence).unwrap();
             let expires_at = self.ends_at(self.row(lease.session).unwrap());

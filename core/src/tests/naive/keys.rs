@@ -139,7 +139,8 @@ impl Naive {
             if let Some(ttl) = ttl {
                 let until = self.clock.plus_ms(ttl.ms());
                 let session = self.row_mut(held.session).unwrap();
-                (session.ttl, session.expires_at) = (ttl, until);
+                session.ttl = ttl;
+                session.expires_at = until;
             }
             if is_replaced {
                 self.succeed(held, value, &keys.owner);
@@ -158,7 +159,8 @@ impl Naive {
         let new = keys.new_session(nth, ttl.unwrap_or(Ttl::NEVER));
         // The bounds were checked for all keys together.
         let bounds = self.bounds;
-        (self.bounds.sessions, self.bounds.locks) = (usize::MAX, usize::MAX);
+        self.bounds.sessions = usize::MAX;
+        self.bounds.locks = usize::MAX;
         self.acquire_one_lease(&new, &wanted);
         self.bounds = bounds;
         self.row_mut(new.session).unwrap().is_key = true;

@@ -136,7 +136,8 @@ impl Naive {
         if let Some(refusal) = refusal {
             return Outcome::Refused(refusal);
         }
-        let (mut leases, mut hold_until) = (vec![], None);
+        let mut leases = vec![];
+        let mut hold_until = None;
         for want in wants.iter() {
             let grant = if missing.contains(want) {
                 let value = String::new();

@@ -94,7 +94,8 @@ pub(super) fn see(machine: &Machine, words: &Words<'_>) -> String {
     let name = |member: Option<&MemberName>| member.map_or("none", MemberName::as_str).to_string();
     if let Some(slot) = words.number("slot") {
         let slot = u16::try_from(slot).unwrap();
-        let (owner, server) = (view.table.owner(slot), view.table.server(slot));
+        let owner = view.table.owner(slot);
+        let server = view.table.server(slot);
         let epoch = view.table.slot_epoch(slot);
         return format!(
             "owner={} server={} epoch={epoch}",

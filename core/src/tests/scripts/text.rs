@@ -321,7 +321,9 @@ pub(super) fn view(view: &LockView) -> String {
 }
 
 pub(super) fn revoked(lease: &RevokedLease) -> String {
-    let (lock, fence, until) = (&lease.lock, lease.fence, lease.until.0);
+    let lock = &lease.lock;
+    let fence = lease.fence;
+    let until = lease.until.0;
     format!("{lock}#{fence} until={until} ({})", lease.reason)
 }
 

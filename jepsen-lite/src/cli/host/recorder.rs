@@ -137,8 +137,10 @@ impl<'a> Recorder<'a> {
         database.batch_execute(REMOVE).await?;
         let installed = database.batch_execute(INSTALL).await;
         installed.context("cannot record writes in the database")?;
-        let (wall, ttl) = (SystemTime::now().duration_since(UNIX_EPOCH)?, args.ttl);
-        let (wall_ms, ttl_ms) = (wall.as_millis(), ttl.as_millis());
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH)?;
+        let ttl = args.ttl;
+        let wall_ms = wall.as_millis();
+        let ttl_ms = ttl.as_millis();
         let begin = format!("INSERT INTO jepsen_lite.run VALUES ({wall_ms}, {ttl_ms})");
         database.batch_execute(&begin).await?;
         let count = counting.prepare(ENTERED).await?;
@@ -186,7 +188,8 @@ impl<'a> Recorder<'a> {
         let database = Arc::clone(&self.following);
         let insert = "INSERT INTO jepsen_lite.events VALUES ($1::text::jsonb)";
         let insert = database.prepare(insert).await?;
-        let (taken_over, mut holds) = (self.taken_over.clone(), Holds::default());
+        let taken_over = self.taken_over.clone();
+        let mut holds = Holds::default();
         tokio::spawn(async move {
             while let Some(notice) = events.next().await {
                 match notice {
@@ -218,7 +221,8 @@ impl<'a> Recorder<'a> {
 
     /// Records the writes to the tables from now on.
     pub(super) async fn watch(&self) -> anyhow::Result<()> {
-        let (counter, mut is_found) = (&self.args.counter, false);
+        let counter = &self.args.counter;
+        let mut is_found = false;
         for table in &self.args.table {
             let watch = "SELECT jepsen_lite.watch($1::text::regclass, $2)";
             let watched = self.database.query_one(watch, &[table, counter]).await;

@@ -80,7 +80,9 @@ impl Findings {
     pub(super) fn judge(&self, out: &Path, faults: &[Fault], end: u64) -> anyhow::Result<Verdict> {
         let mut properties = Vec::from(RULES.map(|rule| self.property(rule)));
         let is_data_checked = properties[2..].iter().any(|rule| rule.checked > 0);
-        let (writes, lost, stopped) = (self.writes, self.lost.len(), self.stopped);
+        let writes = self.writes;
+        let lost = self.lost.len();
+        let stopped = self.stopped;
         let mut notes = vec![format!(
             "Writes: {writes}. Holders that lost their lock: {lost}. Stopped by fences: {stopped}."
         )];

@@ -33,7 +33,8 @@ fn check_epochs(history: &History, findings: &mut Findings) {
     reads.sort_by_key(|call| (call.revision, number(call, "epoch")));
     findings.checked = reads.len() as u64;
     for pair in reads.windows(2) {
-        let (before, after) = (number(pair[0], "epoch"), number(pair[1], "epoch"));
+        let before = number(pair[0], "epoch");
+        let after = number(pair[1], "epoch");
         if after < before || (pair[0].revision == pair[1].revision && after != before) {
             let what = format!(
                 "epoch {} at revision {} is followed by epoch {} at revision {}",

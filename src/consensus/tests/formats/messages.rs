@@ -24,7 +24,8 @@ use crate::network::{Identity, Position, Purpose, Rejection, Target, Welcome, he
 
 /// Samples of the messages of openraft, which another version of it could change.
 pub(super) fn raft() -> Vec<(&'static str, Vec<u8>)> {
-    let (vote, last) = (Vote::new(3, 1), Some(log_id()));
+    let vote = Vote::new(3, 1);
+    let last = Some(log_id());
     let replies: [Result<StreamAppendResult<Types>, _>; 2] = [Ok(Ok(last)), Err("why")];
     let vote_reply: Result<_, String> = Ok(VoteResponse::<Types>::new(vote, last, true));
     let stream_replies: [StreamAppendResult<Types>; 3] = [
@@ -182,7 +183,9 @@ fn pre_vote() -> wire::PreVote {
 
 /// All refusals of operations, with all limits and causes.
 fn refusals() -> Vec<Refusal> {
-    let (session, lock, until) = (session(1), lock("a"), ClusterTime(9));
+    let session = session(1);
+    let lock = lock("a");
+    let until = ClusterTime(9);
     let holder = Holder {
         session,
         owner: Owner::parse("worker").unwrap(),
@@ -289,7 +292,8 @@ fn change_errors() -> [MembershipError; 4] {
 }
 
 fn rejections() -> Vec<Rejection> {
-    let (expected, found) = (1, 2);
+    let expected = 1;
+    let found = 2;
     let text = str::to_owned;
     vec![
         Rejection::WrongMagic,

@@ -50,12 +50,14 @@ fn revisions(reader: &Reader) -> Vec<u64> {
 fn readers_of_a_subject_share_a_batch_and_others_are_not_woken() {
     let readers = Readers::new(0);
     let subject = Subject::Locks("a/".to_owned());
-    let (one, two) = (readers.join(subject.clone()), readers.join(subject));
+    let one = readers.join(subject.clone());
+    let two = readers.join(subject);
     let other = readers.join(Subject::Locks("b/".to_owned()));
     let events = [granted(1, "a/1"), granted(2, "c"), granted(3, "a/2")];
     assert!(readers.groups.lock().collect(&events));
     deliver_all(&readers);
-    let (first, second) = (waiting(&one), waiting(&two));
+    let first = waiting(&one);
+    let second = waiting(&two);
     assert_eq!(first.len(), 1);
     assert_eq!(first[0].notices.len(), 2);
     assert!(Arc::ptr_eq(&first[0], &second[0]));

@@ -3,7 +3,8 @@ use super::*;
 #[test]
 fn crash_keeps_synced_data_and_tears_the_rest() {
     let disk = FaultDisk::new();
-    let (dir, path) = (Path::new("d"), Path::new("d/f"));
+    let dir = Path::new("d");
+    let path = Path::new("d/f");
     let file = disk.create(path).unwrap();
     file.write_at(b"safe", 0).unwrap();
     file.sync_data().unwrap();
@@ -25,7 +26,8 @@ fn crash_keeps_synced_data_and_tears_the_rest() {
 #[test]
 fn sync_of_a_directory_does_not_sync_the_names_in_others() {
     let disk = FaultDisk::new();
-    let (one, other) = (Path::new("one"), Path::new("other"));
+    let one = Path::new("one");
+    let other = Path::new("other");
     for dir in [one, other] {
         disk.create(&dir.join("f")).unwrap();
     }

@@ -117,7 +117,8 @@ impl Run {
     }
 
     fn read(&mut self) {
-        let (first, end) = (self.model.first, self.model.end());
+        let first = self.model.first;
+        let end = self.model.end();
         assert_eq!(self.wal.entries(), first..end);
         let from = self.rng.random_range(first..=end);
         let until = self.rng.random_range(from..=end);
@@ -161,7 +162,8 @@ impl Run {
             "{found:?} is none of {:?}",
             self.possible
         );
-        (self.disk, self.wal) = (disk, wal);
+        self.disk = disk;
+        self.wal = wal;
         self.model = found;
         self.possible = vec![self.model.clone()];
     }

@@ -21,7 +21,8 @@ impl Operator {
         let replica = self.replica(leader)?;
         let status = replica.status();
         // A leader that is out of touch knows no leader, and shows itself as a voter.
-        let (leader_id, mut members) = (status.leader?, status.members);
+        let leader_id = status.leader?;
+        let mut members = status.members;
         members.retain(|member| member.id != leader_id);
         let is_healthy = members.iter().all(|member| {
             let is_voter = member.role == MemberRole::Voter;
@@ -61,7 +62,8 @@ impl Operator {
 
     /// Removes a node, which then starts again without its data.
     pub(super) fn remove(&mut self, at: usize, leader: usize) {
-        let (id, is_healthy) = (self.nodes[at].id, self.healthy_followers(leader).is_some());
+        let id = self.nodes[at].id;
+        let is_healthy = self.healthy_followers(leader).is_some();
         self.change(leader, "remove", move |replica| async move {
             let _ = replica.remove(id).await;
         });
@@ -113,7 +115,8 @@ impl Operator {
             return;
         };
         let (behind, rest) = followers.split_at(followers.len() / 2);
-        let (at, others) = (rest[0], [&rest[1..], &[leader]].concat());
+        let at = rest[0];
+        let others = [&rest[1..], &[leader]].concat();
         if with_twin {
             self.count("second process with one id");
             self.nodes[TWIN].kill();
@@ -131,12 +134,11 @@ impl Operator {
         behind.iter().for_each(|at| self.nodes[*at].kill());
         self.run_for(1_000);
         others.iter().for_each(|at| self.nodes[*at].kill());
-        match with_twin {
-            true => {
-                self.nodes[at].kill();
-                self.swap_twins(at);
-            }
-            false => self.restart_empty(at),
+        if with_twin {
+            self.nodes[at].kill();
+            self.swap_twins(at);
+        } else {
+            self.restart_empty(at);
         }
         behind.iter().for_each(|at| self.start(*at));
         self.run_for(3_000);

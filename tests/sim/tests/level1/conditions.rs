@@ -49,7 +49,8 @@ fn send(world: &mut World, at: usize) -> usize {
 
 /// Sends commands to a node until one is committed, and returns how long that took.
 fn commit_ms(world: &mut World, at: usize) -> u64 {
-    let (began_ms, mut call) = (world.now_ms, send(world, at));
+    let began_ms = world.now_ms;
+    let mut call = send(world, at);
     let is_committed = world.until(30_000, |world| {
         let is_committed = world.history[call].reply().is_some();
         if !is_committed && world.history[call].answered_ms.is_some() {
@@ -66,12 +67,14 @@ const LOSSES: [fn(&mut World, usize); 4] = [
     |world, leader| world.kill(leader, 100),
     |world, leader| world.kill(leader, 1_000_000),
     |world, leader| {
-        let (alone, all) = (world.nodes[leader].id, [1, 2, 3, 4, 5]);
+        let alone = world.nodes[leader].id;
+        let all = [1, 2, 3, 4, 5];
         let links = links_where(&all, |one, other| one == alone || other == alone);
         world.net.cut_only(links);
     },
     |world, leader| {
-        let (process, before) = (process(world, leader), term(world));
+        let process = process(world, leader);
+        let before = term(world);
         let replica = process.replica.clone();
         (process.runtime).spawn(async move { replica.transfer(None).await.unwrap() });
         let is_later = |world: &mut World| world.leader().is_some() && term(world) > before;
@@ -90,7 +93,8 @@ fn leader_is_replaced_under_all_conditions() {
             world.run_coarsely_for(3_000);
             // The disks become slow without a warning: nothing is written before the loss.
             world.set_conditions(conditions(round_trip_ms, sync_ms));
-            let (leader, before) = (world.leader().unwrap(), term(&world));
+            let leader = world.leader().unwrap();
+            let before = term(&world);
             lose(&mut world, leader);
             let took_ms = commit_ms(&mut world, (leader + 1) % 3);
             assert!(took_ms <= 700 + world.allowance_ms, "{what}: {took_ms} ms");

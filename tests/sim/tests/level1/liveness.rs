@@ -42,7 +42,8 @@ fn with_leader_that_cannot_connect(voters: u64, faulty: &[u64]) -> World {
 fn hand_over_to_node_that_cannot_connect(world: &mut World, faulty: &[u64]) {
     let links = links_where(&[1, 2, 3, 4, 5], |from, _| faulty.contains(&from));
     world.net.add_fault(LinkFault::RejectsNew, links);
-    let (leader, to) = (replica(world, 0), Some(faulty[0]));
+    let leader = replica(world, 0);
+    let to = Some(faulty[0]);
     process(world, 0)
         .runtime
         .spawn(async move { leader.transfer(to).await });
@@ -63,10 +64,8 @@ fn after_a_pause_during_a_vote() -> World {
 
 /// The obstacles in the status of node 1.
 fn obstacles(world: &mut World) -> Vec<String> {
-    let (service, (said, heard)) = (
-        process(world, 0).service.clone(),
-        std::sync::mpsc::channel(),
-    );
+    let service = process(world, 0).service.clone();
+    let (said, heard) = std::sync::mpsc::channel();
     let ask = async move { said.send(service.cluster().await.body.obstacles()) };
     let asked = process(world, 0).runtime.spawn(ask);
     world.until(GRANT_MS_MAX, |_| asked.is_finished());

@@ -29,7 +29,8 @@ fn run_without_violations(seed: u64) -> Verdict {
 fn runs_of_the_same_seed_are_identical() {
     on_simulation_thread(|| {
         let traces = [1, 5].map(|seed| {
-            let (one, other) = (run_without_violations(seed), run(seed));
+            let one = run_without_violations(seed);
+            let other = run(seed);
             assert_eq!(one.trace, other.trace, "two runs of seed {seed} differ");
             assert_eq!(one.answered, other.answered);
             assert!(one.answered > 100, "seed {seed} has too few answered calls");
