@@ -149,7 +149,7 @@ impl Sub for Usage {
 pub(crate) enum Room {
     /// Up to the limits.
     Normal,
-    /// Into the reserve above each limit, see [`crate::Keys::is_upkeep`].
+    /// Into the reserve above each limit, see [`crate::Keys::is_high_priority`].
     Reserve,
 }
 

@@ -1,12 +1,12 @@
 //! What a connection may use of the threads and the memory of its node, whatever its protocol.
 //!
-//! All connections with one access token share an [`Account`]. Each connection runs in
-//! [`Budget::run`], which gives it [time](super::slice) and settles its [memory](super::memory)
+//! All connections with one access token share an [`TokenBudget`]. Each connection runs in
+//! [`ConnectionBudget::run`], which gives it [time](super::slice) and settles its [memory](super::memory)
 //! after each step. A protocol has three duties:
 //!
-//! - It runs its requests through [`Budget::request`], which keeps the steps short.
+//! - It runs its requests through [`ConnectionBudget::request`], which keeps the steps short.
 //! - It keeps a [`Charge`] for each buffer whose size the client decides, and sets the [`Phase`].
-//! - It passes work that cannot be divided into steps to [`Budget::compute`].
+//! - It passes work that cannot be divided into steps to [`ConnectionBudget::compute`].
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -33,7 +33,7 @@ pub(super) const WORK_BYTES_MAX: usize = TOKEN_BYTES_MAX[Phase::Working as usize
 
 /// What the connections of one access token share at a node.
 #[derive(Debug, Default)]
-pub(crate) struct Account {
+pub(crate) struct TokenBudget {
     slices: Slices,
     /// Its bytes in flight, for each [`Phase`].
     pub(crate) bytes: [AtomicUsize; 3],
@@ -48,7 +48,7 @@ pub(crate) struct Account {
 /// A token has one computation of each kind at a time, so that its renewals wait for no other.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Lane {
-    Upkeep,
+    HighPriority,
     Bodies,
     Scripts,
     Reads,
@@ -56,18 +56,18 @@ pub(crate) enum Lane {
 
 /// What the connections of a node share.
 #[derive(Debug, Default)]
-pub(crate) struct Resources {
+pub(crate) struct NodeBudget {
     scheduler: Scheduler,
     holdings: Mutex<Holdings>,
     /// For connections that have not shown an access token.
-    anonymous: Arc<Account>,
+    anonymous: Arc<TokenBudget>,
 }
 
 /// The budget of a connection.
 #[derive(Debug)]
-pub(crate) struct Budget {
-    node: Arc<Resources>,
-    account: Mutex<Arc<Account>>,
+pub(crate) struct ConnectionBudget {
+    node: Arc<NodeBudget>,
+    account: Mutex<Arc<TokenBudget>>,
     /// Whether the connection sends a stream of events or messages.
     pub(crate) is_stream: AtomicBool,
     pub(crate) phase: Mutex<Phase>,
@@ -82,12 +82,12 @@ pub(crate) struct Budget {
 /// Counts memory for a connection, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Charge {
-    budget: Arc<Budget>,
+    budget: Arc<ConnectionBudget>,
     bytes: usize,
 }
 
-impl Budget {
-    pub(crate) fn new(node: &Arc<Resources>) -> Arc<Self> {
+impl ConnectionBudget {
+    pub(crate) fn new(node: &Arc<NodeBudget>) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
             account: Mutex::new(Arc::clone(&node.anonymous)),
@@ -109,7 +109,7 @@ impl Budget {
 
     /// From now on, the connection uses this account. Returns whether it had another one. Its step
     /// then ends, so that it does not work on at the cost of that one.
-    pub(super) fn assign(&self, account: &Arc<Account>) -> bool {
+    pub(super) fn assign(&self, account: &Arc<TokenBudget>) -> bool {
         let before = std::mem::replace(&mut *self.account.lock(), Arc::clone(account));
         let is_new = !Arc::ptr_eq(&before, account);
         is_new.then(|| *self.step_begun.lock() -= STEP).is_some()
@@ -230,12 +230,12 @@ impl Budget {
         }
     }
 
-    fn account(&self) -> Arc<Account> {
+    fn account(&self) -> Arc<TokenBudget> {
         Arc::clone(&self.account.lock())
     }
 }
 
-impl Drop for Budget {
+impl Drop for ConnectionBudget {
     fn drop(&mut self) {
         self.settle();
     }

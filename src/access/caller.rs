@@ -11,10 +11,10 @@ use lockring_core::{
 };
 
 use super::budget::WORK_BYTES_MAX;
-use super::{AccessError, AccessScope, Budget, Charge, Tenant};
+use super::{AccessError, AccessScope, Charge, ConnectionBudget, Tenant};
 use crate::config::Permission;
 use crate::service::{
-    Acquired, Allowance, Answer, Freshness, Key, RenewedSession, Service, ServiceError,
+    Acquired, Answer, Freshness, Key, Proposer, RenewedSession, Service, ServiceError,
 };
 
 /// So many copies of an operation exist until it is committed, for retries and in the queue.
@@ -26,7 +26,7 @@ pub(crate) struct Caller {
     pub(crate) service: Service,
     pub(crate) tenant: Tenant,
     /// That of its connection.
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<ConnectionBudget>,
     /// Whether an acquire may wait for its lock before it responds.
     pub(crate) may_wait: bool,
 }
@@ -39,8 +39,8 @@ impl Caller {
         op: Op,
         take: impl FnOnce(Outcome) -> Result<T, Outcome>,
     ) -> Result<Answer<T>, AccessError> {
-        let (allowance, _charge) = self.admit(&op).await?;
-        self.note(self.service.commit(&allowance, key, op, take).await)
+        let (proposer, _charge) = self.admit(&op).await?;
+        self.note(self.service.commit(&proposer, key, op, take).await)
     }
 
     /// As [`Service::acquire`], after checking that the client may do this.
@@ -49,8 +49,8 @@ impl Caller {
         key: Key,
         acquire: Acquire,
     ) -> Result<Answer<Acquired>, AccessError> {
-        let (allowance, _charge) = self.admit(&Op::Acquire(acquire.clone())).await?;
-        let acquired = self.service.acquire(allowance, key, acquire, self.may_wait);
+        let (proposer, _charge) = self.admit(&Op::Acquire(acquire.clone())).await?;
+        let acquired = self.service.acquire(proposer, key, acquire, self.may_wait);
         self.note(acquired.await)
     }
 
@@ -122,21 +122,21 @@ impl Caller {
     }
 
     /// Checks that the client may send this operation now.
-    async fn admit(&self, op: &Op) -> Result<(Allowance, Charge), AccessError> {
+    async fn admit(&self, op: &Op) -> Result<(Proposer, Charge), AccessError> {
         let charge = self.budget.charge(COPIES * op.size());
         let rules = op.rules();
         let tenant = &self.tenant;
-        if !rules.is_upkeep {
+        if !rules.is_high_priority {
             tenant.count_request()?;
             self.check_room()?;
         }
         self.check_rights(&rules).await?;
-        let allowance = Allowance {
+        let proposer = Proposer {
             token_id: tenant.token_id().unwrap_or_default(),
             quotas: tenant.quotas(),
             budget: Some(Arc::clone(&self.budget) as _),
         };
-        Ok((allowance, charge))
+        Ok((proposer, charge))
     }
 
     /// Checks that the client may send an operation with these rules.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::Tenant;
-use super::budget::{Budget, Resources};
+use super::budget::{ConnectionBudget, NodeBudget};
 use crate::config::Limits;
 
 /// For connections without an access token, the limit per address is divided by this.
@@ -22,7 +22,7 @@ const REPLACED_MAX: usize = 64;
 pub(crate) struct Connections {
     pub(crate) limits: Limits,
     counts: Mutex<Counts>,
-    resources: Arc<Resources>,
+    resources: Arc<NodeBudget>,
 }
 
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ struct Counts {
 struct AddressCounts {
     open: usize,
     /// Those of clients that have not sent an access token yet, oldest first, with
-    /// [`Budget::closing`].
+    /// [`ConnectionBudget::closing`].
     unknown: BTreeMap<u64, CancellationToken>,
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct Admitted {
     connections: Arc<Connections>,
     address: IpAddr,
     number: u64,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<ConnectionBudget>,
 }
 
 impl Connections {
@@ -115,7 +115,7 @@ impl Connections {
         counts.total += 1;
         counts.newest += 1;
         let number = counts.newest;
-        let budget = Budget::new(&self.resources);
+        let budget = ConnectionBudget::new(&self.resources);
         let here = counts.by_address.entry(address).or_default();
         here.open += 1;
         if !is_known {

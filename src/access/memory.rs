@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio_util::sync::CancellationToken;
 
-use super::Account;
+use super::TokenBudget;
 
 /// What a connection can hold without being counted. The limit of connections bounds that.
 pub(super) const SMALL_BYTES: usize = 16 << 10;
@@ -30,7 +30,7 @@ pub(crate) enum Phase {
 /// A connection that holds more than [`SMALL_BYTES`].
 #[derive(Debug)]
 pub(super) struct Holding {
-    pub(super) account: Arc<Account>,
+    pub(super) account: Arc<TokenBudget>,
     pub(super) phase: Phase,
     pub(super) bytes: usize,
     pub(super) closing: CancellationToken,

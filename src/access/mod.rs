@@ -19,7 +19,7 @@ use arc_swap::{ArcSwap, Guard};
 
 use crate::config::Limits;
 
-pub(crate) use budget::{Account, Budget, Charge, Lane};
+pub(crate) use budget::{Charge, ConnectionBudget, Lane, TokenBudget};
 pub(crate) use caller::Caller;
 pub(crate) use connections::{Admitted, Connections};
 pub(crate) use error::AccessError;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use lockring_core::{Reason, TokenId, Usage, limits};
 
 use super::AccessError;
-use super::budget::Account;
+use super::budget::TokenBudget;
 use super::rate::Rate;
 use crate::config::{Pattern, Permission, Token};
 
@@ -16,7 +16,7 @@ struct Shared {
     /// `None` if no tokens are configured.
     token_id: Option<TokenId>,
     requests: Rate,
-    account: Arc<Account>,
+    account: Arc<TokenBudget>,
 }
 
 /// All clients with the same access token, or all clients if no tokens are configured.
@@ -151,7 +151,7 @@ impl Tenant {
     }
 
     /// What its connections share at this node.
-    pub(crate) fn account(&self) -> &Arc<Account> {
+    pub(crate) fn account(&self) -> &Arc<TokenBudget> {
         &self.0.account
     }
 

@@ -10,19 +10,23 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Duration, Instant, timeout};
 
 use super::Phase::{self, Receiving, Sending, Working};
-use super::budget::{Account, Budget, Charge, Lane, Resources};
+use super::budget::{Charge, ConnectionBudget, Lane, NodeBudget, TokenBudget};
 use super::slice::Slices;
 use crate::step::STEP;
 
-fn connect(node: &Arc<Resources>, account: &Arc<Account>) -> Arc<Budget> {
-    let budget = Budget::new(node);
+fn connect(node: &Arc<NodeBudget>, account: &Arc<TokenBudget>) -> Arc<ConnectionBudget> {
+    let budget = ConnectionBudget::new(node);
     budget.assign(account);
     budget
 }
 
 /// How many steps of 1 ms 100 event streams of a client make, while another task makes five.
 /// That task is a connection of the same client if `is_request` is `true`.
-async fn steps_meanwhile(node: &Arc<Resources>, account: &Arc<Account>, is_request: bool) -> u64 {
+async fn steps_meanwhile(
+    node: &Arc<NodeBudget>,
+    account: &Arc<TokenBudget>,
+    is_request: bool,
+) -> u64 {
     let steps = Arc::new(AtomicU64::new(0));
     let mut connections = JoinSet::new();
     for _ in 0..100 {
@@ -81,10 +85,10 @@ async fn long_step_causes_no_pause_beside_another_token() {
     assert_eq!(slices.wait(true, queue).await, begun + STEP);
 }
 
-type Holder = (Arc<Budget>, Charge);
+type Holder = (Arc<ConnectionBudget>, Charge);
 
 /// A connection that holds so many KiB.
-fn hold(node: &Arc<Resources>, account: &Arc<Account>, phase: Phase, kib: usize) -> Holder {
+fn hold(node: &Arc<NodeBudget>, account: &Arc<TokenBudget>, phase: Phase, kib: usize) -> Holder {
     let budget = connect(node, account);
     *budget.phase.lock() = phase;
     let charge = budget.charge(kib << 10);
@@ -125,7 +129,7 @@ async fn busy_token_can_begin_only_small_requests() {
 
 #[tokio::test]
 async fn computation_of_a_disconnected_client_delays_the_next_one() {
-    let budget = Budget::new(&Arc::default());
+    let budget = ConnectionBudget::new(&Arc::default());
     let (started, has_started) = oneshot::channel();
     let (finish, may_finish) = mpsc::channel::<()>();
     let first = budget.compute(Lane::Reads, move || {

@@ -11,7 +11,7 @@ use lockring_core::NodeId;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::leadership::{Action, Event};
-use super::replica::Parts;
+use super::replica::ReplicaInner;
 use super::wire::{self, PreVote};
 
 /// How long a voter may take for its answer to a pre-vote.
@@ -20,7 +20,7 @@ const ANSWER_WITHIN: Duration = Duration::from_millis(200);
 /// How long a voter may take to notice that the process of the leader has ended.
 const NOTICED_WITHIN: Duration = Duration::from_millis(60);
 
-impl Parts {
+impl ReplicaInner {
     /// Runs until the replica stops.
     pub(super) async fn run_leadership(self: Arc<Self>) {
         let mut timer = interval(self.settings.tick());
@@ -63,9 +63,9 @@ impl Parts {
                 });
             }
             Action::Campaign(terms) => {
-                let slack_ms = self.links.health.slack().as_millis();
+                let margin_ms = self.links.health.timeout_margin().as_millis();
                 let pre_vote = false;
-                tracing::info!(slack_ms, "there is no leader, starting an election");
+                tracing::info!(margin_ms, "there is no leader, starting an election");
                 for _ in 0..terms {
                     // If openraft has stopped, so does this task.
                     let _ = self.raft.trigger().elect(pre_vote).await;

@@ -33,7 +33,7 @@ mod replica;
 mod role;
 mod ping;
 mod requests;
-mod upkeep;
+mod maintenance;
 mod members;
 mod election;
 mod serve;

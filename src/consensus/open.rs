@@ -13,16 +13,18 @@ use super::batching::batcher::{Batcher, Writer};
 use super::log::applier::{AppliedState, Applier, Raft};
 use super::log::journal::Journal;
 use super::log::snapshot::SnapshotStore;
+use super::maintenance::compaction::snapshot_when_needed;
 use super::net::links::Links;
 use super::net::peers::Peers;
 use super::raft;
-use super::replica::{Parts, Replica};
+use super::replica::{Replica, ReplicaInner};
 use super::settings::RaftSettings;
 use super::status::{JoinStatus, Role};
 use super::tasks::{OwnThread, Tasks};
-use super::upkeep::compaction::snapshot_when_needed;
 use crate::clock::ClusterClock;
-use crate::network::{Dialer, Identity, Lineage, Listener, PeerLimits, Rejection, Transport};
+use crate::network::{
+    ClusterIncarnation, Dialer, Identity, Listener, PeerLimits, Rejection, Transport,
+};
 use crate::random;
 use crate::storage::history::History;
 use crate::storage::offload::offload;
@@ -87,9 +89,12 @@ impl Replica {
         let files = options.snapshots.clone();
         let snapshots = offload(move || SnapshotStore::open(files)).await.flatten();
         let snapshots = Arc::new(snapshots.map_err(OpenError::Storage)?);
-        let lineage = stored_lineage(&journal, &snapshots).map_err(OpenError::Storage)?;
-        if let Some(lineage) = lineage {
-            identity.lineage.get_or_init(|| lineage);
+        let cluster_incarnation =
+            stored_cluster_incarnation(&journal, &snapshots).map_err(OpenError::Storage)?;
+        if let Some(cluster_incarnation) = cluster_incarnation {
+            identity
+                .cluster_incarnation
+                .get_or_init(|| cluster_incarnation);
         }
         let id = identity.id;
         let dialer = Dialer::new(Arc::clone(&options.transport), identity, options.limits);
@@ -113,7 +118,7 @@ impl Replica {
             return Err(OpenError::RefusedData(refusal));
         }
         let (role_sender, role) = watch::channel(Role::default());
-        let parts = Arc::new(Parts {
+        let inner = Arc::new(ReplicaInner {
             id,
             settings,
             raft,
@@ -136,9 +141,9 @@ impl Replica {
             current_until: Mutex::default(),
             leadership: Arc::default(),
         });
-        let tasks = start(&parts, &options, role_sender, states).await?;
+        let tasks = start(&inner, &options, role_sender, states).await?;
         Ok(Self {
-            parts,
+            inner,
             tasks: Arc::new(Mutex::new(Some(tasks))),
             _thread: None,
         })
@@ -147,17 +152,20 @@ impl Replica {
 
 /// The cluster that the data belongs to. Also checks that the log continues the snapshot: openraft
 /// does that only if the log says that later entries are committed.
-fn stored_lineage(journal: &Journal, snapshots: &SnapshotStore) -> io::Result<Option<Lineage>> {
+fn stored_cluster_incarnation(
+    journal: &Journal,
+    snapshots: &SnapshotStore,
+) -> io::Result<Option<ClusterIncarnation>> {
     let newest = snapshots.current().map(|(meta, _)| meta);
     journal.check_continues(newest.as_ref().and_then(|meta| meta.last_log_id))?;
     match newest {
-        Some(meta) => Ok(raft::lineage(meta.last_membership.membership())),
-        None => journal.lineage(),
+        Some(meta) => Ok(raft::cluster_incarnation(meta.last_membership.membership())),
+        None => journal.cluster_incarnation(),
     }
 }
 
 async fn start(
-    parts: &Arc<Parts>,
+    inner: &Arc<ReplicaInner>,
     options: &Options,
     role: watch::Sender<Role>,
     states: mpsc::Receiver<Frozen>,
@@ -166,7 +174,7 @@ async fn start(
         &*options.transport,
         &options.listen,
         Arc::clone(&options.identity),
-        Arc::clone(parts),
+        Arc::clone(inner),
         options.limits,
     );
     let listener = listener.await.map_err(|source| OpenError::Listen {
@@ -174,17 +182,17 @@ async fn start(
         source,
     })?;
     let role = Arc::new(role);
-    let own = || Arc::clone(parts);
-    let raft = parts.raft.clone();
-    let bytes = parts.applied.bytes_since_snapshot.subscribe();
+    let own = || Arc::clone(inner);
+    let raft = inner.raft.clone();
+    let bytes = inner.applied.bytes_since_snapshot.subscribe();
     let writer = Writer {
-        queue: Arc::clone(&parts.batcher.queue),
-        role: parts.role.clone(),
-        settings: parts.settings,
+        queue: Arc::clone(&inner.batcher.queue),
+        role: inner.role.clone(),
+        settings: inner.settings,
         check_deadlines: true,
         raft: raft.clone(),
-        applied: Arc::clone(&parts.applied),
-        links: Arc::clone(&parts.links),
+        applied: Arc::clone(&inner.applied),
+        links: Arc::clone(&inner.links),
     };
     let mut others = JoinSet::new();
     others.spawn(own().watch_join_status());
@@ -196,7 +204,7 @@ async fn start(
     others.spawn(snapshot_when_needed(
         raft,
         bytes,
-        parts.settings.snapshot_bytes,
+        inner.settings.snapshot_bytes,
     ));
     others.spawn(own().trim_log());
     let role = AbortOnDropHandle::new(tokio::spawn(own().watch_role(role)));

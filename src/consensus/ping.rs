@@ -20,14 +20,14 @@ use openraft::{LogIdOptionExt, ServerState};
 
 use super::leadership::{Action, Event, View};
 use super::raft::Membership;
-use super::replica::Parts;
+use super::replica::ReplicaInner;
 use super::wire::{self, Pong};
 use crate::{clock, random};
 
 /// A connection on which nothing arrives for this long, and for the election timeout, is replaced.
 const ANSWER_WITHIN: Duration = Duration::from_millis(700);
 
-impl Parts {
+impl ReplicaInner {
     /// Begins the next tick, and returns its calls to the other members.
     pub(super) fn begin_tick(&self) -> Vec<BoxFuture<'_, Option<Event>>> {
         let membership = self.links.membership().unwrap_or_default();
@@ -70,7 +70,7 @@ impl Parts {
     pub(super) async fn ping(&self, id: NodeId) -> Option<Pong> {
         let calls = self.links.calls(id, &self.links.member(id)?, wire::CONTROL);
         let election = Duration::from_millis(self.settings.election_ms);
-        let within = ANSWER_WITHIN + election + self.links.health.link_slack();
+        let within = ANSWER_WITHIN + election + self.links.health.link_margin();
         let answer = calls.call(wire::PING, wire::encode(&()), within).await;
         wire::decode(&answer.ok()?).ok()
     }
@@ -131,18 +131,18 @@ impl Parts {
         let matched = links.confirmed().positions.into_iter();
         let voters: Vec<_> = members.voter_ids().filter(|id| *id != self.id).collect();
         let round_trip = |id: &NodeId| Some((*id, links.health.round_trip(*id)?.median));
-        let in_touch = self.role.borrow().in_touch;
+        let reaches_quorum = self.role.borrow().reaches_quorum;
         View {
             id: self.id,
             tick: links.health.tick(),
             tick_length: self.settings.tick(),
             jitter: random::between(0, 2),
-            slack: links.health.slack(),
+            timeout_margin: links.health.timeout_margin(),
             term: self.journal.term(),
             is_elected: self.is_elected(),
             is_voter: self.is_voter(),
             has_majority: links.has_majority(),
-            in_touch,
+            reaches_quorum,
             contact_limit: self.settings.contact_limit(),
             last_log_id: self.journal.last(),
             snapshot_bytes: self.snapshots.received_bytes.load(Relaxed),

@@ -21,7 +21,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::settings::RaftSettings;
 use super::status::Role;
-use crate::network::Lineage;
+use crate::network::ClusterIncarnation;
 
 /// The Tokio runtime, with election timeouts that are derived from the seed of a
 /// [`Runtime::scope`]. openraft and its streams must be started in such a scope.
@@ -55,8 +55,8 @@ pub struct Member {
     /// so does not know for which leaders it has voted.
     pub incarnation: u64,
     /// The cluster. All members have the same: openraft stores only the nodes of a membership, and
-    /// this way the lineage is in every log and snapshot.
-    pub lineage: Lineage,
+    /// this way the cluster incarnation is in every log and snapshot.
+    pub cluster_incarnation: ClusterIncarnation,
     /// The nodes that were removed only to be added again. All members have the same, too.
     pub rejoining: BTreeMap<NodeId, Addresses>,
 }
@@ -76,16 +76,18 @@ pub(super) fn start_numbers(
     members: &openraft::Membership<u64, Member>,
 ) {
     if log_id.index == 0
-        && let Some(lineage) = lineage(members)
+        && let Some(cluster_incarnation) = cluster_incarnation(members)
     {
-        machine.skip_numbers(lineage.generation);
+        machine.skip_numbers(cluster_incarnation.generation);
     }
 }
 
 /// The cluster to which these members belong. `None` if there are no members.
-pub(super) fn lineage(members: &openraft::Membership<u64, Member>) -> Option<Lineage> {
+pub(super) fn cluster_incarnation(
+    members: &openraft::Membership<u64, Member>,
+) -> Option<ClusterIncarnation> {
     let mut nodes = members.nodes();
-    nodes.next().map(|(_, member)| member.lineage)
+    nodes.next().map(|(_, member)| member.cluster_incarnation)
 }
 
 /// How much higher a received term may be than that of this node. A term above that is an error or

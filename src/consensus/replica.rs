@@ -1,6 +1,6 @@
 //! The state of a replica, and what it reports.
 //!
-//! [`Parts`] is the state that all tasks of the replica share. Each of the files after this one
+//! [`ReplicaInner`] is the state that all tasks of the replica share. Each of the files after this one
 //! adds one ability to it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -31,13 +31,13 @@ use super::status::{
 use super::tasks::{OwnThread, Tasks};
 use super::wire::{self, ReadPoint};
 use crate::latency::Spread;
-use crate::network::Lineage;
+use crate::network::ClusterIncarnation;
 use crate::storage::wal::Wal;
 
 /// A replica of the state machine, and the only access to the log. Clones are the same replica.
 #[derive(Clone)]
 pub struct Replica {
-    pub(super) parts: Arc<Parts>,
+    pub(super) inner: Arc<ReplicaInner>,
     /// `None` after a shutdown.
     pub(super) tasks: Arc<Mutex<Option<Tasks>>>,
     /// The thread of the tasks, if they have one of their own.
@@ -45,7 +45,7 @@ pub struct Replica {
 }
 
 /// What the tasks of a replica share.
-pub(super) struct Parts {
+pub(super) struct ReplicaInner {
     pub(super) id: NodeId,
     pub(super) settings: RaftSettings,
     pub(super) raft: Raft,
@@ -89,7 +89,7 @@ impl Replica {
     /// Reads the state machine of this replica. `look` must be fast, because no entry can be
     /// applied meanwhile.
     pub fn view<R>(&self, look: impl FnOnce(&Machine) -> R) -> R {
-        look(&self.parts.applied.machine.read())
+        look(&self.inner.applied.machine.read())
     }
 
     /// Returns the revision of this replica and a checksum of its state, which is equal on all
@@ -102,9 +102,9 @@ impl Replica {
 
     /// The current cluster time. It is exact on the leader, and a lower bound on other nodes.
     pub fn now(&self) -> ClusterTime {
-        let role = self.parts.role.borrow().clone();
+        let role = self.inner.role.borrow().clone();
         let counted = if role.leads {
-            self.parts.applied.clock.now(role.term)
+            self.inner.applied.clock.now(role.term)
         } else {
             None
         };
@@ -113,34 +113,40 @@ impl Replica {
 
     /// The id of this node.
     pub fn id(&self) -> NodeId {
-        self.parts.id
+        self.inner.id
     }
 
     /// The cluster that this node belongs to, if there is one.
-    pub fn lineage(&self) -> Option<Lineage> {
-        self.parts.links.dialer.identity().lineage.get().copied()
+    pub fn cluster_incarnation(&self) -> Option<ClusterIncarnation> {
+        self.inner
+            .links
+            .dialer
+            .identity()
+            .cluster_incarnation
+            .get()
+            .copied()
     }
 
     /// The role of this node, and its changes.
     pub fn role(&self) -> watch::Receiver<Role> {
-        self.parts.role.clone()
+        self.inner.role.clone()
     }
 
     /// Whether this node belongs to the cluster, and the changes.
     pub fn join_status(&self) -> watch::Receiver<JoinStatus> {
-        self.parts.join_status.subscribe()
+        self.inner.join_status.subscribe()
     }
 
     /// Subscribes to the events of all entries that are applied from now on. A subscriber that lags
     /// too far behind gets an error, and must then read the state machine.
     pub fn subscribe(&self) -> broadcast::Receiver<Arc<AppliedEvents>> {
-        self.parts.applied.events.subscribe()
+        self.inner.applied.events.subscribe()
     }
 
     /// Waits until this replica has failed, and returns the reason. The process must then end,
     /// because the state in memory may be ahead of the disk.
     pub async fn on_fatal(&self) -> Fatal {
-        let mut stopped = self.parts.stopped.subscribe();
+        let mut stopped = self.inner.stopped.subscribe();
         let fatal = stopped.wait_for(Option::is_some).await;
         let fatal = fatal.expect("this replica has the sender").clone();
         fatal.expect("the condition of the wait above")
@@ -148,8 +154,8 @@ impl Replica {
 
     /// The status of the cluster, from the view of this node.
     pub fn status(&self) -> ClusterStatus {
-        let mut status = self.parts.status();
-        if !self.parts.role.borrow().in_touch {
+        let mut status = self.inner.status();
+        if !self.inner.role.borrow().reaches_quorum {
             status.leader = None;
             let roles = status.members.iter_mut().map(|member| &mut member.role);
             roles
@@ -162,31 +168,31 @@ impl Replica {
     /// Requests the report of a member, which may be this node. The error says why there is none.
     pub async fn report(&self, id: NodeId, within: Duration) -> Result<NodeReport, String> {
         if id == self.id() {
-            return Ok(self.parts.report());
+            return Ok(self.inner.report());
         }
-        let reported = self.parts.links.ask(id, wire::REPORT, &(), within).await;
+        let reported = self.inner.links.ask(id, wire::REPORT, &(), within).await;
         reported.map_err(|error| error.to_string())
     }
 
     /// Sets how this node answers [`Self::ask`]. Only the first call counts.
     pub fn answer_with(&self, answer: Answer) {
-        let _ = self.parts.links.answer.set(answer);
+        let _ = self.inner.links.answer.set(answer);
     }
 
     /// Asks another member something that is not about consensus. `None` if there is no answer.
     pub async fn ask(&self, id: NodeId, question: &[u8], within: Duration) -> Option<Vec<u8>> {
-        let answer = self.parts.links.ask(id, wire::OTHER, &question, within);
+        let answer = self.inner.links.ask(id, wire::OTHER, &question, within);
         answer.await.ok()
     }
 
     /// Whether this is the own node, or a member that answers its pings.
     pub fn is_up(&self, id: NodeId) -> bool {
-        self.parts.links.is_up(id)
+        self.inner.links.is_up(id)
     }
 
     /// For how long this node has had no connection to a member.
     pub fn down_for(&self, id: NodeId) -> Option<Duration> {
-        match self.parts.links.peer(id) {
+        match self.inner.links.peer(id) {
             PeerState::Down { since, .. } => Some(crate::clock::instant() - since),
             PeerState::Up(_) | PeerState::Silent => None,
         }
@@ -195,47 +201,47 @@ impl Replica {
     /// Whether this node has lately confirmed that it has applied everything. Otherwise its event
     /// streams give no sign of life, so that clients leave them.
     pub fn is_current(&self) -> bool {
-        self.parts.is_current()
+        self.inner.is_current()
     }
 
     /// What slow links and disks add to each time limit. The methods of a replica add it
     /// themselves.
-    pub fn slack(&self) -> Duration {
-        self.parts.links.health.slack()
+    pub fn timeout_margin(&self) -> Duration {
+        self.inner.links.health.timeout_margin()
     }
 
     /// The recent round trips from this node to another member.
     pub fn round_trip(&self, id: NodeId) -> Option<Spread> {
-        self.parts.links.health.round_trip(id)
+        self.inner.links.health.round_trip(id)
     }
 
     /// Values for the metrics.
     pub fn metrics(&self) -> ReplicaMetrics {
-        let parts = &self.parts;
-        let role = parts.role.borrow().clone();
-        let metrics = parts.raft.metrics();
+        let inner = &self.inner;
+        let role = inner.role.borrow().clone();
+        let metrics = inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         ReplicaMetrics {
             term: role.term,
             // Without a majority, openraft still reports a leader, but it cannot commit anything.
-            leads: role.leads && parts.links.has_majority(),
-            last_log_index: parts.wal.written_end().checked_sub(1),
+            leads: role.leads && inner.links.has_majority(),
+            last_log_index: inner.wal.written_end().checked_sub(1),
             committed_index: metrics.local_committed.index(),
             applied_index: metrics.last_applied.index(),
             snapshot_index: metrics.snapshot.index(),
             purged_index: metrics.purged.index(),
-            revision: parts.applied.progress.borrow().revision,
-            level: parts.applied.machine.read().level(),
-            differing_replicas: parts.differing_replicas.load(Ordering::Relaxed),
-            disk_stalled: Duration::from_millis(parts.stalled_ms.load(Ordering::Relaxed)),
-            syncs: parts.wal.sync_histogram(),
-            round_trips: parts.links.health.round_trip_histograms(),
+            revision: inner.applied.progress.borrow().revision,
+            level: inner.applied.machine.read().level(),
+            differing_replicas: inner.differing_replicas.load(Ordering::Relaxed),
+            disk_stalled: Duration::from_millis(inner.stalled_ms.load(Ordering::Relaxed)),
+            syncs: inner.wal.sync_histogram(),
+            round_trips: inner.links.health.round_trip_histograms(),
         }
     }
 
     /// The API address of a member, if it is known.
     pub fn api_of(&self, id: NodeId) -> Option<String> {
-        self.parts.links.member(id).map(|member| member.api)
+        self.inner.links.member(id).map(|member| member.api)
     }
 
     /// Stops the replica: fails pending calls, stops serving other nodes, and closes the log.
@@ -243,16 +249,16 @@ impl Replica {
         let tasks = self.tasks.lock().take();
         if let Some(tasks) = tasks {
             tasks
-                .shutdown(&self.parts.raft, self.parts.wal.clone())
+                .shutdown(&self.inner.raft, self.inner.wal.clone())
                 .await;
         }
     }
 }
 
-impl Parts {
-    /// The end of a time limit that begins now, with the slack.
+impl ReplicaInner {
+    /// The end of a time limit that begins now, with the timeout margin.
     pub(super) fn deadline(&self, within: Duration) -> Instant {
-        crate::clock::now() + within + self.links.health.slack()
+        crate::clock::now() + within + self.links.health.timeout_margin()
     }
 
     /// Reports why this replica has failed.

@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::replica::Parts;
+use super::replica::ReplicaInner;
 use super::status::Role;
 use crate::clock;
 
@@ -33,7 +33,7 @@ pub(super) async fn wait_for_new_leader(
     }
 }
 
-impl Parts {
+impl ReplicaInner {
     /// Updates the role until openraft has stopped.
     pub(super) async fn watch_role(self: Arc<Self>, role: Arc<watch::Sender<Role>>) {
         let mut metrics = self.raft.server_metrics();
@@ -53,7 +53,7 @@ impl Parts {
                     term,
                     leader,
                     leads,
-                    in_touch: known.in_touch,
+                    reaches_quorum: known.reaches_quorum,
                 };
                 let differs = *known != role;
                 *known = role;
@@ -77,7 +77,7 @@ impl Parts {
         role.send_modify(|role| {
             role.leads = false;
             role.leader = None;
-            role.in_touch = false;
+            role.reaches_quorum = false;
         });
         if let Some(reason) = reason {
             self.fail(reason, false);

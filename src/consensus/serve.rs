@@ -15,12 +15,12 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::batching::queue::Claim;
+use super::batching::queue::Scheduling;
 use super::leadership::{Event, Leadership};
 use super::net::admission;
 use super::net::snapshot_stream;
 use super::raft::{Member, Runtime, Types};
-use super::replica::Parts;
+use super::replica::ReplicaInner;
 use super::wire;
 use crate::network::{
     Certificate, Confirmed, ConnectedPeer, Frame, FrameReceiver, FrameStream, Hello, PeerHandler,
@@ -35,7 +35,7 @@ const COMMIT_WITHIN: Duration = Duration::from_secs(10);
 /// How often a log stream that waits checks whether it can go on.
 const ROOM_CHECK: Duration = Duration::from_millis(5);
 
-impl Parts {
+impl ReplicaInner {
     /// Handles the log stream of a leader. Ends after the first reply that is not a success,
     /// because the leader's later requests are then invalid.
     async fn append(&self, stream: FrameStream) {
@@ -74,7 +74,7 @@ impl Parts {
     }
 }
 
-impl Parts {
+impl ReplicaInner {
     /// Commits a command that a follower has forwarded.
     async fn commit_for(&self, from: ConnectedPeer, body: &[u8]) -> Result<Bytes, String> {
         // The node waits until it has applied the command, so report commits to it at once.
@@ -84,8 +84,8 @@ impl Parts {
         let (context, token_id, command): (Option<&str>, _, Command) = wire::decode(body)?;
         let span = tracing::trace_span!(target: "trace", "commit", from = from.id);
         trace::continue_from(&span, context);
-        let claim = Claim::of(token_id, &command, &self.applied.machine);
-        let committed = self.batcher.commit(claim, command, deadline);
+        let scheduling = Scheduling::of(token_id, &command, &self.applied.machine);
+        let committed = self.batcher.commit(scheduling, command, deadline);
         Ok(wire::encode(&committed.instrument(span).await))
     }
 
@@ -209,7 +209,7 @@ fn reply<T: Serialize, E: ToString>(result: Result<T, E>) -> Bytes {
     wire::encode(&result.map_err(|error| error.to_string()))
 }
 
-impl PeerHandler for Parts {
+impl PeerHandler for ReplicaInner {
     /// While this node was down, other nodes may have joined or moved to a new address, including
     /// the current leader. So if the certificate does not match the address in the membership of
     /// this node, it is compared with the newest membership that any member has. A node that is
@@ -222,7 +222,11 @@ impl PeerHandler for Parts {
     ) -> Result<(), Rejection> {
         // A node with data from before a recovery must learn of it and stop. It is not a member any
         // more, so the checks below would give another reason.
-        admission::check_lineage(hello, self.links.dialer.identity(), &self.links.claims)?;
+        admission::check_cluster_incarnation(
+            hello,
+            self.links.dialer.identity(),
+            &self.links.claims,
+        )?;
         let is_valid = |member: &Member| certificate.is_for(&member.peer);
         let member = self.links.member(hello.from);
         if !self.links.is_member() || member.as_ref().is_some_and(is_valid) {
@@ -242,7 +246,11 @@ impl PeerHandler for Parts {
     }
 
     fn admit(&self, hello: &Hello, confirmed: &Confirmed) -> Result<(), Rejection> {
-        admission::check_lineage(hello, self.links.dialer.identity(), &self.links.claims)?;
+        admission::check_cluster_incarnation(
+            hello,
+            self.links.dialer.identity(),
+            &self.links.claims,
+        )?;
         let member = self.links.member(hello.from);
         admission::check(hello, member.as_ref())?;
         if member.is_some_and(|member| member.incarnation == hello.from_incarnation) {

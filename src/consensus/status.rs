@@ -21,7 +21,7 @@ pub struct Role {
     pub leads: bool,
     /// Whether this node still learns what the cluster decides. If not, its clients have to
     /// continue at another node: it answers them at once, and does not name `leader` to them.
-    pub in_touch: bool,
+    pub reaches_quorum: bool,
 }
 
 impl Default for Role {
@@ -31,7 +31,7 @@ impl Default for Role {
             term: 0,
             leader: None,
             leads: false,
-            in_touch: true,
+            reaches_quorum: true,
         }
     }
 }
@@ -39,7 +39,7 @@ impl Default for Role {
 impl Role {
     /// The leader that clients can use.
     pub fn usable_leader(&self) -> Option<NodeId> {
-        self.leader.filter(|_| self.in_touch)
+        self.leader.filter(|_| self.reaches_quorum)
     }
 }
 

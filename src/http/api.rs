@@ -94,7 +94,7 @@ impl Api {
         // enough to tell, because that of a batch is 200.
         let has_failed = response.status().is_server_error();
         let headers = response.headers_mut();
-        if has_failed || !self.role.borrow().in_touch {
+        if has_failed || !self.role.borrow().reaches_quorum {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let revision = headers.entry(REVISION);
@@ -112,9 +112,9 @@ impl Api {
     fn cluster(&self) -> Option<&HeaderValue> {
         let known = &self.cluster;
         if known.get().is_none()
-            && let Some(lineage) = self.service.lineage()
+            && let Some(cluster_incarnation) = self.service.cluster_incarnation()
         {
-            let name = HeaderValue::from_str(&lineage).expect("it is made of digits");
+            let name = HeaderValue::from_str(&cluster_incarnation).expect("it is made of digits");
             return Some(known.get_or_init(|| name));
         }
         known.get()

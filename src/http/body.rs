@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::error::{Failure, cut, too_large};
 use super::fields::Fields;
-use crate::access::{Budget, Charge, Phase};
+use crate::access::{Charge, ConnectionBudget, Phase};
 
 /// A longer body can take more than a step to parse.
 pub(super) const LARGE_BYTES: usize = 32 * 1024;
@@ -21,7 +21,7 @@ pub(super) const LARGE_BYTES: usize = 32 * 1024;
 /// Reads a body, which counts for its connection until the charge is dropped.
 pub(super) async fn read(
     mut body: Body,
-    budget: &Arc<Budget>,
+    budget: &Arc<ConnectionBudget>,
     within: Duration,
 ) -> Result<(Vec<u8>, Charge), Failure> {
     if body.size_hint().lower() > limits::BODY_BYTES_MAX as u64 {

@@ -25,7 +25,7 @@ use super::check::{integer, named};
 use super::error::Failure;
 use super::fields::{Fields, Name};
 use super::peer::Peer;
-use crate::access::{Budget, Caller, Lane};
+use crate::access::{Caller, ConnectionBudget, Lane};
 use crate::service::{self, Freshness, Key};
 
 impl FromRequestParts<Api> for Caller {
@@ -42,7 +42,7 @@ impl FromRequestParts<Api> for Caller {
     }
 }
 
-fn budget_of(parts: &Parts) -> &Arc<Budget> {
+fn budget_of(parts: &Parts) -> &Arc<ConnectionBudget> {
     let peer = parts.extensions.get::<Arc<Peer>>();
     &peer.expect("each request has one").admitted.budget
 }
@@ -140,7 +140,7 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<Api> for Json<T> {
             return Err(Failure::not_json());
         }
         let lane = match parts.uri.path() {
-            route::SESSIONS_RENEW => Lane::Upkeep,
+            route::SESSIONS_RENEW => Lane::HighPriority,
             _ => Lane::Bodies,
         };
         let parsed = if body.len() > LARGE_BYTES {

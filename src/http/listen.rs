@@ -10,7 +10,7 @@
 //!   read its response.
 //! - The head of a request has at most [`HEAD_BYTES_MAX`] bytes and 100 headers. The body is
 //!   limited where it is read.
-//! - Each request and each response goes through the [`Budget`] of its connection.
+//! - Each request and each response goes through the [`ConnectionBudget`] of its connection.
 //! - When the node stops, open requests are completed. Connections that are still open after
 //!   [`Timeouts::drain`] are closed.
 //!
@@ -42,7 +42,7 @@ use super::api::Api;
 use super::error::refusal_of_connection;
 use super::peer::Peer;
 use super::timeouts::Timeouts;
-use crate::access::{Admitted, Budget, Phase};
+use crate::access::{Admitted, ConnectionBudget, Phase};
 use crate::clients;
 use crate::network::{Certificate, TlsSettings};
 
@@ -171,7 +171,7 @@ where
 /// The body of a response. Its data counts for the connection until it is sent.
 struct Counted {
     body: axum::body::Body,
-    budget: Arc<Budget>,
+    budget: Arc<ConnectionBudget>,
 }
 
 impl Body for Counted {
@@ -186,7 +186,7 @@ impl Body for Counted {
         if self.body.size_hint().exact().is_none() {
             ready!(self.budget.poll_step(cx));
         }
-        let count = |budget: &Arc<Budget>, data: Bytes| match data.len() {
+        let count = |budget: &Arc<ConnectionBudget>, data: Bytes| match data.len() {
             // hyper takes only a few pieces before it has sent them.
             ..=PIECE_BYTES => data,
             length => budget.charge(length).until_dropped(data),

@@ -18,7 +18,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::access::{Access, Account, Tenant};
+use crate::access::{Access, Tenant, TokenBudget};
 use crate::latency::BUCKET_SECONDS;
 use crate::log_queue::DROPPED_LINES;
 use crate::service::{NodeMetrics, Service};
@@ -234,7 +234,7 @@ impl NodeCollector {
                     _ => ConstGauge::new(value).encode(metric.encode_family(token)?),
                 })
         };
-        let sum = |all: &[&Tenant], read: fn(&Account) -> u64| {
+        let sum = |all: &[&Tenant], read: fn(&TokenBudget) -> u64| {
             Some(all.iter().map(|tenant| read(tenant.account())).sum())
         };
         encode(

@@ -14,7 +14,7 @@ use super::error_sets;
 use super::events::{event_stream, write_event};
 use super::extract::{Json, LastEventId, Path, Query, RequestKey, fresh};
 use super::success::{JSON, REVISION, Success, to_json};
-use crate::access::{AccessScope, Budget, Caller, Lane};
+use crate::access::{AccessScope, Caller, ConnectionBudget, Lane};
 use crate::config::Permission;
 use crate::service::{Key, Service, outcome};
 
@@ -143,7 +143,7 @@ pub(super) async fn watch_ring(
 /// Renders a ring on a separate thread, because that can take megabytes. A ring without members is
 /// short, and its view would take uncounted memory while it waits.
 async fn render<T: Send + 'static>(
-    budget: &Budget,
+    budget: &ConnectionBudget,
     view: Arc<RingView>,
     render: impl FnOnce(&RingView) -> T + Send + 'static,
 ) -> T {

@@ -45,7 +45,7 @@ use crate::{clock, random};
 const TICK_MS: u64 = 50;
 
 /// How many ticks after the deadline a peer's reply may arrive.
-const SLACK_TICKS: u64 = 5;
+const MARGIN_TICKS: u64 = 5;
 
 /// Makes calls to one peer. Clones share a connection, which is closed when the last clone is
 /// dropped.
@@ -380,7 +380,7 @@ impl Connection {
         let within_ms = u32::try_from(call.within.as_millis())
             .unwrap_or(u32::MAX)
             .max(1);
-        let deadline = self.ticks + u64::from(within_ms).div_ceil(TICK_MS) + SLACK_TICKS;
+        let deadline = self.ticks + u64::from(within_ms).div_ceil(TICK_MS) + MARGIN_TICKS;
         let unanswered = Unanswered {
             reply: call.reply,
             _permit: call.permit,

@@ -76,7 +76,7 @@ pub struct Identity {
     pub incarnation: u64,
     /// The cluster that this node belongs to. It is set once: from the log, or when the first
     /// cluster adds this node. Only a node without a log can have none.
-    pub lineage: Arc<OnceLock<Lineage>>,
+    pub cluster_incarnation: Arc<OnceLock<ClusterIncarnation>>,
     /// The current position of the vote and the log in the data directory.
     pub position: Arc<Mutex<Position>>,
 }
@@ -84,7 +84,7 @@ pub struct Identity {
 /// Identifies the cluster that a log belongs to. Two clusters can have the same name, the same
 /// secret and the same addresses, so these do not distinguish them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lineage {
+pub struct ClusterIncarnation {
     /// A random number, drawn when the cluster is created. It stays the same if the cluster is
     /// recovered or restored.
     pub number: u64,
@@ -92,13 +92,13 @@ pub struct Lineage {
     pub generation: u64,
 }
 
-impl fmt::Display for Lineage {
+impl fmt::Display for ClusterIncarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}-{}", self.number, self.generation)
     }
 }
 
-impl Lineage {
+impl ClusterIncarnation {
     /// A new cluster.
     #[must_use]
     pub fn new(wall_ms: u64) -> Self {
@@ -160,7 +160,7 @@ pub struct Target {
 pub struct Hello {
     pub cluster: String,
     /// `None` if the dialer has no log.
-    pub lineage: Option<Lineage>,
+    pub cluster_incarnation: Option<ClusterIncarnation>,
     pub fingerprint: u64,
     pub from: NodeId,
     pub from_incarnation: u64,
@@ -338,7 +338,7 @@ impl Identity {
             fingerprint: 0,
             id,
             incarnation,
-            lineage: Arc::default(),
+            cluster_incarnation: Arc::default(),
             position: Arc::default(),
         }
     }
@@ -415,7 +415,7 @@ impl Identity {
     pub(crate) fn hello(&self, target: &Target, purpose: Purpose) -> Hello {
         Hello {
             cluster: self.cluster.clone(),
-            lineage: self.lineage.get().copied(),
+            cluster_incarnation: self.cluster_incarnation.get().copied(),
             fingerprint: self.fingerprint,
             from: self.id,
             from_incarnation: self.incarnation,

@@ -42,7 +42,8 @@ pub use dial::Dialer;
 pub use error::{CallError, Rejection};
 pub use frame::{Frame, PeerLimits};
 pub use hello::{
-    Confirmations, Confirmed, Hello, Identity, Lineage, Position, Purpose, Target, Welcome,
+    ClusterIncarnation, Confirmations, Confirmed, Hello, Identity, Position, Purpose, Target,
+    Welcome,
 };
 pub use listen::Listener;
 pub use memory::Memory;

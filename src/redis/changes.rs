@@ -15,7 +15,7 @@ use crate::config::Permission;
 use crate::service::{DELETED_BY, new_session_id};
 
 /// By how many bytes upkeep can make a key longer.
-const UPKEEP_BYTES_MAX: usize = 128;
+const HIGH_PRIORITY_BYTES_MAX: usize = 128;
 
 impl Transaction<'_> {
     /// Whether the changes so far only renew or release locks. No quota refuses such a request, and
@@ -23,7 +23,7 @@ impl Transaction<'_> {
     ///
     /// Each release can leave one mark: a number or an item in a list, with which libraries
     /// recognize a repeated request or wake a waiter.
-    pub(super) fn is_upkeep(&self) -> bool {
+    pub(super) fn is_high_priority(&self) -> bool {
         let mut renewals = 0;
         let mut releases = 0;
         let mut marks = 0;
@@ -32,7 +32,7 @@ impl Transaction<'_> {
                 releases += usize::from(entry.found.is_some());
                 continue;
             };
-            if after.bytes() > entry.before().map_or(0, Data::bytes) + UPKEEP_BYTES_MAX {
+            if after.bytes() > entry.before().map_or(0, Data::bytes) + HIGH_PRIORITY_BYTES_MAX {
                 return false;
             }
             match (entry.before(), after) {
@@ -86,13 +86,13 @@ impl Transaction<'_> {
         if steps.iter().all(|step| step.change.is_none()) && self.messages.is_empty() {
             return Ok(None);
         }
-        let is_upkeep = self.is_upkeep();
-        if !is_upkeep && self.is_upkeep_only {
+        let is_high_priority = self.is_high_priority();
+        if !is_high_priority && self.is_high_priority_only {
             return Err(Error::Leaving);
         }
         let is_new = |entry: &&Entry| entry.found.is_none() && entry.data.is_some();
         let mut new = self.keys.values().filter(is_new);
-        if !is_upkeep && new.any(|entry| entry.key_bytes > KEY_BYTES_MAX) {
+        if !is_high_priority && new.any(|entry| entry.key_bytes > KEY_BYTES_MAX) {
             return Err(Error::OverLimit(format!(
                 "a new key has at most {KEY_BYTES_MAX} bytes"
             )));
@@ -103,7 +103,7 @@ impl Transaction<'_> {
             token_id: self.caller.tenant.token_id().unwrap_or_default(),
             steps: KeySteps::parse(steps).expect("the log allows more keys than a request"),
             messages: self.messages.clone(),
-            is_upkeep,
+            is_high_priority,
         }))
     }
 

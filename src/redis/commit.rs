@@ -100,11 +100,11 @@ pub(super) async fn run<T: Send + 'static>(
             }
             Next::Commit(result, changes) => {
                 let is_new = turn.is_none();
-                let is_upkeep = changes.keys.is_upkeep;
+                let is_high_priority = changes.keys.is_high_priority;
                 let own = turn.get_or_insert_with(|| join(caller, client, &changes.keys, has_lost));
                 if is_new && !own.is_first() {
                     drop((result, changes));
-                    if !is_upkeep {
+                    if !is_high_priority {
                         caller.check_room()?;
                     }
                     run.wait(caller, own).await?;
@@ -119,7 +119,7 @@ pub(super) async fn run<T: Send + 'static>(
                     Err(error) => return Err(error.into()),
                 };
                 drop(result);
-                if is_upkeep && has_lost && !has_warned && run.begun.elapsed() > LATE_AFTER {
+                if is_high_priority && has_lost && !has_warned && run.begun.elapsed() > LATE_AFTER {
                     client.warn(&caller.tenant, &lock, ADVICE);
                     has_warned = true;
                 }
@@ -209,15 +209,15 @@ fn attempt<T>(
         needs_fresh: false,
         is_script: false,
         is_read_only: false,
-        is_upkeep_only: false,
+        is_high_priority_only: false,
         work: Rc::new(work),
         keys: BTreeMap::new(),
         messages: Vec::new(),
     };
     let result = request(&mut keys, words).and_then(|result| Ok((result, keys.changes()?)));
     match result {
-        _ if keys.work.must_move.get() => Next::Move(match keys.is_upkeep() {
-            true => Lane::Upkeep,
+        _ if keys.work.must_move.get() => Next::Move(match keys.is_high_priority() {
+            true => Lane::HighPriority,
             false if keys.is_script => Lane::Scripts,
             false => Lane::Reads,
         }),

@@ -179,7 +179,7 @@ impl Connection {
                 let reads_watched = matches!(words, [name, key]
                     if name.eq_ignore_ascii_case(b"get") && self.multi.watches(&self.client, key));
                 let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
-                    keys.is_upkeep_only = is_repeated;
+                    keys.is_high_priority_only = is_repeated;
                     if reads_watched {
                         keys.watch(&keys.client.lock_name(words[1])?)?;
                     }
@@ -200,7 +200,7 @@ impl Connection {
         let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
             keys.is_script = true;
             keys.is_read_only = is_read_only;
-            keys.is_upkeep_only =
+            keys.is_high_priority_only =
                 is_repeated || server.is_being_left() && drops_requests(&code.text, words);
             let (names, arguments) = words.split_at(count);
             let work = Rc::clone(&keys.work);

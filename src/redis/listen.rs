@@ -165,7 +165,7 @@ impl Connection {
         let mut has_answered = false;
         let mut is_last = false;
         let mut roles = server.service.roles();
-        let mut is_cut_off = std::pin::pin!(roles.wait_for(|role| !role.in_touch).map(drop));
+        let mut is_cut_off = std::pin::pin!(roles.wait_for(|role| !role.reaches_quorum).map(drop));
         loop {
             budget.step().await;
             if !self.renew() {

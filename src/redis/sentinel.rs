@@ -126,7 +126,7 @@ impl Server {
     fn master(&self) -> Option<Address> {
         let (service, role) = (&self.service, self.service.roles().borrow().clone());
         let before = self.nodes.lock().master;
-        if !role.in_touch {
+        if !role.reaches_quorum {
             return None;
         }
         // A node that has just started must not lead clients away from the leader.

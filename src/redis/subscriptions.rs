@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::data::bytes_of;
 use super::libraries::WakeUps;
-use crate::access::{Budget, Charge, Tenant};
+use crate::access::{Charge, ConnectionBudget, Tenant};
 use crate::service::AppliedEvents;
 use crate::step::{Steps, measured};
 
@@ -171,7 +171,7 @@ impl Inbox {
 }
 
 impl Waiting {
-    pub(super) fn new(budget: &Arc<Budget>) -> Self {
+    pub(super) fn new(budget: &Arc<ConnectionBudget>) -> Self {
         Self {
             inbox: Arc::default(),
             group: None,
@@ -189,7 +189,7 @@ impl Waiting {
     }
 
     /// Prepares the connection to wait with this access token.
-    pub(super) fn join(&mut self, all: &Subscriptions, tenant: &Tenant, budget: &Budget) {
+    pub(super) fn join(&mut self, all: &Subscriptions, tenant: &Tenant, budget: &ConnectionBudget) {
         if !self.group.as_ref().is_some_and(|it| it.tenant.is(tenant)) {
             self.leave();
             self.group = Some(all.group_of(tenant, budget));
@@ -267,7 +267,7 @@ impl Subscriptions {
             .collect()
     }
 
-    fn group_of(&self, tenant: &Tenant, budget: &Budget) -> Arc<Group> {
+    fn group_of(&self, tenant: &Tenant, budget: &ConnectionBudget) -> Arc<Group> {
         let mut all = self.groups.lock();
         all.retain(|group| group.strong_count() > 0);
         let mut groups = all.iter().filter_map(Weak::upgrade);
@@ -367,7 +367,11 @@ impl Group {
 
 impl Topics {
     /// The task of a group.
-    async fn deliver(&self, mut queue: mpsc::Receiver<Option<Arc<Message>>>, budget: &Budget) {
+    async fn deliver(
+        &self,
+        mut queue: mpsc::Receiver<Option<Arc<Message>>>,
+        budget: &ConnectionBudget,
+    ) {
         while let Some(message) = queue.recv().await {
             if self.has_gap.swap(false, Ordering::Acquire) {
                 while queue.try_recv().is_ok() {}
@@ -423,7 +427,7 @@ mod tests {
     use super::*;
 
     fn subscriber(all: &Subscriptions, tenant: &Tenant, kind: Kind, name: &str) -> Waiting {
-        let budget = Budget::new(&Arc::default());
+        let budget = ConnectionBudget::new(&Arc::default());
         let mut waiting = Waiting::new(&budget);
         waiting.join(all, tenant, &budget);
         waiting.add(kind, name, name.as_bytes());
@@ -433,7 +437,7 @@ mod tests {
     /// Regression test: they were counted only after the request, which can take long.
     #[tokio::test]
     async fn subscriptions_count_as_soon_as_they_exist() {
-        let budget = Budget::new(&Arc::default());
+        let budget = ConnectionBudget::new(&Arc::default());
         let mut waiting = Waiting::new(&budget);
         waiting.join(&Subscriptions::default(), &Tenant::default(), &budget);
         let add = |nth| waiting.add(Kind::Key, &format!("{nth:512}"), &[]);

@@ -87,7 +87,7 @@ pub(super) struct Transaction<'a> {
     /// Whether it is a script that may not change anything.
     pub(super) is_read_only: bool,
     /// Whether it may only extend and release, because its reply may get lost.
-    pub(super) is_upkeep_only: bool,
+    pub(super) is_high_priority_only: bool,
     pub(super) work: Rc<Work>,
     pub(super) keys: BTreeMap<LockName, Entry>,
     pub(super) messages: Vec<Message>,

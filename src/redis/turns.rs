@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use crate::access::{Budget, Charge};
+use crate::access::{Charge, ConnectionBudget};
 
 /// It has no permits, and is closed when a turn ends.
 type End = Arc<Semaphore>;
@@ -50,7 +50,7 @@ impl Turns {
     pub(super) fn join(
         &self,
         token_id: TokenId,
-        budget: &Arc<Budget>,
+        budget: &Arc<ConnectionBudget>,
         keys: Vec<LockName>,
     ) -> Turn<'_> {
         // The table can have a second copy of a name.
@@ -112,7 +112,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn turn_waits_for_those_with_the_same_keys_and_leaves_nothing_behind() {
         let all = Turns::default();
-        let budget = Budget::new(&Arc::default());
+        let budget = ConnectionBudget::new(&Arc::default());
         let key = |name| LockName::parse(name).unwrap();
         let join = |keys: &'static str| {
             all.join(

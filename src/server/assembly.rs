@@ -255,7 +255,7 @@ impl Node {
         if self.replica.role().borrow().leader != Some(self.replica.id()) {
             return;
         }
-        let within = TRANSFER_TIMEOUT + self.replica.slack();
+        let within = TRANSFER_TIMEOUT + self.replica.timeout_margin();
         match timeout(within, self.replica.transfer(None)).await {
             Ok(Ok(to)) => info!(to, "transferred leadership"),
             Ok(Err(error)) => info!(%error, "cannot transfer leadership"),

@@ -15,7 +15,7 @@ use crate::clock;
 use crate::config::{self, Config};
 use crate::consensus::{Member, Saved};
 use crate::duration;
-use crate::network::Lineage;
+use crate::network::ClusterIncarnation;
 use crate::storage::disk::{Disk, RealDisk};
 use crate::storage::history::{History, Options};
 use crate::storage::{
@@ -37,7 +37,7 @@ const CLOCKS_DIFFER_MS: u64 = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contents {
     /// The cluster that the data belongs to.
-    lineage: Lineage,
+    cluster_incarnation: ClusterIncarnation,
     /// The newest revision.
     pub revision: u64,
     /// The number of locks in use.
@@ -86,7 +86,7 @@ impl Contents {
     fn of(saved: &Saved) -> Self {
         let counts = saved.machine.counts();
         Self {
-            lineage: saved.lineage(),
+            cluster_incarnation: saved.cluster_incarnation(),
             revision: saved.machine.revision(),
             locks: counts.locks,
             sessions: counts.sessions,
@@ -96,10 +96,10 @@ impl Contents {
     /// Why a backup with these contents must not be replaced by `newer`, if there is a reason.
     #[must_use]
     pub fn refusal_to_replace(&self, newer: &Self) -> Option<String> {
-        if self.lineage.number != newer.lineage.number {
+        if self.cluster_incarnation.number != newer.cluster_incarnation.number {
             return Some("it is a backup of another cluster".to_owned());
         }
-        let age = |contents: &Self| (contents.lineage.generation, contents.revision);
+        let age = |contents: &Self| (contents.cluster_incarnation.generation, contents.revision);
         (age(self) > age(newer)).then(|| {
             let revision = self.revision;
             let newer = newer.revision;
@@ -163,17 +163,17 @@ pub fn restore(
             let events = saved.end_sessions(&reason, cluster.outcomes_max);
             record(dir, contents.revision, saved.machine.revision(), events)?;
         }
-        let lineage = if options.is_trial {
+        let cluster_incarnation = if options.is_trial {
             // So that the nodes of the old cluster ignore this one.
-            Lineage::new(clock::wall_ms())
+            ClusterIncarnation::new(clock::wall_ms())
         } else {
-            saved.lineage().next(clock::wall_ms())
+            saved.cluster_incarnation().next(clock::wall_ms())
         };
         let member = Member {
             api: member.api.clone(),
             peer: member.peer.clone(),
             incarnation: rand::random(),
-            lineage,
+            cluster_incarnation,
             ..Member::default()
         };
         let identity = IdentityFile::new(&cluster.id, node.id, member.incarnation);
@@ -186,7 +186,7 @@ pub fn restore(
 
 /// Checks that the clock is not behind the data. Otherwise a later restore could repeat fences.
 fn check_clock(saved: &Saved) -> Result<(), DataError> {
-    let newest_ms = saved.wall_ms.max(saved.lineage().generation);
+    let newest_ms = saved.wall_ms.max(saved.cluster_incarnation().generation);
     // The numbers of a cluster begin with the second in which it was created.
     let behind_ms = ((newest_ms / 1000 + 1) * 1000).saturating_sub(clock::wall_ms());
     if behind_ms <= CLOCKS_DIFFER_MS {
@@ -352,7 +352,7 @@ impl Survivor {
         let incarnation = rand::random();
         let member = Member {
             incarnation,
-            lineage: self.member.lineage.next(clock::wall_ms()),
+            cluster_incarnation: self.member.cluster_incarnation.next(clock::wall_ms()),
             ..self.member
         };
         let replace = || {

@@ -29,9 +29,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
 use super::waiters::Waiter;
-use super::{
-    Allowance, Answer, COMMIT_WITHIN, Key, Service, ServiceError, new_session_id, outcome,
-};
+use super::{Answer, COMMIT_WITHIN, Key, Proposer, Service, ServiceError, new_session_id, outcome};
 use crate::clock;
 use crate::consensus::ProposeError;
 
@@ -66,7 +64,7 @@ impl Service {
     /// As [`Service::commit`].
     pub async fn acquire(
         &self,
-        allowance: Allowance,
+        proposer: Proposer,
         key: Key,
         acquire: Acquire,
         may_wait: bool,
@@ -91,7 +89,7 @@ impl Service {
             is_new: !keyed,
             keyed,
             new_key,
-            allowance,
+            proposer,
             stage: Stage::Done,
         };
         // Without any key, the client cannot continue to wait. Its wait is shorter than the window,
@@ -99,7 +97,7 @@ impl Service {
         let window = if keyed || exceeds_window {
             poll_window
         } else {
-            poll_window + COMMIT_WITHIN + self.inner.replica.slack()
+            poll_window + COMMIT_WITHIN + self.inner.replica.timeout_margin()
         };
         call.run(window).await
     }
@@ -128,7 +126,7 @@ struct AcquireCall<'a> {
     keyed: bool,
     /// The key for a client that sent none and may have to repeat the request.
     new_key: Option<String>,
-    allowance: Allowance,
+    proposer: Proposer,
     stage: Stage,
 }
 
@@ -181,13 +179,13 @@ impl AcquireCall<'_> {
         inner.proposals.fetch_add(1, Ordering::Relaxed);
         let command = Command {
             request: Some(self.request),
-            quotas: self.allowance.quotas,
+            quotas: self.proposer.quotas,
             op: Op::Acquire(self.acquire.clone()),
         };
         let service = self.service.clone();
-        let allowance = self.allowance.clone();
+        let proposer = self.proposer.clone();
         let is_new = std::mem::take(&mut self.is_new);
-        let proposal = async move { service.propose(&allowance, command, is_new).await };
+        let proposal = async move { service.propose(&proposer, command, is_new).await };
         self.stage = Stage::Proposed(Box::pin(proposal));
         let Stage::Proposed(proposal) = &mut self.stage else {
             unreachable!("the line before sets it")
@@ -211,7 +209,9 @@ impl AcquireCall<'_> {
         // of its own.
         let end_of = |wait: &Queued| {
             let left = Duration::from_millis(wait.until.ms_since(service.now()));
-            latest.min(clock::instant() + left + COMMIT_WITHIN + service.inner.replica.slack())
+            latest.min(
+                clock::instant() + left + COMMIT_WITHIN + service.inner.replica.timeout_margin(),
+            )
         };
         let mut end = end_of(&wait);
         loop {
@@ -298,8 +298,8 @@ impl AcquireCall<'_> {
         let acquire = self.acquire.clone();
         let keyed = self.keyed;
         let inner = &self.service.inner;
-        let allowance = self.allowance.clone();
-        let undo = async move { service.undo(&allowance, stage, acquire, keyed).await };
+        let proposer = self.proposer.clone();
+        let undo = async move { service.undo(&proposer, stage, acquire, keyed).await };
         Some(inner.tasks.spawn_on(undo, &inner.runtime))
     }
 }

@@ -281,9 +281,9 @@ impl Service {
 
     /// Identifies the cluster, if this node belongs to one. Clients compare the text.
     #[must_use]
-    pub fn lineage(&self) -> Option<String> {
-        let lineage = self.inner.replica.lineage();
-        lineage.map(|lineage| lineage.to_string())
+    pub fn cluster_incarnation(&self) -> Option<String> {
+        let cluster_incarnation = self.inner.replica.cluster_incarnation();
+        cluster_incarnation.map(|cluster_incarnation| cluster_incarnation.to_string())
     }
 
     /// The API address of a node, if known.

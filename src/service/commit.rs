@@ -11,7 +11,7 @@ use crate::consensus::ProposeError;
 
 /// What the client of an operation may use.
 #[derive(Clone, Debug, Default)]
-pub struct Allowance {
+pub struct Proposer {
     /// The access token whose share of the log the operation uses.
     pub token_id: TokenId,
     /// See [`Command::quotas`].
@@ -29,7 +29,7 @@ impl Service {
     /// [`ServiceError`].
     pub async fn commit<T>(
         &self,
-        allowance: &Allowance,
+        proposer: &Proposer,
         key: Key,
         op: Op,
         take: impl FnOnce(Outcome) -> Result<T, Outcome>,
@@ -38,11 +38,11 @@ impl Service {
         self.inner.proposals.fetch_add(1, Ordering::Relaxed);
         let command = Command {
             request,
-            quotas: allowance.quotas,
+            quotas: proposer.quotas,
             op,
         };
         let is_new = matches!(key, Key::Absent);
-        Answer::of(self.propose(allowance, command, is_new).await?, take)
+        Answer::of(self.propose(proposer, command, is_new).await?, take)
     }
 
     /// Proposes a command. `is_new` means that it has a random request id and was not proposed
@@ -51,13 +51,13 @@ impl Service {
     /// repetition. This node then proposes it again with the revision of the refusal.
     pub(super) async fn propose(
         &self,
-        allowance: &Allowance,
+        proposer: &Proposer,
         mut command: Command,
         is_new: bool,
     ) -> Result<Reply, ProposeError> {
         let replica = &self.inner.replica;
         loop {
-            let reply = replica.propose(allowance.token_id, command.clone(), COMMIT_WITHIN);
+            let reply = replica.propose(proposer.token_id, command.clone(), COMMIT_WITHIN);
             let reply = reply.await?;
             let is_stale = matches!(reply.outcome, Outcome::Refused(Refusal::StaleRequest));
             match &mut command.request {

@@ -5,7 +5,7 @@ use lockring_core::{
 };
 
 use super::acquire::Stage;
-use super::{Allowance, Key, Service, ServiceError};
+use super::{Key, Proposer, Service, ServiceError};
 
 impl Service {
     /// Ends the wait of an acquire. If the client has sent no idempotency key, also ends a lease
@@ -16,7 +16,7 @@ impl Service {
     /// the client could repeat the acquire between them, get the same lease, and then lose it.
     pub(super) async fn undo(
         &self,
-        allowance: &Allowance,
+        proposer: &Proposer,
         stage: Stage,
         acquire: Acquire,
         keyed: bool,
@@ -40,7 +40,7 @@ impl Service {
                 Err(_) => return false,
             },
         };
-        match self.commit(allowance, Key::Absent, undo, Ok).await {
+        match self.commit(proposer, Key::Absent, undo, Ok).await {
             // If nothing was abandoned, the session may have the lease or continue to wait.
             Ok(undone) => undone.body != Outcome::Abandoned(Abandoned::Nothing),
             // The session or the lease has ended by itself.

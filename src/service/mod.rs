@@ -49,7 +49,7 @@ pub use crate::consensus::{AppliedEvents, MemberRole, MemberStatus, ReplicaMetri
 pub use acquire::Acquired;
 pub use activity::{Activity, RecentActivity, Statistics};
 pub use cluster::{ClusterView, NodeView};
-pub use commit::Allowance;
+pub use commit::Proposer;
 pub use error::ServiceError;
 pub use history::{Gap, HistoryPage, HistoryReader};
 pub use key::Key;
@@ -221,7 +221,7 @@ impl Service {
     /// longer learns what the cluster decides.
     pub fn sends_clients_away(&self) -> bool {
         let inner = &self.inner;
-        inner.stopping.is_cancelled() || !inner.replica.role().borrow().in_touch
+        inner.stopping.is_cancelled() || !inner.replica.role().borrow().reaches_quorum
     }
 
     /// Waits until [`Self::sends_clients_away`] returns `true`.
@@ -230,7 +230,7 @@ impl Service {
         tokio::select! {
             biased;
             () = self.inner.stopping.cancelled() => {}
-            _ = role.wait_for(|role| !role.in_touch) => {}
+            _ = role.wait_for(|role| !role.reaches_quorum) => {}
         }
     }
 

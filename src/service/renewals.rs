@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::TaskTracker;
 
-use super::{Allowance, Answer, Key, Service, ServiceError, outcome};
+use super::{Answer, Key, Proposer, Service, ServiceError, outcome};
 use crate::clock;
 use crate::consensus::ProposeError;
 
@@ -69,14 +69,14 @@ impl Service {
     }
 
     async fn renew_now(&self, token_id: TokenId, sessions: &[SessionId]) -> Renewed {
-        let allowance = Allowance {
+        let proposer = Proposer {
             token_id,
-            ..Allowance::default()
+            ..Proposer::default()
         };
         let commits = sessions.chunks(COMMAND_SESSIONS_MAX).map(|sessions| {
             let sessions = sessions.to_vec();
             let take = outcome!(Outcome::Renewed(rows) => rows);
-            self.commit(&allowance, Key::Absent, Op::Renew(Renew { sessions }), take)
+            self.commit(&proposer, Key::Absent, Op::Renew(Renew { sessions }), take)
         });
         let answers = try_join_all(commits).await.map_err(|error| {
             if sessions.len() > COMMAND_SESSIONS_MAX {

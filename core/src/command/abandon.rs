@@ -26,7 +26,7 @@ impl Operation for Abandon {
             sender: Sender::Session(self.session),
             about: About::Locks(vec![&self.lock]),
             cost: 1,
-            is_upkeep: true,
+            is_high_priority: true,
             repeated: Repeated::Harmless,
         }
     }

@@ -51,7 +51,7 @@ impl Operation for Acquire {
             sender,
             about: About::Locks(vec![&self.lock]),
             cost,
-            is_upkeep: false,
+            is_high_priority: false,
             repeated,
         }
     }

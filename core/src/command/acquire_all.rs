@@ -46,7 +46,7 @@ impl Operation for AcquireAll {
             about: About::Locks(self.wants.locks()),
             // This also pays for their end, because closing the session costs only 1.
             cost: 2 * self.wants.len(),
-            is_upkeep: false,
+            is_high_priority: false,
             repeated: Repeated::Same,
         }
     }

@@ -22,7 +22,7 @@ impl Operation for Break {
             sender: Sender::Operator,
             about: About::Locks(vec![&self.lock]),
             cost: 1,
-            is_upkeep: false,
+            is_high_priority: false,
             repeated: Repeated::Same,
         }
     }

@@ -39,7 +39,7 @@ impl Operation for Close {
             about: About::Sessions,
             // Its leases were paid for when they were acquired.
             cost: 1,
-            is_upkeep: true,
+            is_high_priority: true,
             repeated: Repeated::Same,
         }
     }

@@ -17,7 +17,7 @@ impl Operation for EndSession {
             sender: Sender::Operator,
             about: About::OtherSession(self.session),
             cost: 1,
-            is_upkeep: false,
+            is_high_priority: false,
             repeated: Repeated::Same,
         }
     }

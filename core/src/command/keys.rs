@@ -33,7 +33,7 @@ pub struct Keys {
     pub messages: Vec<Message>,
     /// Whether the client only extends or releases locks. Some libraries also set small keys then,
     /// which expire soon. So that a limit does not prevent the release, these can use a reserve.
-    pub is_upkeep: bool,
+    pub is_high_priority: bool,
 }
 
 /// What happens to one key.
@@ -164,7 +164,7 @@ impl Operation for Keys {
             about: About::Locks(self.steps.locks()),
             // A key is a session and a lease, and its expiry costs nothing.
             cost: 2 * self.steps.len() + seen_bytes / BYTES_PER_COST,
-            is_upkeep: self.is_upkeep,
+            is_high_priority: self.is_high_priority,
             repeated: Repeated::As(Op::Keys(Self {
                 session: SessionId::from_bits(0),
                 ..self.clone()
@@ -278,7 +278,7 @@ impl Keys {
         let mut messages = self.messages.iter();
         let are_short = messages.all(|message| message.text.len() <= limits::VALUE_BYTES_MAX);
         within(are_short, Limit::ValueBytes)?;
-        let room = if self.is_upkeep {
+        let room = if self.is_high_priority {
             Room::Reserve
         } else {
             Room::Normal

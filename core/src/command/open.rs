@@ -8,7 +8,7 @@ impl Operation for NewSession {
             sender: Sender::NewSession(self.token_id),
             about: About::Sessions,
             cost: 1,
-            is_upkeep: false,
+            is_high_priority: false,
             repeated: Repeated::As(Op::Open(self.without_id())),
         }
     }

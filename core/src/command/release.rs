@@ -27,7 +27,7 @@ impl Operation for Release {
             sender: Sender::Session(self.session),
             about: About::Locks(vec![&self.lock]),
             cost: 1,
-            is_upkeep: true,
+            is_high_priority: true,
             repeated: Repeated::Same,
         }
     }

@@ -20,7 +20,7 @@ impl Operation for Renew {
             sender: Sender::Anyone,
             about: About::Sessions,
             cost: self.sessions.len().div_ceil(SESSIONS_PER_COST),
-            is_upkeep: true,
+            is_high_priority: true,
             repeated: Repeated::Harmless,
         }
     }

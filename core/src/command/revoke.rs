@@ -30,7 +30,7 @@ impl Operation for Revoke {
             sender: Sender::Operator,
             about: About::Locks(vec![&self.lock]),
             cost: 1,
-            is_upkeep: false,
+            is_high_priority: false,
             repeated: Repeated::Same,
         }
     }

@@ -79,7 +79,7 @@ impl Operation for RingOp {
             sender,
             about: About::Ring(ring, Some(member)),
             cost: COST,
-            is_upkeep: !matches!(self, Self::Join { .. } | Self::Take(_)),
+            is_high_priority: !matches!(self, Self::Join { .. } | Self::Take(_)),
             repeated,
         }
     }

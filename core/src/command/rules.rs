@@ -22,7 +22,7 @@ pub struct Rules<'a> {
     pub cost: usize,
     /// Whether it only renews or releases what was granted. It then goes before the other
     /// operations of its access token, and a node that is full does not refuse it.
-    pub is_upkeep: bool,
+    pub is_high_priority: bool,
     /// What a repeated call has in common with the first one.
     pub repeated: Repeated,
 }
@@ -112,7 +112,7 @@ impl Machine {
             (About::Sessions, Sender::Session(id)) => id,
             // A session that was opened for one lease or wait ends with it.
             (About::Locks(_), Sender::Session(id))
-                if rules.is_upkeep
+                if rules.is_high_priority
                     && self
                         .sessions
                         .get(id)

@@ -21,7 +21,7 @@ impl Operation for SetValue {
             sender: Sender::Session(self.session),
             about: About::Locks(vec![&self.lock]),
             cost: 1,
-            is_upkeep: false,
+            is_high_priority: false,
             repeated: Repeated::Same,
         }
     }

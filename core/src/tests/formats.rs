@@ -130,7 +130,7 @@ fn crowds() -> Vec<Entry> {
         owner: Owner::parse("").unwrap(),
         token_id: TokenId::default(),
         steps: KeySteps::parse(vec![KeyStep { lock, seen, change }]).unwrap(),
-        is_upkeep: false,
+        is_high_priority: false,
         messages: Vec::new(),
     });
     let holder = [open(session(1), 500), acquire(session(1), "a", 0), long_key];

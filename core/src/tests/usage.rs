@@ -83,7 +83,7 @@ fn keys(machine: &Machine, changes: &[(&str, Option<&str>)]) -> Keys {
         token_id: TokenId::default(),
         steps: KeySteps::parse(changes.iter().map(step).collect()).unwrap(),
         messages: Vec::new(),
-        is_upkeep: false,
+        is_high_priority: false,
     }
 }
 
@@ -254,9 +254,12 @@ fn upkeep_can_add_keys_from_a_bounded_reserve() {
         sessions: 1,
         ..Usage::UNLIMITED
     };
-    let mut extend = |latch: String, is_upkeep| {
+    let mut extend = |latch: String, is_high_priority| {
         let keys = keys(&machine, &[("lock", Some("t")), (&latch, Some("0"))]);
-        let op = Op::Keys(Keys { is_upkeep, ..keys });
+        let op = Op::Keys(Keys {
+            is_high_priority,
+            ..keys
+        });
         limits(&mut machine, quotas, vec![op])[0]
     };
     assert_eq!(extend("a".into(), false), Some(Limit::TokenSessions(1)));

@@ -23,7 +23,7 @@ pub(super) const RULE: Rule = Rule {
 /// Allowance for times that nodes and the simulation round to whole milliseconds.
 const ROUNDING: u64 = 3 * MS;
 /// Allowance for the leader to notice an expiry and to commit it, on a busy machine.
-const SLACK: u64 = 2_500 * MS;
+const MARGIN: u64 = 2_500 * MS;
 /// How much cluster time a change of the leader may cost. The next leader continues from the last
 /// entry, which is at most a second old while a lease of less than 100 s is pending. The previous
 /// leader may have been paused or cut off for a moment before that was measured.
@@ -81,7 +81,7 @@ fn check(history: &History, findings: &mut Findings) {
         };
         findings.checked += 1;
         let allowed = delays.allowed(lifetime.renewed, ended_at);
-        if ended_at > lifetime.latest() + SLACK + allowed {
+        if ended_at > lifetime.latest() + MARGIN + allowed {
             let late = (ended_at - lifetime.latest()) / MS;
             let lock = grant.lock;
             let fence = grant.fence;

@@ -26,7 +26,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use super::queue::{CREDIT_EVERY, Claim, FairQueue, Place};
+use super::queue::{CREDIT_EVERY, FairQueue, Place, Scheduling};
 use crate::clock::{self, now};
 use crate::consensus::log::applier::{AppliedState, Raft};
 use crate::consensus::net::links::Links;
@@ -107,27 +107,33 @@ impl Batcher {
     /// If the future is dropped, the command has no effect, unless it is already in an entry.
     pub(crate) async fn commit(
         &self,
-        claim: Claim,
+        scheduling: Scheduling,
         command: Command,
         deadline: Instant,
     ) -> Result<Reply, Failure> {
         let mut role = self.role.clone();
         let term = match &*role.borrow_and_update() {
-            role if role.leads && role.in_touch => role.term,
+            role if role.leads && role.reaches_quorum => role.term,
             _ => return Err(Failure::NoEffect),
         };
         let (caller, replied) = oneshot::channel();
         let queue = &*self.queue;
-        let place = Some(queue.commands.lock().push(claim, (command, caller), now()));
+        let place = Some(
+            queue
+                .commands
+                .lock()
+                .push(scheduling, (command, caller), now()),
+        );
         let mut queued = Queued {
             queue,
-            token_id: claim.token_id,
+            token_id: scheduling.token_id,
             place,
         };
         queue.arrived.notify_one();
         // openraft may not reply to the callers of a deposed leader until its log is corrected. A
         // leader that is out of touch may have been deposed.
-        let deposed = role.wait_for(|role| !role.leads || !role.in_touch || role.term != term);
+        let deposed =
+            role.wait_for(|role| !role.leads || !role.reaches_quorum || role.term != term);
         tokio::select! {
             biased;
             replied = replied => if let Ok(result) = replied {
@@ -153,7 +159,7 @@ impl Batcher {
         // A renewal of no session changes nothing, but its entry has the time.
         let sessions = Vec::new();
         let command = Op::Renew(Renew { sessions }).into();
-        let _ = self.commit(Claim::default(), command, deadline).await;
+        let _ = self.commit(Scheduling::default(), command, deadline).await;
     }
 }
 
@@ -336,7 +342,7 @@ mod tests {
             term: 1,
             leader: Some(1),
             leads: true,
-            in_touch: true,
+            reaches_quorum: true,
         })
     }
 
@@ -381,7 +387,7 @@ mod tests {
         let commit = |deadline| {
             let sessions = Vec::new();
             let command = Op::Renew(Renew { sessions }).into();
-            batcher.commit(Claim::default(), command, deadline)
+            batcher.commit(Scheduling::default(), command, deadline)
         };
         // No writer takes the commands, as on a leader without a majority.
         assert_eq!(commit(now()).await, Err(Failure::NoEffect));

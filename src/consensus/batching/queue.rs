@@ -38,22 +38,22 @@ const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
 /// What decides the place of a command.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Claim {
+pub(crate) struct Scheduling {
     pub(crate) token_id: TokenId,
-    /// See [`lockring_core::Rules::is_upkeep`].
-    pub(crate) is_upkeep: bool,
+    /// See [`lockring_core::Rules::is_high_priority`].
+    pub(crate) is_high_priority: bool,
     /// [`Machine::cost`], and more for many bytes.
     pub(crate) cost: u32,
 }
 
-impl Claim {
+impl Scheduling {
     pub(crate) fn of(token_id: TokenId, command: &Command, machine: &RwLock<Machine>) -> Self {
         let rules = command.op.rules();
         let cost = machine.read().cost(&rules);
         let cost = cost + command.op.size() / BYTES_PER_COST;
         Self {
             token_id,
-            is_upkeep: rules.is_upkeep,
+            is_high_priority: rules.is_high_priority,
             cost: u32::try_from(cost).unwrap_or(u32::MAX),
         }
     }
@@ -62,9 +62,9 @@ impl Claim {
 /// The order of the commands of one token: upkeep first, then by arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Place {
-    Upkeep(u64),
+    HighPriority(u64),
     /// It costs more than a turn.
-    LargeUpkeep(u64),
+    LargeHighPriority(u64),
     Other(u64),
 }
 
@@ -98,10 +98,10 @@ impl<T> FairQueue<T> {
         self.shares.iter().all(|share| share.commands.is_empty())
     }
 
-    pub(crate) fn push(&mut self, claim: Claim, command: T, now: Instant) -> Place {
-        if self.share(claim.token_id).is_none() {
+    pub(crate) fn push(&mut self, scheduling: Scheduling, command: T, now: Instant) -> Place {
+        if self.share(scheduling.token_id).is_none() {
             self.shares.push_front(Share {
-                token_id: claim.token_id,
+                token_id: scheduling.token_id,
                 commands: BTreeMap::new(),
                 credit: QUANTUM,
                 credited_at: now,
@@ -109,13 +109,13 @@ impl<T> FairQueue<T> {
             });
         }
         self.arrivals += 1;
-        let place = match claim.is_upkeep {
-            true if i64::from(claim.cost) <= QUANTUM => Place::Upkeep(self.arrivals),
-            true => Place::LargeUpkeep(self.arrivals),
+        let place = match scheduling.is_high_priority {
+            true if i64::from(scheduling.cost) <= QUANTUM => Place::HighPriority(self.arrivals),
+            true => Place::LargeHighPriority(self.arrivals),
             false => Place::Other(self.arrivals),
         };
-        let share = self.share(claim.token_id).expect("it was just added");
-        share.commands.insert(place, (claim.cost, command));
+        let share = self.share(scheduling.token_id).expect("it was just added");
+        share.commands.insert(place, (scheduling.cost, command));
         share.active_at = now;
         place
     }
@@ -195,12 +195,12 @@ mod tests {
         }
 
         fn send(&mut self, token: &'static str, count: usize, cost: u32) {
-            let claim = Claim {
+            let scheduling = Scheduling {
                 token_id: TokenId::named(token),
-                is_upkeep: false,
+                is_high_priority: false,
                 cost,
             };
-            (0..count).for_each(|_| _ = self.queue.push(claim, token, self.now));
+            (0..count).for_each(|_| _ = self.queue.push(scheduling, token, self.now));
         }
 
         /// How many commands of `a` and of `b` are in an entry that is written after this time.
@@ -268,13 +268,13 @@ mod tests {
         let mut queue = FairQueue::new();
         let now = Instant::now();
         let token_id = TokenId::default();
-        let places = [false, false, false, true].map(|is_upkeep| {
-            let claim = Claim {
+        let places = [false, false, false, true].map(|is_high_priority| {
+            let scheduling = Scheduling {
                 token_id,
-                is_upkeep,
+                is_high_priority,
                 cost: 1,
             };
-            queue.push(claim, queue.arrivals, now)
+            queue.push(scheduling, queue.arrivals, now)
         });
         assert_eq!(queue.remove(token_id, places[1]), Some(1));
         assert_eq!(queue.take(now), [3, 0, 2]);

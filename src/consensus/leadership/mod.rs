@@ -12,7 +12,7 @@
 //!    it has lost the leader as well, its log is not ahead, and its disk works. Of two nodes that
 //!    ask at the same time, only the one with the higher [`Rank`] goes on, so that votes are rarely
 //!    split.
-//! 3. **An election gets the time that it needs**: the slack, which also counts a sync that has not
+//! 3. **An election gets the time that it needs**: the timeout margin, which also counts a sync that has not
 //!    finished yet. Meanwhile, those who know of it begin no other.
 //! 4. **Who has failed lets the others go first**, see [`delay`]. It is never barred, because it
 //!    may have the only complete log.
@@ -230,7 +230,7 @@ impl Leadership {
             State::Yielding { candidate, since }
             | State::Electing {
                 candidate, since, ..
-            } => (candidate, since + view.election_slack()),
+            } => (candidate, since + view.election_margin()),
         };
         tick < since + SILENT_TICKS && !view.has_ended(node)
     }

@@ -36,7 +36,7 @@ impl Progress {
         if leader.term != self.term || !view.is_distant(id) {
             self.distant_ticks = 0;
             self.is_challenged = false;
-        } else if !view.in_touch {
+        } else if !view.reaches_quorum {
             self.distant_ticks += 1;
         }
         let applied_end = leader.applied_end.min(view.own.applied_end);
@@ -52,12 +52,12 @@ impl Progress {
 
     /// Whether the leader of this term has had its time.
     pub(super) fn is_stuck(&self, term: u64, view: &View) -> bool {
-        let is_stalled = self.stalled_ticks >= ticks_max(view) + view.ticks_in(view.slack);
+        let is_stalled = self.stalled_ticks >= ticks_max(view) + view.ticks_in(view.timeout_margin);
         let is_useless = is_stalled || self.is_too_far(view);
         self.term == term && is_useless && !planted::is(Plant::TrustsPings)
     }
 
-    /// Without the slack, which grows with the distance of the leader.
+    /// Without the timeout margin, which grows with the distance of the leader.
     fn is_too_far(&self, view: &View) -> bool {
         self.distant_ticks >= ticks_max(view)
     }

@@ -52,7 +52,7 @@ impl Node {
             term: 1,
             is_voter: true,
             has_majority: true,
-            in_touch: true,
+            reaches_quorum: true,
             contact_limit: Duration::from_secs(2),
             round_trips: [1, 3].map(|id| (id, Duration::ZERO)).into(),
             peers: [1, 3].map(|id| (id, PeerState::Up(pong("")))).into(),
@@ -107,15 +107,15 @@ impl Node {
             "alone" => view.voters.clear(),
             "learner" => view.is_voter = false,
             "no-majority" => view.has_majority = false,
-            "in-touch" => view.in_touch = true,
-            "out-of-touch" => view.in_touch = false,
+            "reaches-quorum" => view.reaches_quorum = true,
+            "no-quorum" => view.reaches_quorum = false,
             "round-trip" => {
                 let length = Duration::from_millis(field(line, "ms").unwrap());
                 view.round_trips.insert(number, length);
             }
             "jitter" => view.jitter = number,
             "sync-ms" => view.own.sync.max = Duration::from_millis(number),
-            "slack-ms" => view.slack = Duration::from_millis(number),
+            "margin-ms" => view.timeout_margin = Duration::from_millis(number),
             "snapshot-bytes" => view.snapshot_bytes = number,
             "asked-by" => {
                 let asked = PreVote {

@@ -32,7 +32,7 @@ pub(crate) struct View {
     /// A few random ticks. They separate nodes that would always act at the same time.
     pub(crate) jitter: u64,
     /// What slow links and disks add to each time limit.
-    pub(crate) slack: Duration,
+    pub(crate) timeout_margin: Duration,
     /// The term of the newest vote, even if that is not on the disk yet.
     pub(crate) term: u64,
     /// Whether this node has won the election of this term.
@@ -42,7 +42,7 @@ pub(crate) struct View {
     /// Whether the voters that are up are a majority.
     pub(crate) has_majority: bool,
     /// Whether its read barriers succeed, and the time that they have; see `contact`.
-    pub(crate) in_touch: bool,
+    pub(crate) reaches_quorum: bool,
     pub(crate) contact_limit: Duration,
     pub(crate) last_log_id: Option<LogId>,
     /// How many bytes of snapshots it has received since its start.
@@ -63,20 +63,20 @@ impl View {
         length.div_duration_f64(self.tick_length) as u64
     }
 
-    /// The slack of an election, in ticks. The fastest majority may have a node that does not vote,
+    /// The timeout margin of an election, in ticks. The fastest majority may have a node that does not vote,
     /// such as a leader that is stuck. So it also covers the usual syncs of the slowest voter.
-    pub(super) fn election_slack(&self) -> u64 {
+    pub(super) fn election_margin(&self) -> u64 {
         let voters = self.voters.iter().filter_map(|id| self.pong(*id));
         let slowest = voters.fold(self.own.sync.median, |most, it| most.max(it.sync.median));
         self.ticks_in(
-            self.slack
+            self.timeout_margin
                 .max(slowest.min(SLOWEST_SYNC_MAX) * ELECTION_SYNCS),
         )
     }
 
     /// Whether this node could store a vote before the election is over.
     pub(super) fn can_vote_in_time(&self) -> bool {
-        self.ticks_in(self.own.sync.max) < SILENT_TICKS + self.election_slack()
+        self.ticks_in(self.own.sync.max) < SILENT_TICKS + self.election_margin()
     }
 
     /// The last answer of another member, if it is up.

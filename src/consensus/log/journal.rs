@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::raft::{self, LogEntry, LogId, Types, Vote};
-use crate::network::{Lineage, Position};
+use crate::network::{ClusterIncarnation, Position};
 use crate::storage::offload::offload;
 use crate::storage::wal::{Done, Recovered, Wal};
 
@@ -169,14 +169,14 @@ impl Journal {
 
     /// The cluster that this log belongs to, if the log has its first entry. This is the one that
     /// creates the cluster.
-    pub(crate) fn lineage(&self) -> io::Result<Option<Lineage>> {
+    pub(crate) fn cluster_incarnation(&self) -> io::Result<Option<ClusterIncarnation>> {
         let stored = self.wal.entries();
         if stored.is_empty() || stored.start > 0 {
             return Ok(None);
         }
         let first: LogEntry = decode(&self.wal.read(0..1)?[0])?;
         match &first.payload {
-            EntryPayload::Membership(members) => Ok(raft::lineage(members)),
+            EntryPayload::Membership(members) => Ok(raft::cluster_incarnation(members)),
             EntryPayload::Blank | EntryPayload::Normal(_) => Err(io::Error::other(
                 "the first entry of the log does not create a cluster",
             )),

@@ -1,7 +1,7 @@
 //! Reads the state of a node that is not running, from a backup or a data directory, and writes it
 //! as the data of a new cluster.
 //!
-//! The result is a later generation of the same cluster, with one member (see [`Lineage`]). Nodes
+//! The result is a later generation of the same cluster, with one member (see [`ClusterIncarnation`]). Nodes
 //! with older data refuse to talk to it, and stop. The state skips fences and revisions, so that no
 //! number is used twice ([`Machine::skip_numbers`]).
 
@@ -21,7 +21,7 @@ use crate::consensus::raft::{
     LogEntry, LogId, Member, Membership, SnapshotMeta, Vote, start_numbers,
 };
 use crate::consensus::wire;
-use crate::network::Lineage;
+use crate::network::ClusterIncarnation;
 use crate::random;
 use crate::storage::disk::Disk;
 use crate::storage::snapshots::{SnapshotName, SnapshotReader, Snapshots};
@@ -139,11 +139,11 @@ impl Saved {
 
     /// The cluster that the data belongs to.
     #[must_use]
-    pub fn lineage(&self) -> Lineage {
+    pub fn cluster_incarnation(&self) -> ClusterIncarnation {
         let mut members = self.members.values();
         members
             .next()
-            .map(|member| member.lineage)
+            .map(|member| member.cluster_incarnation)
             .unwrap_or_default()
     }
 
@@ -156,7 +156,8 @@ impl Saved {
         mut member: Member,
     ) -> io::Result<()> {
         member.rejoining.clear();
-        self.machine.skip_numbers(member.lineage.generation);
+        self.machine
+            .skip_numbers(member.cluster_incarnation.generation);
         let (term, index) = self
             .last
             .map_or((0, 0), |last| (last.leader_id.term, last.index));

@@ -13,8 +13,8 @@
 //! **Calls at the same time** cannot block each other: a node passes them to the member with the
 //! lowest id, which handles one after the other. Once the cluster exists, all of them succeed.
 //!
-//! The new cluster gets a [`Lineage`]. Every entry that changes the members has it, and so do all
-//! logs, snapshots and backups. Nodes with different lineages refuse each other (see
+//! The new cluster gets a [`ClusterIncarnation`]. Every entry that changes the members has it, and so do all
+//! logs, snapshots and backups. Nodes with different cluster incarnations refuse each other (see
 //! `admission.rs`).
 
 use std::collections::BTreeMap;
@@ -29,10 +29,10 @@ use tokio::time::{sleep, timeout};
 use crate::clock::now;
 use crate::consensus::leadership::Event;
 use crate::consensus::raft::Member;
-use crate::consensus::replica::{Parts, Replica};
+use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::status::MembershipError;
 use crate::consensus::wire;
-use crate::network::{CallError, ConnectedPeer, Lineage, Position, Target};
+use crate::network::{CallError, ClusterIncarnation, ConnectedPeer, Position, Target};
 use crate::planted::{self, Plant};
 
 /// How to create a cluster.
@@ -71,7 +71,7 @@ fn refused(why: impl Into<String>) -> MembershipError {
 impl Replica {
     /// Creates a cluster, unless this node belongs to one already.
     pub async fn init(&self, new: NewCluster) -> Result<(), MembershipError> {
-        let made = timeout(INIT_WITHIN, self.parts.init(new)).await;
+        let made = timeout(INIT_WITHIN, self.inner.init(new)).await;
         made.unwrap_or_else(|_| {
             let why = format!("not complete after {} s", INIT_WITHIN.as_secs());
             Err(MembershipError::Indeterminate(why))
@@ -79,10 +79,10 @@ impl Replica {
     }
 }
 
-impl Parts {
+impl ReplicaInner {
     async fn init(&self, new: NewCluster) -> Result<(), MembershipError> {
         let identity = self.links.dialer.identity();
-        if identity.lineage.get().is_some() {
+        if identity.cluster_incarnation.get().is_some() {
             return Ok(());
         }
         let id = identity.id;
@@ -120,7 +120,7 @@ impl Parts {
         let change_permit = self.change_permit.acquire().await;
         let _permit = change_permit.expect("the semaphore is never closed");
         let identity = self.links.dialer.identity();
-        if identity.lineage.get().is_some() {
+        if identity.cluster_incarnation.get().is_some() {
             return Ok(());
         }
         let answers = new.founders.iter().map(|founder| async move {
@@ -149,7 +149,7 @@ impl Parts {
                 identity.id
             )));
         }
-        let lineage = Lineage::new(wall_ms);
+        let cluster_incarnation = ClusterIncarnation::new(wall_ms);
         let incarnations = answers.into_iter().flatten();
         let members = new.founders.iter().zip(incarnations);
         let members = members.map(|(founder, incarnation)| {
@@ -157,13 +157,17 @@ impl Parts {
                 api: founder.api.clone(),
                 peer: founder.peer.clone(),
                 incarnation,
-                lineage,
+                cluster_incarnation,
                 rejoining: BTreeMap::new(),
             };
             (founder.id, member)
         });
         let members: BTreeMap<NodeId, Member> = members.collect();
-        if *identity.lineage.get_or_init(|| lineage) != lineage {
+        if *identity
+            .cluster_incarnation
+            .get_or_init(|| cluster_incarnation)
+            != cluster_incarnation
+        {
             return Err(refused("another cluster has just added this node"));
         }
         let candidate = self.id;
@@ -194,7 +198,7 @@ impl Parts {
             self.links.claims.listen().await;
         }
         let id = identity.id;
-        if identity.lineage.get().is_some() {
+        if identity.cluster_incarnation.get().is_some() {
             return Err(self.how_to_join(asking));
         }
         if let Some(by) = self.links.claims.newest()

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::init::lost;
-use crate::consensus::replica::Parts;
+use crate::consensus::replica::ReplicaInner;
 use crate::consensus::status::JoinStatus;
 
 /// The pause between two checks. It is shorter than the time after which a node logs that it has no
@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// The pause while this node has no data.
 const PAUSE_WITHOUT_DATA: Duration = Duration::from_millis(100);
 
-impl Parts {
+impl ReplicaInner {
     /// Updates the [`JoinStatus`]. Runs until the replica stops, because a member can be removed.
     pub(crate) async fn watch_join_status(self: Arc<Self>) {
         loop {

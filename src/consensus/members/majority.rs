@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::clock;
 use crate::consensus::raft::{NoMajority, check_majority};
-use crate::consensus::replica::Parts;
+use crate::consensus::replica::ReplicaInner;
 use crate::consensus::status::MembershipError;
 
 /// How often the progress of a change is checked.
@@ -20,7 +20,7 @@ const MAJORITY_WITHIN: Duration = Duration::from_secs(2);
 /// How long an earlier change of members may take to be committed.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(5);
 
-impl Parts {
+impl ReplicaInner {
     /// Checks that a majority of the voters replies to this leader.
     pub(crate) async fn check_majority(&self) -> Result<(), MembershipError> {
         let Err(NoMajority { up, all }) = self.wait_majority(None).await else {

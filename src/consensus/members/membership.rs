@@ -31,7 +31,7 @@ use super::majority::CHECK_EVERY;
 use super::transfer::TRANSFER_WITHIN;
 use crate::clock::now;
 use crate::consensus::raft::{Addresses, Member};
-use crate::consensus::replica::{Parts, Replica};
+use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::status::{MemberRole, MembershipError};
 use crate::consensus::wire::{self, Change};
 use crate::network::{CallError, Target, Welcome};
@@ -58,22 +58,22 @@ impl Replica {
     /// `id` is a member with another data directory or address, that member is removed first.
     pub async fn join(&self, id: NodeId, api: String, peer: String) -> Result<(), MembershipError> {
         let change = Change::Join { id, api, peer };
-        self.parts.change(change).await.map(drop)
+        self.inner.change(change).await.map(drop)
     }
 
     /// Removes a node from the cluster.
     pub async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.parts.change(Change::Remove { id }).await.map(drop)
+        self.inner.change(Change::Remove { id }).await.map(drop)
     }
 
     /// Transfers leadership to the voter `to`, or to the best other one. Returns the new
     /// leader.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
-        self.parts.change(Change::Transfer { to }).await
+        self.inner.change(Change::Transfer { to }).await
     }
 }
 
-impl Parts {
+impl ReplicaInner {
     /// Makes a change, or sends it to the leader. Returns the leader after the change.
     async fn change(&self, change: Change) -> Result<NodeId, MembershipError> {
         let leader = self.role.borrow().leader;
@@ -253,12 +253,12 @@ impl Parts {
         addresses: Addresses,
         incarnation: u64,
     ) -> Result<(), MembershipError> {
-        let lineage = self.links.dialer.identity().lineage.get();
+        let cluster_incarnation = self.links.dialer.identity().cluster_incarnation.get();
         let joining = Member {
             api: addresses.api.clone(),
             peer: addresses.peer.clone(),
             incarnation,
-            lineage: *lineage.expect("this node leads a cluster"),
+            cluster_incarnation: *cluster_incarnation.expect("this node leads a cluster"),
             rejoining: self.rejoining_without(id),
         };
         match self.links.member(id) {

@@ -24,14 +24,14 @@ use tokio::time::sleep;
 
 use crate::consensus::net::health::PeerState;
 use crate::consensus::raft::Addresses;
-use crate::consensus::replica::Parts;
+use crate::consensus::replica::ReplicaInner;
 use crate::consensus::status::{MemberRole, MembershipError};
 use crate::network::{CallError, Rejection, Target};
 
 /// The pause between two steps.
 const PAUSE: Duration = Duration::from_millis(250);
 
-impl Parts {
+impl ReplicaInner {
     /// Runs until the replica stops.
     pub(crate) async fn repair_members(self: Arc<Self>) {
         let mut role = self.role.clone();

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use super::majority::CHECK_EVERY;
 use crate::clock::now;
 use crate::consensus::leadership::Event;
-use crate::consensus::replica::Parts;
+use crate::consensus::replica::ReplicaInner;
 use crate::consensus::status::{MemberStatus, MembershipError};
 
 /// The time limit for an entry before a planned change of the leader.
@@ -17,7 +17,7 @@ const COMMIT_TIME_WITHIN: Duration = Duration::from_millis(500);
 /// The time limit of a transfer of leadership.
 pub(crate) const TRANSFER_WITHIN: Duration = Duration::from_secs(3);
 
-impl Parts {
+impl ReplicaInner {
     pub(crate) async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let id = self.id;
         // Also if no other node can lead. This one may be about to restart, and to lead again.
@@ -32,7 +32,7 @@ impl Parts {
         triggered.map_err(|_| MembershipError::Unready)?;
         let mut role = self.role.clone();
         let moved = role.wait_for(|role| role.leader.is_some_and(|leader| leader != id));
-        let within = TRANSFER_WITHIN + self.links.health.slack();
+        let within = TRANSFER_WITHIN + self.links.health.timeout_margin();
         let moved = tokio::select! {
             biased;
             moved = timeout(within, moved) => moved,

@@ -17,7 +17,7 @@
 //! still have the old incarnation of a node that was replaced, and the newer entries can only
 //! arrive over such a connection.
 //!
-//! **Clusters** have a [lineage](crate::network::Lineage), and nodes with different ones refuse
+//! **Clusters** have a [cluster incarnation](crate::network::ClusterIncarnation), and nodes with different ones refuse
 //! each other. A node without a log has none. It belongs to the first cluster whose membership has
 //! its incarnation. That is only possible if an operator has created the cluster with this node, or
 //! has added it.
@@ -75,24 +75,28 @@ impl Claims {
 }
 
 /// Checks that the connecting node belongs to the same cluster.
-pub(crate) fn check_lineage(
+pub(crate) fn check_cluster_incarnation(
     hello: &Hello,
     own: &Identity,
     claims: &Claims,
 ) -> Result<(), Rejection> {
-    let Some(theirs) = hello.lineage else {
+    let Some(theirs) = hello.cluster_incarnation else {
         // It has no log, and asks whether there is a cluster.
         return Ok(());
     };
-    let lineage = if hello.to_incarnation == Some(own.incarnation) {
-        Some(own.lineage.get_or_init(|| theirs))
+    let cluster_incarnation = if hello.to_incarnation == Some(own.incarnation) {
+        Some(own.cluster_incarnation.get_or_init(|| theirs))
     } else {
-        own.lineage.get()
+        own.cluster_incarnation.get()
     };
-    match (lineage, hello.to_incarnation) {
-        (Some(lineage), _) if *lineage == theirs => Ok(()),
-        (Some(lineage), _) if lineage.is_before(theirs) => Err(Rejection::Recovered(own.id)),
-        (Some(lineage), _) if theirs.is_before(*lineage) => Err(Rejection::Recovered(hello.from)),
+    match (cluster_incarnation, hello.to_incarnation) {
+        (Some(cluster_incarnation), _) if *cluster_incarnation == theirs => Ok(()),
+        (Some(cluster_incarnation), _) if cluster_incarnation.is_before(theirs) => {
+            Err(Rejection::Recovered(own.id))
+        }
+        (Some(cluster_incarnation), _) if theirs.is_before(*cluster_incarnation) => {
+            Err(Rejection::Recovered(hello.from))
+        }
         (Some(_), _) => Err(Rejection::OtherCluster),
         // The leader asks for the incarnation, to add this node.
         (None, None) => Ok(()),
@@ -132,7 +136,7 @@ mod tests {
     fn hello(from_incarnation: u64, purpose: Purpose) -> Hello {
         Hello {
             cluster: "test".into(),
-            lineage: None,
+            cluster_incarnation: None,
             fingerprint: 1,
             from: 2,
             from_incarnation,

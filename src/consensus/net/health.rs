@@ -5,9 +5,9 @@
 //! paused has missed no more than one tick, so it does not blame the others for its own pause.
 //!
 //! **Time limits adapt.** A *step* is a round trip and a sync on a majority. Each limit on an
-//! operation between nodes is a constant plus the [`Health::slack`] of a few steps. On a fast
+//! operation between nodes is a constant plus the [`Health::timeout_margin`] of a few steps. On a fast
 //! network, that adds some milliseconds. What waits for no disk gets only the
-//! [`Health::link_slack`]. TTLs and the deadlines of leases never adapt.
+//! [`Health::link_margin`]. TTLs and the deadlines of leases never adapt.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,11 +28,11 @@ pub(crate) const SILENT_TICKS: u64 = 6;
 
 /// The longest operation is a change of the leader. It has two round trips and three syncs in a
 /// row, and each sync may have to wait for another one.
-const SLACK_STEPS: u32 = 8;
+const MARGIN_STEPS: u32 = 8;
 /// A question may need a new connection, which takes four round trips, and two more at the leader.
-const LINK_SLACK_TRIPS: u32 = 6;
+const LINK_MARGIN_TRIPS: u32 = 6;
 /// A disk that hangs must not make callers wait for ever.
-const SLACK_MAX: Duration = Duration::from_secs(16);
+const MARGIN_MAX: Duration = Duration::from_secs(16);
 
 /// How another member is, from the view of this node. Its connection shows at once that its process
 /// has ended, and the pings show that it is paused or cut off.
@@ -75,8 +75,8 @@ pub(crate) struct Health {
 struct State {
     members: BTreeMap<NodeId, Answers>,
     own_sync: Spread,
-    slack: Duration,
-    link_slack: Duration,
+    timeout_margin: Duration,
+    link_margin: Duration,
     flight: Duration,
 }
 
@@ -118,9 +118,9 @@ impl Health {
         // The leader may be the farthest node.
         let farthest = voters.iter().map(|(trip, _)| trip.median).max();
         let farthest = farthest.unwrap_or_default();
-        state.link_slack = farthest * LINK_SLACK_TRIPS;
+        state.link_margin = farthest * LINK_MARGIN_TRIPS;
         let step = farthest + of_majority(|(_, sync)| sync.max);
-        state.slack = step.saturating_mul(SLACK_STEPS).min(SLACK_MAX);
+        state.timeout_margin = step.saturating_mul(MARGIN_STEPS).min(MARGIN_MAX);
         state.flight = of_majority(|(trip, sync)| trip.min + sync.min * 2);
         state.own_sync = own_sync;
         drop(state);
@@ -148,13 +148,13 @@ impl Health {
     }
 
     /// What slow links and disks add to each time limit.
-    pub(crate) fn slack(&self) -> Duration {
-        self.state.lock().slack
+    pub(crate) fn timeout_margin(&self) -> Duration {
+        self.state.lock().timeout_margin
     }
 
     /// What slow links add to the time limits of pings, questions and reads.
-    pub(crate) fn link_slack(&self) -> Duration {
-        self.state.lock().link_slack
+    pub(crate) fn link_margin(&self) -> Duration {
+        self.state.lock().link_margin
     }
 
     /// How long an entry of this node can be in flight without any work of a processor: a round

@@ -260,7 +260,7 @@ impl Links {
         Some(self.calls(id, &member, wire::WORK))
     }
 
-    /// Sends a question to a member, and waits for the answer for `within` and the slack. `kind` is
+    /// Sends a question to a member, and waits for the answer for `within` and the timeout margin. `kind` is
     /// one of those in [`wire`].
     pub(crate) async fn ask<T: DeserializeOwned>(
         &self,
@@ -269,11 +269,11 @@ impl Links {
         question: &impl Serialize,
         within: Duration,
     ) -> Result<T, CallError> {
-        let within = within + self.health.link_slack();
+        let within = within + self.health.link_margin();
         self.ask_holding(id, kind, question, within, None).await
     }
 
-    /// As [`Self::ask`], with [`Calls::call_holding`] and without the slack.
+    /// As [`Self::ask`], with [`Calls::call_holding`] and without the timeout margin.
     pub(crate) async fn ask_holding<T: DeserializeOwned>(
         &self,
         id: NodeId,

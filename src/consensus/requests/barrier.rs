@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep_until, timeout, timeout_at};
 
 use crate::clock;
-use crate::consensus::replica::{Parts, Replica};
+use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::role::{PAUSE_MIN, wait_for_new_leader};
 use crate::consensus::status::ProposeError;
 use crate::consensus::wire::{self, ReadPoint};
@@ -41,18 +41,18 @@ impl Replica {
     /// and returns the cluster time of the leader. After that, `view` is linearizable. This is
     /// Raft's ReadIndex; concurrent calls share one round of pings.
     pub async fn read_barrier(&self, within: Duration) -> Result<ClusterTime, ProposeError> {
-        let parts = &self.parts;
-        let deadline = clock::now() + within + parts.links.health.link_slack();
+        let inner = &self.inner;
+        let deadline = clock::now() + within + inner.links.health.link_margin();
         let mut role = self.role();
         let mut pause = PAUSE_MIN;
         loop {
             let known = role.borrow_and_update().clone();
-            if !known.in_touch {
-                return Err(parts.unready());
+            if !known.reaches_quorum {
+                return Err(inner.unready());
             }
-            let point = timeout_at(deadline, parts.read_point()).await;
+            let point = timeout_at(deadline, inner.read_point()).await;
             if let Ok(Some(point)) = point {
-                let applied = parts
+                let applied = inner
                     .wait_progress(deadline, |progress| progress.next_index >= point.next_index);
                 return applied.await.map(|()| point.now);
             }
@@ -60,14 +60,14 @@ impl Replica {
                 return Err(ProposeError::Stopped);
             }
             if clock::now() >= deadline {
-                return Err(parts.unready());
+                return Err(inner.unready());
             }
             pause = wait_for_new_leader(&mut role, &known, pause, deadline).await;
         }
     }
 }
 
-impl Parts {
+impl ReplicaInner {
     /// Returns a point that covers everything committed before this call, or `None` if there is
     /// no confirmed leader.
     pub(crate) async fn read_point(&self) -> Option<ReadPoint> {
@@ -101,7 +101,7 @@ impl Parts {
         }
         let mut role = self.role.clone();
         let leader = role.borrow().leader;
-        let within = ROUND_WITHIN + self.links.health.link_slack();
+        let within = ROUND_WITHIN + self.links.health.link_margin();
         let point = tokio::select! {
             biased;
             point = timeout(within, self.round()) => point.ok().flatten(),

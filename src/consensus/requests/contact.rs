@@ -1,4 +1,4 @@
-//! Checks whether this node still learns what happens in the cluster, and sets [`Role::in_touch`].
+//! Checks whether this node still learns what happens in the cluster, and sets [`Role::reaches_quorum`].
 //!
 //! A leader that has lost its links to the other nodes remains the leader for openraft. It would
 //! keep from its clients what the cluster has decided in the meantime. So each node regularly asks
@@ -15,7 +15,7 @@ use tokio::time::{sleep_until, timeout_at};
 
 use crate::clock;
 use crate::consensus::net::health::SILENT_TICKS;
-use crate::consensus::replica::{Parts, Replica};
+use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::role::wait_for_new_leader;
 use crate::consensus::status::Role;
 use crate::planted::{self, Plant};
@@ -33,11 +33,11 @@ impl Replica {
     /// That this node reaches them is not enough: after a restart, their DNS caches may still have
     /// its old address.
     pub async fn wait_reachable(&self, within: Duration) -> Result<(), String> {
-        let health = &self.parts.links.health;
-        let deadline = clock::now() + within + health.link_slack();
+        let health = &self.inner.links.health;
+        let deadline = clock::now() + within + health.link_margin();
         let mut ticks = health.ticks();
         loop {
-            let checked = self.parts.check_reachable();
+            let checked = self.inner.check_reachable();
             if checked.is_ok() || timeout_at(deadline, ticks.changed()).await.is_err() {
                 return checked;
             }
@@ -45,7 +45,7 @@ impl Replica {
     }
 }
 
-impl Parts {
+impl ReplicaInner {
     /// Checks that this is a voter which the leader reaches, and so does each possible next leader.
     /// A voter that reaches no majority does not count, or it would make all others unready.
     fn check_reachable(&self) -> Result<(), String> {
@@ -81,7 +81,13 @@ impl Parts {
         let mut failing_until = None;
         // While the cluster is being created, clients cannot miss an event, so calls may wait for
         // the first leader.
-        let mut is_in_cluster = self.links.dialer.identity().lineage.get().is_some();
+        let mut is_in_cluster = self
+            .links
+            .dialer
+            .identity()
+            .cluster_incarnation
+            .get()
+            .is_some();
         while roles.has_changed().is_ok() {
             let asked_at = clock::now();
             // A pause of this node counts, because its clients have been waiting for news. But
@@ -89,7 +95,7 @@ impl Parts {
             let fails_at =
                 *failing_until.get_or_insert_with(|| (next_at + limit).max(asked_at + INTERVAL));
             // A node that is out of touch has no clients to tell, so it can wait for a slow answer.
-            let ends_at = match roles.borrow().in_touch {
+            let ends_at = match roles.borrow().reaches_quorum {
                 true => fails_at.max(asked_at + INTERVAL),
                 false => self.deadline(limit),
             };
@@ -109,9 +115,9 @@ impl Parts {
             if let Some(role) = role.upgrade()
                 && (is_reached || (is_in_cluster && clock::now() >= fails_at))
             {
-                let in_touch = is_reached || planted::is(Plant::KeepsClients);
+                let reaches_quorum = is_reached || planted::is(Plant::KeepsClients);
                 role.send_if_modified(|role| {
-                    std::mem::replace(&mut role.in_touch, in_touch) != in_touch
+                    std::mem::replace(&mut role.reaches_quorum, reaches_quorum) != reaches_quorum
                 });
             }
             let known = roles.borrow_and_update().clone();

@@ -17,9 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
 use crate::consensus::batching::batcher::Failure;
-use crate::consensus::batching::queue::{Claim, ENTRY_COST};
+use crate::consensus::batching::queue::{ENTRY_COST, Scheduling};
 use crate::consensus::log::applier::Progress;
-use crate::consensus::replica::{Parts, Replica};
+use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::role::{PAUSE_MIN, wait_for_new_leader};
 use crate::consensus::status::{ProposeError, Role};
 use crate::consensus::wire;
@@ -44,14 +44,14 @@ impl Replica {
         command: Command,
         within: Duration,
     ) -> Result<Reply, ProposeError> {
-        let parts = &self.parts;
-        let deadline = parts.deadline(within);
+        let inner = &self.inner;
+        let deadline = inner.deadline(within);
         let mut role = self.role();
         let mut in_doubt = false;
         let mut pause = PAUSE_MIN;
         loop {
             let known = role.borrow_and_update().clone();
-            match parts.attempt(&known, token_id, &command, deadline).await {
+            match inner.attempt(&known, token_id, &command, deadline).await {
                 // An earlier attempt may have had an effect whose outcome the state machine no
                 // longer has.
                 Ok(reply) if in_doubt && is_stale(&reply) => {
@@ -62,12 +62,12 @@ impl Replica {
                 Err(Failure::Unknown) => in_doubt = true,
             }
             let stopped = role.has_changed().is_err();
-            let hopeless = clock::now() >= deadline || !role.borrow().in_touch;
+            let hopeless = clock::now() >= deadline || !role.borrow().reaches_quorum;
             if stopped || hopeless || (in_doubt && command.request.is_none()) {
                 return Err(match (in_doubt, stopped) {
                     (true, _) => ProposeError::Indeterminate,
                     (false, true) => ProposeError::Stopped,
-                    (false, false) => parts.unready(),
+                    (false, false) => inner.unready(),
                 });
             }
             pause = wait_for_new_leader(&mut role, &known, pause, deadline).await;
@@ -76,14 +76,14 @@ impl Replica {
 
     /// Waits until this replica has applied this revision.
     pub async fn wait_applied(&self, revision: u64, within: Duration) -> Result<(), ProposeError> {
-        let deadline = self.parts.deadline(within);
-        self.parts
+        let deadline = self.inner.deadline(within);
+        self.inner
             .wait_progress(deadline, |progress| progress.revision >= revision)
             .await
     }
 }
 
-impl Parts {
+impl ReplicaInner {
     async fn attempt(
         &self,
         role: &Role,
@@ -91,12 +91,14 @@ impl Parts {
         command: &Command,
         deadline: Instant,
     ) -> Result<Reply, Failure> {
-        let claim = Claim::of(token_id, command, &self.applied.machine);
+        let scheduling = Scheduling::of(token_id, command, &self.applied.machine);
         match role.leader {
-            _ if !role.in_touch => Err(Failure::NoEffect),
+            _ if !role.reaches_quorum => Err(Failure::NoEffect),
             None => Err(Failure::NoEffect),
             Some(leader) if leader == self.id => {
-                self.batcher.commit(claim, command.clone(), deadline).await
+                self.batcher
+                    .commit(scheduling, command.clone(), deadline)
+                    .await
             }
             Some(leader) => {
                 let mut roles = self.role.clone();
@@ -105,7 +107,7 @@ impl Parts {
                 });
                 let room = tokio::select! {
                     biased;
-                    room = self.room(leader, claim) => room,
+                    room = self.room(leader, scheduling) => room,
                     () = &mut changed => return Err(Failure::NoEffect),
                     () = sleep_until(deadline) => return Err(Failure::NoEffect),
                 };
@@ -126,11 +128,11 @@ impl Parts {
     }
 
     /// Waits until a command can be forwarded.
-    async fn room(&self, leader: NodeId, claim: Claim) -> OwnedSemaphorePermit {
-        let key = (leader, claim.token_id, claim.is_upkeep);
+    async fn room(&self, leader: NodeId, scheduling: Scheduling) -> OwnedSemaphorePermit {
+        let key = (leader, scheduling.token_id, scheduling.is_high_priority);
         let new = || Arc::new(Semaphore::new(WINDOW as usize));
         let window = Arc::clone(self.windows.lock().entry(key).or_insert_with(new));
-        let cost = claim.cost.min(WINDOW);
+        let cost = scheduling.cost.min(WINDOW);
         // `acquire` can yield although there is room, and a later command could then go first.
         if let Ok(room) = Arc::clone(&window).try_acquire_many_owned(cost) {
             return room;
@@ -178,7 +180,7 @@ impl Parts {
                 Ok(_) => Ok(()),
                 Err(_) => Err(ProposeError::Stopped),
             },
-            _ = role.wait_for(|role| !role.in_touch) => Err(self.unready()),
+            _ = role.wait_for(|role| !role.reaches_quorum) => Err(self.unready()),
             () = sleep_until(deadline) => Err(self.unready()),
         }
     }

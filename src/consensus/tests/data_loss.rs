@@ -62,7 +62,7 @@ pub(super) fn recover(cluster: &Cluster, id: NodeId) {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let saved = Saved::from_directory(&disk, &directory).unwrap();
     let mut member = saved.members[&id].clone();
-    member.lineage = member.lineage.next(clock::wall_ms());
+    member.cluster_incarnation = member.cluster_incarnation.next(clock::wall_ms());
     for part in [WAL_DIR, SNAPSHOTS_DIR] {
         fs::remove_dir_all(directory.join(part)).unwrap();
     }
@@ -130,7 +130,7 @@ async fn replica_that_differs_from_the_majority_stops() {
     let follower = cluster.follower().await;
     let session = open_session(&cluster.nodes[&leader], 60_000).await;
     let wrong = cluster.nodes[&follower].clone();
-    let machine = &wrong.parts.applied.machine;
+    let machine = &wrong.inner.applied.machine;
     // Replicas compare their states at the same revision. So this entry changes only the level: it
     // has no commands, which would increase the revision.
     let newer = Entry {

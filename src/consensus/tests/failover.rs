@@ -12,10 +12,10 @@ use crate::clock;
 use crate::consensus::ProposeError;
 use crate::consensus::RaftSettings;
 use crate::consensus::Replica;
+use crate::consensus::maintenance::compaction;
 use crate::consensus::net::links;
 use crate::consensus::net::snapshot_stream;
 use crate::consensus::raft::Vote;
-use crate::consensus::upkeep::compaction;
 
 #[tokio::test]
 async fn another_node_takes_over_when_the_leader_stops() {
@@ -263,7 +263,7 @@ async fn snapshots_are_requested_while_the_log_is_too_long() {
     let session = open_session(replica, 60_000).await;
     // The bytes of log entries since the last snapshot: always too many in this test.
     let uncovered = watch::Sender::new(u64::MAX);
-    let raft = replica.parts.raft.clone();
+    let raft = replica.inner.raft.clone();
     let requests = compaction::snapshot_when_needed(raft, uncovered.subscribe(), 1);
     tokio::spawn(requests);
     for number in 0..2 {
@@ -280,12 +280,12 @@ async fn snapshots_are_requested_while_the_log_is_too_long() {
 /// Sends a node the snapshot that it already has. This happens if a node stops after it has
 /// installed a snapshot, but before it has replied.
 async fn send_again(leader: &Replica, receiver: &Replica, term: u64) -> Result<(), String> {
-    let (meta, snapshot) = receiver.parts.snapshots.current().unwrap();
-    let member = leader.parts.links.member(receiver.id()).unwrap();
+    let (meta, snapshot) = receiver.inner.snapshots.current().unwrap();
+    let member = leader.inner.links.member(receiver.id()).unwrap();
     let target = links::target(receiver.id(), &member);
     let vote = Vote::new_committed(term, leader.id());
     let snapshot = openraft::Snapshot { meta, snapshot };
-    let dialer = leader.parts.links.dialer.clone();
+    let dialer = leader.inner.links.dialer.clone();
     let sent = snapshot_stream::send(&dialer, &target, vote, snapshot).await;
     sent.map(drop)
 }

@@ -30,7 +30,7 @@ use crate::consensus::raft::{
     self, EncodedEntry, LogEntry, LogId, Member, Membership, SnapshotMeta, Types, Vote,
 };
 use crate::consensus::wire;
-use crate::network::Lineage;
+use crate::network::ClusterIncarnation;
 use crate::storage::Poison;
 use crate::storage::disk::{Disk, RealDisk};
 use crate::storage::snapshots::{SnapshotName, Snapshots};
@@ -75,7 +75,7 @@ fn keys() -> Vec<Op> {
                 channel: super::cluster::lock("channel"),
                 text: "free".to_owned(),
             }],
-            is_upkeep: seen.is_some(),
+            is_high_priority: seen.is_some(),
         })
     };
     let seen = KeyVersion {
@@ -242,8 +242,8 @@ fn entry() -> Entry {
     }
 }
 
-fn lineage() -> Lineage {
-    Lineage {
+fn cluster_incarnation() -> ClusterIncarnation {
+    ClusterIncarnation {
         number: 0x0123_4567_89ab_cdef,
         generation: 1_700_000_000_000,
     }
@@ -260,7 +260,7 @@ fn meta() -> SnapshotMeta {
         api: "http://10.0.0.1:7420".to_owned(),
         peer: "10.0.0.1:7421".to_owned(),
         incarnation: 5,
-        lineage: lineage(),
+        cluster_incarnation: cluster_incarnation(),
         rejoining: BTreeMap::from([(2, raft::Addresses { api, peer })]),
     };
     let voters = vec![BTreeSet::from([1])];

@@ -92,7 +92,7 @@ async fn voters_change_without_joint_consensus() {
     for id in 2..=5 {
         cluster.nodes[&1].remove(id).await.unwrap();
     }
-    let mut journal = cluster.nodes[&1].parts.journal.clone();
+    let mut journal = cluster.nodes[&1].inner.journal.clone();
     let mut sizes = Vec::new();
     for entry in journal.try_get_log_entries(..).await.unwrap() {
         if let EntryPayload::Membership(members) = entry.payload {
@@ -111,7 +111,7 @@ async fn node_that_does_not_support_the_next_entry_cannot_join() {
     cluster.start(2).await;
     // As if all members supported a level that node 2 does not. The next log entry enables it.
     let replica = &cluster.nodes[&1];
-    let applied = &replica.parts.applied;
+    let applied = &replica.inner.applied;
     applied.level.store(level::newest() + 1, Ordering::Relaxed);
     let joined = replica.join(2, "http://node-2".into(), peer(2)).await;
     let refused = joined.unwrap_err();
@@ -125,7 +125,7 @@ async fn leader_does_not_use_the_feature_level_of_an_earlier_term() {
     let (leader, next) = (cluster.leader().await, cluster.follower().await);
     // As if this node had led before, when all members supported a level that they do not support
     // now.
-    let applied = &cluster.nodes[&next].parts.applied;
+    let applied = &cluster.nodes[&next].inner.applied;
     applied.level.store(level::newest() + 1, Ordering::Relaxed);
     cluster.nodes[&leader].transfer(Some(next)).await.unwrap();
     open_session(&cluster.nodes[&leader], 60_000).await;
@@ -167,7 +167,7 @@ async fn voter_cannot_be_removed_if_the_others_have_no_majority() {
     cluster.stop(down).await;
     let replica = &cluster.nodes[&leader];
     eventually("the leader notices that the node is down", || {
-        replica.parts.links.peer(down).is_down().then_some(())
+        replica.inner.links.peer(down).is_down().then_some(())
     })
     .await;
     let removed = tokio::time::timeout(TIMEOUT, replica.remove(needed)).await;
@@ -221,7 +221,7 @@ async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_ef
     let replica = &cluster.nodes[&leader];
     // As if the nodes had stopped after the check for a majority.
     let removal = openraft::ChangeMembers::RemoveVoters([removed].into());
-    let first = replica.parts.change_members(removal).await;
+    let first = replica.inner.change_members(removal).await;
     let first = first.unwrap_err();
     // The caller repeats its request.
     let second = replica.remove(removed).await.unwrap_err();
@@ -280,7 +280,7 @@ async fn leadership_is_not_transferred_to_a_node_that_is_down() {
     cluster.stop(down).await;
     let replica = &cluster.nodes[&leader];
     eventually("the leader notices that the node is down", || {
-        replica.parts.links.peer(down).is_down().then_some(())
+        replica.inner.links.peer(down).is_down().then_some(())
     })
     .await;
     let refused = replica.transfer(Some(down)).await.unwrap_err();
@@ -295,7 +295,7 @@ async fn transfer_ends_early_if_the_next_leader_stops() {
     let (leader, next) = (cluster.leader().await, cluster.follower().await);
     let replica = cluster.nodes[&leader].clone();
     // Without openraft, the node cannot take over, but still accepts connections.
-    let raft = cluster.nodes[&next].parts.raft.clone();
+    let raft = cluster.nodes[&next].inner.raft.clone();
     raft.shutdown().await.unwrap();
     let (transferred, ()) = tokio::join!(replica.transfer(Some(next)), cluster.stop(next));
     let error = transferred.unwrap_err().to_string();
@@ -462,7 +462,7 @@ async fn node_without_data_accepts_members_that_have_moved() {
     };
     let hello = Identity::new("test", 2, 7).hello(&target, Purpose::Stream(1));
     let for_no_address = Certificate::new(Vec::<u8>::new().into());
-    let node = &cluster.nodes[&1].parts;
+    let node = &cluster.nodes[&1].inner;
     let checked = node.check_certificate(&hello, &for_no_address).await;
     assert_eq!(checked, Ok(()));
     cluster.stop_all().await;

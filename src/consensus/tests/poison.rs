@@ -72,7 +72,7 @@ async fn leader_whose_disk_hangs_shows_it_and_stops() {
     })
     .await;
     eventually("the log stops", || {
-        hanging.parts.wal.save_committed(Bytes::new()).err()
+        hanging.inner.wal.save_committed(Bytes::new()).err()
     })
     .await;
     cluster.stop(1).await;
@@ -110,7 +110,7 @@ async fn follower_whose_disk_hangs_does_not_block() {
         let outcome = send(&leader, Op::AcquireAll(acquire)).await.outcome;
         assert!(matches!(outcome, Outcome::GrantedAll(_)), "{outcome:?}");
     }
-    let raft = cluster.nodes[&1].parts.raft.clone();
+    let raft = cluster.nodes[&1].inner.raft.clone();
     let answer = timeout(TIMEOUT, raft.with_raft_state(|_| ())).await;
     assert!(matches!(answer, Ok(Ok(()))), "{answer:?}");
     disk.hang(false);
@@ -122,7 +122,7 @@ async fn follower_whose_disk_hangs_does_not_block() {
 async fn panic_of_the_raft_task_is_reported() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let node = cluster.nodes[&1].clone();
-    let raft = &node.parts.raft;
+    let raft = &node.inner.raft;
     let requested = raft.external_request(|_| panic!("an invalid state")).await;
     requested.unwrap();
     let reason = timeout(TIMEOUT, node.on_fatal()).await.unwrap().reason;

@@ -182,7 +182,7 @@ pub(in crate::service) async fn run(service: Service, mut applied: Receiver<Arc<
                     break;
                 }
                 // A stream that is opened later is refused, because it begins with a read barrier.
-                if !role.borrow_and_update().in_touch {
+                if !role.borrow_and_update().reaches_quorum {
                     groups.lock().end_streams();
                 }
                 is_due

@@ -86,7 +86,7 @@ impl Maintainer {
         let (jobs, queue) = sync_channel(JOBS_MAX);
         let worker = files.clone();
         let thread = std::thread::Builder::new()
-            .name("wal-upkeep".to_owned())
+            .name("wal-maintenance".to_owned())
             .spawn(move || worker.work(&queue))?;
         Ok(Self {
             files,

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use lockring::access::Tokens;
 use lockring::config::{Permission, Token};
 use lockring::network::Memory;
-use lockring::service::{Allowance, Key};
+use lockring::service::{Key, Proposer};
 use lockring::storage::disk::FaultDisk;
 use lockring_client::wire::ErrorCode;
 use lockring_core::{Break, LockName, Op, Reason};
@@ -91,13 +91,13 @@ async fn request_without_a_key_is_never_stale() {
     // The requests arrive together, so the node adds the same revision to all of them. Before the
     // last requests run, the cluster has forgotten outcomes that are newer than this revision. So
     // it refuses these requests as stale, and the node repeats them with a newer revision.
-    let allowance = Allowance::default();
+    let proposer = Proposer::default();
     let requests = (0..8).map(|_| {
         let op = Op::Break(Break {
             lock: LockName::parse("free").unwrap(),
             reason: Reason::parse("test").unwrap(),
         });
-        node.service.commit(&allowance, Key::Absent, op, Ok)
+        node.service.commit(&proposer, Key::Absent, op, Ok)
     });
     for answer in join_all(requests).await {
         answer.unwrap();

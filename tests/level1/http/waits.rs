@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::node::{Node, Options, POLL_WINDOW};
 use super::raw::{read, request};
 use lockring::network::Memory;
-use lockring::service::{Allowance, Key, new_session_id};
+use lockring::service::{Key, Proposer, new_session_id};
 use lockring_core::{
     Acquire, Acquirer, Fence, LockName, Mode, NewSession, Op, Owner, Release, SessionId, TokenId,
     Ttl,
@@ -245,7 +245,7 @@ async fn acquire_and_disconnect(node: &Node, by: Acquirer, lock: &str, wait_ms: 
     };
     let mut call = Box::pin(
         node.service
-            .acquire(Allowance::default(), Key::Absent, acquire, true),
+            .acquire(Proposer::default(), Key::Absent, acquire, true),
     );
     let once = std::future::poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx).is_pending()));
     assert!(once.await, "its command is under way");
@@ -290,10 +290,10 @@ async fn closed_connection_does_not_release_the_lease_of_another_call() {
     acquire_and_disconnect(&node, session, "twice", 20_000).await;
     // The release is the next command. The one after it undoes the second call.
     let release = release(&holder, "twice", fence);
-    let allowance = Allowance::default();
+    let proposer = Proposer::default();
     let released = node
         .service
-        .commit(&allowance, Key::Absent, release, Ok)
+        .commit(&proposer, Key::Absent, release, Ok)
         .await
         .unwrap();
     let lease = read(&mut first).await.success(200);

@@ -117,7 +117,7 @@ pub(crate) const ORDERED: &[&str] = &[
     "consensus/members",
     "consensus/net",
     "consensus/requests",
-    "consensus/upkeep",
+    "consensus/maintenance",
     "http",
     "network",
     "redis",

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lockring::consensus::{ProposeError, Replica};
 use lockring::service::{
-    Acquired, Allowance, Answer, Consistency, Freshness, Key, Service, ServiceError,
+    Acquired, Answer, Consistency, Freshness, Key, Proposer, Service, ServiceError,
 };
 use lockring_core::{
     Acquire, Command, EndSession, LockName, Machine, Op, Outcome, Renew, Reply, RequestId,
@@ -21,21 +21,21 @@ const TIMEOUT: Duration = Duration::from_millis(1_500);
 pub async fn call(
     replica: &Replica,
     service: &Service,
-    allowance: Allowance,
+    proposer: Proposer,
     request: Request,
 ) -> Response {
-    let within = TIMEOUT + replica.slack();
+    let within = TIMEOUT + replica.timeout_margin();
     match request {
         // Only the service knows which leases of the session are revoked.
         Request::Command(_, Op::Renew(Renew { sessions }))
         | Request::ServiceCall(_, Op::Renew(Renew { sessions })) => {
-            let response = timeout(within, renew(service, allowance.token_id, sessions)).await;
+            let response = timeout(within, renew(service, proposer.token_id, sessions)).await;
             response.unwrap_or(Response::Unknown)
         }
-        Request::Command(request, op) => propose(replica, allowance, request, op).await,
+        Request::Command(request, op) => propose(replica, proposer, request, op).await,
         Request::ServiceCall(request, op) => {
-            let within = patience(&op) + replica.slack();
-            let called = call_service(replica, service, allowance, request, op);
+            let within = patience(&op) + replica.timeout_margin();
+            let called = call_service(replica, service, proposer, request, op);
             let response = timeout(within, called).await;
             response.unwrap_or(Response::Unknown)
         }
@@ -81,7 +81,7 @@ pub fn holders(replica: &Replica, lock: &LockName) -> Response {
     })
 }
 
-async fn propose(replica: &Replica, allowance: Allowance, request: RequestId, op: Op) -> Response {
+async fn propose(replica: &Replica, proposer: Proposer, request: RequestId, op: Op) -> Response {
     let request = Some(lockring_core::Request {
         id: request,
         seen: replica.view(Machine::revision),
@@ -89,10 +89,10 @@ async fn propose(replica: &Replica, allowance: Allowance, request: RequestId, op
     });
     let command = Command {
         request,
-        quotas: allowance.quotas,
+        quotas: proposer.quotas,
         op,
     };
-    match replica.propose(allowance.token_id, command, TIMEOUT).await {
+    match replica.propose(proposer.token_id, command, TIMEOUT).await {
         Ok(reply) => Response::Reply(reply),
         Err(ProposeError::Unready { .. }) => Response::NoEffect,
         Err(ProposeError::Indeterminate | ProposeError::Stopped) => Response::Unknown,
@@ -121,7 +121,7 @@ async fn renew(service: &Service, token_id: TokenId, sessions: Vec<SessionId>) -
 async fn call_service(
     replica: &Replica,
     service: &Service,
-    allowance: Allowance,
+    proposer: Proposer,
     request: RequestId,
     op: Op,
 ) -> Response {
@@ -132,7 +132,7 @@ async fn call_service(
     match op {
         Op::Acquire(acquire) => {
             let may_wait = true;
-            match service.acquire(allowance, key, acquire, may_wait).await {
+            match service.acquire(proposer, key, acquire, may_wait).await {
                 Ok(Answer {
                     body: Acquired::Queued { .. },
                     ..
@@ -151,20 +151,20 @@ async fn call_service(
             match service.session_with(first).await {
                 Ok(session) => {
                     let op = Op::EndSession(EndSession { session, reason });
-                    to_response(service.commit(&allowance, key, op, Ok).await)
+                    to_response(service.commit(&proposer, key, op, Ok).await)
                 }
                 Err(error) => to_response(Err(error)),
             }
         }
-        Op::Ring(_) => to_response(service.commit(&allowance, Key::Absent, op, Ok).await),
+        Op::Ring(_) => to_response(service.commit(&proposer, Key::Absent, op, Ok).await),
         Op::Open(_)
         | Op::AcquireAll(_)
         | Op::Close(_)
         | Op::Release(_)
         | Op::Revoke(_)
-        | Op::Break(_) => to_response(service.commit(&allowance, key, op, Ok).await),
+        | Op::Break(_) => to_response(service.commit(&proposer, key, op, Ok).await),
         // The service issues these commands itself, or has no method for them.
-        op => propose(replica, allowance, request, op).await,
+        op => propose(replica, proposer, request, op).await,
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::fmt::Debug;
 
-use lockring::service::Allowance;
+use lockring::service::Proposer;
 use lockring_core::{TokenId, Usage};
 
 use crate::call::call;
@@ -116,13 +116,13 @@ impl Client {
         let service = process.service.clone();
         let answers = answers.clone();
         let tenant = self.behaviour.tenant();
-        let allowance = Allowance {
+        let proposer = Proposer {
             token_id: tenant.as_ref().map(Tenant::token_id).unwrap_or_default(),
             quotas: tenant.map(|tenant| tenant.quotas),
             budget: None,
         };
         process.runtime.spawn(async move {
-            let response = call(&replica, &service, allowance, request).await;
+            let response = call(&replica, &service, proposer, request).await;
             answers.lock().push((at, response));
         });
     }

@@ -85,8 +85,8 @@ impl Late {
         let process = leader.process.as_ref()?;
         let metrics = process.observe(Replica::metrics);
         // A leader without a majority adds no entries.
-        let in_touch = process.replica.role().borrow().in_touch;
-        let is_able = metrics.leads && in_touch && leader.paused_until_ms <= world.now_ms;
+        let reaches_quorum = process.replica.role().borrow().reaches_quorum;
+        let is_able = metrics.leads && reaches_quorum && leader.paused_until_ms <= world.now_ms;
         if !is_able || metrics.term < self.term {
             return None;
         }

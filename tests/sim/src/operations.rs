@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use lockring::consensus::{Founder, Member, NewCluster, RaftSettings, Replica, Saved};
-use lockring::network::Lineage;
+use lockring::network::ClusterIncarnation;
 use lockring::random;
 use lockring::storage::disk::{Disk, FaultDisk};
 use lockring_core::{
@@ -57,7 +57,7 @@ pub struct Operated {
 #[derive(Debug)]
 struct Granted {
     node: NodeId,
-    lineage: Option<Lineage>,
+    cluster_incarnation: Option<ClusterIncarnation>,
     fence: u64,
     /// The highest fence that was known when the lock was requested.
     highest_before: u64,
@@ -140,21 +140,24 @@ impl Operator {
         Some(&self.nodes[at].process.as_ref()?.replica)
     }
 
-    /// The lineage of a running node.
-    fn lineage(&self, at: usize) -> Option<Lineage> {
-        self.replica(at)?.lineage()
+    /// The cluster incarnation of a running node.
+    fn cluster_incarnation(&self, at: usize) -> Option<ClusterIncarnation> {
+        self.replica(at)?.cluster_incarnation()
     }
 
-    fn is_outdated(&self, lineage: Lineage) -> bool {
-        let newest = self.generations.get(&lineage.number);
-        newest.is_some_and(|newest| lineage.generation < *newest)
+    fn is_outdated(&self, cluster_incarnation: ClusterIncarnation) -> bool {
+        let newest = self.generations.get(&cluster_incarnation.number);
+        newest.is_some_and(|newest| cluster_incarnation.generation < *newest)
     }
 
     /// The leader, if there is one that was not replaced by a recovery.
     fn leader(&self) -> Option<usize> {
         (0..NODES as usize).find(|at| {
             let leads = self.replica(*at).is_some_and(|it| it.role().borrow().leads);
-            leads && self.lineage(*at).is_some_and(|it| !self.is_outdated(it))
+            leads
+                && self
+                    .cluster_incarnation(*at)
+                    .is_some_and(|it| !self.is_outdated(it))
         })
     }
 
@@ -209,7 +212,7 @@ impl Operator {
                 if let Some(fence) = acquire(&replica).await {
                     granted.lock().push(Granted {
                         node: id,
-                        lineage: replica.lineage(),
+                        cluster_incarnation: replica.cluster_incarnation(),
                         fence,
                         highest_before,
                     });
@@ -224,7 +227,10 @@ impl Operator {
             self.count("lock granted");
             let node = granted.node;
             let fence = granted.fence;
-            if granted.lineage.is_some_and(|it| self.is_outdated(it)) {
+            if granted
+                .cluster_incarnation
+                .is_some_and(|it| self.is_outdated(it))
+            {
                 continue;
             }
             if fence <= granted.highest_before {
@@ -239,11 +245,16 @@ impl Operator {
 
     fn check_old_nodes(&mut self) {
         for at in 0..NODES as usize {
-            let lineage = self.lineage(at).filter(|it| self.is_outdated(*it));
-            let has_met = lineage.is_some_and(|old| {
+            let cluster_incarnation = self
+                .cluster_incarnation(at)
+                .filter(|it| self.is_outdated(*it));
+            let has_met = cluster_incarnation.is_some_and(|old| {
                 let members = self.members(at).into_iter();
                 let mut members = members.map(|id| id as usize - 1);
-                members.any(|other| self.lineage(other).is_some_and(|it| old.is_before(it)))
+                members.any(|other| {
+                    self.cluster_incarnation(other)
+                        .is_some_and(|it| old.is_before(it))
+                })
             });
             let since_ms = if has_met {
                 *self.met_since_ms[at].get_or_insert(self.now_ms)
@@ -309,7 +320,13 @@ impl Operator {
                 self.count("stop");
                 self.nodes[at].kill();
             }
-            (8, _) if self.lineage(at).is_some_and(|it| !self.is_outdated(it)) => self.recover(at),
+            (8, _)
+                if self
+                    .cluster_incarnation(at)
+                    .is_some_and(|it| !self.is_outdated(it)) =>
+            {
+                self.recover(at)
+            }
             (10..12, Some(leader)) => self.lose_disk_and_leader(leader),
             (12, Some(leader)) => self.lose_majority(leader, false),
             (13, Some(leader)) => self.lose_majority(leader, true),
@@ -386,17 +403,20 @@ impl Operator {
             return;
         };
         self.count("recover");
-        let lineage = member.lineage.next(WALL_MS as u64 + self.now_ms);
+        let cluster_incarnation = member
+            .cluster_incarnation
+            .next(WALL_MS as u64 + self.now_ms);
         let incarnation = self.rng.number() as u64;
         let member = Member {
             incarnation,
-            lineage,
+            cluster_incarnation,
             ..member
         };
         let disk = FaultDisk::new();
         let created = saved.create_cluster(Arc::new(disk.clone()), root, id, member);
         created.expect("the disk works");
-        self.generations.insert(lineage.number, lineage.generation);
+        self.generations
+            .insert(cluster_incarnation.number, cluster_incarnation.generation);
         self.nodes[at].disk = disk;
         self.nodes[at].incarnation = incarnation;
         self.start(at);

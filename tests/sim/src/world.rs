@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use lockring::consensus::RaftSettings;
-use lockring::service::Allowance;
+use lockring::service::Proposer;
 use lockring_core::NodeId;
 
 use crate::call::call;
@@ -423,7 +423,7 @@ impl World {
         let service = process.service.clone();
         let answers = self.answers.clone();
         process.runtime.spawn(async move {
-            let response = call(&replica, &service, Allowance::default(), request).await;
+            let response = call(&replica, &service, Proposer::default(), request).await;
             answers.lock().push((number, response));
         });
         number

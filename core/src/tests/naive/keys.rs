@@ -109,7 +109,7 @@ impl Naive {
         let text = |message: &Message| message.text.len();
         let longest = keys.messages.iter().map(text).max();
         let most = |bound| {
-            if keys.is_upkeep {
+            if keys.is_high_priority {
                 3 * bound + 64
             } else {
                 bound

@@ -235,7 +235,7 @@ impl Log {
             owner: Owner::parse(["k", "other"][first % 2]).unwrap(),
             token_id: TokenId::default(),
             steps: steps.unwrap(),
-            is_upkeep: self.drawn.is_multiple_of(16),
+            is_high_priority: self.drawn.is_multiple_of(16),
             messages: match self.rng.random_range(0..8) {
                 0 => Vec::from([Message {
                     channel: self.lock(),

@@ -114,7 +114,7 @@ fn keys(machine: &Machine, words: &Words<'_>) -> Keys {
         token_id: TokenId::default(),
         steps: KeySteps::parse(steps.collect::<Vec<_>>()).unwrap(),
         messages: words.text("message").into_iter().map(message).collect(),
-        is_upkeep: false,
+        is_high_priority: false,
     }
 }
 

@@ -13,7 +13,7 @@ use openraft::raft::{
 };
 use serde::Serialize;
 
-use super::{entry, lineage, lock, log_id, meta, session};
+use super::{cluster_incarnation, entry, lock, log_id, meta, session};
 use crate::consensus::batching::batcher::Failure;
 use crate::consensus::net::snapshot_stream::SnapshotDescription;
 use crate::consensus::raft::{LogEntry, Types, Vote};
@@ -77,7 +77,9 @@ fn sample(name: &'static str, content: &impl Serialize) -> (&'static str, Vec<u8
 /// Samples of the messages with which a connection begins.
 pub(super) fn handshake() -> Vec<(&'static str, Vec<u8>)> {
     let identity = Identity::new("home", 1, 5);
-    identity.lineage.get_or_init(lineage);
+    identity
+        .cluster_incarnation
+        .get_or_init(cluster_incarnation);
     let target = Target {
         id: 2,
         address: "10.0.0.2:7421".to_owned(),

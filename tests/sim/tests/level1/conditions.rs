@@ -102,7 +102,7 @@ fn leader_is_replaced_under_all_conditions() {
             world.run_coarsely_for(6_000);
             assert_eq!(term(&world), before + 1, "{what}");
             for process in world.nodes.iter().filter_map(|node| node.process.as_ref()) {
-                assert!(process.replica.role().borrow().in_touch, "{what}");
+                assert!(process.replica.role().borrow().reaches_quorum, "{what}");
             }
             assert_eq!(world.violations, [""; 0], "{what}");
         }
@@ -236,7 +236,7 @@ fn leader_with_a_hung_disk_and_a_cut_link_is_replaced() {
     assert_ne!(world.leader(), Some(0));
 }
 
-/// Regression test: when the slack grew, a former leader waited for the election that it had won.
+/// Regression test: when the timeout margin grew, a former leader waited for the election that it had won.
 #[test]
 fn slow_sync_does_not_revive_an_earlier_election() {
     let mut world = cluster(1, 3, Conditions::default());

@@ -5,5 +5,5 @@
 mod conditions;
 mod deposed_leader;
 mod liveness;
-mod out_of_touch;
+mod no_quorum;
 mod seeds;

@@ -20,11 +20,11 @@ impl Replica {
         &self,
         within: Duration,
     ) -> Result<Option<(u64, DiskStream)>, ProposeError> {
-        let parts = &self.parts;
-        let needed = parts.applied.progress.borrow().next_index;
+        let inner = &self.inner;
+        let needed = inner.applied.progress.borrow().next_index;
         let deadline = clock::now() + within;
         loop {
-            let newest = parts.snapshots.current();
+            let newest = inner.snapshots.current();
             if let Some((meta, snapshot)) = newest
                 && meta
                     .last_log_id
@@ -34,7 +34,7 @@ impl Replica {
             {
                 return Ok(Some((length, reader.stream())));
             }
-            if parts.raft.trigger().snapshot().await.is_err() {
+            if inner.raft.trigger().snapshot().await.is_err() {
                 return Err(ProposeError::Stopped);
             }
             let again_at = clock::now() + SNAPSHOT_PAUSE;
@@ -48,6 +48,6 @@ impl Replica {
     /// Takes a snapshot, so that earlier log entries can be deleted.
     pub async fn compact(&self) {
         // It fails only if the replica has stopped, which `on_fatal` reports.
-        let _ = self.parts.raft.trigger().snapshot().await;
+        let _ = self.inner.raft.trigger().snapshot().await;
     }
 }

@@ -19,7 +19,7 @@ use openraft::LogIdOptionExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
 
-use crate::consensus::replica::Parts;
+use crate::consensus::replica::ReplicaInner;
 
 /// How often the disk is checked.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
@@ -27,7 +27,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A stall that is longer is logged.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 
-impl Parts {
+impl ReplicaInner {
     /// Runs until the replica or the disk stops. Adds up checks instead of reading a clock, because
     /// this process may have been paused.
     pub(crate) async fn watch_disk(self: Arc<Self>) {

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::consensus::net::links::REPLY_TIMEOUT;
-use crate::consensus::replica::Parts;
+use crate::consensus::replica::ReplicaInner;
 use crate::consensus::wire;
 use crate::network::Rejection;
 use crate::storage::offload::offload;
@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// not have replied when this node started.
 const RECOVERY_CHECK_EVERY: Duration = Duration::from_secs(5);
 
-impl Parts {
+impl ReplicaInner {
     /// The checksum of this replica at a revision, if it is still known.
     pub(crate) fn checksum_at(&self, revision: u64) -> Option<u64> {
         let known = self.checksums.lock();

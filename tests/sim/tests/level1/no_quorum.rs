@@ -23,9 +23,9 @@ fn cut_off(world: &World, at: usize) {
     }));
 }
 
-fn is_in_touch(world: &World, at: usize) -> bool {
+fn reaches_quorum(world: &World, at: usize) -> bool {
     let process = world.nodes[at].process.as_ref().expect("the node is up");
-    process.replica.role().borrow().in_touch
+    process.replica.role().borrow().reaches_quorum
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn pause_before_a_partition_counts() {
     // Any shorter than the silence after which clients leave by themselves.
     world.nodes[leader].paused_until_ms = world.now_ms + 3_900;
     world.run_for(TOLD_WITHIN_MS);
-    assert!(!is_in_touch(&world, leader));
+    assert!(!reaches_quorum(&world, leader));
 }
 
 /// Otherwise clients would wait for the silence after the next pause, too.
@@ -61,7 +61,7 @@ fn leader_that_is_cut_off_at_once_notices_it() {
         let (mut world, leader) = cluster(seed);
         cut_off(&world, leader);
         world.run_for(TOLD_WITHIN_MS);
-        assert!(!is_in_touch(&world, leader), "seed {seed}");
+        assert!(!reaches_quorum(&world, leader), "seed {seed}");
     }
 }
 
@@ -71,7 +71,7 @@ fn node_that_is_restarted_without_contact_notices_it() {
     cut_off(&world, leader);
     world.kill(leader, 100);
     world.run_for(TOLD_WITHIN_MS);
-    assert!(!is_in_touch(&world, leader));
+    assert!(!reaches_quorum(&world, leader));
 }
 
 #[test]
@@ -82,6 +82,6 @@ fn time_before_the_cluster_is_created_does_not_count() {
     assert!(world.until(20_000, |world| world.leader().is_some()));
     for _ in 0..1_000 {
         world.tick();
-        assert!((0..3).all(|at| is_in_touch(&world, at)));
+        assert!((0..3).all(|at| reaches_quorum(&world, at)));
     }
 }

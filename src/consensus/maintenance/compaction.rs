@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::consensus::log::applier::Raft;
-use crate::consensus::replica::Parts;
+use crate::consensus::replica::ReplicaInner;
 
 /// How often the size of the log is checked.
 const TRIM_EVERY: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(crate) async fn snapshot_when_needed(
     }
 }
 
-impl Parts {
+impl ReplicaInner {
     /// If the log exceeds its limit in bytes, deletes the oldest entries that a snapshot covers.
     /// Also updates `first_sendable` of the links, which ends the log streams of slow members.
     pub(crate) async fn trim_log(self: Arc<Self>) {
