@@ -11,20 +11,19 @@
 //! (invariant I6 in `lib.rs`). If the log has an entry under another term than its stamp, a deposed
 //! leader has created it, and it has no effect (I7).
 //!
-//! *The order.* The clock advances. Then expired things are handled in the order of (deadline,
-//! kind, id). Each of them is a revision of its own, and so is each command after them. An entry
-//! handles only a limited number of expired things. So before a command runs, the remaining ones
-//! that concern it are handled: its session, its wait, and the holders and next waiters of its
-//! locks.
+//! *The order.* The clock advances. Then the deadlines that have passed are handled in the order of
+//! (deadline, kind, id). Each such expiry is a revision of its own, and so is each command after
+//! them. An entry handles only a limited number of expiries. So before a command runs, the
+//! remaining ones that concern it are handled: its session, its wait, and the holders and next
+//! waiters of its locks.
 //!
-//! *No apply takes long.* A session ends at once, but may have a million leases and waits. An apply
-//! ends at most [`limits::ENDED_PER_ENTRY_MAX`] of them before its commands, and as many again
-//! while they run. The rest is due immediately ([`Machine::next_deadline`]), and follows in the
-//! next entries. Until then these leases count as held. A command for such a lock first ends the
-//! leases of this lock. In the same way, a lock with thousands of shared waiters is granted in
-//! parts.
+//! *Bounded work.* A session ends at once, but may have a million leases and waits. An apply ends
+//! at most [`limits::ENDED_PER_ENTRY_MAX`] of them before its commands, and as many again while
+//! they run. The rest is due immediately ([`Machine::next_deadline`]), and follows in the next
+//! entries. Until then these leases count as held. A command for such a lock first ends the leases
+//! of this lock. In the same way, a lock with thousands of shared waiters is granted in batches.
 //!
-//! *One revision.* First the command runs, or the expired thing ends. This may free locks. It may
+//! *One revision.* First the command runs, or the expiry is handled. This may free locks. It may
 //! also end the lease or the wait for which a session was opened; such a session ends next. Then
 //! each freed lock is granted to its next waiters, in the order in which the locks were freed.
 //! Waiters that have expired are removed on the way, in the same revision.
@@ -56,26 +55,28 @@ impl Machine {
     /// Applies an entry that the log has under `term`.
     pub fn apply(&mut self, term: u64, entry: &Entry) -> Applied {
         // `NoTermGuard` is a bug that tests can plant, to prove that they would find it.
-        let is_foreign = entry.stamp.term != term && !planted::is(Plant::NoTermGuard);
-        if is_foreign || entry.stamp.at.0 > limits::CLOCK_MS_MAX {
+        let is_from_other_term = entry.stamp.term != term && !planted::is(Plant::NoTermGuard);
+        if is_from_other_term || entry.stamp.at.0 > limits::CLOCK_MS_MAX {
             return Applied {
                 void: true,
                 ..Applied::default()
             };
         }
         self.level = self.level.max(entry.level);
-        self.note_outage(entry.stamp);
+        self.record_outage(entry.stamp);
         self.stamp = entry.stamp;
         self.clock = self.clock.max(entry.stamp.at);
-        self.replays.keep(entry.outcomes_max as usize);
+        self.replays.set_capacity(entry.outcomes_max as usize);
         self.effects.allowed.stored_bytes_max = entry.stored_bytes_max;
         self.effects.ends_left = self.bounds.ended_per_entry;
         self.effects.grants_left = limits::GRANTED_PER_ENTRY_MAX;
         self.expire_due();
         self.effects.ends_left = self.bounds.ended_per_entry;
         self.effects.grants_left = limits::GRANTED_PER_ENTRY_MAX;
-        let replies = entry.commands.iter().map(|command| self.run(command));
-        let replies = replies.collect();
+        let mut replies = Vec::with_capacity(entry.commands.len());
+        for command in &entry.commands {
+            replies.push(self.run(command));
+        }
         self.effects.checked.clear();
         Applied {
             void: false,
@@ -85,7 +86,7 @@ impl Machine {
         }
     }
 
-    /// Runs a command. A repeated one is not run, and gets the outcome of the earlier attempt.
+    /// Runs a command. A retry is not run again, and gets the outcome of the earlier attempt.
     fn run(&mut self, command: &Command) -> Reply {
         let Command {
             request,
@@ -102,9 +103,9 @@ impl Machine {
             return reply;
         }
         let session = rules.sender.session();
-        let allowed = session.map_or(Ok(()), |session| self.check_alive(session));
+        let alive = session.map_or(Ok(()), |session| self.check_alive(session));
         self.effects.allowed.quotas = quotas.filter(|_| !planted::is(Plant::NoQuotaCheck));
-        let outcome = allowed.and_then(|()| op.kind().run(self));
+        let outcome = alive.and_then(|()| op.kind().run(self));
         let outcome = outcome.unwrap_or_else(Outcome::Refused);
         if let Some(call) = call {
             self.remember(call, &outcome);
@@ -113,9 +114,9 @@ impl Machine {
         self.reply(outcome)
     }
 
-    /// Handles what has expired and concerns this command.
+    /// Handles the pending expiries of the sessions, locks and rings that this command touches.
     fn expire_touched(&mut self, rules: &Rules<'_>, request: Option<Request>) {
-        // Nearly always nothing has expired, and this check is all that it costs.
+        // Nearly always nothing has expired, so this is the fast path.
         if self.deadlines.due_by(self.clock).is_none() {
             return;
         }
@@ -130,9 +131,9 @@ impl Machine {
             About::Locks(locks) => {
                 for lock in locks {
                     match (session, request) {
-                        (Some(session), _) => self.time_out_if_due(session, lock),
+                        (Some(session), _) => self.expire_wait_if_due(session, lock),
                         (None, Some(request)) => {
-                            self.time_out_repeated(rules.sender.key(request.id), lock);
+                            self.expire_wait_of_call(rules.sender.key(request.id), lock);
                         }
                         (None, None) => {}
                     }

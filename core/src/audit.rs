@@ -46,8 +46,9 @@ fn audit_indexes(machine: &Machine) -> Result<(), String> {
     let same = derived.as_ref() == Some(locks);
     check(same, "I4: an index of the locks is wrong")?;
     for (id, session) in sessions.rows.iter() {
-        let counted = (locks.leases_of(*id).count(), locks.waits_of(*id).count());
-        let same = counted == (session.leases as usize, session.waits as usize);
+        let leases = locks.leases_of(*id).count();
+        let waits = locks.waits_of(*id).count();
+        let same = leases == session.leases as usize && waits == session.waits as usize;
         check(same, "the leases or waits of a session are miscounted")?;
     }
     let derived = session::Table::rebuild(sessions.rows.clone(), sessions.ended.rows.clone());
@@ -67,7 +68,7 @@ fn audit_indexes(machine: &Machine) -> Result<(), String> {
 pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
     let sessions = &machine.sessions;
     let locks = &machine.locks;
-    let fit = |rows: usize, most: usize| rows as u64 <= Room::Reserve.max(most as u64);
+    let fit = |rows: usize, max: usize| rows as u64 <= Room::Reserve.max(max as u64);
     let fits = fit(sessions.rows.len(), machine.bounds.sessions);
     check(fits, "there are too many sessions")?;
     let fits = fit(locks.rows.len(), machine.bounds.locks);
@@ -134,8 +135,8 @@ fn audit_lock(machine: &Machine, lock: &Lock) -> Result<(), String> {
         check(later, "I13: its queue is not in the order of arrival")?;
         before = Some(waiter);
         audit_waiter(machine, waiter)?;
-        let apart = lock.leases().iter().all(|l| l.session != waiter.session);
-        check(apart, "I5: a holder waits for it")?;
+        let holds_none = lock.leases().iter().all(|l| l.session != waiter.session);
+        check(holds_none, "I5: a holder waits for it")?;
     }
     // A next waiter that has expired does not get the lock. It stays until the machine removes it.
     let next = lock.next_waiter().filter(|waiter| {
@@ -204,8 +205,8 @@ fn audit_ring(machine: &Machine, ring: &Ring) -> Result<(), String> {
 
 fn audit_session(machine: &Machine, id: SessionId, session: &Session) -> Result<(), String> {
     let locks = &machine.locks;
-    let uses = session.leases as usize + session.waits as usize;
-    let fits = uses <= machine.bounds.leases_per_session;
+    let total = session.leases as usize + session.waits as usize;
+    let fits = total <= machine.bounds.leases_per_session;
     check(fits, "it has too many leases and waits")?;
     match &session.state {
         State::Open => Ok(()),
@@ -219,9 +220,9 @@ fn audit_session(machine: &Machine, id: SessionId, session: &Session) -> Result<
         }
         State::Waiting(lock) => {
             let wait = locks.wait_of(id, lock);
-            let until = wait.is_some_and(|(_, waiter)| waiter.until == session.expires_at);
+            let ends_with_wait = wait.is_some_and(|(_, waiter)| waiter.until == session.expires_at);
             check(
-                until,
+                ends_with_wait,
                 "it does not end with the wait that it was opened for",
             )?;
             let held = locks.lease_of(id, lock).is_some();

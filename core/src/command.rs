@@ -1,8 +1,8 @@
 //! The input of the machine: log entries, commands and operations.
 //!
 //! Each kind of operation has a file of its own, which has everything about it: its data, who may
-//! send it, what it costs, how its repetitions are recognized, and what it does. What
-//! several operations share is in [`crate::machine`].
+//! send it, what it costs, how its retries are recognized, and what it does. Code that several
+//! operations share is in [`crate::machine`].
 
 mod abandon;
 mod acquire;
@@ -34,7 +34,7 @@ use crate::lock::{Delay, Lease, Lock, as_count};
 use crate::machine::{Machine, spec_of, value_of};
 use crate::mode::Mode;
 use crate::name::{LockName, Reason, RequestId, SessionId};
-use crate::outcome::{Limit, Outcome, Refusal, SessionEndCause, within};
+use crate::outcome::{Limit, Outcome, Refusal, SessionEndCause, check_limit};
 use crate::planted::{self, Plant};
 use crate::session::{NewSession, State};
 use crate::time::{ClusterTime, Deadline, Stamp, Ttl};
@@ -64,7 +64,7 @@ pub struct Entry {
     pub stamp: Stamp,
     /// From this entry on, the cluster uses at least this feature level.
     pub level: u8,
-    /// How many outcomes to remember for repeated calls, from this entry on.
+    /// How many outcomes to remember for retried calls, from this entry on.
     ///
     /// The leader copies it from the cluster configuration. It is part of the log because it
     /// decides which calls are refused as [`crate::Refusal::StaleRequest`]: a changed setting must
@@ -77,18 +77,18 @@ pub struct Entry {
     pub commands: Vec<Command>,
 }
 
-/// An operation, and the id by which its repetitions are recognized.
+/// An operation, and the id by which its retries are recognized.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// `None` if the command is never repeated.
+    /// `None` if the command is never retried.
     pub request: Option<Request>,
-    /// The most that the access token of its sender may use. `None`: as much as it likes.
+    /// The quotas of the sender's access token. `None` means unlimited.
     pub quotas: Option<Usage>,
     /// The operation.
     pub op: Op,
 }
 
-/// A command that is never repeated, and has no quotas.
+/// A command that is never retried, and has no quotas.
 impl From<Op> for Command {
     fn from(op: Op) -> Self {
         Self {
@@ -99,18 +99,18 @@ impl From<Op> for Command {
     }
 }
 
-/// Identifies a call, so that a repeated call has no second effect and gets the first outcome.
+/// Identifies a call, so that a retried call has no second effect and gets the first outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The id of the call, the same in every retry.
     pub id: RequestId,
     /// The newest revision that the client knew before its first attempt; the same in every retry.
-    /// If the machine has dropped an outcome of a later revision, and does not find this call, it
+    /// If the machine has evicted an outcome of a later revision, and does not find this call, it
     /// refuses the call: an earlier attempt may have had an effect.
     pub seen: u64,
     /// A random number that a node draws for each call that it receives. It changes if the client
-    /// repeats the call, but not if the node repeats the command. So a reply is marked as
-    /// `replayed` only if the client has repeated the call.
+    /// retries the call, but not if the node retries the command. So a reply is marked as
+    /// `replayed` only if the client has retried the call.
     pub call: u64,
 }
 
@@ -159,10 +159,11 @@ impl Entry {
     }
 }
 
-/// What each kind of operation defines. Nothing has a default, so the compiler names everything
-/// that a new operation lacks.
+/// Implemented by each kind of operation. There are no default methods, so that a new operation
+/// cannot omit one.
 pub(crate) trait Operation {
-    /// Who may send it, what it is about, what it costs, and how its repetitions are recognized.
+    /// Who may send the operation, what it touches, what it costs, and how its retries are
+    /// recognized.
     fn rules(&self) -> Rules<'_>;
 
     /// Changes the machine. A refusal means that nothing has changed. Before it adds anything to
@@ -196,7 +197,7 @@ impl Op {
         size.expect("counting bytes cannot fail")
     }
 
-    /// What is known about the operation before it runs.
+    /// The sender, target, cost and priority of the operation, and how it is deduplicated.
     #[must_use]
     pub fn rules(&self) -> Rules<'_> {
         self.kind().rules()

@@ -9,7 +9,7 @@ use crate::fence::Fence;
 use crate::name::{LockName, RingName, SessionId};
 use crate::time::{ClusterTime, Deadline};
 
-/// One thing that expires. Things with the same deadline are handled in the order of the variants.
+/// What expires at a deadline. Equal deadlines are handled in the order of the variants.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Due {
     /// A session that was not renewed within its TTL, or one that has ended, but still has leases
@@ -21,8 +21,8 @@ pub(crate) enum Due {
     Hold(Fence, LockName),
     /// The delay of this lock before it is granted again.
     Delay(LockName),
-    /// The next deadline of this ring: when a member that may have missed the end of its session
-    /// certainly no longer serves, or when the ring no longer waits for lost members.
+    /// The next deadline of this ring: a lost member has certainly stopped serving, a slow member
+    /// becomes stalled, or the ring stops waiting for lost members.
     Ring(RingName),
 }
 
@@ -66,7 +66,7 @@ impl Deadlines {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// The next thing that expires, if it has expired by `clock`. This does not remove it.
+    /// The next expiry, if it is due by `clock`. This does not remove it.
     pub(crate) fn due_by(&self, clock: ClusterTime) -> Option<Due> {
         self.due
             .first()

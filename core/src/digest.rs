@@ -18,8 +18,8 @@ impl Digest {
         }
     }
 
-    /// Adds text after its length, so that the boundary between two texts matters.
-    pub(crate) fn write_text(&mut self, text: &str) {
+    /// Adds a length-prefixed string, so that the boundary between two strings matters.
+    pub(crate) fn write_str(&mut self, text: &str) {
         self.write_number(text.len() as u64);
         self.write(text.as_bytes());
     }
@@ -39,6 +39,8 @@ impl Digest {
 /// For [`postcard::to_extend`].
 impl Extend<u8> for Digest {
     fn extend<T: IntoIterator<Item = u8>>(&mut self, bytes: T) {
-        bytes.into_iter().for_each(|byte| self.write(&[byte]));
+        for byte in bytes {
+            self.write(&[byte]);
+        }
     }
 }

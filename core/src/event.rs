@@ -80,7 +80,7 @@ pub enum What {
         fence: Fence,
         /// Why the lease ended.
         cause: LeaseEnd,
-        /// What happened before.
+        /// The times of the grant, the last renewal and recent outages.
         times: LeaseTimes,
     },
     /// A wait ended without a grant.
@@ -129,12 +129,12 @@ pub enum What {
     Ring(RingEvent),
 }
 
-/// A message for all clients that have subscribed to its channel. It is not stored.
+/// A pub/sub message for all clients that have subscribed to its channel. It is not stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// The channel.
     pub channel: LockName,
-    /// The text, at most [`crate::limits::VALUE_BYTES_MAX`].
+    /// The payload, at most [`crate::limits::VALUE_BYTES_MAX`].
     pub text: String,
 }
 
@@ -173,12 +173,14 @@ pub enum LeaseEnd {
 pub struct LeaseTimes {
     /// When the lease was granted.
     pub since: ClusterTime,
-    /// The TTL of its session. [`Ttl::NEVER`] while that waits for the lease it was opened for.
+    /// The TTL of its session. [`Ttl::NEVER`] if the session still waits for the lease that it was
+    /// opened for.
     pub ttl: Ttl,
-    /// When this TTL began last: at a renewal, or with the session. 0 for [`Ttl::NEVER`].
+    /// When the TTL was last restarted: at the last renewal, or at the start of the session. 0 for
+    /// [`Ttl::NEVER`].
     pub renewed: ClusterTime,
-    /// The outages since `renewed`, and those of the lease up to half a TTL before that, combined
-    /// into one. `None` for [`Ttl::NEVER`].
+    /// The outages since `renewed`, merged into one. This includes outages during the lease that
+    /// ended up to half a TTL before `renewed`. `None` for [`Ttl::NEVER`].
     pub outage: Option<Box<Outage>>,
 }
 

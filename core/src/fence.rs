@@ -49,7 +49,7 @@ impl fmt::Display for Fence {
     }
 }
 
-/// Numbers the grants. The number never falls.
+/// Numbers the grants. The number never decreases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceCounter {
     last: u64,

@@ -20,5 +20,9 @@ use crate::planted::{self, Plant};
 pub fn newest() -> u8 {
     const LEVEL: u8 = 0;
     // Tests of upgrades simulate the next version in this way.
-    LEVEL + u8::from(planted::is(Plant::NextLevel))
+    if planted::is(Plant::NextLevel) {
+        LEVEL + 1
+    } else {
+        LEVEL
+    }
 }

@@ -57,7 +57,9 @@
 //!
 //! # Invariants
 //!
-//! A *revision* is one step of the machine: a command, or something that has expired.
+//! A *revision* is one step of the machine: a command, or the handling of a deadline that has
+//! passed. An *apply* processes one log entry, and can have many revisions. A *call* is one request
+//! of a client, with all its retries. A *wait* is the place of a session in the queue of a lock.
 //!
 //! - I1 Incompatible leases never coexist. A lock has one exclusive lease, or shared leases, or
 //!   leases whose permits together exceed none of their totals.
@@ -71,9 +73,9 @@
 //! - I5 A waiter does not hold the lock that it waits for.
 //! - I6 The machine's clock never goes back.
 //! - I7 An entry has an effect only in the term of the leader that created it.
-//! - I8 A call has one effect and one outcome, however often it is repeated. If it opened a session
+//! - I8 A call has one effect and one outcome, however often it is retried. If it opened a session
 //!   or acquired a lock, a later reply has the time that the session has left now, or says that the
-//!   session has ended. A repeated call that is too old to be recognized is refused.
+//!   session has ended. A retried call that is too old to be recognized is refused.
 //! - I9 Replicas that have applied the same entries have the same snapshot bytes, and so the same
 //!   digest.
 //! - I10 At most one member serves a slot of a ring.
@@ -94,11 +96,11 @@
 //! A module uses only those before it:
 //!
 //! 1. `name`, `time`, `fence`, `mode` and [`limits`]: the vocabulary.
-//! 2. `outcome`, `event` and `view`: what comes out.
+//! 2. `outcome`, `event` and `view`: the output of the machine.
 //! 3. `session`, `lock`, `replay`, `ring`, `deadlines` and `usage`: the tables, and `paged`, the
 //!    map that most of them use.
 //! 4. `machine`: the state, and the steps that several operations share.
-//! 5. `command`: what goes in, and what each operation does.
+//! 5. `command`: the input of the machine, and what each operation does.
 //! 6. `apply`: applies a log entry.
 //! 7. `snapshot`, `digest` and `audit`: encoding the state, comparing it between replicas, and
 //!    checking it.

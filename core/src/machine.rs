@@ -7,12 +7,12 @@
 //! - `grants`: how leases begin and end, and how a freed lock is granted to its next waiters.
 //! - `waits`: the queues of locks.
 //! - `sessions`: how sessions begin and end, also those that expire.
-//! - `due`: everything that expires, in its order.
+//! - `due`: expiries, in the order of their deadlines.
 //! - `outages`: the times without a working leader, for the events of lost leases.
-//! - `replay`: repeated calls.
+//! - `replay`: deduplication of retries.
 //! - `rings`: the rings of ended sessions, and the deadlines of rings.
-//! - `usage`: what each access token uses, and whether it has room for more.
-//! - `view`: what readers see.
+//! - `usage`: what each access token uses, and the check of its quotas.
+//! - `view`: read-only queries.
 //!
 //! The tables for sessions, locks and deadlines do not use each other. Only the machine and the
 //! operations connect them.
@@ -42,7 +42,7 @@ use crate::replay::Replays;
 use crate::ring;
 use crate::session;
 use crate::time::{ClusterTime, Deadline, Outage, Stamp};
-use crate::usage::{Allowed, Table as UsageTable};
+use crate::usage::{CommandLimits, Table as UsageTable};
 pub(crate) use grants::{spec_of, value_of};
 
 /// The replicated state. The documentation of the crate lists its invariants.
@@ -78,12 +78,13 @@ pub(crate) struct Bounds {
     pub(crate) waiters_per_lock: usize,
     pub(crate) holders_per_lock: usize,
     pub(crate) leases_per_session: usize,
-    /// After ending this many expired things, an entry runs its commands, and leaves the rest to
-    /// the next entries.
+    /// After handling this many expiries, an entry runs its commands, and leaves the rest to the
+    /// next entries.
     pub(crate) expired_per_entry: usize,
-    /// How many expired things, and leases and waits of ended sessions, an entry may end before its
-    /// commands. It is more than `expired_per_entry`, because one session can have many leases. The
-    /// commands together may end as many again, not counting leases that they release or break.
+    /// The work that an entry may do before its commands. Each expiry counts, and so does each
+    /// lease or wait of an ended session. It is at least `expired_per_entry`, because one session
+    /// can have many leases. The commands together may end as many again, not counting leases that
+    /// they release or break.
     pub(crate) ended_per_entry: usize,
 }
 
@@ -106,7 +107,7 @@ impl Default for Bounds {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Effects {
     /// The limits for the command that runs.
-    pub(crate) allowed: Allowed,
+    pub(crate) allowed: CommandLimits,
     pub(crate) events: Vec<Event>,
     pub(crate) messages: Vec<Message>,
     /// Locks that lost a lease, a waiter or their delay. They are granted to their next waiters
@@ -114,7 +115,7 @@ pub(crate) struct Effects {
     pub(crate) freed: VecDeque<LockName>,
     /// Sessions that end later in this revision, and why.
     pub(crate) ending: VecDeque<(SessionId, SessionEndCause)>,
-    /// How many expired things, and leases and waits of ended sessions, this apply may still end.
+    /// What is left of [`Bounds::ended_per_entry`] in this apply.
     pub(crate) ends_left: usize,
     /// See [`limits::GRANTED_PER_ENTRY_MAX`].
     pub(crate) grants_left: usize,
@@ -123,12 +124,14 @@ pub(crate) struct Effects {
 }
 
 impl Effects {
-    /// Counts one more thing that this apply ends. Returns `false` if the apply may not end any
-    /// more: the thing then has to wait for the next entry.
+    /// Decrements `ends_left`. Returns `false` if it is 0: the caller must then leave its work to
+    /// the next entry.
     pub(crate) fn try_count_end(&mut self) -> bool {
-        let may = self.ends_left > 0;
-        self.ends_left -= usize::from(may);
-        may
+        if self.ends_left == 0 {
+            return false;
+        }
+        self.ends_left -= 1;
+        true
     }
 }
 
@@ -155,14 +158,14 @@ impl Machine {
         self.clock
     }
 
-    /// The newest revision. It increases with each command, and with each thing that expires.
+    /// The newest revision. It increases with each command, and with each expiry.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// When the next thing expires. If this is not after [`Self::clock`], the newest entry could
-    /// not handle everything that has expired, and the next entry should follow at once.
+    /// The earliest deadline. If this is not after [`Self::clock`], the newest entry could not
+    /// handle everything that has expired, and the next entry should follow at once.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Deadline> {
         self.deadlines.next()

@@ -65,9 +65,11 @@ struct JsonPermits {
 
 impl Serialize for Mode {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        match *self {
+        if !to.is_human_readable() {
             // The derived form, for the log.
-            _ if !to.is_human_readable() => Self::serialize(self, to),
+            return Self::serialize(self, to);
+        }
+        match *self {
             Self::Exclusive | Self::Shared => to.collect_str(self),
             Self::Permits { permits, of } => JsonPermits { permits, of }.serialize(to),
         }

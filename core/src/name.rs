@@ -1,7 +1,7 @@
 //! Names and ids. Parsing checks them once, so a value of these types is always valid.
 //!
-//! In JSON they are plain text. An error says what the value must be, and the HTTP API adds the
-//! name of the field.
+//! In JSON they are strings. An error says what the value must be, and the HTTP API adds the name
+//! of the field.
 
 mod ring;
 mod token;
@@ -44,10 +44,10 @@ impl fmt::Display for Invalid {
 
 impl core::error::Error for Invalid {}
 
-/// Declares types for text from clients, with the bounds of its length in bytes. They are cheap to
-/// clone, because the bytes are shared. An [`ArcStr`] takes half the space of an `Arc<str>` in a
-/// table, and there are millions of lock names.
-macro_rules! text_types {
+/// Declares types for strings from clients, with the bounds of their length in bytes. They are
+/// cheap to clone, because the bytes are shared. An [`ArcStr`] takes half the space of an
+/// `Arc<str>` in a table, and there are millions of lock names.
+macro_rules! string_types {
     ($($(#[$doc:meta])+ $name:ident: $bytes:expr;)+) => {$(
         $(#[$doc])+
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -55,16 +55,16 @@ macro_rules! text_types {
         pub struct $name(ArcStr);
 
         impl $name {
-            /// Checks the text.
+            /// Validates a string.
             ///
             /// # Errors
             /// [`Invalid`] if its length is out of bounds or it has a control character.
             pub fn parse(text: &str) -> Result<Self, Invalid> {
-                check_text(text, $bytes)?;
+                check_string(text, $bytes)?;
                 Ok(Self(text.into()))
             }
 
-            /// The text.
+            /// The string.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -77,7 +77,7 @@ macro_rules! text_types {
             }
         }
 
-        /// Tables with such a key can be searched by `&str`, because the order is that of the text.
+        /// Tables with such a key can be searched by `&str`, because the order is the same.
         impl Borrow<str> for $name {
             fn borrow(&self) -> &str {
                 &self.0
@@ -98,7 +98,7 @@ macro_rules! text_types {
     )+};
 }
 
-text_types! {
+string_types! {
     /// The name of a lock, such as `invoices/7`: 1–512 bytes of UTF-8 without control characters.
     LockName: 1..=limits::LOCK_NAME_BYTES_MAX;
     /// The owner that a client names for its session: at most 128 bytes, no control characters.
@@ -121,8 +121,8 @@ impl LockName {
     }
 }
 
-/// Checks text from a client: its length in bytes, and that it has no control characters.
-fn check_text(text: &str, bytes: RangeInclusive<usize>) -> Result<(), Invalid> {
+/// Validates a string from a client: its length in bytes, and that it has no control characters.
+fn check_string(text: &str, bytes: RangeInclusive<usize>) -> Result<(), Invalid> {
     if bytes.contains(&text.len()) && !text.contains(char::is_control) {
         return Ok(());
     }
@@ -132,7 +132,7 @@ fn check_text(text: &str, bytes: RangeInclusive<usize>) -> Result<(), Invalid> {
     )))
 }
 
-/// Parses text while deserializing it, so that no invalid value is created.
+/// Parses a string while deserializing it, so that no invalid value is created.
 struct Parse<T>(fn(&str) -> Result<T, Invalid>);
 
 impl<T> Visitor<'_> for Parse<T> {
@@ -233,7 +233,7 @@ impl fmt::Debug for SessionId {
 }
 
 /// Identifies a mutating call, so that the call has one effect and one outcome, however often it is
-/// repeated.
+/// retried.
 ///
 /// Clients send an `Idempotency-Key` of 1–64 visible characters. The machine keeps the first 128
 /// bits of its SHA-1. Each session has its own request ids, so two clients may use the same keys.
@@ -267,8 +267,8 @@ impl RequestId {
     }
 
     /// Combines this id with that of a session or an access token, so that the same
-    /// `Idempotency-Key` gives different ids there.
-    pub(crate) const fn within(self, scope: u128) -> Self {
+    /// `Idempotency-Key` gives a different id in each scope.
+    pub(crate) const fn scoped_to(self, scope: u128) -> Self {
         Self(self.0 ^ scope)
     }
 }

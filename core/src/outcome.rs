@@ -19,10 +19,10 @@ use crate::time::{ClusterTime, Deadline, Ttl};
 /// The reply to one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
-    /// The revision of the command. If the node has repeated the command for the same request of
-    /// the client, this is the revision in which the request got its outcome.
+    /// The revision of the command. If the node has retried the command for the same request of the
+    /// client, this is the revision in which the request got its outcome.
     pub revision: u64,
-    /// Whether the client has repeated the call, and this is the outcome of an earlier attempt.
+    /// Whether the client has retried the call, and this is the outcome of an earlier attempt.
     pub replayed: bool,
     /// The outcome.
     pub outcome: Outcome,
@@ -67,7 +67,7 @@ pub enum Outcome {
         /// How many leases are revoked.
         leases: u32,
         /// How many of them have a session that does not expire. Their holders may use the lock
-        /// after the deadline, beside the next holder.
+        /// after the deadline, at the same time as the next holder.
         without_expiry: u32,
     },
     /// All leases of the lock are ended.
@@ -139,10 +139,10 @@ pub struct LeaseRow {
 pub struct Queued {
     /// The session that waits.
     pub session: SessionId,
-    /// The id of the wait. It stays the same when the call is repeated.
+    /// The id of the wait. It stays the same when the call is retried.
     pub ticket: u64,
     /// Identifies the caller that is attached to the wait: only this caller can abandon it. If the
-    /// call is repeated, or another call of the session joins the wait, the new caller is attached
+    /// call is retried, or another call of the session joins the wait, the new caller is attached
     /// instead, with a higher number.
     pub attachment: u64,
     /// How many waiters are before it.
@@ -219,12 +219,12 @@ pub enum Refusal {
     },
     /// The request id was used for another call, or the id of the new session for another session.
     RequestIdReused,
-    /// The call is unknown, and so old that its outcome may have been dropped: see
+    /// The call is unknown, and so old that its outcome may have been evicted: see
     /// [`crate::Request::seen`]. This attempt had no effect, but an earlier one may have had one.
     StaleRequest,
     /// The operation on a ring is not possible.
     Ring(RingRefusal),
-    /// The refusal of [`crate::Op::Keys`]: a key has changed since the client looked at it.
+    /// A conflict in [`crate::Op::Keys`]: a key has changed since the client read it.
     KeyChanged {
         /// The first such key.
         lock: LockName,
@@ -272,12 +272,11 @@ pub enum RingRefusal {
 }
 
 /// Refuses a call that would exceed a bound.
-pub(crate) fn within(fits: bool, limit: Limit) -> Result<(), Refusal> {
-    if fits {
-        Ok(())
-    } else {
-        Err(Refusal::Limit { limit })
+pub(crate) fn check_limit(fits: bool, limit: Limit) -> Result<(), Refusal> {
+    if !fits {
+        return Err(Refusal::Limit { limit });
     }
+    Ok(())
 }
 
 /// The bounds that a call can reach in the machine.
@@ -349,12 +348,12 @@ impl Limit {
             Self::Rings => ("rings", limits::RINGS_MAX),
             Self::MembersPerRing => ("members_per_ring", limits::MEMBERS_PER_RING_MAX),
             Self::CallsPerWait => ("calls_per_wait", limits::CALLS_PER_WAIT_MAX),
-            Self::TokenSessions(most) => ("sessions", most as usize),
-            Self::TokenLeases(most) => ("leases", most as usize),
-            Self::TokenWaits(most) => ("waits", most as usize),
-            Self::TokenRings(most) => ("rings", most as usize),
-            Self::StoredBytes(most) | Self::TokenStoredBytes(most) => {
-                ("stored_mib", (most >> 20) as usize)
+            Self::TokenSessions(max) => ("sessions", max as usize),
+            Self::TokenLeases(max) => ("leases", max as usize),
+            Self::TokenWaits(max) => ("waits", max as usize),
+            Self::TokenRings(max) => ("rings", max as usize),
+            Self::StoredBytes(max) | Self::TokenStoredBytes(max) => {
+                ("stored_mib", (max >> 20) as usize)
             }
         }
     }

@@ -1,4 +1,4 @@
-//! An ordered map that is cheap to clone, for the tables in snapshots.
+//! An ordered copy-on-write map that is cheap to clone, for the tables in snapshots.
 //!
 //! *The problem.* Writing a snapshot of millions of locks takes seconds. Meanwhile the state
 //! machine must apply further log entries, and the snapshot must not have their changes.
@@ -173,7 +173,7 @@ impl<K: Ord + Clone, V: Clone, const ROWS: usize> Paged<K, V, ROWS> {
         self.rows -= 1;
         if rows.len() < ROWS / 4 {
             let page_key = page_key.clone();
-            self.join_neighbour(&page_key);
+            self.merge_with_neighbour(&page_key);
         }
         Some(value)
     }
@@ -185,7 +185,7 @@ impl<K: Ord + Clone, V: Clone, const ROWS: usize> Paged<K, V, ROWS> {
     }
 
     /// Removes the page if it is empty, or merges it with a neighbour if both are small enough.
-    fn join_neighbour(&mut self, key: &K) {
+    fn merge_with_neighbour(&mut self, key: &K) {
         let len = self.pages[key].len();
         if len == 0 {
             self.pages.remove(key);
@@ -231,11 +231,10 @@ impl<K: Ord + Clone, V: Clone, const ROWS: usize> Paged<K, V, ROWS> {
                 return Err("a row is not before the next page's key");
             }
         }
-        if rows == self.rows {
-            Ok(())
-        } else {
-            Err("rows are miscounted")
+        if rows != self.rows {
+            return Err("rows are miscounted");
         }
+        Ok(())
     }
 }
 

@@ -34,11 +34,12 @@ pub enum Plant {
     RenewalsMoveRevocations,
     /// Quotas are not checked when a command is applied.
     NoQuotaCheck,
-    /// A repeated acquire gets its lease again, although that has ended.
+    /// A retried acquire gets its lease again, although the lease has ended.
     GrantOfEndedLease,
     /// A semaphore checks only the total of a request, and not those of its holders.
     HoldersTotalsIgnored,
-    /// A slot gets another destination when its owner begins to drain, although that has its data.
+    /// A moving slot is redirected when its new owner begins to drain, although that member already
+    /// has the slot's data.
     DestinationChanges,
     /// A cache node runs a write for which the caller has given up, after a newer one.
     LateCacheWrite,

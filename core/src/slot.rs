@@ -100,9 +100,11 @@ pub(crate) fn runs<T: PartialEq>(of: impl Fn(usize) -> T) -> Vec<(SlotRange, T)>
         match runs.last_mut() {
             Some((range, same)) if *same == value => range.last = number,
             _ => {
-                let first = number;
-                let last = number;
-                runs.push((SlotRange { first, last }, value));
+                let range = SlotRange {
+                    first: number,
+                    last: number,
+                };
+                runs.push((range, value));
             }
         }
     }

@@ -6,7 +6,7 @@
 //! ```text
 //! "lockring" · version: u16, little-endian
 //! header:    level, revision, clock, newest stamp, outages, highest fence, highest epoch of the
-//!            deleted rings, revision of the newest dropped outcome, number of rows in each table
+//!            deleted rings, revision of the newest evicted outcome, number of rows in each table
 //! waiting:   request id, digest, ticket                         in the order of the request ids
 //! outcomes:  request id, digest, revision, outcome              in the order of the revisions
 //! ended:     number, session, cause                             in the order in which they ended
@@ -102,11 +102,12 @@ impl Machine {
     /// An immutable view for a snapshot. This is cheap: the view shares the machine's pages.
     #[must_use]
     pub fn freeze(&self) -> Frozen {
-        let (waiting, outcomes) = if planted::is(Plant::ReplaysNotInSnapshot) {
-            Default::default()
-        } else {
-            (self.replays.waiting.clone(), self.replays.records.clone())
-        };
+        let mut waiting = self.replays.waiting.clone();
+        let mut outcomes = self.replays.records.clone();
+        if planted::is(Plant::ReplaysNotInSnapshot) {
+            waiting = WaitingRows::default();
+            outcomes = RecordLog::default();
+        }
         Frozen {
             header: Header {
                 level: self.level,
@@ -158,14 +159,24 @@ impl Frozen {
         to.extend_from(MAGIC);
         to.extend_from(&VERSION.to_le_bytes());
         to.write(&self.header);
-        self.waiting.iter().for_each(|row| to.write(&row));
-        self.outcomes
-            .chunks()
-            .for_each(|bytes| to.extend_from(bytes));
-        self.ended.iter().for_each(|row| to.write(&row));
-        self.sessions.iter().for_each(|row| to.write(&row));
-        self.locks.iter().for_each(|row| to.write(&row));
-        self.rings.values().for_each(|ring| to.write(&**ring));
+        for row in self.waiting.iter() {
+            to.write(&row);
+        }
+        for bytes in self.outcomes.chunks() {
+            to.extend_from(bytes);
+        }
+        for row in self.ended.iter() {
+            to.write(&row);
+        }
+        for row in self.sessions.iter() {
+            to.write(&row);
+        }
+        for row in self.locks.iter() {
+            to.write(&row);
+        }
+        for ring in self.rings.values() {
+            to.write(&**ring);
+        }
         if planted::is(Plant::NextLevel) && self.header.level > 0 {
             to.write(&NEXT_LEVEL_ROW);
         }
@@ -206,7 +217,7 @@ impl Chunks<'_> {
     }
 }
 
-/// For a reference, because [`postcard::to_extend`] takes its target by value.
+/// Implemented for a reference, because [`postcard::to_extend`] takes its target by value.
 impl Extend<u8> for &mut Chunks<'_> {
     fn extend<T: IntoIterator<Item = u8>>(&mut self, bytes: T) {
         self.bytes.extend(bytes);
@@ -262,11 +273,13 @@ impl<'a> Rows<'a> {
                 outcome,
             } = self.next()?;
             let ordered = newest <= revision && revision <= header.revision;
-            let new = ordered
-                && replays.waiting.get(&call.key).is_none()
-                && replays.store(call, revision, &outcome);
-            if !new {
-                return Err(error("outcomes contradict each other"));
+            let contradiction = error("outcomes contradict each other");
+            if !ordered || replays.waiting.get(&call.key).is_some() {
+                return Err(contradiction);
+            }
+            let is_new = replays.store(call, revision, &outcome);
+            if !is_new {
+                return Err(contradiction);
             }
             newest = revision;
         }
@@ -309,8 +322,11 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     let sessions = rows.table(header.sessions)?;
     let locks = rows.table(header.locks)?;
     let rings = rows.rings(header.rings)?;
-    if planted::is(Plant::NextLevel) && header.level > 0 && rows.next() != Ok(NEXT_LEVEL_ROW) {
-        return Err(error("the row of the next version is missing"));
+    if planted::is(Plant::NextLevel) && header.level > 0 {
+        let row = rows.next::<u64>();
+        if row != Ok(NEXT_LEVEL_ROW) {
+            return Err(error("the row of the next version is missing"));
+        }
     }
     if !rows.bytes.is_empty() {
         return Err(error("bytes follow the last row"));
@@ -338,7 +354,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
         rings: ring::Table::rebuild(rings, header.deleted_epoch),
         ..Machine::default()
     };
-    count_uses(&mut machine)?;
+    count_leases_and_waits(&mut machine)?;
     // This comes before deriving the deadlines, which panics if inconsistent rows have the same
     // deadline twice.
     if audit_rows(&machine).is_err() {
@@ -350,15 +366,15 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
 }
 
 /// Counts the leases and waits of each session.
-fn count_uses(machine: &mut Machine) -> Result<(), SnapshotError> {
+fn count_leases_and_waits(machine: &mut Machine) -> Result<(), SnapshotError> {
     let unknown = error("a lock names an unknown session");
     for (_, lock) in machine.locks.rows.iter() {
         for lease in lock.leases() {
-            let counted = machine.sessions.change_uses(lease.session, 1, 0);
+            let counted = machine.sessions.adjust_counts(lease.session, 1, 0);
             counted.ok_or(unknown.clone())?;
         }
         for waiter in lock.waiters() {
-            let counted = machine.sessions.change_uses(waiter.session, 0, 1);
+            let counted = machine.sessions.adjust_counts(waiter.session, 0, 1);
             counted.ok_or(unknown.clone())?;
         }
     }

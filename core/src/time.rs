@@ -19,7 +19,7 @@ use crate::name::Invalid;
 pub struct ClusterTime(pub u64);
 
 impl ClusterTime {
-    /// The deadline of what does not expire. The clock never gets there.
+    /// A deadline that the clock never reaches.
     pub const NEVER: Self = Self(u64::MAX);
 
     /// Milliseconds until this deadline, 0 if it has passed. `None` if it never comes.
@@ -59,16 +59,16 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// When the last entry is this old, the leader writes another one, if the next deadline is
-    /// `left_ms` away. The age is 1 % of that, from 1 to 10 s, so that a lock that stays closed for
-    /// 20 hours causes only a few thousand entries.
+    /// How old the last entry may get before the leader writes another one, if the next deadline is
+    /// `left_ms` away. This is 1 % of `left_ms`, clamped to between 1 and 10 s, so that a lock that
+    /// stays closed for 20 hours causes only a few thousand entries.
     #[must_use]
     pub fn age_ms_max(left_ms: u64) -> u64 {
         (left_ms / 100).clamp(1_000, 10_000)
     }
 }
 
-/// A time without a working leader: there was none, or it was paused, or it had no majority.
+/// A time without a working leader: there was none, or it was paused, or it had no quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outage {
     /// The wall clock of the last entry before it.
@@ -90,8 +90,8 @@ impl Outage {
     }
 }
 
-/// How long a session lives without renewal: 500 ms to 30 days, or [`Self::NEVER`]. That of a key
-/// has [wider bounds](Self::of_key).
+/// How long a session lives without renewal: 500 ms to 30 days, or [`Self::NEVER`]. The TTL of a
+/// Redis key has [wider bounds](Self::of_key).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u64")]
 pub struct Ttl(u64);
@@ -110,7 +110,7 @@ impl Ttl {
     /// The TTL of a session that needs no renewal and does not expire.
     pub const NEVER: Self = Self(u64::MAX);
 
-    /// A TTL of this many milliseconds, or [`Self::NEVER`] for the highest number.
+    /// A TTL of this many milliseconds, or [`Self::NEVER`] for `u64::MAX`.
     ///
     /// # Errors
     /// [`Invalid`] outside of 500 ms to 30 days. The cluster configuration may narrow these bounds,
@@ -127,14 +127,13 @@ impl Ttl {
         }
     }
 
-    /// The TTL of a key of a Redis client: the nearest one from 1 ms to
-    /// [`limits::KEY_TTL_MS_MAX`].
+    /// The TTL of a key of a Redis client, clamped to between 1 ms and [`limits::KEY_TTL_MS_MAX`].
     #[must_use]
     pub fn of_key(ttl_ms: u64) -> Self {
         Self(ttl_ms.clamp(1, limits::KEY_TTL_MS_MAX))
     }
 
-    /// The length in milliseconds; the highest number for [`Self::NEVER`].
+    /// The length in milliseconds; `u64::MAX` for [`Self::NEVER`].
     #[must_use]
     pub const fn ms(self) -> u64 {
         self.0

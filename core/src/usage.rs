@@ -1,11 +1,11 @@
-//! What each access token uses of the state, and the limits for that.
+//! Accounting: how much of the state each access token uses, and the check of its quotas.
 //!
 //! *Stored bytes* estimate the memory that the state takes on a node: the length of each name and
 //! value, and a fixed amount for the rows and indexes. They are the same on every replica.
 //!
-//! The price is paid at the acquire. An operation that adds to the state checks the limits first.
-//! Nothing else does, and what follows from it needs no more: a lease takes less than the wait
-//! before it, and a delay no more than the lease.
+//! An operation that adds to the state checks the limits first. Later transitions need no check,
+//! because they never increase the stored bytes: a lease takes less than the wait before it, and a
+//! delay no more than the lease.
 
 use alloc::collections::BTreeMap;
 use core::ops::{Add, Sub};
@@ -13,7 +13,7 @@ use core::ops::{Add, Sub};
 use serde::{Deserialize, Serialize};
 
 use crate::name::{Addresses, LockName, Owner, TokenId, Weight};
-use crate::outcome::{Limit, Refusal, within};
+use crate::outcome::{Limit, Refusal, check_limit};
 
 const SESSION_BYTES: usize = 512;
 const LEASE_BYTES: usize = 256;
@@ -24,13 +24,14 @@ const RING_BYTES: usize = 512 * 1024;
 /// A member with its name, and the points for each unit of its weight.
 const MEMBER_BYTES: usize = 1024;
 const POINTS_BYTES: usize = 6400;
-/// The length of a value is rounded up to a multiple of this, so that a counter never grows.
+/// The length of a value is rounded up to a multiple of this, so that incrementing a counter in a
+/// key never increases the usage.
 const VALUE_STEP: usize = 32;
 
-/// A reserve is larger than a quarter of its limit only up to this number.
+/// The largest reserve, unless a quarter of the limit is more. See [`Room::max`].
 const RESERVE_MAX: u64 = 32 << 20;
 
-/// What the clients of an access token use, or can use.
+/// What the clients of an access token use. Quotas have this type, too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// Live sessions.
@@ -109,9 +110,11 @@ impl Usage {
     }
 
     pub(crate) fn member(weight: Weight, addresses: &Addresses) -> Self {
-        let texts = addresses.iter().map(|(a, b)| a.len() + b.len());
+        let lengths = addresses
+            .iter()
+            .map(|(purpose, address)| purpose.len() + address.len());
         let points = POINTS_BYTES * usize::from(weight.units());
-        Self::of_bytes(MEMBER_BYTES + points + texts.sum::<usize>())
+        Self::of_bytes(MEMBER_BYTES + points + lengths.sum::<usize>())
     }
 }
 
@@ -129,7 +132,7 @@ impl Add for Usage {
     }
 }
 
-/// By how much each number is higher, or else 0.
+/// Saturating subtraction of each field.
 impl Sub for Usage {
     type Output = Self;
 
@@ -144,12 +147,12 @@ impl Sub for Usage {
     }
 }
 
-/// How far an operation may go.
+/// Whether an operation may exceed the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Room {
-    /// Up to the limits.
+    /// It must stay within the limits.
     Normal,
-    /// Into the reserve above each limit, see [`crate::Keys::is_high_priority`].
+    /// It may use the reserve above each limit, see [`crate::Keys::is_high_priority`].
     Reserve,
 }
 
@@ -171,7 +174,7 @@ impl Room {
 
 /// The limits for a command.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Allowed {
+pub(crate) struct CommandLimits {
     /// See [`crate::Command::quotas`].
     pub(crate) quotas: Option<Usage>,
     /// See [`crate::Entry::stored_bytes_max`].
@@ -209,39 +212,37 @@ impl Table {
         }
     }
 
-    /// Refuses to add so much for an access token, if that would exceed a limit.
+    /// Refuses the `added` usage if it would exceed a quota of the access token, or the cluster's
+    /// limit on stored bytes.
     pub(crate) fn check(
         &self,
         token_id: TokenId,
         added: Usage,
-        allowed: &Allowed,
+        allowed: &CommandLimits,
         room: Room,
     ) -> Result<(), Refusal> {
-        let fits = |used: u64, added: u64, most| added == 0 || used + added <= room.max(most);
-        if let Some(most) = allowed.quotas {
+        let fits = |used: u64, added: u64, max| added == 0 || used + added <= room.max(max);
+        if let Some(max) = allowed.quotas {
             let used = self.get(token_id);
-            let check = |used: u32, added: u32, most: u32, limit: fn(u32) -> Limit| {
-                within(fits(used.into(), added.into(), most.into()), limit(most))
+            let check = |used: u32, added: u32, max: u32, limit: fn(u32) -> Limit| {
+                check_limit(fits(used.into(), added.into(), max.into()), limit(max))
             };
             check(
                 used.sessions,
                 added.sessions,
-                most.sessions,
+                max.sessions,
                 Limit::TokenSessions,
             )?;
             // A wait can become a lease without another command.
             let leases = used.leases + used.waits;
             let more = added.leases + added.waits;
-            check(leases, more, most.leases, Limit::TokenLeases)?;
-            check(used.waits, added.waits, most.waits, Limit::TokenWaits)?;
-            check(used.rings, added.rings, most.rings, Limit::TokenRings)?;
-            let limit = Limit::TokenStoredBytes(most.bytes);
-            within(fits(used.bytes, added.bytes, most.bytes), limit)?;
+            check(leases, more, max.leases, Limit::TokenLeases)?;
+            check(used.waits, added.waits, max.waits, Limit::TokenWaits)?;
+            check(used.rings, added.rings, max.rings, Limit::TokenRings)?;
+            let limit = Limit::TokenStoredBytes(max.bytes);
+            check_limit(fits(used.bytes, added.bytes, max.bytes), limit)?;
         }
-        let most = allowed.stored_bytes_max;
-        within(
-            fits(self.bytes, added.bytes, most),
-            Limit::StoredBytes(most),
-        )
+        let max = allowed.stored_bytes_max;
+        check_limit(fits(self.bytes, added.bytes, max), Limit::StoredBytes(max))
     }
 }

@@ -15,7 +15,7 @@ pub struct Abandon {
     pub lock: LockName,
     /// The caller's [`crate::Queued::attachment`].
     pub attachment: u64,
-    /// Whether the session keeps the lease, because the client can get it by repeating the call
+    /// Whether the session keeps the lease, because the client can get it by retrying the call
     /// under the same request id, or because another call that shared the wait may have got it.
     pub keeps_lease: bool,
 }

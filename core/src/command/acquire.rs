@@ -57,18 +57,18 @@ impl Operation for Acquire {
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
-        within(self.mode.is_valid(), Limit::Permits)?;
-        within(
+        check_limit(self.mode.is_valid(), Limit::Permits)?;
+        check_limit(
             self.value.len() <= limits::VALUE_BYTES_MAX,
             Limit::ValueBytes,
         )?;
         let lock = &self.lock;
         let id = match &self.by {
             Acquirer::Session(id) => {
-                if let Some(outcome) = self.again(machine, *id)? {
+                if let Some(outcome) = self.acquire_again(machine, *id)? {
                     return Ok(outcome);
                 }
-                machine.check_uses(*id, 1)?;
+                machine.check_leases_per_session(*id, 1)?;
                 *id
             }
             Acquirer::OneLease(new) => {
@@ -77,23 +77,19 @@ impl Operation for Acquire {
             }
         };
         machine.check_lease(lock, self.mode, self.wait_ms)?;
-        let is_open = machine.is_open(lock, self.mode);
-        self.check_room(machine, is_open)?;
-        let until = machine.until(self.wait_ms);
+        let is_grantable = machine.is_grantable(lock, self.mode);
+        self.check_room(machine, is_grantable)?;
+        let until = machine.wait_deadline(self.wait_ms);
         if let Acquirer::OneLease(new) = &self.by {
-            let (expires_at, state) = if is_open {
-                (
-                    machine.clock.plus_ms(new.ttl.ms()),
-                    State::Holding(lock.clone()),
-                )
+            if is_grantable {
+                let expires_at = machine.clock.plus_ms(new.ttl.ms());
+                machine.begin_session(new, expires_at, State::Holding(lock.clone()));
             } else {
-                (until, State::Waiting(lock.clone()))
-            };
-            machine.begin_session(new, expires_at, state);
+                machine.begin_session(new, until, State::Waiting(lock.clone()));
+            }
         }
         let spec = spec_of(self.mode, self.max_hold_ms, &self.value);
-        Ok(if is_open {
-            // No caller waited for the lease, so its attachment is 0.
+        Ok(if is_grantable {
             Outcome::Granted(machine.grant(id, lock, spec))
         } else {
             Outcome::Queued(machine.enqueue(id, lock, spec, until))
@@ -102,9 +98,9 @@ impl Operation for Acquire {
 }
 
 impl Acquire {
-    /// Refuses the new lease, or else the wait, if there is no room for it.
-    fn check_room(&self, machine: &Machine, is_open: bool) -> Result<(), Refusal> {
-        let added = if is_open {
+    /// Refuses the call if its new lease or wait would exceed a quota or the limit on stored bytes.
+    fn check_room(&self, machine: &Machine, is_grantable: bool) -> Result<(), Refusal> {
+        let added = if is_grantable {
             Usage::lease(&self.lock, &self.value)
         } else {
             Usage::wait(&self.lock, &self.value) + Usage::waiting_calls(1)
@@ -119,7 +115,11 @@ impl Acquire {
     }
 
     /// The outcome if the session has the lease already, or waits for it.
-    fn again(&self, machine: &mut Machine, id: SessionId) -> Result<Option<Outcome>, Refusal> {
+    fn acquire_again(
+        &self,
+        machine: &mut Machine,
+        id: SessionId,
+    ) -> Result<Option<Outcome>, Refusal> {
         let lock = &self.lock;
         let held = machine.locks.lease_of(id, lock).map(Lease::mode);
         let wait = machine.locks.wait_of(id, lock);

@@ -44,7 +44,7 @@ impl Operation for AcquireAll {
         Rules {
             sender: Sender::Session(self.session),
             about: About::Locks(self.wants.locks()),
-            // This also pays for their end, because closing the session costs only 1.
+            // This includes ending the leases, because closing the session costs only 1.
             cost: 2 * self.wants.len(),
             is_high_priority: false,
             repeated: Repeated::Same,
@@ -55,7 +55,7 @@ impl Operation for AcquireAll {
         let id = self.session;
         let mut missing = Vec::new();
         for want in self.wants.iter() {
-            within(want.mode.is_valid(), Limit::Permits)?;
+            check_limit(want.mode.is_valid(), Limit::Permits)?;
             match machine.locks.lease_of(id, &want.lock).map(Lease::mode) {
                 None => missing.push(want),
                 Some(mode) if mode == want.mode => {}
@@ -65,11 +65,11 @@ impl Operation for AcquireAll {
                 }
             }
         }
-        machine.check_uses(id, missing.len())?;
+        machine.check_leases_per_session(id, missing.len())?;
         let is_unused = |want: &&&Want| machine.locks.get(&want.lock).is_none();
         let unused = missing.iter().filter(is_unused).count();
         let fits = unused == 0 || machine.locks.rows.len() + unused <= machine.bounds.locks;
-        within(fits, Limit::Locks)?;
+        check_limit(fits, Limit::Locks)?;
         let mut added = Usage::default();
         for want in &missing {
             machine.check_lease(&want.lock, want.mode, 0)?;

@@ -10,7 +10,7 @@ use crate::name::{Invalid, LockName};
 
 /// A row about one lock.
 pub trait ForLock {
-    /// The most rows of a list.
+    /// The maximum length of a list.
     const ROWS_MAX: usize;
 
     /// The lock.
@@ -32,12 +32,12 @@ impl<T: ForLock> ByLock<T> {
     /// [`Invalid`] if there are none, too many, or two for one lock.
     pub fn parse(mut rows: Vec<T>) -> Result<Self, Invalid> {
         let count = rows.len();
-        let most = T::ROWS_MAX;
-        rows.truncate(most);
+        let max = T::ROWS_MAX;
+        rows.truncate(max);
         rows.sort_by(|a, b| a.lock().cmp(b.lock()));
-        let twice = rows.windows(2).any(|pair| pair[0].lock() == pair[1].lock());
-        if twice || !(1..=most).contains(&count) {
-            let bound = format!("a list of 1 to {most} locks without duplicates");
+        let has_duplicate = rows.windows(2).any(|pair| pair[0].lock() == pair[1].lock());
+        if has_duplicate || !(1..=max).contains(&count) {
+            let bound = format!("a list of 1 to {max} locks without duplicates");
             return Err(Invalid::new(bound));
         }
         Ok(Self(rows))

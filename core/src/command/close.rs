@@ -11,8 +11,9 @@ pub struct Close {
     pub cause: CloseCause,
 }
 
-/// Why a session is closed. Unless its holder is done, its leases are lost instead of released:
-/// what the holder has begun may continue, for example in a database, so the lock delay begins.
+/// Why a session is closed. With any cause but `Done`, its leases count as lost instead of
+/// released, and the lock delay begins. Work that the holder has started may still be running, for
+/// example in a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CloseCause {
     /// The holder no longer needs it.

@@ -13,11 +13,11 @@ use crate::event::Message;
 use crate::name::{Owner, TokenId};
 use crate::usage::Room;
 
-/// The digest of so many bytes takes about as long as an acquire.
+/// Hashing this many bytes takes about as long as an acquire.
 const BYTES_PER_COST: usize = 2048;
 
-/// Changes of keys: all are made in one revision, or none if a key is no longer as the client saw
-/// it. So a client can compute the changes from what it saw, as in a transaction.
+/// An optimistic transaction on keys. All changes are made in one revision, or none if there is a
+/// conflict: a key no longer has the version that the client read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keys {
     /// The id of the session that the first step opens, if it opens one. The ids for the other
@@ -29,10 +29,11 @@ pub struct Keys {
     pub token_id: TokenId,
     /// What happens to each key.
     pub steps: KeySteps,
-    /// What the client tells other clients if the changes are made.
+    /// The messages to publish if the transaction succeeds.
     pub messages: Vec<Message>,
-    /// Whether the client only extends or releases locks. Some libraries also set small keys then,
-    /// which expire soon. So that a limit does not prevent the release, these can use a reserve.
+    /// Whether the client only extends or releases locks. Some libraries also set small,
+    /// short-lived keys when they do so. These keys can use a reserve above the limits, so that a
+    /// limit does not prevent a release.
     pub is_high_priority: bool,
 }
 
@@ -41,9 +42,9 @@ pub struct Keys {
 pub struct KeyStep {
     /// The key.
     pub lock: LockName,
-    /// What the client saw: see [`crate::Machine::key`]. `None` if the lock was free.
+    /// The version that the client read: see [`crate::Machine::key`]. `None` if the lock was free.
     pub seen: Option<KeyVersion>,
-    /// `None` if the client only looked at it.
+    /// `None` if the client only read the key.
     pub change: Option<KeyChange>,
 }
 
@@ -71,8 +72,8 @@ pub enum KeyChange {
         ttl: Option<Ttl>,
         /// The value, which identifies the holder. At most [`limits::KEY_VALUE_BYTES_MAX`].
         value: String,
-        /// Whether another value means another holder. The lease then gets a new fence, and
-        /// the owner of these changes.
+        /// Whether a different value means a different holder. If so, the lease gets a new fence,
+        /// and [`Keys::owner`] as its owner.
         changes_holder: bool,
     },
     /// Releases the lock, which must have been acquired as a key.
@@ -97,7 +98,7 @@ impl ForLock for KeyStep {
     }
 }
 
-/// A lock that is not free, as a key.
+/// A lock in use, as a Redis client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyView {
     /// Changes whenever the key changes.
@@ -112,7 +113,7 @@ pub struct KeyView {
 }
 
 impl Machine {
-    /// A lock as a key. `None` if it is free.
+    /// A lock as a Redis client sees it. `None` if it is free.
     #[must_use]
     pub fn key(&self, lock: &LockName) -> Option<KeyView> {
         let row = self.locks.get(lock)?;
@@ -159,10 +160,10 @@ impl Operation for Keys {
         let seen = self.steps.iter().filter_map(|step| step.seen);
         let seen_bytes: usize = seen.map(|seen| seen.value_bytes as usize).sum();
         Rules {
-            // A client needs other permissions for the keys that it only reads.
+            // The Redis port checks the permissions, which differ between reads and writes.
             sender: Sender::Anyone,
             about: About::Locks(self.steps.locks()),
-            // A key is a session and a lease, and its expiry costs nothing.
+            // A key costs 2, for its session and its lease. Its expiry is not charged separately.
             cost: 2 * self.steps.len() + seen_bytes / BYTES_PER_COST,
             is_high_priority: self.is_high_priority,
             repeated: Repeated::As(Op::Keys(Self {
@@ -193,7 +194,7 @@ impl Operation for Keys {
                     let value = value_of(value);
                     let is_same = lease.value() == value.as_ref();
                     if !is_same && *changes_holder {
-                        machine.replace(lock, fence, &self.owner, value, *ttl);
+                        machine.replace_lease(lock, fence, &self.owner, value, *ttl);
                         continue;
                     }
                     if let Some(ttl) = *ttl {
@@ -248,56 +249,59 @@ impl Keys {
 
     /// Checks everything before the first change.
     fn check(&self, machine: &Machine) -> Result<(), Refusal> {
-        let mut new = 0;
+        let mut new_keys = 0;
         for (nth, step) in self.steps.iter().enumerate() {
             let key = machine.key(&step.lock);
             // A client cannot set or release a lock that was not acquired as a key, or a key that
             // has expired. It cannot set a revoked key either.
             let is_live = |key: &KeyView| key.value.is_some() && key.version.until > machine.clock;
             let can_change = |key: &KeyView| is_live(key) && !key.is_revoked;
-            let fits = match &step.change {
+            let is_allowed = match &step.change {
                 None | Some(KeyChange::Break { .. }) => true,
                 Some(KeyChange::Set { .. }) => key.as_ref().is_none_or(can_change),
                 Some(KeyChange::Extend(_)) => key.as_ref().is_some_and(can_change),
                 Some(KeyChange::Release) => key.as_ref().is_some_and(is_live),
             };
-            if !fits || key.as_ref().map(|key| key.version) != step.seen {
+            if !is_allowed || key.as_ref().map(|key| key.version) != step.seen {
                 let lock = step.lock.clone();
                 return Err(Refusal::KeyChanged { lock });
             }
             if let Some(KeyChange::Set { ttl, value, .. }) = &step.change {
                 let is_short = value.len() <= limits::KEY_VALUE_BYTES_MAX;
-                within(is_short, Limit::KeyValueBytes)?;
+                check_limit(is_short, Limit::KeyValueBytes)?;
                 if key.is_none() {
                     let ttl = ttl.unwrap_or(Ttl::NEVER);
                     machine.check_unused(self.new_session(nth, ttl).session)?;
-                    new += 1;
+                    new_keys += 1;
                 }
             }
         }
         let mut messages = self.messages.iter();
         let are_short = messages.all(|message| message.text.len() <= limits::VALUE_BYTES_MAX);
-        within(are_short, Limit::ValueBytes)?;
+        check_limit(are_short, Limit::ValueBytes)?;
         let room = if self.is_high_priority {
             Room::Reserve
         } else {
             Room::Normal
         };
-        let fits =
-            |rows: usize, most: usize| new == 0 || (rows + new) as u64 <= room.max(most as u64);
+        let fits = |rows: usize, max: usize| {
+            new_keys == 0 || (rows + new_keys) as u64 <= room.max(max as u64)
+        };
         let sessions = machine.sessions.rows.len();
         let locks = machine.locks.rows.len();
-        within(fits(sessions, machine.bounds.sessions), Limit::Sessions)?;
-        within(fits(locks, machine.bounds.locks), Limit::Locks)?;
-        // The quotas of other tokens are not known here, so those of this one stand for them.
+        check_limit(fits(sessions, machine.bounds.sessions), Limit::Sessions)?;
+        check_limit(fits(locks, machine.bounds.locks), Limit::Locks)?;
+        // The quotas of other tokens are not known here, so the sender's quotas apply to them, too.
         let allowed = &machine.effects.allowed;
-        let mut growth = self.growth(machine).into_iter();
-        growth.try_for_each(|(token_id, (added, freed))| {
-            machine.usage.check(token_id, added - freed, allowed, room)
-        })
+        for (token_id, (added, freed)) in self.growth(machine) {
+            machine
+                .usage
+                .check(token_id, added - freed, allowed, room)?;
+        }
+        Ok(())
     }
 
-    /// What the changes add and free for each access token. A key counts for the token that has
+    /// What the changes add and free for each access token. A key is charged to the token that has
     /// created it.
     fn growth(&self, machine: &Machine) -> BTreeMap<TokenId, (Usage, Usage)> {
         let mut growth = BTreeMap::<_, (Usage, Usage)>::new();

@@ -44,24 +44,20 @@ impl Operation for Release {
             next_at = next_at.min(machine.clock.plus_ms(limits::LOCK_DELAY_MS_MAX));
         }
         if next_at > machine.clock {
-            let until = next_at;
-            let token_id = machine.token_of(holder);
-            machine.delay(
-                &self.lock,
-                Delay {
-                    until,
-                    cause: crate::DelayCause::OncePer,
-                    token_id,
-                },
-            );
+            let delay = Delay {
+                until: next_at,
+                cause: crate::DelayCause::OncePer,
+                token_id: machine.token_of(holder),
+            };
+            machine.delay(&self.lock, delay);
         }
         Ok(Outcome::Released)
     }
 }
 
 impl Release {
-    /// The session and the fence. If a planted bug is active, those of an existing lease, so that
-    /// the release succeeds.
+    /// The session and the fence of the lease to release. They differ from those in the command
+    /// only if a planted bug is active.
     fn target(&self, machine: &Machine) -> (SessionId, Fence) {
         let row = machine.locks.get(&self.lock);
         if planted::is(Plant::NoOwnerCheck)

@@ -3,7 +3,7 @@
 use super::*;
 use crate::outcome::Renewal;
 
-/// So many renewals take about as long as an acquire.
+/// This many renewals take about as long as an acquire.
 const SESSIONS_PER_COST: usize = 2;
 
 /// Renews several sessions: each lives for its TTL from this entry's stamp.
@@ -26,8 +26,11 @@ impl Operation for Renew {
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
-        let rows = self.sessions.iter().map(|id| (*id, renew(machine, *id)));
-        Ok(Outcome::Renewed(rows.collect()))
+        let mut rows = Vec::with_capacity(self.sessions.len());
+        for &id in &self.sessions {
+            rows.push((id, renew(machine, id)));
+        }
+        Ok(Outcome::Renewed(rows))
     }
 }
 

@@ -5,11 +5,11 @@ use super::*;
 /// An operator revokes all leases of a lock: their holders are asked to release them, and they
 /// end at the deadline.
 ///
-/// No lease ends before its holder must have stopped. The holder may miss the request, for
-/// example because its node is cut off. Then it uses the lease until its session would expire,
-/// or learns of the revocation when it renews the session. So the lease ends when its session
-/// would expire without another renewal, if that is later than the deadline. Renewals do not
-/// change this time any more, and newer revocations can only make it earlier.
+/// A lease does not end while its holder may still consider it valid. The holder may miss the
+/// request, for example because its node is cut off. Then it uses the lease until its session would
+/// expire, or learns of the revocation when it renews the session. So the lease ends when its
+/// session would expire without another renewal, if that is later than the deadline. Renewals do
+/// not change this time any more, and newer revocations can only make it earlier.
 ///
 /// A lease whose session does not expire ends at the deadline, even if the holder does not
 /// learn of it.
@@ -59,7 +59,9 @@ impl Operation for Revoke {
             machine.set_revocation(lock, *fence, end, &self.reason);
             machine.request_release(lock, *fence);
             last_end = last_end.max(Some(end));
-            without_expiry += u32::from(expires_at == Deadline::NEVER);
+            if expires_at == Deadline::NEVER {
+                without_expiry += 1;
+            }
         }
         Ok(Outcome::Revoking {
             deadline: last_end.unwrap_or(deadline),

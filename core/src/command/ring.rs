@@ -1,18 +1,18 @@
 //! Operations on rings.
 //!
-//! Each operation describes a state to reach, so repeating it has no further effect. Only the
-//! outcome of [`RingOp::Drain`] is remembered: a late repetition could drain a member that has come
-//! back in the meantime.
+//! Each operation describes a state to reach, so it is idempotent. Only the outcome of
+//! [`RingOp::Drain`] is remembered: a late retry could drain a member that has come back in the
+//! meantime.
 
 use super::*;
 use crate::name::{Addresses, MemberName, RingName, Weight};
 use crate::outcome::{RingOutcome, RingRefusal};
 use crate::ring::{Join, Ring, SlotsOf};
 
-/// Each operation looks at all slots of its ring.
+/// The base cost of an operation, which scans all slots of its ring.
 pub(super) const COST: usize = 128;
 
-/// It also looks at the points of all members.
+/// The additional cost of scanning the hash points of all members.
 pub(super) fn cost_of_size(ring: &Ring) -> usize {
     let points = ring.members.values().map(|member| member.points.len());
     points.sum::<usize>() / 2_048
@@ -50,7 +50,7 @@ pub enum RingOp {
     /// A member has stopped serving slots that move away from it, so that their new owners can take
     /// them.
     Release(SlotsOf),
-    /// A member serves the slots that it has taken, so that it can get further ones.
+    /// A member confirms that it serves the slots that it has taken. Only then does it get more.
     Confirm {
         /// The ring.
         ring: RingName,
@@ -134,7 +134,8 @@ impl RingOp {
     }
 }
 
-/// Refuses a join with a session that never expires, and one for which there is no room.
+/// Refuses a join with a session that never expires, and one that would exceed a quota or the limit
+/// on stored bytes.
 fn check_join(machine: &Machine, name: &RingName, join: &Join<'_>) -> Result<(), Refusal> {
     if machine.sessions.get(join.session).map(|it| it.ttl) == Some(Ttl::NEVER) {
         return Err(RingRefusal::NoExpiry.into());

@@ -1,4 +1,5 @@
-//! What is known about an operation before it runs.
+//! The properties of an operation that authorization, scheduling and deduplication need before it
+//! runs.
 
 use alloc::vec::Vec;
 
@@ -14,27 +15,28 @@ use crate::session::State;
 pub struct Rules<'a> {
     /// Who may send it.
     pub sender: Sender,
-    /// What it is about. Its sender needs the permission for this. Before the operation runs, the
-    /// machine handles what has expired of this.
+    /// Its target, for which the sender needs permission. Before the operation runs, the machine
+    /// handles the pending expiries of the target.
     pub about: About<'a>,
-    /// About how long it keeps the state machine busy. An acquire of one lock costs 1. See also
+    /// Roughly how long it keeps the state machine busy. An acquire of one lock costs 1. See also
     /// [`Machine::cost`].
     pub cost: usize,
-    /// Whether it only renews or releases what was granted. It then goes before the other
-    /// operations of its access token, and a node that is full does not refuse it.
+    /// Whether it only renews or releases what was granted. Such an operation is scheduled before
+    /// the others of its access token, and an overloaded node does not refuse it.
     pub is_high_priority: bool,
-    /// What a repeated call has in common with the first one.
+    /// How its retries are deduplicated.
     pub repeated: Repeated,
 }
 
-/// How a repeated call is recognized, apart from its request id.
+/// How an operation is deduplicated: what a retry must match besides the request id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Repeated {
-    /// Not at all: it is harmless, so that its outcome is not remembered.
+    /// No deduplication: the operation is safe to run again, so its outcome is not stored.
     Harmless,
-    /// It has the same operation.
+    /// A retry must have exactly the same operation.
     Same,
-    /// It has this operation, apart from the id of the session to open.
+    /// Attempts are compared in this normalized form. It omits the id of the session to open, which
+    /// differs in each attempt.
     As(Op),
 }
 
@@ -54,7 +56,7 @@ pub enum Sender {
     Anyone,
 }
 
-/// What an operation is about.
+/// The target of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum About<'a> {
     /// Only the session of its sender, or several sessions.
@@ -81,15 +83,15 @@ impl Sender {
     /// session of another client by guessing its `Idempotency-Key`.
     pub(crate) fn key(self, id: RequestId) -> RequestId {
         match self {
-            Self::Session(session) => id.within(session.to_bits()),
-            Self::NewSession(token_id) => id.within(token_id.0.into()),
+            Self::Session(session) => id.scoped_to(session.to_bits()),
+            Self::NewSession(token_id) => id.scoped_to(token_id.0.into()),
             Self::Operator | Self::Anyone => id,
         }
     }
 }
 
 impl<'a> About<'a> {
-    /// The locks, if it is about locks.
+    /// The locks, or none for another kind of target.
     #[must_use]
     pub fn locks(&self) -> &[&'a LockName] {
         match self {
@@ -100,40 +102,37 @@ impl<'a> About<'a> {
 }
 
 impl Machine {
-    /// [`Rules::cost`], and what the state adds to it: a ring takes longer the more members it has,
-    /// and it also changes if the session of a member ends.
+    /// [`Rules::cost`] plus the cost that depends on the state. A change of a ring takes longer the
+    /// more members the ring has, and ending the session of a member changes its ring, too.
     #[must_use]
     pub fn cost(&self, rules: &Rules<'_>) -> usize {
         let size = |name: &RingName| self.rings.get(name).map_or(0, ring::cost_of_size);
-        let ended = match (&rules.about, rules.sender) {
+        let is_for_one_lease = |id: SessionId| {
+            let session = self.sessions.get(id);
+            session.is_some_and(|session| session.state != State::Open)
+        };
+        let ending_session = match (&rules.about, rules.sender) {
             (About::Ring(name, _), _) => return rules.cost + size(name),
             _ if self.rings.rows.is_empty() => return rules.cost,
             (About::OtherSession(id), _) => *id,
             (About::Sessions, Sender::Session(id)) => id,
             // A session that was opened for one lease or wait ends with it.
             (About::Locks(_), Sender::Session(id))
-                if rules.is_high_priority
-                    && self
-                        .sessions
-                        .get(id)
-                        .is_some_and(|it| it.state != State::Open) =>
+                if rules.is_high_priority && is_for_one_lease(id) =>
             {
                 id
             }
             _ => return rules.cost,
         };
-        let rings = self.rings.rings_of(ended);
-        rules.cost
-            + rings
-                .iter()
-                .map(|name| ring::COST + size(name))
-                .sum::<usize>()
+        let rings = self.rings.rings_of(ending_session);
+        let rings_cost: usize = rings.iter().map(|name| ring::COST + size(name)).sum();
+        rules.cost + rings_cost
     }
 }
 
 impl Rules<'_> {
-    /// The call that a command with this operation makes. `None` if it has no request id or is
-    /// harmless to repeat.
+    /// Identifies the call in the replay table. `None` if it has no request id or needs no
+    /// deduplication.
     pub(crate) fn call(&self, op: &Op, request: Option<Request>) -> Option<CallId> {
         let request = request?;
         let repeated = match &self.repeated {

@@ -27,7 +27,7 @@ impl Operation for SetValue {
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
-        within(
+        check_limit(
             self.value.len() <= limits::VALUE_BYTES_MAX,
             Limit::ValueBytes,
         )?;

@@ -21,7 +21,7 @@ pub(crate) struct Lease {
     pub(crate) session: SessionId,
     /// The number of this grant.
     pub(crate) fence: Fence,
-    /// When it was granted, plus 1 ms, so that it is never 0. The compiler uses the 0 to mark
+    /// When it was granted, plus 1 ms, so that it is never 0. The compiler uses 0 as the niche for
     /// [`super::Lock::Full`], so a [`super::Lock`] takes no more memory than a lease.
     since: NonZeroU64,
     /// `None` if every field of [`Extras`] has its default.
@@ -97,12 +97,12 @@ impl Lease {
         extras.and_then(|extras| extras.value.as_ref())
     }
 
-    /// What it takes as a lease of this lock.
+    /// The usage that is charged for this lease.
     pub(crate) fn usage(&self, lock: &LockName) -> Usage {
         Usage::lease(lock, self.value().map_or("", |value| value))
     }
 
-    /// The value as lists and events show it: not at all if it is long.
+    /// The value for listings and events, which omit values above [`limits::VALUE_BYTES_MAX`].
     pub(crate) fn shown_value(&self) -> Option<&Arc<str>> {
         let value = self.value();
         value.filter(|value| value.len() <= limits::VALUE_BYTES_MAX)

@@ -30,7 +30,7 @@ impl LeaseIndex {
     }
 
     /// The locks of a session, in the order of their names.
-    pub(crate) fn by(&self, session: SessionId) -> impl Iterator<Item = &LockName> {
+    pub(crate) fn locks_of(&self, session: SessionId) -> impl Iterator<Item = &LockName> {
         let (one, many) = match self.sessions.get(&session) {
             None => (None, None),
             Some(Names::One(name)) => (Some(name), None),
@@ -62,7 +62,9 @@ impl LeaseIndex {
                 true
             }
         };
-        self.leases += usize::from(is_new);
+        if is_new {
+            self.leases += 1;
+        }
         is_new
     }
 
@@ -84,7 +86,9 @@ impl LeaseIndex {
                 was_held
             }
         };
-        self.leases -= usize::from(was_held);
+        if was_held {
+            self.leases -= 1;
+        }
         was_held
     }
 

@@ -60,15 +60,17 @@ impl Default for Table {
 
 impl Table {
     /// Builds the table and its indexes from rows. `None` if a session has two leases or two waits
-    /// of one lock, or if fences or tickets do not rise.
+    /// of one lock, or if fences or tickets are not ascending.
     pub(crate) fn rebuild(rows: Rows) -> Option<Self> {
         let mut table = Self::default();
         for (name, lock) in rows.iter() {
-            let rises = lock.leases().is_sorted_by(|a, b| a.fence < b.fence);
-            if !rises || !lock.waiters().is_sorted_by(|a, b| a.ticket < b.ticket) {
+            let fences_ascend = lock.leases().is_sorted_by(|a, b| a.fence < b.fence);
+            if !fences_ascend || !lock.waiters().is_sorted_by(|a, b| a.ticket < b.ticket) {
                 return None;
             }
-            table.delayed += usize::from(lock.is_delayed());
+            if lock.is_delayed() {
+                table.delayed += 1;
+            }
             for lease in lock.leases() {
                 if !table.leases.insert(lease.session, name.clone()) {
                     return None;
@@ -100,7 +102,7 @@ impl Table {
 
     /// A session's leases, in the order of the names.
     pub(crate) fn leases_of(&self, session: SessionId) -> impl Iterator<Item = &LockName> {
-        self.leases.by(session)
+        self.leases.locks_of(session)
     }
 
     /// A session's revoked leases, in the order in which they end.
@@ -242,8 +244,8 @@ impl Table {
     /// Appends a waiter to the queue.
     pub(crate) fn enqueue(&mut self, name: &LockName, waiter: Waiter) {
         let wait = (waiter.session, name.clone());
-        let twice = self.waits.insert(wait, waiter.ticket).is_some();
-        assert!(!twice, "a session waits once for a lock");
+        let is_duplicate = self.waits.insert(wait, waiter.ticket).is_some();
+        assert!(!is_duplicate, "a session waits once for a lock");
         self.change(name, |full| full.queue.push(waiter));
     }
 
@@ -285,9 +287,13 @@ impl Table {
             unreachable!("the row was just converted to `Full`")
         };
         let full = Arc::make_mut(full);
-        self.delayed -= usize::from(full.delay.is_some());
+        if full.delay.is_some() {
+            self.delayed -= 1;
+        }
         let changed = change(full);
-        self.delayed += usize::from(full.delay.is_some());
+        if full.delay.is_some() {
+            self.delayed += 1;
+        }
         if full.has_one_lease() {
             let lease = full.leases.pop().expect("it has one lease");
             *row = Lock::OneLease(lease);

@@ -42,7 +42,7 @@ pub(crate) struct Waiter {
 }
 
 impl Waiter {
-    /// What it takes as a waiter for this lock, without its calls.
+    /// The usage that is charged for this wait, without its calls.
     pub(crate) fn usage(&self, lock: &LockName) -> Usage {
         Usage::wait(lock, self.spec.value.as_deref().unwrap_or_default())
     }

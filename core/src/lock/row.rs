@@ -44,7 +44,8 @@ pub(crate) struct FullLock {
 pub(crate) struct Delay {
     pub(crate) until: Deadline,
     pub(crate) cause: DelayCause,
-    /// The access token of the holder that has caused it, for which the lock counts meanwhile.
+    /// The access token of the holder that caused the delay. The lock's memory is charged to this
+    /// token during the delay.
     pub(crate) token_id: TokenId,
 }
 
@@ -150,7 +151,7 @@ impl Lock {
     }
 
     /// Whether it can be granted to a new request at once.
-    pub(crate) fn is_open(&self, mode: Mode, holders_max: usize) -> bool {
+    pub(crate) fn is_grantable(&self, mode: Mode, holders_max: usize) -> bool {
         self.next_waiter().is_none() && !self.is_delayed() && self.has_room(mode, holders_max)
     }
 
@@ -166,7 +167,7 @@ impl FullLock {
         self.queue.len() == 0 && self.delay.is_none()
     }
 
-    /// Whether nothing is left of it.
+    /// Whether it has no leases, waiters or delay.
     pub(crate) fn is_empty(&self) -> bool {
         self.leases.is_empty() && self.has_nothing_besides_leases()
     }

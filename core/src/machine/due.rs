@@ -21,7 +21,7 @@ impl Machine {
         {
             match self.deadlines.due_by(self.clock) {
                 Some(Due::Session(session)) => self.expire(session),
-                Some(Due::Wait(ticket, lock)) => self.time_out_at(&lock, ticket),
+                Some(Due::Wait(ticket, lock)) => self.expire_wait(&lock, ticket),
                 Some(Due::Hold(fence, lock)) => self.end_hold(&lock, fence),
                 Some(Due::Delay(lock)) => self.end_delay(&lock),
                 Some(Due::Ring(ring)) => self.wake_ring(&ring),
@@ -31,9 +31,10 @@ impl Machine {
         }
     }
 
-    /// Handles what has expired of a lock: its holders, its own deadlines, and its next waiters.
-    /// Later waiters are checked when they are next. A lock may have thousands of expired holders
-    /// and waiters. An entry ends only a limited number, and leaves the rest to the next entries.
+    /// Handles the pending expiries of a lock: its holders, its own deadlines, and its next
+    /// waiters. Later waiters are checked when they are next. A lock may have thousands of expired
+    /// holders and waiters. An entry ends only a limited number, and leaves the rest to the next
+    /// entries.
     pub(crate) fn expire_lock(&mut self, lock: &LockName) {
         self.expire_holders(lock);
         let delayed_until = self.locks.get(lock).and_then(Lock::delayed_until);
@@ -46,11 +47,14 @@ impl Machine {
             let until = next.until;
             let ended = self.sessions.get(id).is_none();
             let expired = self.has_expired(id) || until <= self.clock;
-            if !expired || !self.effects.try_count_end() {
+            if !expired {
+                return;
+            }
+            if !self.effects.try_count_end() {
                 return;
             }
             if until <= self.clock {
-                self.time_out_at(lock, ticket);
+                self.expire_wait(lock, ticket);
             } else if ended {
                 self.revision += 1;
                 self.end_wait_of_ended(lock, ticket);
@@ -79,7 +83,7 @@ impl Machine {
         }
     }
 
-    /// Ends a lease if its session has expired or ended, or if it has reached its own end.
+    /// Ends a lease if its session has expired or ended, or if it has reached its `hold_until`.
     fn expire_holder(&mut self, lock: &LockName, id: SessionId, fence: Fence) {
         if self.effects.ends_left == 0 {
             return;
@@ -90,7 +94,10 @@ impl Machine {
         // session has ended.
         let row = self.locks.get(lock);
         let holds = row.is_some_and(|row| row.lease(fence).is_some());
-        if holds && self.sessions.get(id).is_none() && self.effects.try_count_end() {
+        if !holds || self.sessions.get(id).is_some() {
+            return;
+        }
+        if self.effects.try_count_end() {
             self.revision += 1;
             self.end_lease_of_ended(id, lock);
             self.finish_revision();
@@ -126,7 +133,10 @@ impl Machine {
         let row = self.locks.get(lock);
         let lease = row.and_then(|row| row.lease(fence));
         let until = lease.and_then(Lease::hold_until);
-        if until.is_some_and(|until| until <= self.clock) && self.effects.try_count_end() {
+        if until.is_none_or(|until| until > self.clock) {
+            return;
+        }
+        if self.effects.try_count_end() {
             self.end_hold(lock, fence);
         }
     }

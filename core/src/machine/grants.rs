@@ -39,10 +39,10 @@ impl Machine {
 
     /// Grants a lock without a wait. The caller has checked that this is possible.
     pub(crate) fn grant(&mut self, id: SessionId, lock: &LockName, spec: LeaseSpec) -> Grant {
-        self.grant_after(0, id, lock, spec, 0)
+        self.grant_after_wait(0, id, lock, spec, 0)
     }
 
-    fn grant_after(
+    fn grant_after_wait(
         &mut self,
         waited_ms: u64,
         id: SessionId,
@@ -71,9 +71,9 @@ impl Machine {
     }
 
     /// Replaces a lease with one that has another value, another owner and a new fence. If the
-    /// old one was revoked, so is the new one, and its holder is asked to release it. The `ttl`
-    /// belongs to the new one, so it is no renewal of the old one.
-    pub(crate) fn replace(
+    /// old one was revoked, so is the new one, and its holder is asked to release it. The `ttl` is
+    /// set after the old lease has ended, so that its event does not report a renewal.
+    pub(crate) fn replace_lease(
         &mut self,
         lock: &LockName,
         fence: Fence,
@@ -108,7 +108,8 @@ impl Machine {
         self.locks.change_lease(lock, fence, set);
         let row = self.locks.get(lock).expect("the lock is held");
         let lease = row.lease(fence).expect("the lease exists");
-        let [old, new] = [&before, &value].map(|it| Usage::value(it.as_deref().unwrap_or("")));
+        let old = Usage::value(before.as_deref().unwrap_or(""));
+        let new = Usage::value(value.as_deref().unwrap_or(""));
         let id = lease.session;
         let value = lease.shown_value().cloned();
         let session = self.sessions.row(id).expect("every lease has a session");
@@ -122,13 +123,14 @@ impl Machine {
         });
     }
 
-    /// Counts a new lease, sets the deadline of its own end, and emits its event.
+    /// Charges a new lease to its session and access token, sets its `hold_until` deadline, and
+    /// emits its event.
     fn begin_lease(&mut self, lock: &LockName, lease: &Lease, waited_ms: u64) -> Grant {
         if let Some(until) = lease.hold_until() {
             let due = Due::Hold(lease.fence, lock.clone());
             self.deadlines.insert(until, due);
         }
-        let session = self.sessions.change_uses(lease.session, 1, 0);
+        let session = self.sessions.adjust_counts(lease.session, 1, 0);
         let session = session.expect("it is alive");
         self.usage.add(session.token_id, lease.usage(lock));
         let grant = grant_of(lease, session);
@@ -165,28 +167,25 @@ impl Machine {
             SessionEndCause::Closed | SessionEndCause::NeverExisted => false,
         };
         if is_abnormal && delay_ms > 0 {
-            let until = self.clock.plus_ms(delay_ms);
-            self.delay(
-                lock,
-                Delay {
-                    until,
-                    cause: DelayCause::LockDelay,
-                    token_id,
-                },
-            );
+            let delay = Delay {
+                until: self.clock.plus_ms(delay_ms),
+                cause: DelayCause::LockDelay,
+                token_id,
+            };
+            self.delay(lock, delay);
         }
         if !was_alone {
             self.effects.freed.push_back(lock.clone());
         }
     }
 
-    /// Counts one lease less, removes the deadline of its own end, and emits its event.
+    /// Undoes the bookkeeping of [`Self::begin_lease`], and emits the event for the lease's end.
     fn finish_lease(&mut self, lock: &LockName, lease: &Lease, cause: LeaseEnd) {
         if let Some(until) = lease.hold_until() {
             let due = Due::Hold(lease.fence, lock.clone());
             self.deadlines.remove(until, due);
         }
-        let session = self.sessions.change_uses(lease.session, -1, 0);
+        let session = self.sessions.adjust_counts(lease.session, -1, 0);
         let session = session.expect("every lease has a session");
         let (ttl, renewed) = match session.renewed() {
             Some(renewed) => (session.ttl, renewed),
@@ -230,7 +229,8 @@ impl Machine {
         if let Some(delay) = delay {
             self.usage.add(delay.token_id, Usage::delay(lock));
         }
-        let [from, to] = [before, delay].map(|delay| Some(delay?.until));
+        let from = before.map(|delay| delay.until);
+        let to = delay.map(|delay| delay.until);
         self.deadlines.replace(from, to, Due::Delay(lock.clone()));
     }
 
@@ -281,8 +281,8 @@ impl Machine {
     /// Grants a lock to its next waiters, as many as are compatible. Waiters that have timed out,
     /// or whose session has expired or ended, are removed on the way. One log entry can remove only
     /// a limited number. At the limit, the lock is not granted until a later entry has removed the
-    /// rest. The grants are limited, too. The lock then gets a delay that is over at once, so that
-    /// the next entry continues.
+    /// rest. The number of grants is limited, too. At that limit, the lock gets a delay that is due
+    /// immediately, so that the next entry continues.
     pub(super) fn grant_next(&mut self, lock: &LockName) {
         let holders_max = self.bounds.holders_per_lock;
         let mut is_first = true;
@@ -296,8 +296,11 @@ impl Machine {
             let timed_out = waiter.until <= self.clock && !grants_to_expired;
             let session = self.sessions.row(id).expect("every waiter has a session");
             let expired = session.expires_at <= self.clock && !grants_to_expired;
-            if (expired || timed_out) && !self.effects.try_count_end() {
-                return;
+            if expired || timed_out {
+                let may_end = self.effects.try_count_end();
+                if !may_end {
+                    return;
+                }
             }
             if timed_out {
                 self.time_out(lock, ticket);
@@ -312,21 +315,22 @@ impl Machine {
             } else if !admitted {
                 return;
             } else if !is_first && self.effects.grants_left == 0 {
-                let until = self.clock;
-                let token_id = self.token_of(id);
-                return self.delay(
-                    lock,
-                    Delay {
-                        until,
-                        cause: DelayCause::ManyGrants,
-                        token_id,
-                    },
-                );
+                let delay = Delay {
+                    until: self.clock,
+                    cause: DelayCause::ManyGrants,
+                    token_id: self.token_of(id),
+                };
+                self.delay(lock, delay);
+                return;
             } else {
-                self.effects.grants_left -= usize::from(!replace(&mut is_first, false));
+                if !is_first {
+                    self.effects.grants_left -= 1;
+                }
+                is_first = false;
                 let waiter = self.leave_queue(lock, ticket);
                 let waited_ms = self.clock.ms_since(waiter.since);
-                let grant = self.grant_after(waited_ms, id, lock, waiter.spec, waiter.attachment);
+                let grant =
+                    self.grant_after_wait(waited_ms, id, lock, waiter.spec, waiter.attachment);
                 self.remember_wait(ticket, &Outcome::Granted(grant));
             }
         }
@@ -344,7 +348,7 @@ pub(super) fn grant_of(lease: &Lease, session: &Session) -> Grant {
     }
 }
 
-/// The properties of a requested lease, with `max_hold_ms` moved into its bounds.
+/// The properties of a requested lease, with `max_hold_ms` clamped to its bounds.
 pub(crate) fn spec_of(mode: Mode, max_hold_ms: Option<u64>, value: &str) -> LeaseSpec {
     LeaseSpec {
         mode,
@@ -353,12 +357,12 @@ pub(crate) fn spec_of(mode: Mode, max_hold_ms: Option<u64>, value: &str) -> Leas
     }
 }
 
-/// A value to show with a lease; `None` if the text is empty.
+/// A value to show with a lease; `None` if the string is empty.
 pub(crate) fn value_of(value: &str) -> Option<Arc<str>> {
     (!value.is_empty()).then(|| value.into())
 }
 
-/// How a session ends that was opened for a lease, if the lease ends for this cause.
+/// Maps the cause of a lease's end to the cause for the session that was opened for this lease.
 const fn session_cause(cause: &LeaseEnd) -> SessionEndCause {
     match cause {
         LeaseEnd::Released | LeaseEnd::Replaced => SessionEndCause::Closed,

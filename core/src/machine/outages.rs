@@ -11,7 +11,7 @@ use super::Machine;
 use crate::fence::Fence;
 use crate::time::{ClusterTime, Outage, Stamp, Ttl};
 
-/// How many outages are remembered. With more, those that are closest in time become one.
+/// How many outages are remembered. Beyond that, the two that are closest in time are merged.
 const OUTAGES_MAX: usize = 8;
 
 const fn merge(later: Outage, earlier: Outage) -> Outage {
@@ -23,24 +23,24 @@ const fn merge(later: Outage, earlier: Outage) -> Outage {
 }
 
 impl Machine {
-    /// Notes an outage if there was one before the entry with this stamp.
-    pub(crate) fn note_outage(&mut self, next: Stamp) {
+    /// Records an outage if there was one before the entry with this stamp.
+    pub(crate) fn record_outage(&mut self, next: Stamp) {
         let Some(left_ms) = self.next_deadline().and_then(|it| it.ms_left(self.clock)) else {
             return;
         };
         let passed_ms = next.at.ms_since(self.clock);
-        let stalled_ms = (passed_ms > Outage::pause_ms_max(left_ms)).then_some(passed_ms);
-        // Between two leaders, cluster time stands still, and only their wall clocks go on.
-        let wall_ms = next.wall_ms.saturating_sub(self.stamp.wall_ms);
-        let leaderless_ms =
-            (next.term != self.stamp.term).then(|| wall_ms.saturating_sub(passed_ms));
-        let Some(ms) = stalled_ms
-            .into_iter()
-            .chain(leaderless_ms)
-            .reduce(u64::saturating_add)
-        else {
+        let has_stalled = passed_ms > Outage::pause_ms_max(left_ms);
+        let is_new_term = next.term != self.stamp.term;
+        if !has_stalled && !is_new_term {
             return;
-        };
+        }
+        let mut ms = if has_stalled { passed_ms } else { 0 };
+        if is_new_term {
+            // Between two leaders, cluster time stands still, and only their wall clocks advance.
+            let wall_ms = next.wall_ms.saturating_sub(self.stamp.wall_ms);
+            let leaderless_ms = wall_ms.saturating_sub(passed_ms);
+            ms = ms.saturating_add(leaderless_ms);
+        }
         let outage = Outage {
             began_wall_ms: self.stamp.wall_ms,
             ended_wall_ms: next.wall_ms,
@@ -53,7 +53,8 @@ impl Machine {
             let closest = (0..OUTAGES_MAX).min_by_key(|nth| ended(*nth).ms_since(ended(nth + 1)));
             let later = closest.expect("there are outages");
             let (_, earlier) = self.outages.remove(later + 1);
-            self.outages[later].1 = merge(self.outages[later].1, earlier);
+            let (_, outage) = &mut self.outages[later];
+            *outage = merge(*outage, earlier);
         }
     }
 
@@ -69,7 +70,7 @@ impl Machine {
             // A renewal that was sent during an outage can arrive after it, when the holder has
             // already given up.
             let was_held = fence.number() <= *newest_fence;
-            outage.ended > renewed || was_held && outage.ended.plus_ms(half_ttl_ms) >= renewed
+            outage.ended > renewed || (was_held && outage.ended.plus_ms(half_ttl_ms) >= renewed)
         });
         recent
             .map(|(_, outage)| *outage)

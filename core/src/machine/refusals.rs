@@ -8,7 +8,7 @@ use crate::limits::HOLDERS_BYTES_MAX;
 use crate::lock::{Lease, Lock, as_count};
 use crate::mode::Mode;
 use crate::name::{LockName, SessionId};
-use crate::outcome::{Holder, Limit, Refusal, within};
+use crate::outcome::{Holder, Limit, Refusal, check_limit};
 use crate::session::NewSession;
 
 /// The size of a listed holder in bytes, without its owner and its value.
@@ -30,17 +30,16 @@ impl Machine {
 
     /// Refuses a new session if its id was used before, even if that session has ended.
     pub(crate) fn check_unused(&self, id: SessionId) -> Result<(), Refusal> {
-        if self.sessions.knows(id) {
-            Err(Refusal::RequestIdReused)
-        } else {
-            Ok(())
+        if self.sessions.is_id_used(id) {
+            return Err(Refusal::RequestIdReused);
         }
+        Ok(())
     }
 
     /// As [`Self::check_unused`], and also if there are too many sessions.
     pub(crate) fn check_new_session(&self, new: &NewSession) -> Result<(), Refusal> {
         self.check_unused(new.session)?;
-        within(
+        check_limit(
             self.sessions.rows.len() < self.bounds.sessions,
             Limit::Sessions,
         )
@@ -62,11 +61,15 @@ impl Machine {
     }
 
     /// Refuses more leases and waits than a session may have.
-    pub(crate) fn check_uses(&self, id: SessionId, more: usize) -> Result<(), Refusal> {
+    pub(crate) fn check_leases_per_session(
+        &self,
+        id: SessionId,
+        more: usize,
+    ) -> Result<(), Refusal> {
         let session = self.sessions.get(id).expect("the session is alive");
-        let uses = session.leases as usize + session.waits as usize + more;
-        within(
-            uses <= self.bounds.leases_per_session,
+        let total = session.leases as usize + session.waits as usize + more;
+        check_limit(
+            total <= self.bounds.leases_per_session,
             Limit::LeasesPerSession,
         )
     }
@@ -80,56 +83,60 @@ impl Machine {
         wait_ms: u64,
     ) -> Result<(), Refusal> {
         let Some(row) = self.locks.get(lock) else {
-            return within(self.locks.rows.len() < self.bounds.locks, Limit::Locks);
+            return check_limit(self.locks.rows.len() < self.bounds.locks, Limit::Locks);
         };
-        if row.is_open(mode, self.bounds.holders_per_lock) {
+        if row.is_grantable(mode, self.bounds.holders_per_lock) {
             return Ok(());
         }
         // If the lock could be granted without the limit on holders, refuse because of this limit.
-        within(!row.is_open(mode, usize::MAX), Limit::HoldersPerLock)?;
+        check_limit(!row.is_grantable(mode, usize::MAX), Limit::HoldersPerLock)?;
         if wait_ms == 0 {
-            return Err(self.held(lock));
+            return Err(self.held_refusal(lock));
         }
-        within(
+        check_limit(
             row.waiting() < self.bounds.waiters_per_lock,
             Limit::WaitersPerLock,
         )
     }
 
     /// The refusal of a call that does not wait, if the lock cannot be granted at once.
-    pub(crate) fn held(&self, lock: &LockName) -> Refusal {
+    pub(crate) fn held_refusal(&self, lock: &LockName) -> Refusal {
         let row = self.locks.get(lock);
         if let Some(delay) = row.and_then(Lock::delay) {
-            let lock = lock.clone();
-            let until = delay.until;
-            let cause = delay.cause;
-            return Refusal::Delayed { lock, until, cause };
+            return Refusal::Delayed {
+                lock: lock.clone(),
+                until: delay.until,
+                cause: delay.cause,
+            };
         }
         Refusal::Held {
             lock: lock.clone(),
-            holders: self.holders_in_brief(lock),
+            holders: self.holders_for_refusal(lock),
             queue: row.map_or(0, |row| as_count(row.waiting())),
         }
     }
 
     /// Whether a lock can be granted to a new request at once.
-    pub(crate) fn is_open(&self, lock: &LockName, mode: Mode) -> bool {
+    pub(crate) fn is_grantable(&self, lock: &LockName, mode: Mode) -> bool {
         let holders_max = self.bounds.holders_per_lock;
         let row = self.locks.get(lock);
-        row.is_none_or(|row| row.is_open(mode, holders_max))
+        row.is_none_or(|row| row.is_grantable(mode, holders_max))
     }
 
     /// The holders of a lock that a refusal lists: as many as fit into [`HOLDERS_BYTES_MAX`], and
     /// at least one. The list is short, because one log entry can cause thousands of refusals.
-    pub(super) fn holders_in_brief(&self, lock: &LockName) -> Vec<Holder> {
+    pub(super) fn holders_for_refusal(&self, lock: &LockName) -> Vec<Holder> {
         let mut bytes = 0;
-        let fits = |holder: &Holder| {
-            let value = holder.value.as_ref().map_or(0, |value| value.len());
-            let first = bytes == 0;
-            bytes += HOLDER_BYTES + holder.owner.as_str().len() + value;
-            first || bytes <= HOLDERS_BYTES_MAX
-        };
-        self.holders(lock).take_while(fits).collect()
+        let mut listed = Vec::new();
+        for holder in self.holders(lock) {
+            let value_bytes = holder.value.as_ref().map_or(0, |value| value.len());
+            bytes += HOLDER_BYTES + holder.owner.as_str().len() + value_bytes;
+            if bytes > HOLDERS_BYTES_MAX && !listed.is_empty() {
+                break;
+            }
+            listed.push(holder);
+        }
+        listed
     }
 
     /// The holders of a lock, as other clients may see them.

@@ -1,5 +1,5 @@
-//! Repeated calls: looks up each call before it runs, and stores its outcome. See [`crate::replay`]
-//! for what is kept and why.
+//! Deduplication of retries: looks up each call before it runs, and stores its outcome. See
+//! [`crate::replay`] for what is kept and why.
 
 use super::Machine;
 use alloc::vec::Vec;
@@ -12,7 +12,7 @@ use crate::replay::CallId;
 use crate::usage::Usage;
 
 impl Machine {
-    /// The reply to a repeated call, or to a call that is refused because of its request id. `None`
+    /// The reply to a retried call, or to a call that is refused because of its request id. `None`
     /// if the call is new and has to run.
     pub(crate) fn replay(&mut self, call: CallId, seen: u64, locks: &[&LockName]) -> Option<Reply> {
         if let Some(first) = self.replays.waiting.get(&call.key).copied() {
@@ -30,18 +30,20 @@ impl Machine {
                 None => self.reply(Outcome::Refused(Refusal::RequestIdReused)),
             });
         }
-        // If the table drops the outcome of a call that opened a session, the session keeps it.
+        // If the table evicts the outcome of a call that opened a session, the session keeps it.
         let opening = || self.sessions.opened_by(call.key).cloned();
         let Some(record) = self.replays.find(call.key).or_else(opening) else {
-            let stale = seen < self.replays.forgotten;
-            return stale.then(|| self.reply(Outcome::Refused(Refusal::StaleRequest)));
+            if seen < self.replays.forgotten {
+                return Some(self.reply(Outcome::Refused(Refusal::StaleRequest)));
+            }
+            return None;
         };
         if record.call.digest != call.digest {
             return Some(self.reply(Outcome::Refused(Refusal::RequestIdReused)));
         }
         let replayed = record.call.number != call.number;
         Some(Reply {
-            // If the node has repeated the command itself, the client has made only one call, and
+            // If the node has retried the command itself, the client has made only one call, and
             // gets the revision in which that call had its effect.
             revision: if replayed {
                 self.revision
@@ -49,7 +51,7 @@ impl Machine {
                 record.revision
             },
             replayed,
-            outcome: self.complete(record.outcome, locks),
+            outcome: self.expand_outcome(record.outcome, locks),
         })
     }
 
@@ -62,19 +64,19 @@ impl Machine {
         }
     }
 
-    /// Attaches a repeated call to its wait. `None` if the wait belongs to another operation that
-    /// has the same digest by accident.
+    /// Attaches a retried call to its wait. `None` if the wait belongs to another operation whose
+    /// digest collides with that of this one.
     fn attach_again(&mut self, locks: &[&LockName], ticket: u64) -> Option<Queued> {
         let lock = locks.first()?;
         self.locks.waiter(lock, ticket)?;
         Some(self.attach(lock, ticket))
     }
 
-    /// Adds what [`in_brief`] has left out of an outcome, and updates it: sets the current holders
-    /// of the lock, or the current deadline of the caller's session. If the session has ended, the
-    /// caller holds nothing, so the call is refused with [`Refusal::SessionGone`]. A lease that has
-    /// ended is not granted again either, because the lock may have another holder.
-    fn complete(&self, mut outcome: Outcome, locks: &[&LockName]) -> Outcome {
+    /// Adds what [`compact_outcome`] has left out of an outcome, and updates it: sets the current
+    /// holders of the lock, or the current deadline of the caller's session. If the session has
+    /// ended, the caller holds nothing, so the call is refused with [`Refusal::SessionGone`]. A
+    /// lease that has ended is not granted again either, because the lock may have another holder.
+    fn expand_outcome(&self, mut outcome: Outcome, locks: &[&LockName]) -> Outcome {
         let (id, expires_at) = match &mut outcome {
             Outcome::Opened {
                 session,
@@ -94,7 +96,7 @@ impl Machine {
             Outcome::Refused(
                 Refusal::Held { lock, holders, .. } | Refusal::WaitTimeout { lock, holders, .. },
             ) => {
-                *holders = self.holders_in_brief(lock);
+                *holders = self.holders_for_refusal(lock);
                 return outcome;
             }
             _ => return outcome,
@@ -129,18 +131,19 @@ impl Machine {
             Outcome::Queued(queued) => {
                 let token_id = self.token_of(queued.session);
                 self.usage.add(token_id, Usage::waiting_calls(1));
-                return self.replays.add_waiting(call, queued.ticket);
+                self.replays.add_waiting(call, queued.ticket);
+                return;
             }
             // If a limit was reached, the client may try again under the same request id. A reused
             // id belongs to another call, whose outcome stays.
             Outcome::Refused(Refusal::Limit { .. } | Refusal::RequestIdReused) => return,
             _ => {}
         }
-        let brief = in_brief(outcome);
-        let outcome = brief.as_ref().unwrap_or(outcome);
+        let compact = compact_outcome(outcome);
+        let outcome = compact.as_ref().unwrap_or(outcome);
         let new = self.replays.store(call, self.revision, outcome);
         assert!(new, "I8: a call has one outcome");
-        while let Some(oldest) = self.replays.drop_oldest() {
+        while let Some(oldest) = self.replays.evict_oldest() {
             if oldest.call.opens {
                 self.sessions.keep_opening(oldest);
             }
@@ -155,27 +158,27 @@ impl Machine {
     }
 }
 
-/// A large outcome without the parts that [`Machine::complete`] finds elsewhere, the names and
-/// holders of locks, and without the released leases. Each fence becomes the difference from the
-/// one before. Otherwise, large calls would push the outcomes of other clients out of the table.
-fn in_brief(outcome: &Outcome) -> Option<Outcome> {
+/// Shrinks a large outcome for the replay table, so that it does not evict the outcomes of other
+/// clients. `None` if the outcome is stored as it is.
+///
+/// Lock names and holders are left out, and fences are delta-encoded. [`Machine::expand_outcome`]
+/// restores them. The released leases of a closed session are not restored.
+fn compact_outcome(outcome: &Outcome) -> Option<Outcome> {
     Some(match outcome {
         Outcome::GrantedAll(all) => {
-            let lock = LockName::parse("-").expect("a short name");
-            let mut before = 0;
-            let leases = all.leases.iter().map(|row| {
+            let placeholder = LockName::parse("-").expect("a short name");
+            let mut previous = 0;
+            let mut leases = Vec::with_capacity(all.leases.len());
+            for row in &all.leases {
                 let fence = row.fence.number();
-                let after = fence.wrapping_sub(core::mem::replace(&mut before, fence));
-                LeaseRow {
-                    lock: lock.clone(),
+                leases.push(LeaseRow {
+                    lock: placeholder.clone(),
                     mode: row.mode,
-                    fence: Fence::claimed(after),
-                }
-            });
-            Outcome::GrantedAll(GrantedAll {
-                leases: leases.collect(),
-                ..*all
-            })
+                    fence: Fence::claimed(fence.wrapping_sub(previous)),
+                });
+                previous = fence;
+            }
+            Outcome::GrantedAll(GrantedAll { leases, ..*all })
         }
         Outcome::Closed { .. } => Outcome::Closed {
             released: Vec::new(),

@@ -16,12 +16,13 @@ use crate::time::Deadline;
 const RING_CHANGE_COST: usize = 512;
 
 impl Machine {
-    /// Handles what has expired of a ring: the session that this member joined with, and the
+    /// Handles the pending expiries of a ring: the session that this member joined with, and the
     /// deadline of the ring.
     pub(crate) fn expire_ring(&mut self, ring: &RingName, member: Option<&MemberName>) {
-        let row = self.rings.get(ring);
-        let number = row.zip(member).and_then(|(row, name)| row.number_of(name));
-        if let Some((row, number)) = row.zip(number) {
+        if let Some(row) = self.rings.get(ring)
+            && let Some(name) = member
+            && let Some(number) = row.number_of(name)
+        {
             self.expire_if_due(row.members[&number].session);
         }
         let next_deadline = self.rings.get(ring).and_then(Ring::next_deadline);
@@ -50,7 +51,7 @@ impl Machine {
     ) {
         // A session that was opened for one lease is also closed when that lease is released. Its
         // client may still serve.
-        let is_closed = matches!((state, cause), (State::Open, SessionEndCause::Closed));
+        let is_closed = *state == State::Open && cause == SessionEndCause::Closed;
         let clock = self.clock;
         let is_dead = cause == SessionEndCause::Died;
         let serves_until = Some(expires_at).filter(|at| *at > clock && !is_dead);
@@ -85,7 +86,8 @@ impl Machine {
         for (token_id, used) in after.into_iter().flat_map(Ring::usage) {
             self.usage.add(token_id, used);
         }
-        let [from, to] = [before, after].map(|ring| ring?.next_deadline());
+        let from = before.and_then(Ring::next_deadline);
+        let to = after.and_then(Ring::next_deadline);
         self.deadlines.replace(from, to, Due::Ring(name.clone()));
         if let Some(event) = event {
             self.emit(What::Ring(event));

@@ -48,7 +48,7 @@ impl Machine {
             (lock.clone(), lease.expect("the session holds it").fence)
         });
         let released = released.collect();
-        self.end(id, cause, reason);
+        self.end_session(id, cause, reason);
         Outcome::Closed { released }
     }
 
@@ -57,7 +57,7 @@ impl Machine {
     pub(super) fn expire(&mut self, id: SessionId) {
         self.revision += 1;
         match self.sessions.get(id) {
-            Some(_) => self.end(id, SessionEndCause::Expired, None),
+            Some(_) => self.end_session(id, SessionEndCause::Expired, None),
             None => {
                 let ended_at = self.sessions.row(id).expect("it has a deadline").expires_at;
                 if self.end_leases(id) {
@@ -77,7 +77,7 @@ impl Machine {
             return;
         }
         match session.state.clone() {
-            State::Waiting(lock) => self.time_out_if_due(id, &lock),
+            State::Waiting(lock) => self.expire_wait_if_due(id, &lock),
             State::Open | State::Holding(_) | State::Key(_) | State::Ended { .. } => {
                 self.expire(id)
             }
@@ -91,7 +91,7 @@ impl Machine {
         loop {
             if let Some((session, cause)) = self.effects.ending.pop_front() {
                 if self.sessions.get(session).is_some() {
-                    self.end(session, cause, None);
+                    self.end_session(session, cause, None);
                 }
             } else if let Some(lock) = self.effects.freed.pop_front() {
                 self.grant_next(&lock);
@@ -102,7 +102,12 @@ impl Machine {
     }
 
     /// Ends a live session, and as many of its leases and waits as this apply may end.
-    pub(super) fn end(&mut self, id: SessionId, cause: SessionEndCause, reason: Option<&Reason>) {
+    pub(super) fn end_session(
+        &mut self,
+        id: SessionId,
+        cause: SessionEndCause,
+        reason: Option<&Reason>,
+    ) {
         let what = What::SessionEnded {
             session: id,
             cause,
@@ -131,7 +136,7 @@ impl Machine {
             self.end_lease_of_ended(id, &lock);
         }
         let waits = self.locks.waits_of(id).take(self.effects.ends_left);
-        let waits: Vec<_> = waits.map(|(lock, at)| (lock.clone(), at)).collect();
+        let waits: Vec<_> = waits.map(|(lock, ticket)| (lock.clone(), ticket)).collect();
         self.effects.ends_left -= waits.len();
         for (lock, ticket) in waits {
             self.end_wait_of_ended(&lock, ticket);

@@ -1,4 +1,4 @@
-//! What each access token uses, and whether it has room for more. See [`crate::usage`].
+//! What each access token uses, and the check of its quotas. See [`crate::usage`].
 
 use super::Machine;
 use crate::name::{SessionId, TokenId};
@@ -28,7 +28,7 @@ impl Machine {
                 usage.add(self.token_of(lease.session), lease.usage(name));
             }
             for waiter in lock.waiters() {
-                let calls = Usage::waiting_calls(self.replays.sharing(waiter.ticket));
+                let calls = Usage::waiting_calls(self.replays.count_waiting(waiter.ticket));
                 usage.add(self.token_of(waiter.session), waiter.usage(name) + calls);
             }
             if let Some(delay) = lock.delay() {

@@ -107,16 +107,14 @@ impl Machine {
             let from = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let all = self.sessions.rows.from(from);
             let live = all.filter(|(_, row)| !row.has_ended()).take(rows);
-            return live.map(|(id, row)| session_in_brief(*id, row)).collect();
+            return live.map(|(id, row)| session_summary(*id, row)).collect();
         };
         // An invalid owner has no sessions.
         let Ok(owner) = Owner::parse(owner) else {
             return Vec::new();
         };
         let of_owner = self.sessions.of_owner(&owner, after).take(rows);
-        of_owner
-            .map(|(id, row)| session_in_brief(id, row))
-            .collect()
+        of_owner.map(|(id, row)| session_summary(id, row)).collect()
     }
 
     /// Of the remembered ended sessions with an id from `from` to `to`, the one that ended last.
@@ -218,12 +216,12 @@ impl Machine {
         SessionView {
             leases: leases.collect(),
             waits: waits.collect(),
-            ..session_in_brief(id, row)
+            ..session_summary(id, row)
         }
     }
 }
 
-fn session_in_brief(id: SessionId, row: &Session) -> SessionView {
+fn session_summary(id: SessionId, row: &Session) -> SessionView {
     SessionView {
         session: id,
         owner: row.owner.clone(),

@@ -7,13 +7,13 @@ use crate::event::What;
 use crate::limits::{CALLS_PER_WAIT_MAX, WAIT_MS_MAX};
 use crate::lock::{LeaseSpec, Waiter};
 use crate::name::{LockName, RequestId, SessionId};
-use crate::outcome::{Limit, Outcome, Queued, Refusal, SessionEndCause, within};
+use crate::outcome::{Limit, Outcome, Queued, Refusal, SessionEndCause, check_limit};
 use crate::time::Deadline;
 use crate::usage::Usage;
 
 impl Machine {
     /// The deadline of a wait that begins now.
-    pub(crate) fn until(&self, wait_ms: u64) -> Deadline {
+    pub(crate) fn wait_deadline(&self, wait_ms: u64) -> Deadline {
         self.clock.plus_ms(wait_ms.min(WAIT_MS_MAX))
     }
 
@@ -28,7 +28,7 @@ impl Machine {
         let ticket = self.revision;
         self.deadlines
             .insert(until, Due::Wait(ticket, lock.clone()));
-        let session = self.sessions.change_uses(id, 0, 1).expect("it is alive");
+        let session = self.sessions.adjust_counts(id, 0, 1).expect("it is alive");
         let waiter = Waiter {
             session: id,
             ticket,
@@ -64,12 +64,12 @@ impl Machine {
         wait_ms: u64,
     ) -> Result<Outcome, Refusal> {
         if wait_ms == 0 {
-            return Err(self.held(lock));
+            return Err(self.held_refusal(lock));
         }
-        let calls = self.replays.sharing(ticket);
-        within(calls < CALLS_PER_WAIT_MAX, Limit::CallsPerWait)?;
+        let calls = self.replays.count_waiting(ticket);
+        check_limit(calls < CALLS_PER_WAIT_MAX, Limit::CallsPerWait)?;
         let wait = self.queued(lock, ticket);
-        let until = self.until(wait_ms);
+        let until = self.wait_deadline(wait_ms);
         self.check_room(self.token_of(wait.session), Usage::waiting_calls(1))?;
         if until > wait.until {
             let due = Due::Wait(ticket, lock.clone());
@@ -93,7 +93,7 @@ impl Machine {
     }
 
     /// Ends the wait with this ticket, which has timed out, in a revision of its own.
-    pub(super) fn time_out_at(&mut self, lock: &LockName, ticket: u64) {
+    pub(super) fn expire_wait(&mut self, lock: &LockName, ticket: u64) {
         self.revision += 1;
         self.time_out(lock, ticket);
         self.finish_revision();
@@ -102,28 +102,28 @@ impl Machine {
     /// Ends the wait of an earlier attempt of this call, if it has timed out. If a call opens a
     /// session for one lease, each attempt proposes another session id. So its wait can only be
     /// found by the key of the call.
-    pub(crate) fn time_out_repeated(&mut self, call: RequestId, lock: &LockName) {
+    pub(crate) fn expire_wait_of_call(&mut self, call: RequestId, lock: &LockName) {
         let Some(ticket) = self.replays.waiting.get(&call).map(|first| first.ticket) else {
             return;
         };
         let waiter = self.locks.waiter(lock, ticket);
         if waiter.is_some_and(|(_, waiter)| waiter.until <= self.clock) {
-            self.time_out_at(lock, ticket);
+            self.expire_wait(lock, ticket);
         }
     }
 
     /// Ends a session's wait for a lock, if it has timed out.
-    pub(crate) fn time_out_if_due(&mut self, id: SessionId, lock: &LockName) {
+    pub(crate) fn expire_wait_if_due(&mut self, id: SessionId, lock: &LockName) {
         let wait = self.locks.wait_of(id, lock).map(|(_, waiter)| waiter);
         if let Some(waiter) = wait.filter(|waiter| waiter.until <= self.clock) {
-            self.time_out_at(lock, waiter.ticket);
+            self.expire_wait(lock, waiter.ticket);
         }
     }
 
     /// Ends a wait that has timed out.
     pub(super) fn time_out(&mut self, lock: &LockName, ticket: u64) {
         let refusal = Refusal::WaitTimeout {
-            holders: self.holders_in_brief(lock),
+            holders: self.holders_for_refusal(lock),
             lock: lock.clone(),
             position: self.queued(lock, ticket).position,
         };
@@ -132,7 +132,7 @@ impl Machine {
 
     /// Ends a wait without a grant, and later in this revision the session that was opened for it.
     /// The refusal becomes the outcome of the waiting calls. If there is no refusal, the wait was
-    /// abandoned. Then the calls are forgotten, and repeating one of them starts a new wait.
+    /// abandoned. Then the calls are forgotten, and retrying one of them starts a new wait.
     pub(crate) fn end_wait(&mut self, lock: &LockName, ticket: u64, refusal: Option<Refusal>) {
         let Waiter { session, since, .. } = self.leave_queue(lock, ticket);
         let row = self
@@ -145,7 +145,9 @@ impl Machine {
         }
         match &refusal {
             Some(refusal) => self.remember_wait(ticket, &Outcome::Refused(refusal.clone())),
-            None => drop(self.replays.end_wait(ticket)),
+            None => {
+                self.replays.end_wait(ticket);
+            }
         }
         self.effects.freed.push_back(lock.clone());
         self.emit(What::WaitEnded {
@@ -162,9 +164,9 @@ impl Machine {
         let waiter = self.locks.dequeue(lock, ticket);
         self.deadlines
             .remove(waiter.until, Due::Wait(ticket, lock.clone()));
-        let session = self.sessions.change_uses(waiter.session, 0, -1);
+        let session = self.sessions.adjust_counts(waiter.session, 0, -1);
         let token_id = session.expect("every waiter has a session").token_id;
-        let calls = Usage::waiting_calls(self.replays.sharing(ticket));
+        let calls = Usage::waiting_calls(self.replays.count_waiting(ticket));
         self.usage.remove(token_id, waiter.usage(lock) + calls);
         waiter
     }

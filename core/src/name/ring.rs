@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Invalid, RingName, check_text};
+use super::{Invalid, RingName, check_string};
 use crate::limits;
 
 impl RingName {
@@ -80,16 +80,15 @@ impl Addresses {
     /// [`Invalid`] if there are too many, or a purpose or address is empty, too long or has a
     /// control character.
     pub fn parse(addresses: BTreeMap<String, String>) -> Result<Self, Invalid> {
-        let most = limits::ADDRESSES_PER_MEMBER_MAX;
+        let max = limits::ADDRESSES_PER_MEMBER_MAX;
         let bytes_max = limits::ADDRESS_BYTES_MAX;
-        let mut texts = addresses
+        let is_valid = |text: &str| check_string(text, 1..=bytes_max).is_ok();
+        let are_valid = addresses
             .iter()
-            .flat_map(|(purpose, address)| [purpose, address]);
-        let fit = texts.all(|text| check_text(text, 1..=bytes_max).is_ok());
-        drop(texts);
-        if addresses.len() > most || !fit {
+            .all(|(purpose, address)| is_valid(purpose) && is_valid(address));
+        if addresses.len() > max || !are_valid {
             return Err(Invalid::new(format!(
-                "at most {most} addresses, with 1 to {bytes_max} bytes in each purpose and \
+                "at most {max} addresses, with 1 to {bytes_max} bytes in each purpose and \
                  address, without control characters"
             )));
         }

@@ -16,7 +16,7 @@ impl TokenId {
     #[must_use]
     pub fn named(name: &str) -> Self {
         let mut digest = Digest::new();
-        digest.write_text(name);
+        digest.write_str(name);
         Self(digest.finish().max(1))
     }
 }

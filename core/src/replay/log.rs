@@ -90,8 +90,11 @@ impl RecordLog {
         let pages = (self.first_page..).zip(&self.pages).zip(starts);
         pages.flat_map(|((number, page), mut at)| {
             core::iter::from_fn(move || {
+                if at >= page.len() {
+                    return None;
+                }
                 let begin = at;
-                let (record, next) = (at < page.len()).then(|| decode(page, at))?;
+                let (record, next) = decode(page, at);
                 at = next;
                 Some((number * PAGE_BYTES + begin, record))
             })

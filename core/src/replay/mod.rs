@@ -1,7 +1,8 @@
-//! The replay table: the outcomes of the newest calls of the whole cluster, by request id.
+//! The replay table, which deduplicates retries. It has the outcomes of the newest calls of the
+//! whole cluster, by request id.
 //!
-//! *Why.* A client that got no reply repeats its call, perhaps through another node or after a
-//! failover, and the first attempt may have taken effect. The repeated call must get the same
+//! *Why.* A client that got no reply retries its call, perhaps through another node or after a
+//! failover, and the first attempt may have taken effect. The retried call must get the same
 //! outcome and have no second effect, so outcomes are part of the replicated state.
 //!
 //! *What is kept.* The newest [`Entry::outcomes_max`](crate::Entry::outcomes_max) outcomes, within
@@ -9,14 +10,14 @@
 //! stay in this table, and a call that opened a session is moved to the row of that session, where
 //! it stays as long as the session lives.
 //!
-//! *What is dropped* leaves one number behind: `forgotten`, the highest revision of a dropped
-//! outcome. Each call carries the revision that its client knew before the first attempt
+//! *Eviction.* The watermark `forgotten` is the highest revision of an evicted outcome. Each call
+//! carries the revision that its client knew before the first attempt
 //! ([`Request::seen`](crate::Request::seen)). If this is lower than `forgotten` and the call is
-//! unknown, the outcome of an earlier attempt may have been dropped, so the call is refused.
+//! unknown, the outcome of an earlier attempt may have been evicted, so the call is refused.
 //!
 //! *What is not stored:* refusals by a limit, because the client may try again under the same
 //! request id; refusals of a reused id; waits that their caller abandoned; operations that are
-//! harmless to repeat.
+//! safe to retry.
 
 mod log;
 
@@ -41,7 +42,7 @@ const SHRINKS_BY: usize = 1_024;
 /// The calls that wait, by request id. Snapshots share these rows.
 pub(crate) type WaitingRows = Paged<RequestId, Waiting, 64>;
 
-/// What identifies a call and its repetitions.
+/// What identifies a call and its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CallId {
     /// The request id, combined with the session that makes the call.
@@ -80,7 +81,7 @@ pub(crate) struct Replays {
     /// How many outcomes to keep, and how many bytes they may take. Each log entry sets both.
     max: usize,
     bytes_max: usize,
-    /// The highest revision of a dropped outcome.
+    /// The highest revision of an evicted outcome.
     pub(crate) forgotten: u64,
     /// Calls that still wait.
     pub(crate) waiting: WaitingRows,
@@ -109,8 +110,8 @@ impl Replays {
     }
 
     /// Sets how many outcomes to keep. After an operator has lowered this number, there may be
-    /// millions too many. Each entry drops only some of them, so that it does not take long.
-    pub(crate) fn keep(&mut self, max: usize) {
+    /// millions too many. Each entry evicts only some of them, so that it does not take long.
+    pub(crate) fn set_capacity(&mut self, max: usize) {
         // Tests keep fewer outcomes than `OUTCOMES_MAX_MIN`. They have the same bound on the bytes
         // as that minimum.
         let bytes_max = max.max(OUTCOMES_MAX_MIN as usize) * OUTCOME_BYTES;
@@ -149,7 +150,7 @@ impl Replays {
     }
 
     /// Removes the oldest outcome, if there are too many or they take too many bytes.
-    pub(crate) fn drop_oldest(&mut self) -> Option<Record> {
+    pub(crate) fn evict_oldest(&mut self) -> Option<Record> {
         if self.records.len() <= self.max && self.records.bytes() <= self.bytes_max {
             return None;
         }
@@ -169,22 +170,23 @@ impl Replays {
     }
 
     /// How many calls share a wait.
-    pub(crate) fn sharing(&self, ticket: u64) -> usize {
-        self.tickets.range(all_of(ticket)).count()
+    pub(crate) fn count_waiting(&self, ticket: u64) -> usize {
+        self.tickets.range(ticket_range(ticket)).count()
     }
 
     /// Removes the calls that shared a wait, and returns them.
     pub(crate) fn end_wait(&mut self, ticket: u64) -> Vec<CallId> {
-        let keys: Vec<_> = self.tickets.range(all_of(ticket)).copied().collect();
-        let calls = keys.into_iter().map(|row| {
-            self.tickets.remove(&row);
-            let waiting = self.waiting.remove(&row.1);
-            waiting.expect("both tables have the same calls").call
-        });
-        calls.collect()
+        let rows: Vec<_> = self.tickets.range(ticket_range(ticket)).copied().collect();
+        let mut calls = Vec::with_capacity(rows.len());
+        for (_, key) in rows {
+            self.tickets.remove(&(ticket, key));
+            let waiting = self.waiting.remove(&key);
+            calls.push(waiting.expect("both tables have the same calls").call);
+        }
+        calls
     }
 
-    /// The tickets of all waiting calls, rising.
+    /// The tickets of all waiting calls, in ascending order.
     pub(crate) fn tickets(&self) -> impl Iterator<Item = u64> {
         self.tickets.iter().map(|(ticket, _)| *ticket)
     }
@@ -216,6 +218,6 @@ impl Replays {
     }
 }
 
-fn all_of(ticket: u64) -> RangeInclusive<(u64, RequestId)> {
+fn ticket_range(ticket: u64) -> RangeInclusive<(u64, RequestId)> {
     (ticket, RequestId::from_bits(0))..=(ticket, RequestId::from_bits(u128::MAX))
 }

@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 
 use super::Ring;
 use super::member::Progress;
-use super::ownership::takes_first;
+use super::ownership::takes_before_move;
 use super::slots::NO_MEMBER;
 use crate::limits;
 
@@ -33,8 +33,8 @@ impl Ring {
             let slots = &self.slots;
             let owner = slots.owner[slot];
             let server = slots.server[slot];
-            let all = known(owner) && known(server);
-            check(all, "a slot refers to a member that does not exist")?;
+            let both_exist = known(owner) && known(server);
+            check(both_exist, "a slot refers to a member that does not exist")?;
             let past = slots.epoch[slot] <= self.epoch;
             check(
                 past,
@@ -43,7 +43,7 @@ impl Ring {
             let is_taking = self
                 .members
                 .get(&owner)
-                .is_some_and(|it| takes_first(it, planned));
+                .is_some_and(|it| takes_before_move(it, planned));
             let waits = self.members.get(&planned);
             let waits = waits.is_some_and(|it| owner == NO_MEMBER && it.progress != Progress::Idle);
             let served = self.server(slot).is_some_and(|server| owner == server);

@@ -60,8 +60,11 @@ pub(crate) enum Phase {
 /// Whether the ring waits for a member to take, confirm or release slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Progress {
+    /// The ring does not wait for the member.
     Idle,
+    /// The ring waits. The member becomes stalled at this deadline.
     Due(Deadline),
+    /// The member has missed the deadline, and gets no new slots until it makes progress.
     Stalled,
 }
 
@@ -78,7 +81,8 @@ pub(crate) struct Member {
     pub(crate) weight: Weight,
     pub(crate) addresses: Addresses,
     pub(crate) phase: Phase,
-    /// The epoch in which it has last got slots, until it confirms that it serves them.
+    /// While the member is loading slots: the epoch in which it got the last of them. `None` once
+    /// it has confirmed that it serves them.
     pub(crate) loads: Option<u64>,
     pub(crate) progress: Progress,
     /// Its points on the circle; derived from its name and weight.
@@ -128,7 +132,7 @@ pub(crate) struct Join<'a> {
 }
 
 impl Ring {
-    /// Adds a member, or changes one. A lost member is back, and a draining one stays.
+    /// Adds a member, or changes one. A lost member rejoins, and a draining one stops draining.
     pub(crate) fn join(&mut self, new: &Join<'_>, clock: ClusterTime) -> Result<(), Refusal> {
         let known = self.number_of(new.member);
         let known = known.map(|number| (number, &self.members[&number]));
@@ -215,8 +219,8 @@ impl Ring {
         self.wait_if_lost(clock);
     }
 
-    /// If no member is left, waits for the lost ones: probably all of them could not reach the
-    /// cluster, and will be back soon with everything that they have.
+    /// If no member is left, waits for the lost ones: they were probably partitioned from the
+    /// cluster, and will return soon with their data.
     fn wait_if_lost(&mut self, clock: ClusterTime) {
         if !self.is_alive() {
             self.waits_until = Some(clock.plus_ms(LOST_RING_MS));

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use crate::event::RingEvent;
 use crate::limits;
 use crate::name::{MemberName, RingName, SessionId, TokenId};
-use crate::outcome::{Limit, Refusal, within};
+use crate::outcome::{Limit, Refusal, check_limit};
 use crate::planted::{self, Plant};
 use crate::time::{ClusterTime, Deadline};
 use crate::usage::Usage;
@@ -49,13 +49,15 @@ pub(crate) type MemberNumber = u16;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ring {
     pub(crate) name: RingName,
-    /// The access token of its first member, for which the ring counts as long as it exists.
+    /// The access token of its first member. The ring is charged to this token as long as it
+    /// exists.
     pub(crate) token_id: TokenId,
     /// The number of its last change.
     pub(crate) epoch: u64,
     pub(crate) members: BTreeMap<MemberNumber, Member>,
     pub(crate) slots: Slots,
-    /// Set if all members were lost together. Until then, those that return get their slots back.
+    /// Set if all members were lost together. Members that return before this deadline get their
+    /// slots back.
     pub(crate) waits_until: Option<Deadline>,
 }
 
@@ -72,7 +74,7 @@ impl Ring {
         }
     }
 
-    /// What the ring and each of its members take, and for which access token that counts.
+    /// The usage of the ring and of each member, with the access token that it is charged to.
     pub(crate) fn usage(&self) -> impl Iterator<Item = (TokenId, Usage)> {
         let members = self.members.values().map(|it| (it.token_id, it.usage()));
         members.chain([(self.token_id, Usage::ring())])
@@ -133,7 +135,9 @@ impl Table {
     /// Whether the index by session agrees with the rows.
     pub(crate) fn is_indexed(&self) -> bool {
         let mut derived = Self::default();
-        self.rows.values().for_each(|ring| derived.index(ring));
+        for ring in self.rows.values() {
+            derived.index(ring);
+        }
         derived.by_session == self.by_session
     }
 
@@ -146,8 +150,8 @@ impl Table {
             .collect()
     }
 
-    /// The ring with this name. Without members, it has the epoch that it had last, or a higher
-    /// one.
+    /// The ring with this name. If it does not exist, an empty ring whose epoch is at least that of
+    /// every deleted ring.
     pub(crate) fn ring(&self, name: &RingName) -> Arc<Ring> {
         let ring = self.rows.get(name).cloned();
         ring.unwrap_or_else(|| Arc::new(Ring::new(name.clone(), self.deleted_epoch)))
@@ -165,13 +169,15 @@ impl Table {
         let mut ring = Ring::clone(&before);
         let done = change(&mut ring)?;
         if before.members.is_empty() {
-            within(self.rows.len() < limits::RINGS_MAX, Limit::Rings)?;
+            check_limit(self.rows.len() < limits::RINGS_MAX, Limit::Rings)?;
         }
         ring.update(clock);
         if ring == *before {
             return Ok((done, None));
         }
-        ring.epoch += u64::from(!planted::is(Plant::EpochNotBumped));
+        if !planted::is(Plant::EpochNotBumped) {
+            ring.epoch += 1;
+        }
         let event = RingEvent {
             ring: name.clone(),
             epoch: ring.epoch,

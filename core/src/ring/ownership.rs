@@ -4,8 +4,9 @@
 //! real time, also with pauses, partitions and crashes.
 //!
 //! *How.* The ring assigns each slot to an *owner*. The owner *takes* the slot before it serves it,
-//! and *releases* it when it no longer does. Both are entries in the log. A slot can be taken only
-//! after its server has released it, or after the session of that server has ended in the log.
+//! and *releases* it when it no longer does. Both are entries in the log. Between the two, the
+//! member is the *server* of the slot. A slot can be taken only after its server has released it,
+//! or after the session of that server has ended in the log.
 //!
 //! Each member counts down the time that its session has left, and stops serving at the end. It
 //! starts to count before it sends a renewal, so it stops before the session expires in the log.
@@ -14,17 +15,17 @@
 //! may not notice it. So nobody can take its slots until the session would have expired.
 //!
 //! *Fencing* (I11). A slot gets the new epoch of the ring each time it is taken. Members send it
-//! with their writes to other systems, which reject lower ones. Members also see in it whether
-//! another one has served the slot since they had it. Takes and releases name the epoch of the
-//! table that the member used. If the slot was taken since then, they are too late and do not
-//! count.
+//! with their writes to other systems, which reject lower ones. The epoch also tells a member
+//! whether another one has served the slot in the meantime. Takes and releases name the epoch of
+//! the table that the member used. If the slot was taken since then, they are stale and are
+//! ignored.
 //!
 //! *Planned moves* are done in batches: a member hands over at most 128 slots at a time, so that
 //! the handover of each slot is short. Each slot that it releases makes room for another one, so a
 //! slow request delays only its own slot. A member gets further slots only after it has *confirmed*
-//! that it serves the last ones, so a broken one does little harm. If the ring waits for a member
-//! for too long, that is *stalled*, and others get the slots that it does not have yet. The last
-//! member has nobody to hand over to, so it gives up all its slots at once.
+//! that it serves the last ones, so a faulty member does little harm. If the ring waits for a
+//! member for too long, the member is *stalled*, and others get the slots that it does not have
+//! yet. The last member has nobody to hand over to, so it gives up all its slots at once.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -73,7 +74,7 @@ impl Ring {
         self.waits_until = self.waits_until.filter(|at| *at > clock);
         let servers: Vec<_> = (0..SLOTS).map(|slot| self.server(slot)).collect();
         self.assign(&servers);
-        while self.watch_progress(&servers, clock) {
+        while self.update_progress(&servers, clock) {
             self.assign(&servers);
         }
         self.delete_gone_members(&servers);
@@ -128,11 +129,11 @@ impl Ring {
         (member.may_serve() && self.slots.epoch[slot] >= member.joined).then_some(server)
     }
 
-    /// The live members that do not serve all slots that they could.
+    /// The live members that have yet to take free slots that they own, or to confirm slots.
     fn loading(&self, servers: &[Option<MemberNumber>]) -> BTreeSet<MemberNumber> {
         let slots = self.slots.owner.iter().zip(servers);
         let free = slots.filter(|(_, server)| server.is_none());
-        let owners = numbers(free.map(|(owner, _)| known(*owner)));
+        let owners = distinct_members(free.map(|(owner, _)| known(*owner)));
         let is_loading = |(number, member): &(&MemberNumber, &Member)| {
             member.is_alive() && (member.loads.is_some() || owners.contains(number))
         };
@@ -170,13 +171,14 @@ impl Ring {
                 } else if can_move {
                     pending.entry(*owner).or_default().push(slot);
                 }
-            } else if !(self.members.get(owner)).is_some_and(|it| takes_first(it, planned)) {
-                *owner = match server {
-                    _ if can_move => planned,
-                    Some(server) => server,
-                    None => NO_MEMBER,
+            } else if !(self.members.get(owner)).is_some_and(|it| takes_before_move(it, planned)) {
+                *owner = if can_move {
+                    planned
+                } else {
+                    server.unwrap_or(NO_MEMBER)
                 };
-                // The slot returns. Its server may have begun to give it up.
+                // If the move is cancelled, the server must confirm the slot again, because it may
+                // have begun to hand the slot over.
                 let server = server.filter(|server| server == owner);
                 if let Some(member) = server.and_then(|it| self.members.get_mut(&it)) {
                     member.loads = Some(self.epoch + 1);
@@ -192,8 +194,8 @@ impl Ring {
         }
     }
 
-    /// Notes for which members the ring waits. Returns whether one is no longer stalled.
-    fn watch_progress(&mut self, servers: &[Option<MemberNumber>], clock: ClusterTime) -> bool {
+    /// Updates the [`Progress`] of each member. Returns whether a stalled member has recovered.
+    fn update_progress(&mut self, servers: &[Option<MemberNumber>], clock: ClusterTime) -> bool {
         let loading = self.loading(servers);
         let releasing = self.releasing(servers);
         let mut has_recovered = false;
@@ -213,8 +215,8 @@ impl Ring {
     /// taken. If none is left, and the ring no longer waits for the lost ones, deletes these, too.
     fn delete_gone_members(&mut self, servers: &[Option<MemberNumber>]) {
         let owners = self.slots.owner.iter().copied().map(known);
-        let needed = numbers(servers.iter().copied().chain(owners));
-        let remembered = numbers(self.slots.server.iter().copied().map(known));
+        let needed = distinct_members(servers.iter().copied().chain(owners));
+        let remembered = distinct_members(self.slots.server.iter().copied().map(known));
         self.members
             .retain(|number, member| member.phase != Phase::Draining || needed.contains(number));
         let waits = self.waits_until.is_some() || self.members.values().any(Member::is_alive);
@@ -227,7 +229,7 @@ impl Ring {
         self.forget_gone_servers();
     }
 
-    /// Their numbers can be used again.
+    /// Removes deleted members as the servers of slots, so that their numbers can be reused.
     pub(super) fn forget_gone_servers(&mut self) {
         let mut exists = [false; MEMBERS_PER_RING_MAX];
         for number in self.members.keys() {
@@ -246,8 +248,8 @@ impl Ring {
         self.change_slots(slots, Some(next), |ring, number, slot| {
             let server = ring.server(slot);
             let is_free = server.is_none_or(|server| server == number);
-            let may = is_free || planted::is(Plant::TwoOwnersInAMove);
-            if ring.slots.owner[slot] != number || !may {
+            let may_take = is_free || planted::is(Plant::TwoOwnersInAMove);
+            if ring.slots.owner[slot] != number || !may_take {
                 return false;
             }
             ring.slots.server[slot] = number;
@@ -267,7 +269,7 @@ impl Ring {
         })
     }
 
-    /// A member serves all slots that it has in the table with this epoch.
+    /// A member confirms that it serves all slots that it has in the table with this epoch.
     pub(crate) fn confirm(
         &mut self,
         name: &MemberName,
@@ -275,7 +277,8 @@ impl Ring {
         epoch: u64,
     ) -> Result<(), RingRefusal> {
         let (_, member) = self.live_member(name, session)?;
-        if member.loads.take_if(|got| *got <= epoch).is_some() {
+        if member.loads.is_some_and(|since| since <= epoch) {
+            member.loads = None;
             member.progress = Progress::Idle;
         }
         Ok(())
@@ -288,15 +291,15 @@ impl Ring {
     ) -> Result<(MemberNumber, &mut Member), RingRefusal> {
         let found = self.members.iter_mut().find(|(_, it)| it.name == *name);
         let (number, member) = found.ok_or(RingRefusal::NoMember)?;
-        if member.session == session && member.is_alive() {
-            Ok((*number, member))
-        } else {
-            Err(RingRefusal::NotTheMember)
+        if member.session != session || !member.is_alive() {
+            return Err(RingRefusal::NotTheMember);
         }
+        Ok((*number, member))
     }
 
     /// Calls `change` for all slots that were not taken after the epoch that the member used.
-    /// Returns how often it returned true. If it ever did, the member `loads` slots of this epoch.
+    /// Returns how many slots it changed. If it changed any and `loads` is set, this epoch is
+    /// stored in [`Member::loads`].
     fn change_slots(
         &mut self,
         slots: &SlotsOf,
@@ -306,17 +309,22 @@ impl Ring {
         let (number, _) = self.live_member(&slots.member, slots.session)?;
         let mut changed = 0;
         let mut next = 0;
-        // The ranges are in order. Those that are not have no effect, so that a call cannot take
-        // long.
+        // Slots that are not in ascending order are skipped, so that a call visits each slot at
+        // most once.
         for range in &slots.ranges {
             for slot in next.max(range.first().into())..=range.last().into() {
                 if self.slots.epoch[slot] <= slots.epoch {
-                    changed += u32::from(change(self, number, slot));
+                    let is_changed = change(self, number, slot);
+                    if is_changed {
+                        changed += 1;
+                    }
                 }
                 next = slot + 1;
             }
         }
-        if let Some(member) = self.members.get_mut(&number).filter(|_| changed > 0) {
+        if changed > 0
+            && let Some(member) = self.members.get_mut(&number)
+        {
             member.loads = loads.or(member.loads);
             member.progress = Progress::Idle;
         }
@@ -324,17 +332,22 @@ impl Ring {
     }
 }
 
-/// Whether a member takes the slots that it owns before they move on. It may have got their data
-/// already, so it does that also if it drains, unless there is no `next` owner.
-pub(super) fn takes_first(member: &Member, next: MemberNumber) -> bool {
+/// Whether a member must take a slot that it owns before the slot can move on to `next`. The member
+/// may have received the slot's data already. So even a draining member takes the slot, unless it
+/// is stalled or there is no `next` owner.
+pub(super) fn takes_before_move(member: &Member, next: MemberNumber) -> bool {
     let drains = member.is_alive() && !member.is_stalled() && next != NO_MEMBER;
-    member.phase == Phase::Joined || drains && !planted::is(Plant::DestinationChanges)
+    member.phase == Phase::Joined || (drains && !planted::is(Plant::DestinationChanges))
 }
 
 /// The members that occur in a list with an item for each slot.
-fn numbers(all: impl Iterator<Item = Option<MemberNumber>>) -> BTreeSet<MemberNumber> {
+fn distinct_members(all: impl Iterator<Item = Option<MemberNumber>>) -> BTreeSet<MemberNumber> {
     let mut occurs = [false; MEMBERS_PER_RING_MAX];
-    all.flatten().for_each(|it| occurs[usize::from(it)] = true);
-    let numbers = (0..).zip(occurs);
-    numbers.filter_map(|(it, is)| is.then_some(it)).collect()
+    for number in all.flatten() {
+        occurs[usize::from(number)] = true;
+    }
+    let numbers = 0..MEMBERS_PER_RING_MAX as MemberNumber;
+    numbers
+        .filter(|number| occurs[usize::from(*number)])
+        .collect()
 }

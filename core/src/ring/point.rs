@@ -1,4 +1,4 @@
-//! Consistent hashing with points on a circle.
+//! Consistent hashing with points (virtual nodes) on a circle.
 //!
 //! Each member has 800 points for each unit of its weight, so that the shares of equal members
 //! differ by a few percent. The specification of the points has the name `lr2`:
@@ -69,11 +69,12 @@ pub(super) fn owners<'a>(
     members: impl Iterator<Item = (MemberNumber, &'a Points)>,
 ) -> Vec<MemberNumber> {
     let mut first = vec![(u64::MAX, NO_MEMBER); SLOTS];
-    for (number, of) in members {
-        for point in of.iter() {
+    for (number, points) in members {
+        for point in points.iter() {
             let slot = usize::try_from(*point >> SLOT_SHIFT).expect("a point's first 14 bits");
+            let (first_point, first_member) = first[slot];
             // If two members have the same point, the first by name wins.
-            if first[slot].1 == NO_MEMBER || *point < first[slot].0 {
+            if first_member == NO_MEMBER || *point < first_point {
                 first[slot] = (*point, number);
             }
         }

@@ -1,7 +1,8 @@
 //! The state of each slot.
 //!
-//! The tables refer to a member by its number in the ring, which has 16 bits. Snapshots store runs
-//! of slots, so a ring with three members takes some ten kilobytes instead of two hundred.
+//! The tables refer to a member by its number in the ring, which has 16 bits. Snapshots store the
+//! slots run-length encoded, so a ring with three members takes some ten kilobytes instead of two
+//! hundred.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -15,7 +16,7 @@ use crate::slot::{SLOTS, SlotRange, runs};
 /// The number that means no member.
 pub(crate) const NO_MEMBER: MemberNumber = MemberNumber::MAX;
 
-/// The member with this number, if it means one.
+/// Converts [`NO_MEMBER`] to `None`.
 pub(super) fn known(number: MemberNumber) -> Option<MemberNumber> {
     (number != NO_MEMBER).then_some(number)
 }

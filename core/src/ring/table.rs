@@ -1,4 +1,4 @@
-//! The table of one epoch, with which clients look up members offline.
+//! The table of one epoch, with which clients look up members locally.
 //!
 //! The server builds it from the state of the ring. A client builds the same table from what the
 //! server sends: either the whole table, or the changes since one that it has.
@@ -18,7 +18,8 @@ use crate::slot::{SLOTS, SlotRange, runs};
 /// ```
 /// use lockring_core::{MemberName, RingName, RingTable, TableParts, slot_of};
 ///
-/// let [a, b] = ["a", "b"].map(|name| MemberName::parse(name).expect("a good name"));
+/// let a = MemberName::parse("a")?;
+/// let b = MemberName::parse("b")?;
 /// let parts = TableParts {
 ///     ring: RingName::parse("carts")?,
 ///     epoch: 4,
@@ -111,13 +112,17 @@ impl RingTable {
         for (first, last, epoch) in &parts.epochs {
             epochs[SlotRange::new(*first, *last)?.indexes()].fill(Some(*epoch));
         }
-        let complete = || Invalid::new("a table with the owner and the epoch of every slot");
+        let incomplete = || Invalid::new("a table with the owner and the epoch of every slot");
         let mut positions: BTreeMap<&MemberName, u16> = BTreeMap::new();
         let mut owner_of = Vec::with_capacity(SLOTS);
         for owner in owners {
+            let Some(name) = owner.ok_or_else(incomplete)? else {
+                owner_of.push(None);
+                continue;
+            };
             let next = positions.len() as u16;
-            let position = |owner| *positions.entry(owner).or_insert(next);
-            owner_of.push(owner.ok_or_else(complete)?.map(position));
+            let position = *positions.entry(name).or_insert(next);
+            owner_of.push(Some(position));
         }
         let mut members: Vec<_> = positions.into_iter().collect();
         members.sort_unstable_by_key(|(_, position)| *position);
@@ -131,7 +136,7 @@ impl RingTable {
                 .iter()
                 .copied()
                 .collect::<Option<_>>()
-                .ok_or_else(complete)?,
+                .ok_or_else(incomplete)?,
             moving: parts.moving.clone(),
         })
     }

@@ -61,8 +61,8 @@ impl EndedSessions {
 
     /// Adds a session, and drops the oldest one if there are too many.
     pub(crate) fn push(&mut self, session: SessionId, cause: SessionEndCause) {
-        let twice = self.by_session.insert(session, self.next).is_some();
-        assert!(!twice, "a session ends once");
+        let is_duplicate = self.by_session.insert(session, self.next).is_some();
+        assert!(!is_duplicate, "a session ends once");
         self.rows.insert(self.next, Ended { session, cause });
         self.next += 1;
         if self.rows.len() > ENDED_SESSIONS_MAX {

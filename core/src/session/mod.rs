@@ -45,7 +45,7 @@ pub struct NewSession {
 }
 
 impl NewSession {
-    /// The same session without its id. Each repetition of a call proposes another id.
+    /// The same session without its id. Each retry of a call proposes another id.
     pub(crate) fn without_id(&self) -> Self {
         Self {
             session: SessionId::from_bits(0),
@@ -70,8 +70,8 @@ pub(crate) struct Session {
     pub(crate) expires_at: Deadline,
     /// What keeps it open.
     pub(crate) state: State,
-    /// The call that opened it, with its outcome. It is moved here when the replay table drops it,
-    /// so that the call can be repeated as long as the session lives.
+    /// The call that opened it, with its outcome. It is moved here when the replay table evicts it,
+    /// so that the call can be retried as long as the session lives.
     pub(crate) opened_by: Option<Arc<Record>>,
     /// How many leases it has; derived from the lock table.
     #[serde(skip)]
@@ -123,7 +123,7 @@ impl Session {
         }
     }
 
-    /// What it takes while it is alive, without its leases and waits.
+    /// The usage that is charged for it while it is alive, without its leases and waits.
     pub(crate) fn usage(&self) -> Usage {
         match &self.state {
             State::Open => Usage::session(&self.owner, None),
@@ -134,8 +134,8 @@ impl Session {
         }
     }
 
-    /// When its TTL began last; 0 if it does not expire. `None` if its TTL has not begun, because
-    /// it waits for the lease that it was opened for.
+    /// When its TTL was last restarted; 0 if it does not expire. `None` if its TTL has not begun,
+    /// because it waits for the lease that it was opened for.
     pub(crate) const fn renewed(&self) -> Option<ClusterTime> {
         match self.state {
             State::Ended { renewed, .. } => renewed,
@@ -204,7 +204,7 @@ impl Table {
 
     /// Adds to the numbers of leases and waits of a session, which may have ended. `None` if there
     /// is no such session.
-    pub(crate) fn change_uses(
+    pub(crate) fn adjust_counts(
         &mut self,
         id: SessionId,
         leases: i32,
@@ -244,7 +244,7 @@ impl Table {
     }
 
     /// Whether an id is or was in use.
-    pub(crate) fn knows(&self, id: SessionId) -> bool {
+    pub(crate) fn is_id_used(&self, id: SessionId) -> bool {
         self.rows.get(&id).is_some() || self.ended.cause(id).is_some()
     }
 
@@ -272,8 +272,8 @@ impl Table {
 
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) {
         self.owners.insert((session.owner.clone(), id));
-        let twice = self.rows.insert(id, session).is_some();
-        assert!(!twice, "a session is opened once");
+        let is_duplicate = self.rows.insert(id, session).is_some();
+        assert!(!is_duplicate, "a session is opened once");
     }
 
     /// Changes the owner of a live session. Returns its token, and its usage before and after.

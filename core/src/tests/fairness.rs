@@ -70,7 +70,9 @@ fn no_waiter_is_overtaken() {
                 let empty = Vec::new();
                 let queue = before.get(lock).unwrap_or(&empty);
                 let at = queue.iter().position(|id| *id == granted);
-                waited += usize::from(at.is_some());
+                if at.is_some() {
+                    waited += 1;
+                }
                 // A holder that did not wait must not overtake any waiter.
                 let ahead = &queue[..at.unwrap_or(queue.len())];
                 let left = after.get(lock).unwrap_or(&empty);
@@ -81,7 +83,9 @@ fn no_waiter_is_overtaken() {
                     context()
                 );
                 let lock = machine.lock(lock);
-                beside_others += usize::from(lock.is_some_and(|view| view.holders_total > 1));
+                if lock.is_some_and(|view| view.holders_total > 1) {
+                    beside_others += 1;
+                }
             }
             for id in after.values().flatten() {
                 assert!(

@@ -73,7 +73,9 @@ fn random(seed: u64) -> StoredLog {
         // One of these is enough, and `crowds` has it.
         let commands = &mut entry.commands;
         commands.retain(|command| command.op.size() < limits::KEY_VALUE_BYTES_MAX);
-        commands.iter_mut().for_each(|it| it.quotas = Some(quotas));
+        for command in commands.iter_mut() {
+            command.quotas = Some(quotas);
+        }
         if seed == 4 {
             entry.stored_bytes_max = 2_000;
         }

@@ -82,7 +82,7 @@ fn entry(at: u64, ops: impl IntoIterator<Item = Op>) -> Entry {
 }
 
 /// Applies one operation under a request id and returns the reply. If a test uses a request id
-/// again, this is a call that the client has repeated, because [`Request::call`] is different.
+/// again, this is a call that the client has retried, because [`Request::call`] is different.
 fn apply_one(machine: &mut Machine, at: u64, request: u128, op: Op) -> Reply {
     let mut entry = entry(at, [op]);
     entry.commands[0].request = Some(Request {

@@ -21,7 +21,7 @@ use crate::DelayCause;
 use crate::machine::Bounds;
 use crate::*;
 
-/// A call that can be repeated.
+/// A call that can be retried.
 #[derive(Clone)]
 struct Call {
     /// The session that makes the call. The same request id in another session is another call.

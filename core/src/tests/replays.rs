@@ -1,4 +1,4 @@
-//! Repeated calls: one effect, one outcome, and a refusal once the outcome may have been dropped.
+//! Retried calls: one effect, one outcome, and a refusal once the outcome may have been evicted.
 
 use std::format;
 use std::ops::Range;
@@ -25,7 +25,7 @@ fn call(machine: &Machine, id: u128, op: Op) -> Sent {
 }
 
 /// Applies one attempt of a call. `number` is its [`Request::call`]: the same as before if only the
-/// node repeats the command, another one if the client repeats the call.
+/// node retries the command, another one if the client retries the call.
 fn attempt(machine: &mut Machine, at: u64, number: u64, sent: &Sent) -> Reply {
     let request = Request {
         call: number,
@@ -124,7 +124,7 @@ fn reply_is_marked_as_replayed_only_if_the_client_repeated_the_call() {
     let answered = attempt(&mut machine, 0, 7, &opens);
     assert_eq!(answered, lost, "the client sees its first attempt");
     assert!(!answered.replayed);
-    // Now the client repeats the call, which gets another number.
+    // Now the client retries the call, which gets another number.
     let retried = attempt(&mut machine, 0, 8, &opens);
     assert!(retried.replayed);
     assert_eq!(retried.outcome, lost.outcome);
@@ -318,7 +318,7 @@ fn calls_that_share_a_wait_are_bounded() {
     assert_eq!(machine.audit(), Ok(()));
 }
 
-/// A client without a request id repeats an acquire after a timeout. Its first call was granted the
+/// A client without a request id retries an acquire after a timeout. Its first call was granted the
 /// lock in the meantime, and is abandoned before or after the second call.
 #[test]
 fn repeated_acquire_does_not_lose_its_lease_with_the_first_call() {

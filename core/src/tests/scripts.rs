@@ -25,8 +25,8 @@
 //! ```
 //! In the results, `s1#3` is a holder and its fence, `at` is the attachment of a waiting caller,
 //! `lost` is the end of a lease, `unqueued` the end of a wait without a grant, and `asked` a holder
-//! that an operator asked to release its lease. `replayed` is before the outcome of a repeated
-//! call, and `again` before a lease that the session had already.
+//! that an operator asked to release its lease. `replayed` is before the outcome of a retried call,
+//! and `again` before a lease that the session had already.
 //!
 //! Events that only repeat the outcome are not shown, but the test fails if they are missing.
 //!

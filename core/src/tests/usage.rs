@@ -246,7 +246,7 @@ fn rings_count_for_the_token_that_has_created_them() {
 }
 
 #[test]
-fn upkeep_can_add_keys_from_a_bounded_reserve() {
+fn high_priority_commands_can_add_keys_from_a_bounded_reserve() {
     let mut machine = Machine::new();
     let set = Op::Keys(keys(&machine, &[("lock", Some("t"))]));
     machine.apply(1, &entry(0, [set]));

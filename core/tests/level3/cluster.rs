@@ -133,7 +133,8 @@ impl Countdown {
         now < self.0
     }
 
-    /// Counts from the request (rule 2). What is lost stays lost (rule 4).
+    /// Counts from when the request was sent, and does not revive a countdown that has run out
+    /// (rules 2 and 4 of `docs/clients`).
     pub(crate) fn extend(&mut self, now: u64, sent: u64, left: u64) {
         if self.runs(now) {
             self.0 = self.0.max(sent + left);

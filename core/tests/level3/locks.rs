@@ -1,4 +1,4 @@
-//! Clients that wait for one exclusive lock, repeat their calls, renew and release.
+//! Clients that wait for one exclusive lock, retry their calls, renew and release.
 
 use lockring_core::{
     Acquire, Acquirer, Applied, Close, Command, LockName, Mode, Op, Outcome, Reason, Request,
@@ -13,7 +13,7 @@ pub(crate) const FENCES_RISE: &str = "fences rise";
 pub(crate) const GRANTS_ARE_IN_FORCE: &str = "no reply grants a lease that has ended";
 const QUEUE_KEEPS_ITS_ORDER: &str = "the queue keeps its order";
 
-/// An operator revokes the lock of a client that renews it and repeats its call.
+/// An operator revokes the lock of a client that renews it and retries its call.
 pub(crate) const REVOCATION: World = World {
     clients: &[Budget::of(2, 1, 0), Budget::of(1, 1, 0)],
     ticks: 3,
@@ -152,7 +152,7 @@ impl State {
         let request = Request {
             id: RequestId::from_bits(0),
             seen: 0,
-            // Each repetition is another call of the client.
+            // Each retry is another call of the client.
             call: self.cluster.machine().revision(),
         };
         let op = Op::Acquire(Acquire {
@@ -278,7 +278,11 @@ impl Model for World {
                 let client = &mut state.clients[nth];
                 client.budget.0[call as usize] -= 1;
                 client.has_closed = call == Call::Close;
-                let sent = state.cluster.now * u64::from(call == Call::Renew);
+                let sent = if call == Call::Renew {
+                    state.cluster.now
+                } else {
+                    0
+                };
                 state.send(nth, sent, Content::Request(call));
             }
             Action::Deliver(message) => {

@@ -147,7 +147,8 @@ impl State {
                     && counts
                     && leases == 0
                 {
-                    (self.step, self.has_false_loss) = (Step::Closed, self.is_in_force(fence));
+                    self.step = Step::Closed;
+                    self.has_false_loss = self.is_in_force(fence);
                 }
             }
             _ => {}
@@ -155,9 +156,10 @@ impl State {
     }
 
     fn valid_handle(&self) -> Option<Fence> {
-        let (Step::Holding(fence), now) = (self.step, self.cluster.now) else {
+        let Step::Holding(fence) = self.step else {
             return None;
         };
+        let now = self.cluster.now;
         let has_ended = self.revoked.iter().any(|it| it.0 == fence && it.1 <= now);
         (self.countdown.runs(now) && !has_ended).then_some(fence)
     }
@@ -205,7 +207,9 @@ impl Model for World {
         let mut state = state.clone();
         match action {
             Action::Proceed => {
-                state.acquisitions += u8::from(state.step == Step::Idle);
+                if state.step == Step::Idle {
+                    state.acquisitions += 1;
+                }
                 state.step = match state.step {
                     Step::Holding(fence) => Step::Releasing(fence),
                     _ => Step::Acquiring,

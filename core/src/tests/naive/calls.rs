@@ -1,4 +1,4 @@
-//! Commands and their outcomes in the naive model, and the outcomes of repeated calls.
+//! Commands and their outcomes in the naive model, and the outcomes of retried calls.
 
 use std::string::String;
 use std::vec::Vec;
@@ -77,7 +77,7 @@ impl Done {
 }
 
 impl Naive {
-    /// Runs a command. A repeated one is not run, and gets the outcome of the first attempt.
+    /// Runs a command. A retried one is not run, and gets the outcome of the first attempt.
     pub(super) fn run(&mut self, command: &Command) -> Reply {
         let call = Call::of(command);
         if let Some(call) = &call
@@ -109,9 +109,9 @@ impl Naive {
         Outcome::Refused(Refusal::SessionGone { session, cause })
     }
 
-    /// The reply to a repeated call. If that call still waits, attaches the new caller to its wait.
-    /// Also refuses calls that may be repetitions of a call whose outcome was dropped. `None` if
-    /// the call is new.
+    /// The reply to a retried call. If that call still waits, attaches the new caller to its wait.
+    /// Also refuses calls that may be retries of a call whose outcome was dropped. `None` if the
+    /// call is new.
     fn replay(&mut self, call: &Call, seen: u64) -> Option<Reply> {
         let mut waiting = self.waits.iter().flat_map(|wait| {
             let calls = wait.calls.iter();
@@ -137,7 +137,7 @@ impl Naive {
         }
         let outcome = self.with_current_expiry(done.outcome);
         let outcome = self.unless_ended(&call.op, outcome);
-        // If the numbers are equal, a node has repeated the command, and not the client.
+        // If the numbers are equal, a node has retried the command, and not the client.
         Some(if done.call.number == call.number {
             Reply {
                 revision: done.revision,

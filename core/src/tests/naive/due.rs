@@ -1,4 +1,4 @@
-//! Expired things in the naive model, and which of them are handled before a command.
+//! Expiries in the naive model, and which of them are handled before a command.
 
 use std::vec;
 use std::vec::Vec;
@@ -150,7 +150,7 @@ impl Naive {
         }
     }
 
-    /// Handles what has expired of a lock: its leases, then its delay, and then its next
+    /// Handles the pending expiries of a lock: its leases, then its delay, and then its next
     /// waiters.
     fn expire_lock(&mut self, lock: &LockName) {
         let held: Vec<_> = self

@@ -141,7 +141,7 @@ impl Log {
         if let Some(request) = &mut command.request
             && self.rng.random_bool(0.6)
         {
-            // The client repeats the call, not its node.
+            // The client retries the call, not its node.
             request.call = self.rng.random();
         }
         self.drawn += 1;
