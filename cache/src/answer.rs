@@ -13,27 +13,33 @@ use crate::peer::{Answer, Call, REACH_WITHIN, Request, Response, encode, frames}
 use crate::tls::Stream;
 
 /// How long the other side can take to prove that it is a node.
-const PROVED_WITHIN: Duration = Duration::from_secs(10);
-/// While a long request arrives, this node sends an empty answer so often.
-const ALIVE_EVERY: Duration = Duration::from_millis(10);
+const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+/// While a long request arrives, this node sends an empty answer as a heartbeat at this interval.
+const HEARTBEAT_EVERY: Duration = Duration::from_millis(10);
 
 /// Serves a connection that has begun with this nonce.
 pub(crate) async fn serve(node: &Node, mut stream: Stream, nonce: &[u8]) -> io::Result<()> {
     let me = node.identity();
     let accepted = node.peers.accept(&mut stream, &me, nonce, node.clock());
-    timeout(PROVED_WITHIN, accepted).await??;
+    timeout(HANDSHAKE_WITHIN, accepted).await??;
     let (mut calls, mut out) = frames(stream);
     let mut answered = Instant::now();
     loop {
         calls.receive().await?;
-        while let Some((number, until, request)) = calls.take::<Call>()? {
+        while let Some(Call { id, until, request }) = calls.take::<Call>()? {
             let response = respond(node, until, request).await;
-            let answer: Answer = (node.clock(), Some((number, response)));
+            let answer = Answer {
+                clock: node.clock(),
+                response: Some((id, response)),
+            };
             out.feed(encode(&answer)).await?;
             answered = Instant::now();
         }
-        if answered.elapsed() >= ALIVE_EVERY {
-            let answer: Answer = (node.clock(), None);
+        if answered.elapsed() >= HEARTBEAT_EVERY {
+            let answer = Answer {
+                clock: node.clock(),
+                response: None,
+            };
             out.feed(encode(&answer)).await?;
             answered = Instant::now();
         }
@@ -50,7 +56,7 @@ async fn respond(node: &Node, until: u64, request: Request) -> Response {
         }
         Request::Run { epoch, parts } => Response::Ran(node.execute(epoch, until, &parts)),
         Request::Keep(slots) => {
-            node.keep(slots);
+            node.store_moved(slots);
             Response::Kept
         }
         Request::Reach(peer) => {

@@ -1,6 +1,6 @@
 //! Parts of commands that are run together.
 
-use crate::command::{Part, add};
+use crate::command::{Part, merge};
 use crate::reply::Reply;
 
 /// A part that waits for its reply.
@@ -16,12 +16,12 @@ pub(crate) struct Pending {
 /// Parts of commands, with their replies in the same order.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    /// In order.
+    /// Sorted by the position of the reply.
     pub(crate) pending: Vec<Pending>,
     replies: Vec<Option<Reply>>,
     /// The number of replies that were taken.
     taken: usize,
-    /// The size of the others.
+    /// The size in bytes of the replies that were not taken yet.
     pub(crate) size: usize,
 }
 
@@ -47,12 +47,12 @@ impl Batch {
         self.taken + replies <= complete
     }
 
-    /// Adds the reply for some slots of a part to those for others.
+    /// Stores the reply of a part, and merges it with any reply for other slots of that part.
     pub(crate) fn add(&mut self, at: usize, reply: Reply) {
         self.size += reply.size();
         self.replies[at] = Some(match self.replies[at].take() {
             None => reply,
-            Some(other) => add(other, reply),
+            Some(other) => merge(other, reply),
         });
     }
 

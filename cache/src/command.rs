@@ -18,14 +18,14 @@ pub(crate) struct Part {
     pub(crate) transaction: u32,
     pub(crate) slots: Slots,
     /// The command, with its name in lower case.
-    pub(crate) words: Vec<Bytes>,
+    pub(crate) args: Vec<Bytes>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Slots {
     /// The slot of the key.
     One(u16),
-    /// All keys of these slots are meant.
+    /// All keys of these slots.
     Whole(Vec<u16>),
 }
 
@@ -61,18 +61,18 @@ enum Combine {
 /// Where the keys of a command are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Keys {
-    /// The first word after the name.
+    /// The first argument after the name.
     One,
-    /// All words after the name.
+    /// All arguments after the name.
     Each,
-    /// Every other word after the name, with values between them.
+    /// Every other argument after the name, with values between them.
     Pairs,
     /// It is about all keys.
     All,
 }
 
-/// The commands with the number of their words, including the name. A negative number `-n` means at
-/// least `n` words.
+/// The commands with their arity, which includes the name. A negative number `-n` means at least
+/// `n` arguments.
 const COMMANDS: [(&str, i32, Keys); 34] = {
     use Keys::{All, Each, One, Pairs};
     [
@@ -116,51 +116,51 @@ const COMMANDS: [(&str, i32, Keys); 34] = {
 
 /// Divides a command into parts. `None` if it is not a command on keys. `keys_total` is an
 /// estimate, with which `SCAN` finds about as many keys as the client asks for.
-pub(crate) fn plan(words: &[Bytes], keys_total: usize) -> Result<Option<Plan>, Refusal> {
-    let name = words[0].to_ascii_lowercase();
-    let is_it = |(known, ..): &&(&str, i32, Keys)| known.as_bytes() == name;
-    let Some((known, arity, keys)) = COMMANDS.iter().find(is_it) else {
+pub(crate) fn plan(args: &[Bytes], keys_total: usize) -> Result<Option<Plan>, Refusal> {
+    let name = args[0].to_ascii_lowercase();
+    let has_name = |(known, ..): &&(&str, i32, Keys)| known.as_bytes() == name;
+    let Some((known, arity, keys)) = COMMANDS.iter().find(has_name) else {
         return Ok(None);
     };
-    let least = arity.unsigned_abs() as usize;
-    let has_all_values = *keys != Keys::Pairs || words.len() % 2 == 1;
-    if words.len() < least || (*arity > 0 && words.len() > least) || !has_all_values {
-        return Err(wrong_number(known));
+    let min = arity.unsigned_abs() as usize;
+    let has_all_values = *keys != Keys::Pairs || args.len() % 2 == 1;
+    if args.len() < min || (*arity > 0 && args.len() > min) || !has_all_values {
+        return Err(wrong_arity(known));
     }
-    let part = |name: &'static str, words: &[Bytes]| Part {
+    let part = |name: &'static str, args: &[Bytes]| Part {
         transaction: 0,
-        slots: Slots::One(slot_of(&words[0])),
-        words: [&[Bytes::from_static(name.as_bytes())], words].concat(),
+        slots: Slots::One(slot_of(&args[0])),
+        args: [&[Bytes::from_static(name.as_bytes())], args].concat(),
     };
     let (parts, combine) = match (*keys, *known) {
-        (Keys::One, name) => (vec![part(name, &words[1..])], Combine::Single),
+        (Keys::One, name) => (vec![part(name, &args[1..])], Combine::Single),
         (Keys::Each, "mget") => {
-            let parts = words[1..].chunks(1).map(|key| part("get", key));
+            let parts = args[1..].chunks(1).map(|key| part("get", key));
             (parts.collect(), Combine::List)
         }
         (Keys::Each, name) => {
-            let parts = words[1..].chunks(1).map(|key| part(name, key));
+            let parts = args[1..].chunks(1).map(|key| part(name, key));
             (parts.collect(), Combine::Sum)
         }
         (Keys::Pairs, _) => {
-            let parts = words[1..].chunks(2).map(|pair| part("set", pair));
+            let parts = args[1..].chunks(2).map(|pair| part("set", pair));
             (parts.collect(), Combine::Sum)
         }
         (Keys::All, name) => {
             let (slots, combine) = match name {
                 "scan" => {
-                    let (first, end) = window(words, keys_total)?;
+                    let (first, end) = window(args, keys_total)?;
                     (first..end, Combine::Scan(end % SLOTS))
                 }
                 _ => (0..SLOTS, Combine::Sum),
             };
-            let mut words = words.to_vec();
-            words[0] = Bytes::from_static(name.as_bytes());
+            let mut args = args.to_vec();
+            args[0] = Bytes::from_static(name.as_bytes());
             let slots = slots.map(|slot| slot as u16).collect();
             let part = Part {
                 transaction: 0,
                 slots: Slots::Whole(slots),
-                words,
+                args,
             };
             (vec![part], combine)
         }
@@ -170,12 +170,12 @@ pub(crate) fn plan(words: &[Bytes], keys_total: usize) -> Result<Option<Plan>, R
 
 /// The slots that a `SCAN` visits. Its cursor is the next slot. As a slot is visited as a whole, no
 /// key is missed, even if slots move to other nodes between two calls.
-fn window(words: &[Bytes], keys_total: usize) -> Result<(usize, usize), Refusal> {
-    const LEAST: usize = 16;
-    const MOST: usize = SLOTS / 16;
-    let cursor = integer(&words[1]).and_then(|cursor| usize::try_from(cursor).ok());
+fn window(args: &[Bytes], keys_total: usize) -> Result<(usize, usize), Refusal> {
+    const SLOTS_MIN: usize = 16;
+    const SLOTS_MAX: usize = SLOTS / 16;
+    let cursor = integer(&args[1]).and_then(|cursor| usize::try_from(cursor).ok());
     let first = cursor.filter(|slot| *slot < SLOTS).ok_or(INVALID_CURSOR)?;
-    let mut options = words[2..].chunks(2);
+    let mut options = args[2..].chunks(2);
     let count = options.find(|option| option[0].eq_ignore_ascii_case(b"count"));
     let wanted = match count.map(|option| option.get(1)) {
         None => 10,
@@ -186,30 +186,26 @@ fn window(words: &[Bytes], keys_total: usize) -> Result<(usize, usize), Refusal>
             usize::try_from(count.ok_or(SYNTAX)?).unwrap_or(usize::MAX)
         }
     };
-    let slots = (wanted.saturating_mul(SLOTS) / keys_total.max(1)).clamp(LEAST, MOST);
+    let slots = (wanted.saturating_mul(SLOTS) / keys_total.max(1)).clamp(SLOTS_MIN, SLOTS_MAX);
     Ok((first, SLOTS.min(first + slots)))
 }
 
-pub(crate) fn wrong_number(name: &str) -> Refusal {
+pub(crate) fn wrong_arity(name: &str) -> Refusal {
     format!("ERR wrong number of arguments for '{name}' command").into()
 }
 
 impl Plan {
     /// Combines the replies of the parts.
     pub(crate) fn combine(&self, replies: impl Iterator<Item = Reply>) -> Reply {
-        let mut replies = replies.take(self.parts.len());
-        let sum = |mut replies: &mut dyn Iterator<Item = Reply>| {
-            let first = replies.next().unwrap_or(Reply::Null);
-            (&mut replies).fold(first, add)
-        };
+        let replies = replies.take(self.parts.len());
         match self.combine {
-            Combine::Single | Combine::Sum => sum(&mut replies),
+            Combine::Single | Combine::Sum => merge_all(replies),
             Combine::List => {
                 let all: Vec<Reply> = replies.collect();
                 let error = all.iter().find(|reply| matches!(reply, Reply::Error(_)));
                 error.cloned().unwrap_or(Reply::Array(all))
             }
-            Combine::Scan(next) => match sum(&mut replies) {
+            Combine::Scan(next) => match merge_all(replies) {
                 error @ Reply::Error(_) => error,
                 found => Reply::Array(vec![Reply::text(&next.to_string()), found]),
             },
@@ -217,8 +213,12 @@ impl Plan {
     }
 }
 
-/// Adds the reply of another part.
-pub(crate) fn add(one: Reply, other: Reply) -> Reply {
+fn merge_all(replies: impl Iterator<Item = Reply>) -> Reply {
+    replies.reduce(merge).unwrap_or(Reply::Null)
+}
+
+/// Merges the replies of two parts: adds integers, and concatenates arrays. An error wins.
+pub(crate) fn merge(one: Reply, other: Reply) -> Reply {
     match (one, other) {
         (error @ Reply::Error(_), _) | (_, error @ Reply::Error(_)) => error,
         (Reply::Integer(one), Reply::Integer(other)) => Reply::Integer(one + other),
@@ -232,11 +232,11 @@ pub(crate) fn add(one: Reply, other: Reply) -> Reply {
 
 impl Part {
     pub(crate) fn name(&self) -> &[u8] {
-        &self.words[0]
+        &self.args[0]
     }
 
     /// Whether both belong to the same transaction.
-    pub(crate) const fn is_joined(&self, other: &Self) -> bool {
+    pub(crate) const fn is_same_transaction(&self, other: &Self) -> bool {
         self.transaction != 0 && self.transaction == other.transaction
     }
 
@@ -272,29 +272,28 @@ impl Part {
 mod tests {
     use super::*;
 
-    fn words(line: &str) -> Vec<Bytes> {
-        let words = line.split(' ');
-        words
-            .map(|word| Bytes::copy_from_slice(word.as_bytes()))
+    fn args(line: &str) -> Vec<Bytes> {
+        let args = line.split(' ');
+        args.map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
             .collect()
     }
 
     fn planned(line: &str) -> Plan {
-        plan(&words(line), 1).unwrap().unwrap()
+        plan(&args(line), 1).unwrap().unwrap()
     }
 
     #[test]
     fn a_command_has_a_part_for_each_key() {
         let mset = planned("MSET a 1 b 2");
-        assert_eq!(mset.parts[1].words, words("set b 2"));
+        assert_eq!(mset.parts[1].args, args("set b 2"));
         assert_eq!(mset.parts[1].slots, Slots::One(slot_of(b"b")));
-        assert_eq!(planned("mget a b c").parts[2].words, words("get c"));
-        assert_eq!(planned("DEL a b").parts[0].words, words("del a"));
+        assert_eq!(planned("mget a b c").parts[2].args, args("get c"));
+        assert_eq!(planned("DEL a b").parts[0].args, args("del a"));
         for line in ["get", "get a b", "mset a", "fill a"] {
-            let error = plan(&words(line), 1).unwrap_err();
+            let error = plan(&args(line), 1).unwrap_err();
             assert!(error.contains("wrong number"), "{line}: {error}");
         }
-        assert!(plan(&words("ping"), 1).unwrap().is_none());
+        assert!(plan(&args("ping"), 1).unwrap().is_none());
     }
 
     #[test]
@@ -316,13 +315,13 @@ mod tests {
             }
         }
         assert!(visited.into_iter().eq(0..SLOTS as u16));
-        assert!(plan(&words("scan 16384"), 1).is_err());
+        assert!(plan(&args("scan 16384"), 1).is_err());
     }
 
     #[test]
     fn a_scan_visits_more_slots_if_they_have_few_keys() {
         for (keys_total, expected) in [(100, 1024), (SLOTS / 20, 200), (10 * SLOTS, 16)] {
-            let scan = plan(&words("scan 0"), keys_total).unwrap().unwrap();
+            let scan = plan(&args("scan 0"), keys_total).unwrap().unwrap();
             let Slots::Whole(slots) = &scan.parts[0].slots else {
                 panic!("a scan has whole slots")
             };

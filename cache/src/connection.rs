@@ -1,7 +1,7 @@
 //! The connection of a client: reads requests, answers all that have arrived, and writes once.
 //!
 //! *Long pipelines.* Many clients read no reply before they have sent their last request. So this
-//! node goes on receiving while it sends, and answers the new requests when it has sent the earlier
+//! node keeps receiving while it sends, and answers the new requests when it has sent the earlier
 //! replies.
 
 use std::io;
@@ -26,9 +26,9 @@ use crate::tls::{self, Stream};
 
 /// Bytes reserved for one read.
 const READ_BYTES: usize = 16 << 10;
-/// Requests are answered together until they have this many bytes, or this many words.
+/// Requests are answered together until they have this many bytes, or this many arguments.
 const BATCH_BYTES: usize = 256 << 10;
-const BATCH_WORDS: usize = 10_000;
+const BATCH_ARGS: usize = 10_000;
 /// Maximum length of a request before the client has sent the password, if there is one.
 const FIRST_REQUEST_BYTES_MAX: usize = 16 << 10;
 /// How long a client may take to send the password.
@@ -48,8 +48,8 @@ struct Connection {
     session: Session,
     parser: Parser,
     input: Input,
-    /// Until when the client must have sent the password.
-    authenticates_until: Instant,
+    /// The deadline for the client to send the password.
+    authenticate_by: Instant,
 }
 
 /// Requests that have arrived and are not answered.
@@ -65,7 +65,7 @@ enum Next {
     /// Wait for more requests.
     Read,
     /// The input may have more requests.
-    GoOn,
+    Continue,
     Close,
     /// See [`Step::Peer`].
     Peer(Bytes),
@@ -93,7 +93,7 @@ pub(crate) async fn serve(node: Arc<Node>, stream: TcpStream) {
         stream,
         parser: Parser::default(),
         input: Input::default(),
-        authenticates_until: Instant::now() + AUTHENTICATE_WITHIN,
+        authenticate_by: Instant::now() + AUTHENTICATE_WITHIN,
     };
     let _ = connection.run().await;
     counters.disconnections.fetch_add(1, Ordering::Relaxed);
@@ -105,7 +105,7 @@ impl Connection {
             let (steps, next) = self.batch();
             self.answer(steps).await?;
             match next {
-                Next::GoOn => {}
+                Next::Continue => {}
                 Next::Read => {
                     if self.read().await? == 0 {
                         return Ok(());
@@ -121,7 +121,7 @@ impl Connection {
     fn batch(&mut self) -> (Vec<Step>, Next) {
         let mut steps = Vec::new();
         let mut bytes = 0;
-        let mut words_total = 0;
+        let mut args_total = 0;
         let refuse = |error: &str| {
             let error = format!("ERR Protocol error: {error}");
             Step::Close(Reply::Error(error.into()))
@@ -130,12 +130,12 @@ impl Connection {
             let input = &self.input.bytes;
             let step = match self.parser.step(input) {
                 Ok(Parsed::Command(length)) => {
-                    let words = self.parser.args(&input[..length]).iter();
-                    let words: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
+                    let args = self.parser.args(&input[..length]).iter();
+                    let args: Vec<Bytes> = args.map(Bytes::copy_from_slice).collect();
                     self.input.bytes.advance(length);
-                    bytes = bytes + length;
-                    words_total = words_total + words.len();
-                    self.session.next(&self.node, &words)
+                    bytes += length;
+                    args_total += args.len();
+                    self.session.next(&self.node, &args)
                 }
                 Ok(Parsed::Nothing(length)) => {
                     self.input.bytes.advance(length);
@@ -150,7 +150,7 @@ impl Connection {
             let next = match &step {
                 Step::Close(_) => Some(Next::Close),
                 Step::Peer(nonce) => Some(Next::Peer(nonce.clone())),
-                _ if bytes > BATCH_BYTES || words_total > BATCH_WORDS => Some(Next::GoOn),
+                _ if bytes > BATCH_BYTES || args_total > BATCH_ARGS => Some(Next::Continue),
                 _ => None,
             };
             if !matches!(step, Step::Peer(_) | Step::Close(Reply::Null)) {
@@ -167,15 +167,15 @@ impl Connection {
 
     /// Runs the requests together, and sends the replies, in several pieces if they are large.
     async fn answer(&mut self, steps: Vec<Step>) -> io::Result<()> {
-        let parts = (1..).zip(&steps).map(|(number, step)| step.parts(number));
-        let mut parts_of = Vec::new();
+        let mut part_counts = Vec::new();
         let mut all = Vec::new();
-        for parts in parts {
-            parts_of.push(parts.len());
+        for (number, step) in (1..).zip(&steps) {
+            let parts = step.parts(number);
+            part_counts.push(parts.len());
             all.extend(parts);
         }
         let mut batch = Batch::new(all);
-        let mut steps = parts_of.into_iter().zip(steps).peekable();
+        let mut steps = part_counts.into_iter().zip(steps).peekable();
         while let Some((parts, _)) = steps.peek() {
             self.node.run(&mut batch, *parts).await;
             let mut out = Vec::new();
@@ -200,11 +200,13 @@ impl Connection {
     async fn read(&mut self) -> io::Result<usize> {
         let is_large = self.input.bytes.len() >= KEPT_BYTES;
         let read = self.input.read(&mut self.stream);
-        match self.session.is_authenticated {
-            false => timeout_at(self.authenticates_until, read).await?,
+        if !self.session.is_authenticated {
+            timeout_at(self.authenticate_by, read).await?
+        } else if is_large {
             // Other clients may wait for the permit of this input, so this client must not stall.
-            true if is_large => timeout(STALLED_MAX, read).await?,
-            true => read.await,
+            timeout(STALLED_MAX, read).await?
+        } else {
+            read.await
         }
     }
 
@@ -223,7 +225,7 @@ impl Connection {
                 tokio::select! {
                     biased;
                     written = &mut write => break written??,
-                    // A client that sends no more can still read.
+                    // A client that has half-closed the connection can still read.
                     read = self.input.read(&mut reader), if may_read => {
                         is_open = read.is_ok_and(|read| read > 0);
                     }
@@ -246,7 +248,7 @@ impl Connection {
 }
 
 impl Input {
-    /// Receives more. If the future is dropped, nothing is lost.
+    /// Reads more bytes. This is cancel safe.
     async fn read(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<usize> {
         if self.bytes.len() < KEPT_BYTES {
             self.permit = None;

@@ -32,10 +32,14 @@ where
                 let refusal = b"-ERR max number of clients reached\r\n";
                 let _ = stream.write_all(refusal).await;
             }
-            // An error means that the client has already closed the connection.
-            Ok((stream, _)) if keep_alive(&stream).is_err() => {}
-            Ok((stream, _)) => drop(connections.spawn(serve(stream))),
-            Err(error) if is_of_one_connection(&error) => {}
+            Ok((stream, _)) => {
+                // An error means that the client has already closed the connection.
+                let is_open = keep_alive(&stream).is_ok();
+                if is_open {
+                    connections.spawn(serve(stream));
+                }
+            }
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept connections, retrying");
                 tokio::time::sleep(PAUSE).await;
@@ -51,7 +55,7 @@ fn keep_alive(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Whether an accept failed because of the connection, not the listener.
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::ConnectionAborted

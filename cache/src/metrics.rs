@@ -49,15 +49,15 @@ fn answer(node: &Node, path: &str) -> Response<Full<Bytes>> {
 }
 
 fn metrics(node: &Node) -> String {
-    let (keys, bytes, tally) = {
+    let (keys, bytes, stats) = {
         let store = node.store.lock();
-        (store.len() as u64, store.bytes(), store.tally)
+        (store.len() as u64, store.bytes(), store.stats)
     };
     let count = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-    let it = &node.counters;
-    let clients = count(&it.connections).saturating_sub(count(&it.disconnections));
-    let slots = node.ring.look(|now| {
-        let row = now.member(node.config.member.as_str());
+    let counters = &node.counters;
+    let clients = count(&counters.connections).saturating_sub(count(&counters.disconnections));
+    let slots = node.ring.look(|ring| {
+        let row = ring.member(node.config.member.as_str());
         row.map_or(0, |row| row.slots)
     });
     let rows = [
@@ -66,23 +66,35 @@ fn metrics(node: &Node) -> String {
         ("memory_bytes", "Memory of the stored keys", bytes),
         ("memory_max_bytes", "Memory limit", node.config.memory),
         ("slots", "Slots that this node serves", slots.into()),
-        ("commands_total", "Answered requests", count(&it.commands)),
-        ("hits_total", "Reads of existing keys", tally.hits),
-        ("misses_total", "Reads of absent keys", tally.misses),
-        ("evictions_total", "Evicted keys", tally.evictions),
-        ("expiries_total", "Expired keys", tally.expiries),
+        (
+            "commands_total",
+            "Answered requests",
+            count(&counters.commands),
+        ),
+        ("hits_total", "Reads of existing keys", stats.hits),
+        ("misses_total", "Reads of absent keys", stats.misses),
+        ("evictions_total", "Evicted keys", stats.evictions),
+        ("expiries_total", "Expired keys", stats.expiries),
         (
             "forwarded_total",
             "Keys used at other nodes",
-            count(&it.forwarded),
+            count(&counters.forwarded),
         ),
         (
             "unavailable_total",
             "Keys without a node",
-            count(&it.unavailable),
+            count(&counters.unavailable),
         ),
-        ("moved_total", "Keys sent to other nodes", count(&it.moved)),
-        ("dropped_total", "Keys lost in a move", count(&it.dropped)),
+        (
+            "moved_total",
+            "Keys sent to other nodes",
+            count(&counters.moved),
+        ),
+        (
+            "dropped_total",
+            "Keys lost in a move",
+            count(&counters.dropped),
+        ),
     ];
     let row = |(name, help, value): (&str, &str, u64)| {
         let kind = if name.ends_with("_total") {

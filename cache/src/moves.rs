@@ -1,8 +1,8 @@
 //! Moves the values of slots to their new owners.
 //!
 //! When a slot moves, the old owner stops serving it, sends its values, and releases it only then.
-//! So the new owner has them when it begins to serve. Both find out by the epoch of the slot
-//! whether their values are up to date (`store.rs`), also if a part of them was lost on the way.
+//! So the new owner has them when it begins to serve. The epoch of the slot tells both nodes
+//! whether their values are up to date (`store.rs`), even if some were lost in transit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -15,18 +15,18 @@ use lockring_client::{SlotHandler, SlotSet};
 use tokio::time::sleep;
 
 use crate::node::{Node, wall_millis};
-use crate::peer::{MovingSlot, Peer, REACH_WITHIN, Request, Response};
+use crate::peer::{MovingEntry, MovingSlot, Peer, REACH_WITHIN, Request, Response};
 use crate::store::{Key, NEVER};
 
 /// A request has about this many bytes.
 const REQUEST_BYTES: usize = 1 << 20;
-/// How long the new owner can take for a request.
-const KEPT_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for one request to the new owner.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// If values cannot be sent for this long, they are lost. Their slots are unavailable meanwhile.
 const SENT_WITHIN: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Calls the node when it gets and loses slots. Set once the node exists.
+/// The callbacks for slots that the node gains and loses. The cell is set once the node exists.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mover(pub(crate) Arc<OnceLock<Weak<Node>>>);
 
@@ -36,10 +36,11 @@ impl SlotHandler for Mover {
             return;
         };
         for (slot, before) in slots.iter() {
-            node.store.lock().renew(slot, before, slots.epoch());
+            node.store.lock().set_epoch(slot, before, slots.epoch());
         }
         // An unreachable node must get no more slots. It stalls here, and leaves the ring.
-        if node.awaits_values.swap(false, Ordering::Relaxed) {
+        let got_no_values = node.awaits_values.swap(false, Ordering::Relaxed);
+        if got_no_values {
             while let Err(problem) = node.is_reached().await {
                 tracing::warn!(problem, "got no values for new slots, not serving them");
                 sleep(10 * PAUSE).await;
@@ -49,7 +50,7 @@ impl SlotHandler for Mover {
 
     async fn give_up(&self, slots: &SlotSet) {
         if let Some(node) = self.0.get().and_then(Weak::upgrade) {
-            node.send_away(slots.iter().map(|(slot, _)| slot).collect())
+            node.migrate(slots.iter().map(|(slot, _)| slot).collect())
                 .await;
         }
     }
@@ -60,10 +61,10 @@ impl Node {
     pub(crate) async fn is_reached(&self) -> Result<(), String> {
         // The other node needs time to find out that it cannot connect.
         let within = 2 * REACH_WITHIN;
-        let now = self.ring.now();
+        let ring = self.ring.now();
         let me = self.identity();
         let mut result = Ok(());
-        let live = now
+        let live = ring
             .members
             .iter()
             .filter(|row| row.state != MemberState::Lost);
@@ -86,29 +87,29 @@ impl Node {
     }
 
     /// Sends the values of slots to their new owners.
-    async fn send_away(&self, mut slots: Vec<u16>) {
+    async fn migrate(&self, mut slots: Vec<u16>) {
         loop {
-            let now = self.ring.now();
+            let ring = self.ring.now();
             let mut by_owner: BTreeMap<&str, Vec<u16>> = BTreeMap::new();
             for slot in slots {
-                if let Some(owner) = now.table.owner(slot) {
+                if let Some(owner) = ring.table.owner(slot) {
                     by_owner.entry(owner.as_str()).or_default().push(slot);
                 }
             }
             by_owner.remove(self.config.member.as_str());
             slots = Vec::new();
             for (owner, of_owner) in by_owner {
-                match now.member(owner).and_then(Peer::of) {
+                match ring.member(owner).and_then(Peer::of) {
                     Some(peer) => slots.extend(self.send_to(&peer, of_owner).await),
                     None => slots.extend(of_owner),
                 }
             }
             if slots.is_empty() {
-                *self.fails_since.lock() = None;
+                *self.failing_since.lock() = None;
                 return;
             }
             // The next batch does not wait again for a node that is still unreachable.
-            let since = *self.fails_since.lock().get_or_insert_with(Instant::now);
+            let since = *self.failing_since.lock().get_or_insert_with(Instant::now);
             if since.elapsed() > SENT_WITHIN {
                 break;
             }
@@ -116,12 +117,11 @@ impl Node {
             sleep(PAUSE).await;
         }
         let mut store = self.store.lock();
-        let keys = slots.iter().map(|slot| {
-            let keys = store.entries(*slot, None, wall_millis()).count();
+        let mut dropped = 0_u64;
+        for slot in &slots {
+            dropped += store.entries(*slot, None, wall_millis()).count() as u64;
             store.clear(*slot);
-            keys
-        });
-        let dropped = keys.sum::<usize>() as u64;
+        }
         self.counters.dropped.fetch_add(dropped, Ordering::Relaxed);
         tracing::warn!(dropped, "could not send all values to their new nodes");
     }
@@ -136,7 +136,7 @@ impl Node {
             let (request, keys) = self.next_values(&mut slots, &mut sent);
             let kept = self
                 .peers
-                .call(peer, Request::Keep(request), KEPT_WITHIN)
+                .call(peer, Request::Keep(request), REQUEST_TIMEOUT)
                 .await;
             if !matches!(kept, Ok(Response::Kept)) {
                 return before;
@@ -148,7 +148,8 @@ impl Node {
 
     /// The next values to send, and their number. Removes the slots that are complete.
     fn next_values(&self, slots: &mut Vec<u16>, sent: &mut Option<Key>) -> (Vec<MovingSlot>, u64) {
-        let (now, store) = (wall_millis(), self.store.lock());
+        let now = wall_millis();
+        let store = self.store.lock();
         let mut moving = Vec::new();
         let mut keys = 0;
         let mut bytes = 0;
@@ -156,15 +157,18 @@ impl Node {
             let mut entries = Vec::new();
             let after = sent.take();
             for (key, value, expires) in store.entries(slot, after.as_ref(), now) {
-                let lives_for = if expires == NEVER {
+                let ttl_ms = if expires == NEVER {
                     NEVER
                 } else {
                     expires - now
                 };
                 bytes += key.len() + value.len();
-                let name = Bytes::copy_from_slice(key);
-                let uses = store.uses(key);
-                entries.push((name, value.clone(), lives_for, uses));
+                entries.push(MovingEntry {
+                    key: Bytes::copy_from_slice(key),
+                    value: value.clone(),
+                    ttl_ms,
+                    uses: store.uses(key),
+                });
                 if bytes > REQUEST_BYTES {
                     *sent = Some(key.clone());
                     break;
@@ -185,8 +189,8 @@ impl Node {
         (moving, keys)
     }
 
-    /// Keeps the values of slots that are moving to this node.
-    pub(crate) fn keep(&self, slots: Vec<MovingSlot>) {
+    /// Stores the values of slots that are moving to this node.
+    pub(crate) fn store_moved(&self, slots: Vec<MovingSlot>) {
         self.awaits_values.store(false, Ordering::Relaxed);
         let now = wall_millis();
         for MovingSlot {
@@ -196,15 +200,16 @@ impl Node {
         } in slots
         {
             let mut store = self.store.lock();
-            // A late request is about values that are outdated.
+            // A delayed request carries stale values.
             if store.epoch(slot) > epoch {
                 continue;
             }
-            store.renew(slot, epoch, epoch);
-            for (key, value, lives_for, uses) in entries {
+            store.set_epoch(slot, epoch, epoch);
+            for entry in entries {
+                let expires = now.saturating_add(entry.ttl_ms);
                 // If this node has less memory than the other one, a value can be too large.
-                let _ = store.put(slot, &key, value, now.saturating_add(lives_for));
-                store.add_uses(&key, uses);
+                let _ = store.put(slot, &entry.key, entry.value, expires);
+                store.add_uses(&entry.key, entry.uses);
             }
         }
     }

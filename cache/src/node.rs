@@ -11,25 +11,26 @@ use lockring_core::planted::{self, Plant};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::command::{Part, Slots, add};
+use crate::command::{Part, Slots, merge};
 use crate::config::Config;
 use crate::origin::Origin;
-use crate::peer::{Peer, Peers, Ran};
+use crate::peer::{PartResult, Peer, Peers};
 use crate::reply::Reply;
 use crate::store::{Absence, Store};
 use crate::values::Runner;
 
 /// When replies have this size, they are sent before others are collected.
-pub(crate) const REPLY_SIZE: usize = 1 << 20;
+pub(crate) const REPLY_FLUSH_BYTES: usize = 1 << 20;
 /// Maximum size of the reply to one request.
-pub(crate) const REPLY_SIZE_MAX: usize = 64 << 20;
+pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 pub(crate) const TOO_LARGE: &str = "ERR the reply is too large";
 /// How long a command about all keys can lock the store.
 const LOCKED_MAX: Duration = Duration::from_millis(2);
-/// It runs for this many slots with keys in any case, because a busy machine can need longer for
-/// one, and each further attempt costs time for all slots that remain.
-const SLOTS_LEAST: usize = 100;
-/// How long expired values are kept for the case that the origin fails, in milliseconds.
+/// Such a command handles this many non-empty slots regardless of [`LOCKED_MAX`], because a busy
+/// machine can need longer than that for one slot, and each further attempt costs time for all
+/// slots that remain.
+const SLOTS_MIN: usize = 100;
+/// How long expired values are kept as a fallback if the origin fails, in milliseconds.
 const KEEPS_EXPIRED_MS: u64 = 60_000;
 
 /// Interval of the search for values to remove.
@@ -49,10 +50,11 @@ pub(crate) struct Node {
     pub(crate) origin: Option<Origin>,
     pub(crate) counters: Counters,
     pub(crate) started: Instant,
-    /// Whether it has seen that another node has to send it values, and has got none since.
+    /// Whether the ring has shown slots moving here from another node, and no values have arrived
+    /// since.
     pub(crate) awaits_values: AtomicBool,
-    /// Since when it fails to send values to other nodes.
-    pub(crate) fails_since: Mutex<Option<Instant>>,
+    /// Since when sending values to other nodes has been failing.
+    pub(crate) failing_since: Mutex<Option<Instant>>,
 }
 
 /// Counters since the start of the process.
@@ -97,7 +99,7 @@ impl Node {
             counters: Counters::default(),
             started: Instant::now(),
             awaits_values: AtomicBool::new(false),
-            fails_since: Mutex::default(),
+            failing_since: Mutex::default(),
             config,
         })
     }
@@ -109,9 +111,9 @@ impl Node {
 
     /// This node, as others see it.
     pub(crate) fn identity(&self) -> Peer {
-        let now = self.ring.now();
+        let ring = self.ring.now();
         let member = self.config.member.to_string();
-        let session = now.member(&member).map(|row| row.session.clone());
+        let session = ring.member(&member).map(|row| row.session.clone());
         Peer {
             member,
             session: session.unwrap_or_default(),
@@ -119,31 +121,33 @@ impl Node {
         }
     }
 
-    /// Milliseconds since its start. Other nodes date their writes with this clock.
+    /// Milliseconds since this node started. The deadlines of forwarded writes use this clock.
     pub(crate) fn clock(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// An estimate of the number of keys at all nodes, for `SCAN`.
     pub(crate) fn keys_total(&self) -> usize {
-        let slots = self.ring.look(|now| {
-            let row = now.member(self.config.member.as_str());
+        let slots = self.ring.look(|ring| {
+            let row = ring.member(self.config.member.as_str());
             row.map_or(0, |row| row.slots as usize)
         });
         self.store.lock().len() * SLOTS / slots.max(1)
     }
 
-    /// Runs parts for the slots that this node serves. `epoch` is that of the table with which they
-    /// were addressed. If a slot was taken later, the part is refused, because others for the same
-    /// slot may have been refused before.
+    /// Runs parts for the slots that this node serves. `epoch` is that of the ring table that
+    /// routed them. If this node took a slot in a later epoch, the part is refused, because earlier
+    /// parts for the same slot may have been refused.
     ///
     /// A write is also refused if its slot was changed at `until` or later. By then, its client may
     /// have got an error, and may have written a newer value.
-    pub(crate) fn execute(&self, epoch: u64, until: u64, parts: &[Part]) -> Vec<Ran> {
+    pub(crate) fn execute(&self, epoch: u64, until: u64, parts: &[Part]) -> Vec<PartResult> {
         let mut store = self.store.lock();
         // Decided once for each slot, so that all parts for it are run, or none.
         let mut guards: HashMap<u16, Option<SlotGuard>> = HashMap::new();
-        guards.extend(late_slots(&store, until, parts).map(|slot| (slot, None)));
+        for slot in late_slots(&store, until, parts) {
+            guards.insert(slot, None);
+        }
         let mut serves = |slot: u16| {
             let guard = guards.entry(slot).or_insert_with(|| {
                 let guard = self.member.get()?.serve_slot(slot).ok()?;
@@ -160,46 +164,54 @@ impl Node {
         // left for another call. All of them, so that they stay in order.
         let begun = Instant::now();
         let mut size = 0;
-        let mut ran = Vec::new();
-        let mut is_over = false;
+        let mut results = Vec::new();
+        let mut must_yield = false;
         for (nth, part) in parts.iter().enumerate() {
-            let is_continued = nth > 0 && part.is_joined(&parts[nth - 1]);
-            is_over |= size >= REPLY_SIZE && !is_continued;
-            ran.push(match &part.slots {
-                Slots::One(slot) if is_over || !serves(*slot) => Ran::Partly(vec![*slot], None),
+            let is_continued = nth > 0 && part.is_same_transaction(&parts[nth - 1]);
+            if size >= REPLY_FLUSH_BYTES && !is_continued {
+                must_yield = true;
+            }
+            results.push(match &part.slots {
+                Slots::One(slot) if must_yield || !serves(*slot) => {
+                    PartResult::Partly(vec![*slot], None)
+                }
                 Slots::One(slot) => {
                     let reply = runner.run(part, *slot);
                     size += reply.size();
                     match reply {
-                        _ if size > REPLY_SIZE_MAX => Ran::Done(Reply::Error(TOO_LARGE.into())),
+                        _ if size > REPLY_BYTES_MAX => {
+                            PartResult::Done(Reply::Error(TOO_LARGE.into()))
+                        }
                         Reply::Null if part.name() == b"get" && self.origin.is_some() => {
                             missing(&runner, part, *slot)
                         }
-                        reply => Ran::Done(reply),
+                        reply => PartResult::Done(reply),
                     }
                 }
                 Slots::Whole(slots) => {
-                    let mut others = Vec::new();
+                    let mut other_slots = Vec::new();
                     let mut done = None;
                     let mut with_keys = 0;
                     for slot in slots {
-                        if is_over || !serves(*slot) {
-                            others.push(*slot);
+                        if must_yield || !serves(*slot) {
+                            other_slots.push(*slot);
                             continue;
                         }
-                        with_keys += runner.store.entries(*slot, None, 0).take(1).count();
+                        if runner.store.entries(*slot, None, 0).next().is_some() {
+                            with_keys += 1;
+                        }
                         let reply = runner.run(part, *slot);
                         size += reply.size();
-                        let is_late = with_keys >= SLOTS_LEAST && begun.elapsed() >= LOCKED_MAX;
-                        is_over = size >= REPLY_SIZE || is_late;
+                        let is_late = with_keys >= SLOTS_MIN && begun.elapsed() >= LOCKED_MAX;
+                        must_yield = size >= REPLY_FLUSH_BYTES || is_late;
                         done = Some(match done {
                             None => reply,
-                            Some(done) => add(done, reply),
+                            Some(done) => merge(done, reply),
                         });
                     }
                     match done {
-                        Some(reply) if others.is_empty() => Ran::Done(reply),
-                        done => Ran::Partly(others, done),
+                        Some(reply) if other_slots.is_empty() => PartResult::Done(reply),
+                        done => PartResult::Partly(other_slots, done),
                     }
                 }
             });
@@ -207,9 +219,9 @@ impl Node {
         drop(store);
         // If the process was paused, another node may have got the slots before the store was read.
         if guards.values().flatten().all(SlotGuard::is_valid) {
-            ran
+            results
         } else {
-            vec![Ran::Uncertain; parts.len()]
+            vec![PartResult::Uncertain; parts.len()]
         }
     }
 
@@ -220,35 +232,36 @@ impl Node {
         loop {
             sleep(SWEEP_EVERY).await;
             next = self.store.lock().sweep(next, wall_millis());
-            let now = self.ring.now();
-            if now.epoch() == epoch {
+            let ring = self.ring.now();
+            if ring.epoch() == epoch {
                 continue;
             }
-            epoch = now.epoch();
+            epoch = ring.epoch();
             let me = Some(&self.config.member);
-            let mut coming = now.table.moving().iter().filter(|it| it.to.as_ref() == me);
+            let mut coming = ring.table.moving().iter().filter(|it| it.to.as_ref() == me);
             if coming.any(|it| it.from.is_some()) {
                 self.awaits_values.store(true, Ordering::Relaxed);
             }
-            let others = (0..SLOTS as u16).filter(|slot| now.table.server(*slot) != me);
-            for slot in others {
+            let other_slots = (0..SLOTS as u16).filter(|slot| ring.table.server(*slot) != me);
+            for slot in other_slots {
                 let mut store = self.store.lock();
-                if store.epoch(slot) < now.table.slot_epoch(slot) {
-                    store.renew(slot, u64::MAX, now.table.slot_epoch(slot));
+                if store.epoch(slot) < ring.table.slot_epoch(slot) {
+                    store.set_epoch(slot, u64::MAX, ring.table.slot_epoch(slot));
                 }
             }
         }
     }
 }
 
-/// The slots for which writes come too late. A transaction is late with all its slots.
+/// The slots whose writes are late: the slot was changed at `until` or later. If a write of a
+/// transaction is late, the slots of all parts are returned.
 fn late_slots<'a>(store: &'a Store, until: u64, parts: &'a [Part]) -> impl Iterator<Item = u16> {
     let is_late =
         move |slot: &&u16| store.changed_at(**slot) >= until && !planted::is(Plant::LateCacheWrite);
     let writes = || parts.iter().filter(|part| !part.is_read());
     let slots = |part: &'a Part| part.slots.as_slice().iter();
-    let joined = writes().filter(|part| part.transaction != 0);
-    let are_all_late = joined.flat_map(slots).any(|slot| is_late(&slot));
+    let transactional = writes().filter(|part| part.transaction != 0);
+    let are_all_late = transactional.flat_map(slots).any(|slot| is_late(&slot));
     let all = parts.iter().filter(move |it| are_all_late || !it.is_read());
     let late = all
         .flat_map(slots)
@@ -256,11 +269,11 @@ fn late_slots<'a>(store: &'a Store, until: u64, parts: &'a [Part]) -> impl Itera
     late.copied()
 }
 
-/// What is known about a key without a value.
-fn missing(runner: &Runner<'_>, part: &Part, slot: u16) -> Ran {
-    match runner.store.absence(&part.words[1], runner.now) {
-        Absence::Known => Ran::Done(Reply::Null),
-        Absence::Unknown(old) => Ran::Missing {
+/// The result of a `get` that has missed, if there is an origin.
+fn missing(runner: &Runner<'_>, part: &Part, slot: u16) -> PartResult {
+    match runner.store.absence(&part.args[1], runner.now) {
+        Absence::Known => PartResult::Done(Reply::Null),
+        Absence::Unknown(old) => PartResult::Missing {
             version: runner.store.version(slot),
             old,
         },

@@ -28,7 +28,7 @@ use tokio::time::timeout;
 use crate::command::Part;
 use crate::store::SlotVersion;
 
-/// Timeout for one value, with the time in which its request waits for others.
+/// Timeout for one value, including the time in which its request is queued.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of requests at the same time.
 const CALLS_MAX: usize = 64;
@@ -63,7 +63,7 @@ pub(crate) struct Waiting<'a> {
 }
 
 impl Waiting<'_> {
-    /// The next client begins a new request.
+    /// Unregisters the request in progress, so that the next client begins a new one.
     pub(crate) fn remove(&self) {
         let mut loading = self.origin.loading.lock();
         if (loading.get(&self.version)).is_some_and(|cell| Arc::ptr_eq(cell, &self.cell)) {
@@ -74,7 +74,8 @@ impl Waiting<'_> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        // Only the map has it, too, so nobody else waits. The first client may have disconnected.
+        // At most the map has another reference, so nobody else waits. The first client may have
+        // disconnected.
         if Arc::strong_count(&self.cell) <= 2 {
             self.remove();
         }
@@ -150,15 +151,16 @@ impl Origin {
 }
 
 /// The command that stores the value for the key of a `get`.
-pub(crate) fn fill(get: &Part, version: SlotVersion, value: Option<Bytes>, lives_for: u64) -> Part {
-    let numbers = [version.epoch, version.changes, lives_for];
-    let mut words = vec!["fill".into(), get.words[1].clone()];
-    words.extend(numbers.map(|number| Bytes::from(number.to_string())));
-    words.extend(value);
+pub(crate) fn fill(get: &Part, version: SlotVersion, value: Option<Bytes>, ttl_ms: u64) -> Part {
+    let mut args = vec!["fill".into(), get.args[1].clone()];
+    for number in [version.epoch, version.changes, ttl_ms] {
+        args.push(Bytes::from(number.to_string()));
+    }
+    args.extend(value);
     Part {
         transaction: 0,
         slots: get.slots.clone(),
-        words,
+        args,
     }
 }
 
@@ -173,12 +175,14 @@ fn describe(error: &(dyn Error + 'static)) -> String {
 fn lifetime(headers: &HeaderMap) -> u64 {
     let lines = headers.get_all(header::CACHE_CONTROL).iter();
     let lines = lines.filter_map(|line| line.to_str().ok());
-    let seconds = lines.flat_map(|line| line.split(',')).filter_map(|word| {
-        let word = word.trim().to_ascii_lowercase();
-        match word.as_str() {
+    let directives = lines.flat_map(|line| line.split(','));
+    let seconds = directives.filter_map(|directive| {
+        let directive = directive.trim().to_ascii_lowercase();
+        match directive.as_str() {
             "no-store" | "no-cache" => Some(0),
             _ => Some(
-                word.strip_prefix("max-age=")?
+                directive
+                    .strip_prefix("max-age=")?
                     .trim_matches('"')
                     .parse()
                     .unwrap_or(0_u64),
@@ -221,9 +225,9 @@ mod tests {
         let get = Part {
             transaction: 0,
             slots: Slots::One(5),
-            words: vec!["get".into(), "k".into()],
+            args: vec!["get".into(), "k".into()],
         };
-        store.renew(5, u64::MAX, epoch);
+        store.set_epoch(5, u64::MAX, epoch);
         let fill = fill(&get, store.version(5), Some("v".into()), u64::MAX);
         meanwhile(store);
         let mut runner = Runner { store, now: 1 };
@@ -246,7 +250,7 @@ mod tests {
         let mut store = Store::new(1 << 20, 0);
         let delete = |store: &mut Store| drop(store.remove(5, b"k", 1));
         assert!(!is_stored(&mut store, 7, delete));
-        assert!(!is_stored(&mut store, 8, |store| store.renew(5, 8, 9)));
+        assert!(!is_stored(&mut store, 8, |store| store.set_epoch(5, 8, 9)));
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Requests between nodes.
+//! RPCs between cache nodes.
 //!
 //! A node connects to the port that clients use, and begins with a command that clients do not
 //! have:
@@ -12,11 +12,11 @@
 //! that, both send frames: their length as a `u32`, and a [`Call`] or an [`Answer`] in postcard.
 //!
 //! *Slow or dead.* A node counts as dead if no byte arrives from it. While it receives a long
-//! request, it sends empty answers.
+//! request, it sends empty answers as heartbeats.
 //!
-//! *Late writes.* A request for which the caller has given up can still arrive, after a newer
-//! write. So each answer has the clock of its node. From that, the caller computes a time on this
-//! clock before which it certainly does not give up, and sends it with the request.
+//! *Late writes.* A request that has timed out can still arrive, after a newer write. So each
+//! answer carries the clock of its node. From that, the caller computes a deadline on this clock,
+//! and sends it with the request. The caller never reports a failure before that deadline.
 
 use std::collections::HashMap;
 use std::io;
@@ -43,7 +43,7 @@ use crate::reply::Reply;
 use crate::store::SlotVersion;
 use crate::tls::{self, Stream, Tls};
 
-/// The purpose of the address that cache nodes have on the ring.
+/// The name under which cache nodes publish their address on the ring.
 pub(crate) const ADDRESS: &str = "redis";
 /// The version of this protocol.
 pub(crate) const VERSION: &str = "8";
@@ -51,16 +51,16 @@ pub(crate) const VERSION: &str = "8";
 const FRAME_BYTES_MAX: usize = 128 << 20;
 /// Maximum number of requests that wait for one node.
 const WAITING_MAX: usize = 1024;
-/// After a node did not respond, it is not asked again for this long.
+/// After a timeout, calls to that node fail at once for this long.
 const SUSPECT_FOR: Duration = Duration::from_millis(500);
 /// The longest time for which a caller waits after its connection has broken.
-const PROMISE_MAX: Duration = Duration::from_secs(1);
+const GRACE_MAX: Duration = Duration::from_secs(1);
 /// How long a node tries to connect for [`Request::Reach`].
 pub(crate) const REACH_WITHIN: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 16 << 10;
-const STRANGER: &str = "another process answers there, or it has another password";
+const HANDSHAKE_FAILED: &str = "another process answers there, or it has another password";
 
-/// A node. The session tells it from one with the same name in another cluster.
+/// A node. The session distinguishes it from one with the same name in another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Peer {
     pub(crate) member: String,
@@ -78,24 +78,37 @@ impl Peer {
     }
 }
 
-/// The number of a request, the time until which the caller waits for it, and the request.
-pub(crate) type Call = (u64, u64, Request);
-/// The clock of the node, and a response with the number of its request.
-pub(crate) type Answer = (u64, Option<(u64, Response)>);
+/// The frame that carries a request.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Call {
+    pub(crate) id: u64,
+    /// The caller waits at least until this time, on the clock of the called node.
+    pub(crate) until: u64,
+    pub(crate) request: Request,
+}
+
+/// The frame that carries a response or a heartbeat.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Answer {
+    /// The clock of the called node.
+    pub(crate) clock: u64,
+    /// The id of a call, and its response. `None` in a heartbeat.
+    pub(crate) response: Option<(u64, Response)>,
+}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Run these parts of commands. The epoch is that of the table with which they were addressed.
+    /// Run these parts of commands. The epoch is that of the ring table that routed them.
     Run { epoch: u64, parts: Vec<Part> },
-    /// Keep the values of slots that are moving to this node.
+    /// Store the values of slots that are moving to this node.
     Keep(Vec<MovingSlot>),
-    /// Connect to this node.
+    /// Try to connect to the given node, to check that it is reachable.
     Reach(Peer),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
-    Ran(Vec<Ran>),
+    Ran(Vec<PartResult>),
     /// The node runs nothing, because it has not reached the lockring cluster in time.
     Lost,
     Kept,
@@ -104,11 +117,11 @@ pub(crate) enum Response {
 
 /// What a node has done with a part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Ran {
+pub(crate) enum PartResult {
     Done(Reply),
     /// The slots for which it has not run, and the reply for the others.
     Partly(Vec<u16>, Option<Reply>),
-    /// A `get` has found nothing that the origin would not know better.
+    /// A `get` has missed, and the caller should ask the origin. `old` is an expired value.
     Missing {
         version: SlotVersion,
         old: Option<Bytes>,
@@ -123,8 +136,17 @@ pub(crate) struct MovingSlot {
     pub(crate) slot: u16,
     /// The epoch under which the values were stored.
     pub(crate) epoch: u64,
-    /// Keys, values, how long they still live in milliseconds or `u64::MAX`, and their uses.
-    pub(crate) entries: Vec<(Bytes, Bytes, u64, u8)>,
+    pub(crate) entries: Vec<MovingEntry>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MovingEntry {
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
+    /// The remaining TTL, or `u64::MAX` if the key does not expire.
+    pub(crate) ttl_ms: u64,
+    /// The access count, for the eviction policy.
+    pub(crate) uses: u8,
 }
 
 /// Why there is no response.
@@ -142,7 +164,7 @@ type Caller = oneshot::Sender<Result<Response, CallError>>;
 struct Link {
     requests: mpsc::Sender<(Request, Caller)>,
     /// When the last byte has arrived.
-    heard: Arc<Mutex<Instant>>,
+    last_received: Arc<Mutex<Instant>>,
     suspect_until: Instant,
     task: AbortHandle,
 }
@@ -153,8 +175,8 @@ pub(crate) struct Peers {
     ring: String,
     password: String,
     tls: Option<Tls>,
-    /// A call does not fail until so long after the last answer of its node.
-    promise: Duration,
+    /// An unanswered call fails no earlier than this long after the last byte from its node.
+    grace: Duration,
     links: Mutex<HashMap<Peer, Link>>,
 }
 
@@ -170,7 +192,7 @@ impl Peers {
             ring: ring.to_owned(),
             password: password.unwrap_or_default().to_owned(),
             tls,
-            promise: silence_max.min(PROMISE_MAX),
+            grace: silence_max.min(GRACE_MAX),
             links: Mutex::default(),
         }
     }
@@ -196,7 +218,7 @@ impl Peers {
             match timeout(within, &mut called).await {
                 Ok(Err(CallError::Unanswered)) => break,
                 Ok(called) => return called,
-                Err(_) if *link.heard.lock() > since => continue,
+                Err(_) if *link.last_received.lock() > since => continue,
                 Err(_) => {}
             }
             if let Some(link) = self.links.lock().get_mut(peer) {
@@ -206,12 +228,12 @@ impl Peers {
             link.task.abort();
             break;
         }
-        let promised = *link.heard.lock() + self.promise;
-        sleep_until(promised).await;
+        let grace_end = *link.last_received.lock() + self.grace;
+        sleep_until(grace_end).await;
         Err(CallError::Unanswered)
     }
 
-    /// The connection to a node. `None` if the node has not responded just now.
+    /// The connection to a node. `None` if a call to it has timed out recently.
     fn link(self: &Arc<Self>, peer: &Peer, connect_within: Duration) -> Option<Link> {
         let mut links = self.links.lock();
         let now = Instant::now();
@@ -227,17 +249,17 @@ impl Peers {
             other.member != peer.member && (!link.requests.is_closed() || now < link.suspect_until)
         });
         let (requests, receiver) = mpsc::channel(WAITING_MAX);
-        let heard = Arc::new(Mutex::new(now));
-        let task = keep_link(
+        let last_received = Arc::new(Mutex::new(now));
+        let task = run_link(
             self.clone(),
             peer.clone(),
             connect_within,
             receiver,
-            heard.clone(),
+            last_received.clone(),
         );
         let link = Link {
             requests,
-            heard,
+            last_received,
             suspect_until: now,
             task: tokio::spawn(task).abort_handle(),
         };
@@ -247,10 +269,10 @@ impl Peers {
 
     /// Connects to a node. Also returns its clock.
     pub(crate) async fn connect(&self, peer: &Peer, within: Duration) -> io::Result<(Stream, u64)> {
-        timeout(within, self.shake_hands(peer)).await?
+        timeout(within, self.handshake(peer)).await?
     }
 
-    async fn shake_hands(&self, peer: &Peer) -> io::Result<(Stream, u64)> {
+    async fn handshake(&self, peer: &Peer) -> io::Result<(Stream, u64)> {
         let mut stream = tls::connect(self.tls.as_ref(), &peer.address).await?;
         let own = nonce();
         let mut line = String::new();
@@ -303,11 +325,11 @@ async fn send(stream: &mut Stream, bytes: impl AsRef<[u8]>) -> io::Result<()> {
 async fn check(stream: &mut Stream, proof: [u8; 32]) -> io::Result<()> {
     let mut given = [0; 32];
     let is_read = stream.read_exact(&mut given).await.is_ok();
-    if is_read && subtle::ConstantTimeEq::ct_eq(&given[..], &proof[..]).into() {
-        Ok(())
-    } else {
-        Err(io::Error::other(STRANGER))
+    let is_valid = is_read && bool::from(subtle::ConstantTimeEq::ct_eq(&given[..], &proof[..]));
+    if !is_valid {
+        return Err(io::Error::other(HANDSHAKE_FAILED));
     }
+    Ok(())
 }
 
 fn codec() -> LengthDelimitedCodec {
@@ -324,18 +346,15 @@ pub(crate) fn frames(
     FramedWrite<impl AsyncWrite, LengthDelimitedCodec>,
 ) {
     let (stream, writer) = tokio::io::split(stream);
-    let (codec, input, out) = (codec(), BytesMut::new(), FramedWrite::new(writer, codec()));
-    (
-        Frames {
-            stream,
-            codec,
-            input,
-        },
-        out,
-    )
+    let reader = Frames {
+        stream,
+        codec: codec(),
+        input: BytesMut::new(),
+    };
+    (reader, FramedWrite::new(writer, codec()))
 }
 
-/// Reads frames. Its user also learns of bytes that are not a complete frame yet.
+/// Reads frames. Unlike `FramedRead`, it also reports when a part of a frame has arrived.
 pub(crate) struct Frames<R> {
     stream: R,
     codec: LengthDelimitedCodec,
@@ -366,15 +385,15 @@ pub(crate) fn encode(body: &impl Serialize) -> Bytes {
 }
 
 /// Sends the requests for one node, until the connection breaks.
-async fn keep_link(
+async fn run_link(
     peers: Arc<Peers>,
     peer: Peer,
     connect_within: Duration,
     mut requests: mpsc::Receiver<(Request, Caller)>,
-    heard: Arc<Mutex<Instant>>,
+    last_received: Arc<Mutex<Instant>>,
 ) {
     let connected = peers.connect(&peer, connect_within).await;
-    let promise_ms = u64::try_from(peers.promise.as_millis()).unwrap_or_default();
+    let grace_ms = u64::try_from(peers.grace.as_millis()).unwrap_or_default();
     drop(peers);
     let (stream, clock) = match connected {
         Ok((stream, clock)) => (stream, Mutex::new(clock)),
@@ -388,7 +407,7 @@ async fn keep_link(
             return;
         }
     };
-    *heard.lock() = Instant::now();
+    *last_received.lock() = Instant::now();
     let (mut answers, mut out) = frames(stream);
     let waiting = Mutex::new(HashMap::<u64, Caller>::new());
     let send = async {
@@ -398,7 +417,12 @@ async fn keep_link(
             if !caller.is_closed() {
                 next += 1;
                 waiting.lock().insert(next, caller);
-                let call: Call = (next, *clock.lock() + promise_ms, request);
+                let until = *clock.lock() + grace_ms;
+                let call = Call {
+                    id: next,
+                    until,
+                    request,
+                };
                 out.feed(encode(&call)).await?;
             }
             if requests.is_empty() {
@@ -410,11 +434,11 @@ async fn keep_link(
     let receive = async {
         loop {
             answers.receive().await?;
-            *heard.lock() = Instant::now();
-            while let Some((now, response)) = answers.take::<Answer>()? {
-                *clock.lock() = now;
-                if let Some((number, response)) = response
-                    && let Some(caller) = waiting.lock().remove(&number)
+            *last_received.lock() = Instant::now();
+            while let Some(answer) = answers.take::<Answer>()? {
+                *clock.lock() = answer.clock;
+                if let Some((id, response)) = answer.response
+                    && let Some(caller) = waiting.lock().remove(&id)
                 {
                     let _ = caller.send(Ok(response));
                 }

@@ -56,7 +56,9 @@ impl Reply {
             Self::Bulk(bytes) => replies.bulk(bytes),
             Self::Array(elements) => {
                 replies.array(elements.len());
-                elements.iter().for_each(|element| element.write(replies));
+                for element in elements {
+                    element.write(replies);
+                }
             }
             Self::Map(pairs) => {
                 replies.map(pairs.len());

@@ -1,4 +1,4 @@
-//! Sends the parts of commands to the nodes that serve their slots, and tries again if they move.
+//! Sends the parts of commands to the nodes that serve their slots, and retries if the slots move.
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -13,66 +13,67 @@ use tokio::time::timeout;
 
 use crate::batch::{Batch, Pending};
 use crate::command::{Part, Slots};
-use crate::node::{Node, REPLY_SIZE, REPLY_SIZE_MAX, TOO_LARGE};
+use crate::node::{Node, REPLY_BYTES_MAX, REPLY_FLUSH_BYTES, TOO_LARGE};
 use crate::origin::fill;
-use crate::peer::{CallError, Peer, Ran, Request, Response};
+use crate::peer::{CallError, PartResult, Peer, Request, Response};
 use crate::reply::Reply;
 use crate::store::SlotVersion;
 
 /// How long a command waits for a slot that is moving.
-const PATIENCE: Duration = Duration::from_secs(2);
+const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The same for a command about all keys, which would otherwise have to fail.
-const PATIENCE_FOR_ALL: Duration = Duration::from_secs(5);
-/// Pause before the third attempt. It doubles each time.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(80);
+const ALL_KEYS_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Backoff before the third attempt. It doubles each time.
+const BACKOFF_MIN: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(80);
 /// Maximum number of parts in a request to another node.
 const PARTS_PER_REQUEST: usize = 500;
 /// The same if they belong to a transaction.
-const JOINED_PARTS_MAX: usize = 10_000;
+const TRANSACTION_PARTS_MAX: usize = 10_000;
 
 impl Node {
     /// Runs parts of commands, in order for each slot, until at least the next `wanted` replies are
     /// complete. Pauses when the replies are large, so that the caller can send them.
     pub(crate) async fn run(&self, batch: &mut Batch, wanted: usize) {
-        let is_about_all = |it: &Pending| matches!(it.part.slots, Slots::Whole(_));
-        let mut progress = Instant::now();
-        let mut pause = Duration::ZERO;
+        let is_on_all_keys = |it: &Pending| matches!(it.part.slots, Slots::Whole(_));
+        let mut last_progress = Instant::now();
+        let mut backoff = Duration::ZERO;
         while !batch.pending.is_empty() {
-            match batch.has(wanted) {
-                true if batch.size >= REPLY_SIZE => return,
-                false if batch.size >= REPLY_SIZE_MAX => {
-                    return batch.refuse(wanted, TOO_LARGE);
-                }
-                _ => {}
+            let is_complete = batch.has(wanted);
+            if is_complete && batch.size >= REPLY_FLUSH_BYTES {
+                return;
             }
-            let patience = if batch.pending.iter().any(is_about_all) {
-                PATIENCE_FOR_ALL
+            if !is_complete && batch.size >= REPLY_BYTES_MAX {
+                batch.refuse(wanted, TOO_LARGE);
+                return;
+            }
+            let wait_max = if batch.pending.iter().any(is_on_all_keys) {
+                ALL_KEYS_WAIT_MAX
             } else {
-                PATIENCE
+                WAIT_MAX
             };
-            let now = self.ring.now();
+            let ring = self.ring.now();
             let left = batch.left();
-            self.attempt(&now, batch).await;
+            self.attempt(&ring, batch).await;
             if batch.left() < left {
-                progress = Instant::now();
-                pause = Duration::ZERO;
+                last_progress = Instant::now();
+                backoff = Duration::ZERO;
                 // Others can use the store between two attempts.
                 yield_now().await;
                 continue;
             }
-            // Without the cluster, this node may know only an old table.
+            // Without the cluster, this node may know only a stale ring table.
             let is_lost = self.state() == Some(MembershipState::Lost);
-            let is_over = is_lost || progress.elapsed() >= patience;
-            let is_hopeless = |it: &mut Pending| is_over || it.is_unreachable && !is_about_all(it);
-            let failed = batch.pending.extract_if(.., is_hopeless).collect();
+            let gives_up = is_lost || last_progress.elapsed() >= wait_max;
+            let must_fail = |it: &mut Pending| gives_up || it.is_unreachable && !is_on_all_keys(it);
+            let failed = batch.pending.extract_if(.., must_fail).collect();
             self.fail(batch, failed).await;
             if batch.pending.is_empty() {
                 return;
             }
             // The slots are on their way to other nodes, or a node has a newer table than this one.
-            let _ = timeout(pause, self.ring.newer_than(now.epoch())).await;
-            pause = (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+            let _ = timeout(backoff, self.ring.newer_than(ring.epoch())).await;
+            backoff = (backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
         }
     }
 
@@ -94,20 +95,20 @@ impl Node {
         }
     }
 
-    /// Sends each part to the node that serves its slots. What must be tried again remains pending.
-    async fn attempt(&self, now: &RingSnapshot, batch: &mut Batch) {
-        let (groups, mut again) = self.by_server(now, take(&mut batch.pending));
+    /// Sends each part to the node that serves its slots. Parts that need a retry remain pending.
+    async fn attempt(&self, ring: &RingSnapshot, batch: &mut Batch) {
+        let (groups, mut retries) = self.by_server(ring, take(&mut batch.pending));
         let calls = groups.into_iter().map(async |(server, group)| {
             let parts = group.iter().map(|pending| pending.part.clone()).collect();
-            let ran = self.run_at(now, server, parts).await;
-            (group, ran)
+            let results = self.run_at(ring, server, parts).await;
+            (group, results)
         });
         let mut missing = Vec::new();
-        for (group, ran) in join_all(calls).await {
-            for (mut pending, ran) in group.into_iter().zip(ran) {
-                match ran {
-                    Ok(Ran::Done(reply)) => batch.add(pending.at, reply),
-                    Ok(Ran::Partly(slots, reply)) => {
+        for (group, results) in join_all(calls).await {
+            for (mut pending, result) in group.into_iter().zip(results) {
+                match result {
+                    Ok(PartResult::Done(reply)) => batch.add(pending.at, reply),
+                    Ok(PartResult::Partly(slots, reply)) => {
                         if let Some(reply) = reply {
                             batch.add(pending.at, reply);
                         }
@@ -115,17 +116,21 @@ impl Node {
                             *whole = slots;
                         }
                         pending.is_unreachable = false;
-                        again.push(pending);
+                        retries.push(pending);
                     }
-                    Ok(Ran::Missing { version, old }) => missing.push((pending, version, old)),
-                    Ok(Ran::Uncertain) | Err(CallError::Unanswered) if !pending.part.is_read() => {
+                    Ok(PartResult::Missing { version, old }) => {
+                        missing.push((pending, version, old))
+                    }
+                    Ok(PartResult::Uncertain) | Err(CallError::Unanswered)
+                        if !pending.part.is_read() =>
+                    {
                         let error = "ERR no response from the node with this key; the command may \
                                      have been executed";
                         batch.add(pending.at, Reply::Error(error.into()));
                     }
-                    Ok(Ran::Uncertain) | Err(_) => {
+                    Ok(PartResult::Uncertain) | Err(_) => {
                         pending.is_unreachable = true;
-                        again.push(pending);
+                        retries.push(pending);
                     }
                 }
             }
@@ -137,27 +142,27 @@ impl Node {
         for (at, reply) in join_all(loads).await {
             batch.add(at, reply);
         }
-        again.sort_by_key(|pending| pending.at);
-        batch.pending = again;
+        retries.sort_by_key(|pending| pending.at);
+        batch.pending = retries;
     }
 
     /// Groups parts by the member that serves their slots. Also returns those without such a
     /// member.
     fn by_server<'a>(
         &self,
-        now: &'a RingSnapshot,
+        ring: &'a RingSnapshot,
         pending: Vec<Pending>,
     ) -> (Vec<(&'a str, Vec<Pending>)>, Vec<Pending>) {
         let mut groups = Vec::<(&str, Vec<Pending>)>::new();
-        let mut none = Vec::new();
+        let mut unrouted = Vec::new();
         let mut push = |server: Option<&'a str>, pending| match server {
-            None => none.push(pending),
+            None => unrouted.push(pending),
             Some(server) => match groups.iter_mut().find(|(other, _)| *other == server) {
                 Some((_, group)) => group.push(pending),
                 None => groups.push((server, vec![pending])),
             },
         };
-        let server = |slot: u16| Some(now.table.server(slot)?.as_str());
+        let server = |slot: u16| Some(ring.table.server(slot)?.as_str());
         for pending in pending {
             match &pending.part.slots {
                 Slots::One(slot) => push(server(*slot), pending),
@@ -176,16 +181,16 @@ impl Node {
                 }
             }
         }
-        (groups, none)
+        (groups, unrouted)
     }
 
     async fn run_at(
         &self,
-        now: &RingSnapshot,
+        ring: &RingSnapshot,
         server: &str,
         parts: Vec<Part>,
-    ) -> Vec<Result<Ran, CallError>> {
-        let epoch = now.epoch();
+    ) -> Vec<Result<PartResult, CallError>> {
+        let epoch = ring.epoch();
         if server == self.config.member.as_str() {
             return self
                 .execute(epoch, u64::MAX, &parts)
@@ -193,19 +198,21 @@ impl Node {
                 .map(Ok)
                 .collect();
         }
-        let Some(peer) = now.member(server).and_then(Peer::of) else {
+        let Some(peer) = ring.member(server).and_then(Peer::of) else {
             return vec![Err(CallError::NotSent); parts.len()];
         };
         let count = parts.len() as u64;
         self.counters.forwarded.fetch_add(count, Ordering::Relaxed);
         let silence_max = self.config.silence_max();
-        let mut ran: Vec<Result<Ran, CallError>> = Vec::new();
+        let mut results: Vec<Result<PartResult, CallError>> = Vec::new();
         let mut is_complete = true;
-        while is_complete && ran.len() < parts.len() {
-            let rest = &parts[ran.len()..];
+        while is_complete && results.len() < parts.len() {
+            let rest = &parts[results.len()..];
             // A long request would look like a node that does not respond.
             let mut end = PARTS_PER_REQUEST.min(rest.len());
-            while end < rest.len().min(JOINED_PARTS_MAX) && rest[end].is_joined(&rest[end - 1]) {
+            while end < rest.len().min(TRANSACTION_PARTS_MAX)
+                && rest[end].is_same_transaction(&rest[end - 1])
+            {
                 end += 1;
             }
             let parts = rest[..end].to_vec();
@@ -214,9 +221,10 @@ impl Node {
                 .call(&peer, Request::Run { epoch, parts }, silence_max);
             match called.await {
                 Ok(Response::Ran(new)) => {
-                    let is_done = |ran: &_| matches!(ran, Ran::Done(_) | Ran::Missing { .. });
+                    let is_done =
+                        |it: &_| matches!(it, PartResult::Done(_) | PartResult::Missing { .. });
                     is_complete = new.iter().all(is_done);
-                    ran.extend(new.into_iter().map(Ok));
+                    results.extend(new.into_iter().map(Ok));
                 }
                 other => {
                     let error = match other {
@@ -224,14 +232,16 @@ impl Node {
                         other => other.err().unwrap_or(CallError::Unanswered),
                     };
                     is_complete = false;
-                    ran.resize(ran.len() + end, Err(error));
+                    results.resize(results.len() + end, Err(error));
                 }
             }
         }
-        // If a part must be tried again, later ones for the same slot must wait, too.
-        let rest = parts[ran.len()..].iter().map(|part| part.slots.as_slice());
-        ran.extend(rest.map(|slots| Ok(Ran::Partly(slots.to_vec(), None))));
-        ran
+        // If a part must be retried, later ones for the same slot must wait, too.
+        let rest = parts[results.len()..]
+            .iter()
+            .map(|part| part.slots.as_slice());
+        results.extend(rest.map(|slots| Ok(PartResult::Partly(slots.to_vec(), None))));
+        results
     }
 
     /// The reply to a `get` whose key is not in the cache: the value of the origin, which is then
@@ -241,18 +251,21 @@ impl Node {
         let Some(origin) = &self.origin else {
             return Reply::Null;
         };
-        let waiting = origin.wait_for(part.words[1].clone(), version);
+        let waiting = origin.wait_for(part.args[1].clone(), version);
         let mut is_first = false;
         let loaded = waiting.cell.get_or_init(|| {
             is_first = true;
-            origin.load(&part.words[1])
+            origin.load(&part.args[1])
         });
         let loaded = loaded.await.clone();
-        // The first one stores the value. Until then, others need not load it again.
-        if let (true, Ok((value, lives_for)), Some(version)) = (is_first, &loaded, version)
-            && *lives_for > 0
+        // The client that has loaded the value stores it. Until then, others need not load it
+        // again.
+        if is_first
+            && let Ok((value, ttl_ms)) = &loaded
+            && let Some(version) = version
+            && *ttl_ms > 0
         {
-            let fill = fill(part, version, value.clone(), *lives_for);
+            let fill = fill(part, version, value.clone(), *ttl_ms);
             // If this fails, the next client loads the value again.
             let mut batch = Batch::new(vec![fill]);
             Box::pin(self.run(&mut batch, 1)).await;

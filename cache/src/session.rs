@@ -6,7 +6,7 @@ use bytes::Bytes;
 use lockring_resp::{BULK_BYTES_MAX, Glob, Proto, integer};
 use subtle::ConstantTimeEq;
 
-use crate::command::{self, Part, Plan, wrong_number};
+use crate::command::{self, Part, Plan, wrong_arity};
 use crate::node::Node;
 use crate::peer::VERSION;
 use crate::reply::{NO_INTEGER, Refusal, Reply};
@@ -54,13 +54,15 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// The parts that have to be run. `number` joins those of a transaction.
+    /// The parts that have to be run. Those of a transaction are tagged with `number`.
     pub(crate) fn parts(&self, number: u32) -> Vec<Part> {
         match self {
             Self::Run(plan) => plan.parts.clone(),
             Self::Transaction(steps) => {
                 let mut parts: Vec<Part> = steps.iter().flat_map(|it| it.parts(number)).collect();
-                parts.iter_mut().for_each(|part| part.transaction = number);
+                for part in &mut parts {
+                    part.transaction = number;
+                }
                 parts
             }
             Self::Reply(_) | Self::Close(_) | Self::Peer(_) => Vec::new(),
@@ -68,12 +70,12 @@ impl Step {
     }
 
     /// The reply, given those of the parts.
-    pub(crate) fn reply(self, ran: &mut impl Iterator<Item = Reply>) -> Reply {
+    pub(crate) fn reply(self, part_replies: &mut impl Iterator<Item = Reply>) -> Reply {
         match self {
             Self::Reply(reply) | Self::Close(reply) => reply,
-            Self::Run(plan) => plan.combine(ran),
+            Self::Run(plan) => plan.combine(part_replies),
             Self::Transaction(steps) => {
-                let replies = steps.into_iter().map(|step| step.reply(ran));
+                let replies = steps.into_iter().map(|step| step.reply(part_replies));
                 Reply::Array(replies.collect())
             }
             Self::Peer(_) => Reply::Null,
@@ -93,8 +95,8 @@ impl Session {
     }
 
     /// Decides what to do with a request.
-    pub(crate) fn next(&mut self, node: &Node, words: &[Bytes]) -> Step {
-        let step = self.step(node, words);
+    pub(crate) fn next(&mut self, node: &Node, args: &[Bytes]) -> Step {
+        let step = self.step(node, args);
         let step = step.unwrap_or_else(|refusal| Step::Reply(Reply::Error(refusal)));
         let Some(transaction) = &mut self.transaction else {
             return step;
@@ -107,8 +109,8 @@ impl Session {
             }
             Step::Reply(Reply::Simple(text)) if text == "MULTI" => Step::Reply(Reply::OK),
             Step::Run(_) | Step::Reply(_) => {
-                let size = |word: &Bytes| size_of::<Bytes>() + word.len();
-                transaction.size += words.iter().map(size).sum::<usize>();
+                let size = |arg: &Bytes| size_of::<Bytes>() + arg.len();
+                transaction.size += args.iter().map(size).sum::<usize>();
                 if transaction.size > REQUEST_BYTES_MAX {
                     transaction.commands.clear();
                     transaction.is_refused = true;
@@ -121,21 +123,21 @@ impl Session {
         }
     }
 
-    fn step(&mut self, node: &Node, words: &[Bytes]) -> Result<Step, Refusal> {
-        let name = words[0].to_ascii_lowercase();
-        match (name.as_slice(), words.len()) {
-            (b"lockring.peer", 3) if words[1] == VERSION => {
-                return Ok(Step::Peer(words[2].clone()));
+    fn step(&mut self, node: &Node, args: &[Bytes]) -> Result<Step, Refusal> {
+        let name = args[0].to_ascii_lowercase();
+        match (name.as_slice(), args.len()) {
+            (b"lockring.peer", 3) if args[1] == VERSION => {
+                return Ok(Step::Peer(args[2].clone()));
             }
             (b"lockring.peer", _) => return Err("ERR another version of the cache".into()),
             // A web page can make a browser send a request to the cache. Without this, the lines of
             // its body would be run as commands.
             (b"post" | b"host:", _) => return Ok(Step::Close(Reply::Null)),
             (b"auth", _) => {
-                self.auth(node, &words[1..])?;
+                self.auth(node, &args[1..])?;
                 return Ok(Step::Reply(Reply::OK));
             }
-            (b"hello", _) => return self.hello(node, &words[1..]).map(Step::Reply),
+            (b"hello", _) => return self.hello(node, &args[1..]).map(Step::Reply),
             (b"quit", _) => return Ok(Step::Close(Reply::OK)),
             (b"reset", 1) => {
                 *self = Self::new(self.id, node.config.password.is_none());
@@ -150,44 +152,60 @@ impl Session {
                 // `next` replies `OK`, and does not add this to the transaction.
                 return Ok(Step::Reply(Reply::Simple("MULTI".into())));
             }
-            (b"exec" | b"discard", 1) => return self.end_transaction(name == b"exec"),
+            (b"exec", 1) => return self.exec(),
+            (b"discard", 1) => {
+                self.end_transaction()?;
+                return Ok(Step::Reply(Reply::OK));
+            }
             _ => {}
         }
-        if let Some(plan) = command::plan(words, node.keys_total_for(&name))? {
+        if let Some(plan) = command::plan(args, node.keys_total_for(&name))? {
             return Ok(Step::Run(plan));
         }
-        self.inform(node, &name, words).map(Step::Reply)
+        self.keyless_command(node, &name, args).map(Step::Reply)
     }
 
-    fn end_transaction(&mut self, runs: bool) -> Result<Step, Refusal> {
-        let without = "ERR EXEC and DISCARD need a MULTI before them";
-        let transaction = self.transaction.take().ok_or(without)?;
-        match (runs, transaction.is_refused) {
-            (false, _) => Ok(Step::Reply(Reply::OK)),
-            (true, false) => Ok(Step::Transaction(transaction.commands)),
-            (true, true) => {
-                Err("EXECABORT Transaction discarded because of previous errors.".into())
-            }
+    fn exec(&mut self) -> Result<Step, Refusal> {
+        let transaction = self.end_transaction()?;
+        if transaction.is_refused {
+            return Err("EXECABORT Transaction discarded because of previous errors.".into());
         }
+        Ok(Step::Transaction(transaction.commands))
+    }
+
+    fn end_transaction(&mut self) -> Result<Transaction, Refusal> {
+        let error = "ERR EXEC and DISCARD need a MULTI before them";
+        self.transaction.take().ok_or_else(|| error.into())
     }
 
     /// Commands that do not use any key.
-    fn inform(&mut self, node: &Node, name: &[u8], words: &[Bytes]) -> Result<Reply, Refusal> {
-        Ok(match (name, words) {
+    fn keyless_command(
+        &mut self,
+        node: &Node,
+        name: &[u8],
+        args: &[Bytes],
+    ) -> Result<Reply, Refusal> {
+        Ok(match (name, args) {
             (b"ping", [_]) => Reply::Simple("PONG".into()),
             (b"ping" | b"echo", [_, text]) => Reply::Bulk(text.clone()),
             (b"select", [_, database]) => match integer(database).ok_or(NO_INTEGER)? {
                 0 => Reply::OK,
                 _ => return Err("ERR DB index is out of range".into()),
             },
-            (b"client", [_, verb, rest @ ..]) => self.client(&verb.to_ascii_lowercase(), rest)?,
-            // Clients get along without a description of the commands.
-            (b"command", [_, verb, ..]) if verb.eq_ignore_ascii_case(b"count") => Reply::Integer(0),
-            (b"command", [_, verb, ..]) if verb.eq_ignore_ascii_case(b"docs") => {
+            (b"client", [_, subcommand, rest @ ..]) => {
+                self.client(&subcommand.to_ascii_lowercase(), rest)?
+            }
+            // Clients work without a description of the commands.
+            (b"command", [_, subcommand, ..]) if subcommand.eq_ignore_ascii_case(b"count") => {
+                Reply::Integer(0)
+            }
+            (b"command", [_, subcommand, ..]) if subcommand.eq_ignore_ascii_case(b"docs") => {
                 Reply::Map(Vec::new())
             }
             (b"command", _) => Reply::Array(Vec::new()),
-            (b"config", [_, verb, patterns @ ..]) if verb.eq_ignore_ascii_case(b"get") => {
+            (b"config", [_, subcommand, patterns @ ..])
+                if subcommand.eq_ignore_ascii_case(b"get") =>
+            {
                 settings(node, patterns)
             }
             (b"info", _) => Reply::Text(info(node)),
@@ -195,14 +213,14 @@ impl Session {
         })
     }
 
-    fn auth(&mut self, node: &Node, words: &[Bytes]) -> Result<(), Refusal> {
-        let (user, password) = match words {
+    fn auth(&mut self, node: &Node, args: &[Bytes]) -> Result<(), Refusal> {
+        let (user, password) = match args {
             [_] if node.config.password.is_none() => {
                 return Err("ERR AUTH <password> called without any password configured".into());
             }
             [password] => (&b"default"[..], password),
             [user, password] => (&**user, password),
-            _ => return Err(wrong_number("auth")),
+            _ => return Err(wrong_arity("auth")),
         };
         if user != b"default" || !is_password(node, password) {
             return Err("WRONGPASS invalid username-password pair or user is disabled.".into());
@@ -211,14 +229,14 @@ impl Session {
         Ok(())
     }
 
-    fn hello(&mut self, node: &Node, words: &[Bytes]) -> Result<Reply, Refusal> {
-        let proto = match words.first().map(|version| integer(version)) {
+    fn hello(&mut self, node: &Node, args: &[Bytes]) -> Result<Reply, Refusal> {
+        let proto = match args.first().map(|version| integer(version)) {
             None => self.proto,
             Some(Some(2)) => Proto::Resp2,
             Some(Some(3)) => Proto::Resp3,
             Some(_) => return Err("NOPROTO unsupported protocol version".into()),
         };
-        let mut options = words.get(1..).unwrap_or_default();
+        let mut options = args.get(1..).unwrap_or_default();
         while let [option, rest @ ..] = options {
             options = match (&*option.to_ascii_lowercase(), rest) {
                 (b"auth", [_, _, after @ ..]) => {
@@ -226,7 +244,7 @@ impl Session {
                     after
                 }
                 (b"setname", [name, after @ ..]) => {
-                    self.name = plain_name(name)?;
+                    self.name = valid_name(name)?;
                     after
                 }
                 _ => return Err("ERR Syntax error in HELLO".into()),
@@ -255,18 +273,18 @@ impl Session {
         Ok(Reply::Map(pairs.collect()))
     }
 
-    fn client(&mut self, verb: &[u8], words: &[Bytes]) -> Result<Reply, Refusal> {
-        Ok(match (verb, words) {
+    fn client(&mut self, subcommand: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
+        Ok(match (subcommand, args) {
             (b"id", []) => Reply::count(self.id as usize),
             (b"getname", []) if self.name.is_empty() => Reply::Null,
             (b"getname", []) => Reply::Bulk(self.name.clone()),
             (b"setname", [name]) => {
-                self.name = plain_name(name)?;
+                self.name = valid_name(name)?;
                 Reply::OK
             }
             // These have no effect here.
             (b"setinfo", [_, _]) | (b"no-evict" | b"no-touch", [_]) => Reply::OK,
-            _ => return Err(unknown(&[b"client ", verb].concat())),
+            _ => return Err(unknown(&[b"client ", subcommand].concat())),
         })
     }
 }
@@ -287,7 +305,7 @@ fn is_password(node: &Node, given: &[u8]) -> bool {
     wanted.is_none_or(|wanted| wanted.as_bytes().ct_eq(given).into())
 }
 
-fn plain_name(name: &Bytes) -> Result<Bytes, Refusal> {
+fn valid_name(name: &Bytes) -> Result<Bytes, Refusal> {
     let is_plain = name.iter().all(u8::is_ascii_graphic);
     if !is_plain || name.len() > NAME_BYTES_MAX {
         return Err(
@@ -336,9 +354,9 @@ fn settings(node: &Node, patterns: &[Bytes]) -> Reply {
 }
 
 fn info(node: &Node) -> String {
-    let (keys, bytes, tally) = {
+    let (keys, bytes, stats) = {
         let store = node.store.lock();
-        (store.len(), store.bytes(), store.tally)
+        (store.len(), store.bytes(), store.stats)
     };
     let counters = &node.counters;
     let clients = counters.connections.load(Ordering::Relaxed)
@@ -361,9 +379,9 @@ fn info(node: &Node) -> String {
         node.started.elapsed().as_secs(),
         node.config.memory,
         counters.commands.load(Ordering::Relaxed),
-        tally.hits,
-        tally.misses,
-        tally.evictions,
-        tally.expiries,
+        stats.hits,
+        stats.misses,
+        stats.evictions,
+        stats.expiries,
     )
 }

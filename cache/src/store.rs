@@ -27,10 +27,10 @@ pub(crate) const NEVER: u64 = u64::MAX;
 const ENTRY_BYTES: u64 = 200;
 /// Maximum length of a key and its value together.
 const LENGTH_MAX: u64 = 8 << 20;
-/// A single value can have at most this part of the memory.
-const PART_MAX: u64 = 4;
+/// A key and its value can take at most the memory limit divided by this.
+const MEMORY_DIVISOR: u64 = 4;
 
-/// quick_cache does not count more uses of a key.
+/// The access count of a key saturates at this value, as in quick_cache.
 const USES_MAX: u8 = 2;
 
 /// After this number of keys, a sweep pauses, so that others can use the store.
@@ -46,12 +46,13 @@ pub(crate) struct Entry {
     value: Option<Bytes>,
     /// When it expires, in milliseconds of the wall clock, or [`NEVER`].
     pub(crate) expires: u64,
-    /// How often it was read or replaced. This moves with it, so that it is not evicted first.
+    /// How often it was read or replaced. The count moves to a new owner with the entry, so that a
+    /// hot key is not evicted first there.
     uses: Cell<u8>,
 }
 
 impl Entry {
-    fn more_uses(&self) -> u8 {
+    fn incremented_uses(&self) -> u8 {
         USES_MAX.min(self.uses.get() + 1)
     }
 }
@@ -79,7 +80,7 @@ impl Lifecycle<Key, Entry> for Evicted {
 
 /// Counters since the start of the process.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct Stats {
     pub(crate) hits: u64,
     pub(crate) misses: u64,
     pub(crate) evictions: u64,
@@ -103,6 +104,14 @@ pub(crate) struct SlotVersion {
     pub(crate) changes: u64,
 }
 
+/// The changes to the keys of a slot.
+#[derive(Clone, Copy, Debug, Default)]
+struct SlotChanges {
+    count: u64,
+    /// The [`Store::clock`] of the last change.
+    last_at: u64,
+}
+
 /// See the documentation of this module.
 #[derive(Debug)]
 pub(crate) struct Store {
@@ -111,13 +120,12 @@ pub(crate) struct Store {
     /// All keys, by slot.
     keys: BTreeSet<(u16, Key)>,
     epochs: Vec<u64>,
-    /// How often the keys of each slot were changed, and the [`Self::clock`] of the last change.
-    changes: Vec<(u64, u64)>,
+    changes: Vec<SlotChanges>,
     /// The time of the current commands, on the clock of the node.
     pub(crate) clock: u64,
     /// How long expired values are kept, in milliseconds.
     keeps_expired_ms: u64,
-    pub(crate) tally: Tally,
+    pub(crate) stats: Stats,
 }
 
 impl Store {
@@ -131,10 +139,10 @@ impl Store {
             evicted,
             keys: BTreeSet::new(),
             epochs: vec![0; SLOTS],
-            changes: vec![(0, 0); SLOTS],
+            changes: vec![SlotChanges::default(); SLOTS],
             clock: 0,
             keeps_expired_ms,
-            tally: Tally::default(),
+            stats: Stats::default(),
         }
     }
 
@@ -147,11 +155,13 @@ impl Store {
     /// Reads a key, and counts a hit or a miss. After a hit, the key is less likely to be evicted.
     pub(crate) fn get(&mut self, key: &[u8], now: u64) -> Option<Bytes> {
         let entry = self.cache.get(key).filter(|entry| now < entry.expires);
-        entry.inspect(|entry| entry.uses.set(entry.more_uses()));
+        if let Some(entry) = entry {
+            entry.uses.set(entry.incremented_uses());
+        }
         let value = entry.and_then(|entry| entry.value.clone());
         match value {
-            Some(_) => self.tally.hits += 1,
-            None => self.tally.misses += 1,
+            Some(_) => self.stats.hits += 1,
+            None => self.stats.misses += 1,
         }
         value
     }
@@ -167,17 +177,18 @@ impl Store {
     pub(crate) fn version(&self, slot: u16) -> SlotVersion {
         SlotVersion {
             epoch: self.epoch(slot),
-            changes: self.changes[usize::from(slot)].0,
+            changes: self.changes[usize::from(slot)].count,
         }
     }
 
     fn note_change(&mut self, slot: u16) {
         let changes = &mut self.changes[usize::from(slot)];
-        *changes = (changes.0 + 1, self.clock);
+        changes.count += 1;
+        changes.last_at = self.clock;
     }
 
     pub(crate) fn changed_at(&self, slot: u16) -> u64 {
-        self.changes[usize::from(slot)].1
+        self.changes[usize::from(slot)].last_at
     }
 
     pub(crate) fn uses(&self, key: &[u8]) -> u8 {
@@ -186,8 +197,11 @@ impl Store {
 
     /// Counts the uses that a key has had at another node.
     pub(crate) fn add_uses(&self, key: &[u8], uses: u8) {
-        for entry in (0..uses).filter_map(|_| self.cache.get(key)) {
-            entry.uses.set(entry.more_uses());
+        for _ in 0..uses {
+            // Each `get` also counts as an access in quick_cache.
+            if let Some(entry) = self.cache.get(key) {
+                entry.uses.set(entry.incremented_uses());
+            }
         }
     }
 
@@ -200,11 +214,11 @@ impl Store {
         expires: u64,
     ) -> Result<(), String> {
         let length = (key.len() + value.len()) as u64;
-        let most = self.length_max();
-        if length > most {
+        let max = self.length_max();
+        if length > max {
             return Err(format!(
                 "ERR the value is too large: it has {length} bytes with its key, the maximum is \
-                 {most}"
+                 {max}"
             ));
         }
         self.note_change(slot);
@@ -229,7 +243,7 @@ impl Store {
     }
 
     fn length_max(&self) -> u64 {
-        LENGTH_MAX.min(self.cache.capacity() / PART_MAX)
+        LENGTH_MAX.min(self.cache.capacity() / MEMORY_DIVISOR)
     }
 
     fn insert(&mut self, slot: u16, key: &[u8], value: Option<Bytes>, expires: u64) {
@@ -239,14 +253,16 @@ impl Store {
             slot,
             value,
             expires,
-            uses: Cell::new(self.cache.peek(&key).map_or(0, Entry::more_uses)),
+            uses: Cell::new(self.cache.peek(&key).map_or(0, Entry::incremented_uses)),
         };
         self.cache.insert(key.clone(), entry);
-        for gone in take(&mut *self.evicted.0.lock()) {
+        for (evicted_slot, evicted_key) in take(&mut *self.evicted.0.lock()) {
             // A replaced entry is also reported as evicted.
-            if !(gone.1 == key && take(&mut is_replaced)) {
-                self.keys.remove(&gone);
-                self.tally.evictions += 1;
+            if is_replaced && evicted_key == key {
+                is_replaced = false;
+            } else {
+                self.keys.remove(&(evicted_slot, evicted_key));
+                self.stats.evictions += 1;
             }
         }
     }
@@ -305,8 +321,8 @@ impl Store {
         self.epochs[usize::from(slot)]
     }
 
-    /// Continues a slot under a new epoch. Its values are valid only if they are of epoch `valid`.
-    pub(crate) fn renew(&mut self, slot: u16, valid: u64, epoch: u64) {
+    /// Sets the epoch of a slot. Removes its values, unless they were stored under epoch `valid`.
+    pub(crate) fn set_epoch(&mut self, slot: u16, valid: u64, epoch: u64) {
         if self.epoch(slot) != valid {
             self.clear(slot);
         }
@@ -318,14 +334,17 @@ impl Store {
         let until = now.saturating_sub(self.keeps_expired_ms);
         let mut seen = 0;
         for _ in 0..SLOTS {
-            let is_over = |key: &&Key| {
-                let entry = self.cache.peek(&***key);
-                entry.is_some_and(|entry| entry.expires <= until)
-            };
-            let keys = self.range(slot, None).inspect(|_| seen += 1);
-            for key in keys.filter(is_over).cloned().collect::<Vec<_>>() {
+            let mut expired = Vec::new();
+            for key in self.range(slot, None) {
+                seen += 1;
+                let entry = self.cache.peek(&**key);
+                if entry.is_some_and(|entry| entry.expires <= until) {
+                    expired.push(key.clone());
+                }
+            }
+            for key in expired {
                 self.remove(slot, &key, now);
-                self.tally.expiries += 1;
+                self.stats.expiries += 1;
             }
             slot = (slot + 1) % SLOTS as u16;
             if seen >= KEYS_PER_SWEEP {
@@ -367,7 +386,7 @@ mod tests {
             (0..7).map(|slot| keys(&store, slot)).sum::<usize>(),
             store.len()
         );
-        assert_eq!(store.len() as u64 + store.tally.evictions, 10_000);
+        assert_eq!(store.len() as u64 + store.stats.evictions, 10_000);
         let error = store
             .put(0, b"k", vec![0; 300_000].into(), NEVER)
             .unwrap_err();
@@ -381,7 +400,7 @@ mod tests {
             store.put(3, b"k", vec![0; length].into(), NEVER).unwrap();
         }
         assert_eq!((store.len(), keys(&store, 3)), (1, 1));
-        assert_eq!(store.tally.evictions, 0);
+        assert_eq!(store.stats.evictions, 0);
         assert_eq!(store.remove(3, b"k", 0).map(|value| value.len()), Some(99));
         assert_eq!((store.len(), store.bytes()), (0, 0));
     }
@@ -389,11 +408,11 @@ mod tests {
     #[test]
     fn values_of_another_epoch_are_removed() {
         let mut store = Store::new(1 << 20, 0);
-        store.renew(5, 0, 7);
+        store.set_epoch(5, 0, 7);
         store.put(5, b"k", "v".into(), NEVER).unwrap();
-        store.renew(5, 7, 9);
+        store.set_epoch(5, 7, 9);
         assert_eq!(keys(&store, 5), 1);
-        store.renew(5, 8, 10);
+        store.set_epoch(5, 8, 10);
         assert_eq!(keys(&store, 5), 0);
     }
 

@@ -32,6 +32,7 @@ pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 /// The TLS settings of a cache node.
 #[derive(Clone, Debug)]
 pub struct Tls {
+    /// The certificate, the key and the CA.
     files: [PathBuf; 3],
     loaded: Arc<Mutex<Loaded>>,
 }
@@ -81,8 +82,9 @@ impl Tls {
     }
 
     fn reload(&self, address: &str) -> Result<(), String> {
-        let (new, mut old) = (Loaded::read(&self.files)?, self.loaded.lock());
-        if (&new.chain, &new.cas) != (&old.chain, &old.cas) {
+        let new = Loaded::read(&self.files)?;
+        let mut old = self.loaded.lock();
+        if new.chain != old.chain || new.cas != old.cas {
             new.check(address)?;
             *old = new;
             tracing::info!("reloaded the certificates");

@@ -7,7 +7,7 @@ use crate::command::Part;
 use crate::reply::{NO_INTEGER, Refusal, Reply, SYNTAX};
 use crate::store::{NEVER, SlotVersion, Store};
 
-/// Runs commands at one time.
+/// Runs commands on the store. All of them see the same current time.
 #[derive(Debug)]
 pub(crate) struct Runner<'a> {
     pub(crate) store: &'a mut Store,
@@ -18,31 +18,31 @@ pub(crate) struct Runner<'a> {
 impl Runner<'_> {
     /// Runs a part for one of its slots.
     pub(crate) fn run(&mut self, part: &Part, slot: u16) -> Reply {
-        let replied = self.try_run(slot, &part.words);
+        let replied = self.try_run(slot, &part.args);
         replied.unwrap_or_else(Reply::Error)
     }
 
-    fn try_run(&mut self, slot: u16, words: &[Bytes]) -> Result<Reply, Refusal> {
-        let key = words.get(1).cloned().unwrap_or_default();
-        Ok(match &*words[0] {
+    fn try_run(&mut self, slot: u16, args: &[Bytes]) -> Result<Reply, Refusal> {
+        let key = args.get(1).cloned().unwrap_or_default();
+        Ok(match &*args[0] {
             b"get" => bulk(self.store.get(&key, self.now)),
-            b"set" => return self.set(slot, &key, words),
+            b"set" => return self.set(slot, &key, args),
             b"setex" => {
-                let expires = self.expiry("setex", b"ex", &words[2], 1)?;
-                self.put(slot, &key, words[3].clone(), expires)?
+                let expires = self.expiry("setex", b"ex", &args[2], 1)?;
+                self.put(slot, &key, args[3].clone(), expires)?
             }
             b"psetex" => {
-                let expires = self.expiry("psetex", b"px", &words[2], 1)?;
-                self.put(slot, &key, words[3].clone(), expires)?
+                let expires = self.expiry("psetex", b"px", &args[2], 1)?;
+                self.put(slot, &key, args[3].clone(), expires)?
             }
             b"setnx" if self.store.peek(&key, self.now).is_some() => Reply::Integer(0),
             b"setnx" => {
-                self.put(slot, &key, words[2].clone(), NEVER)?;
+                self.put(slot, &key, args[2].clone(), NEVER)?;
                 Reply::Integer(1)
             }
             b"getset" => {
                 let old = self.store.get(&key, self.now);
-                self.put(slot, &key, words[2].clone(), NEVER)?;
+                self.put(slot, &key, args[2].clone(), NEVER)?;
                 bulk(old)
             }
             b"getdel" => {
@@ -50,10 +50,10 @@ impl Runner<'_> {
                 self.store.remove(slot, &key, self.now);
                 bulk(old)
             }
-            b"getex" => return self.getex(&key, words),
+            b"getex" => return self.getex(&key, args),
             b"append" => {
                 let (old, expires) = self.old(&key);
-                let value = [&*old, &*words[2]].concat();
+                let value = [&*old, &*args[2]].concat();
                 let length = value.len();
                 self.put(slot, &key, value.into(), expires)?;
                 Reply::count(length)
@@ -61,9 +61,9 @@ impl Runner<'_> {
             b"strlen" => Reply::count(self.store.get(&key, self.now).map_or(0, |it| it.len())),
             b"incr" => return self.add(slot, &key, 1),
             b"decr" => return self.add(slot, &key, -1),
-            b"incrby" => return self.add(slot, &key, integer(&words[2]).ok_or(NO_INTEGER)?),
+            b"incrby" => return self.add(slot, &key, integer(&args[2]).ok_or(NO_INTEGER)?),
             b"decrby" => {
-                let by = integer(&words[2]).ok_or(NO_INTEGER)?.checked_neg();
+                let by = integer(&args[2]).ok_or(NO_INTEGER)?.checked_neg();
                 return self.add(slot, &key, by.ok_or("ERR decrement would overflow")?);
             }
             b"del" | b"unlink" => {
@@ -84,24 +84,24 @@ impl Runner<'_> {
                 }
                 Reply::Integer(has_expiry.into())
             }
-            b"expire" => return self.expire(slot, "expire", b"ex", words),
-            b"pexpire" => return self.expire(slot, "pexpire", b"px", words),
-            b"expireat" => return self.expire(slot, "expireat", b"exat", words),
-            b"pexpireat" => return self.expire(slot, "pexpireat", b"pxat", words),
-            b"fill" => self.fill(slot, &key, words),
-            _ => return self.run_for_all_keys(slot, words),
+            b"expire" => return self.expire(slot, "expire", b"ex", args),
+            b"pexpire" => return self.expire(slot, "pexpire", b"px", args),
+            b"expireat" => return self.expire(slot, "expireat", b"exat", args),
+            b"pexpireat" => return self.expire(slot, "pexpireat", b"pxat", args),
+            b"fill" => self.fill(slot, &key, args),
+            _ => return self.run_for_all_keys(slot, args),
         })
     }
 
-    fn run_for_all_keys(&mut self, slot: u16, words: &[Bytes]) -> Result<Reply, Refusal> {
-        Ok(match &*words[0] {
+    fn run_for_all_keys(&mut self, slot: u16, args: &[Bytes]) -> Result<Reply, Refusal> {
+        Ok(match &*args[0] {
             b"dbsize" => Reply::count(self.store.entries(slot, None, self.now).count()),
             b"flushall" | b"flushdb" => {
                 self.store.clear(slot);
                 Reply::OK
             }
-            b"keys" => self.keys(slot, Some(&words[1]))?,
-            b"scan" => self.scan(slot, &words[2..])?,
+            b"keys" => self.keys(slot, Some(&args[1]))?,
+            b"scan" => self.scan(slot, &args[2..])?,
             _ => return Err("ERR this node does not know the command yet".into()),
         })
     }
@@ -119,32 +119,38 @@ impl Runner<'_> {
         })
     }
 
-    fn set(&mut self, slot: u16, key: &[u8], words: &[Bytes]) -> Result<Reply, Refusal> {
-        let value = words[2].clone();
-        if words.len() == 3 {
+    fn set(&mut self, slot: u16, key: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
+        let value = args[2].clone();
+        if args.len() == 3 {
             return self.put(slot, key, value, NEVER);
         }
-        let options = Options::parse(&words[3..], &[b"nx", b"xx", b"get", b"keepttl"])?;
+        let options = Options::parse(&args[3..], &[b"nx", b"xx", b"get", b"keepttl"])?;
         let mut expires = self.expiry("set", &options.expiry, options.number, 1)?;
         let before = self.store.peek(key, self.now).map(|(_, expires)| expires);
-        if let Some(kept) = before.filter(|_| options.expiry == b"keepttl") {
+        if let Some(kept) = before
+            && options.expiry == b"keepttl"
+        {
             expires = kept;
         }
         let is_set = options
             .exists
             .is_none_or(|exists| exists == before.is_some());
         // Only with `GET`, the command reads the value, which counts as a hit or a miss.
-        let old = options
-            .shows_old
-            .then(|| bulk(self.store.get(key, self.now)));
+        let reply = if options.returns_old {
+            bulk(self.store.get(key, self.now))
+        } else if is_set {
+            Reply::OK
+        } else {
+            Reply::Null
+        };
         if is_set {
             self.put(slot, key, value, expires)?;
         }
-        Ok(old.unwrap_or(if is_set { Reply::OK } else { Reply::Null }))
+        Ok(reply)
     }
 
-    fn getex(&mut self, key: &[u8], words: &[Bytes]) -> Result<Reply, Refusal> {
-        let options = Options::parse(&words[2..], &[b"persist"])?;
+    fn getex(&mut self, key: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
+        let options = Options::parse(&args[2..], &[b"persist"])?;
         let value = self.store.get(key, self.now);
         if value.is_some() && !options.expiry.is_empty() {
             let expires = self.expiry("getex", &options.expiry, options.number, 1)?;
@@ -168,9 +174,9 @@ impl Runner<'_> {
     }
 
     /// When a key expires, in milliseconds of the wall clock. This can be in the past, but is at
-    /// least 1. `number` has the unit `ex`, `px`, `exat` or `pxat`, and must be at least `least`.
+    /// least 1. `number` has the unit `ex`, `px`, `exat` or `pxat`, and must be at least `min`.
     /// For any other unit, the result is [`NEVER`].
-    fn expiry(&self, name: &str, unit: &[u8], number: &[u8], least: i64) -> Result<u64, Refusal> {
+    fn expiry(&self, name: &str, unit: &[u8], number: &[u8], min: i64) -> Result<u64, Refusal> {
         let now = i64::try_from(self.now).unwrap_or(i64::MAX);
         let (scale, start) = match unit {
             b"ex" => (1000, now),
@@ -180,7 +186,7 @@ impl Runner<'_> {
             _ => return Ok(NEVER),
         };
         let number = integer(number).ok_or(NO_INTEGER)?;
-        let time = number.checked_mul(scale).filter(|_| number >= least);
+        let time = number.checked_mul(scale).filter(|_| number >= min);
         let time = time.and_then(|time| time.checked_add(start));
         let time = time.ok_or_else(|| format!("ERR invalid expire time in '{name}' command"))?;
         Ok(u64::try_from(time).unwrap_or(0).max(1))
@@ -191,19 +197,19 @@ impl Runner<'_> {
         slot: u16,
         name: &str,
         unit: &[u8],
-        words: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Reply, Refusal> {
-        let allows = conditions(&words[3..])?;
-        let expires = self.expiry(name, unit, &words[2], i64::MIN)?;
+        let allows = conditions(&args[3..])?;
+        let expires = self.expiry(name, unit, &args[2], i64::MIN)?;
         let before = self
             .store
-            .peek(&words[1], self.now)
+            .peek(&args[1], self.now)
             .map(|(_, expires)| expires);
         let is_changed = before.is_some_and(|before| allows(before, expires));
         if is_changed && expires <= self.now {
-            self.store.remove(slot, &words[1], self.now);
+            self.store.remove(slot, &args[1], self.now);
         } else if is_changed {
-            self.store.expire(&words[1], expires);
+            self.store.expire(&args[1], expires);
         }
         Ok(Reply::Integer(is_changed.into()))
     }
@@ -252,15 +258,15 @@ impl Runner<'_> {
         }
     }
 
-    /// `fill KEY EPOCH CHANGES LIVES_FOR_MS [VALUE]`
-    fn fill(&mut self, slot: u16, key: &[u8], words: &[Bytes]) -> Reply {
-        let number = |word: &Bytes| std::str::from_utf8(word).ok()?.parse::<u64>().ok();
-        let numbers = [2, 3, 4].map(|nth| words.get(nth).and_then(number));
-        let [Some(epoch), Some(changes), Some(lives_for)] = numbers else {
+    /// `fill KEY EPOCH CHANGES TTL_MS [VALUE]`
+    fn fill(&mut self, slot: u16, key: &[u8], args: &[Bytes]) -> Reply {
+        let number = |arg: &Bytes| std::str::from_utf8(arg).ok()?.parse::<u64>().ok();
+        let numbers = [2, 3, 4].map(|nth| args.get(nth).and_then(number));
+        let [Some(epoch), Some(changes), Some(ttl_ms)] = numbers else {
             return Reply::Error(NO_INTEGER.into());
         };
-        let value = words.get(5).cloned();
-        let expires = self.now.saturating_add(lives_for);
+        let value = args.get(5).cloned();
+        let expires = self.now.saturating_add(ttl_ms);
         let version = SlotVersion { epoch, changes };
         self.store.fill(slot, key, value, expires, version);
         Reply::OK
@@ -281,36 +287,36 @@ struct Options<'a> {
     /// `XX`: the key must exist. `NX`: it must not.
     exists: Option<bool>,
     /// `GET`: the reply is the old value.
-    shows_old: bool,
+    returns_old: bool,
 }
 
 impl<'a> Options<'a> {
     /// `flags` are the options without a number that the command has.
-    fn parse(words: &'a [Bytes], flags: &[&[u8]]) -> Result<Self, Refusal> {
+    fn parse(args: &'a [Bytes], flags: &[&[u8]]) -> Result<Self, Refusal> {
         let mut options = Self::default();
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            let word = word.to_ascii_lowercase();
-            let has_number = matches!(&*word, b"ex" | b"px" | b"exat" | b"pxat");
-            match &*word {
+        let mut args = args.iter();
+        while let Some(arg) = args.next() {
+            let arg = arg.to_ascii_lowercase();
+            let has_number = matches!(&*arg, b"ex" | b"px" | b"exat" | b"pxat");
+            match &*arg {
                 flag if !has_number && !flags.contains(&flag) => return Err(SYNTAX.into()),
                 b"nx" | b"xx" => {
-                    let exists = word == b"xx";
+                    let exists = arg == b"xx";
                     let other = options.exists.replace(exists);
                     if other.is_some_and(|other| other != exists) {
                         return Err(SYNTAX.into());
                     }
                 }
-                b"get" => options.shows_old = true,
+                b"get" => options.returns_old = true,
                 // The options for the expiry exclude each other, but each may be repeated.
-                _ if !options.expiry.is_empty() && options.expiry != word => {
+                _ if !options.expiry.is_empty() && options.expiry != arg => {
                     return Err(SYNTAX.into());
                 }
                 _ => {
                     if has_number {
-                        options.number = words.next().ok_or(SYNTAX)?;
+                        options.number = args.next().ok_or(SYNTAX)?;
                     }
-                    options.expiry = word;
+                    options.expiry = arg;
                 }
             }
         }
@@ -320,15 +326,19 @@ impl<'a> Options<'a> {
 
 /// Parses the conditions of `EXPIRE`. The result says whether they allow a change from one time to
 /// another. A key that does not expire counts as the one that expires last.
-fn conditions(words: &[Bytes]) -> Result<impl Fn(u64, u64) -> bool, Refusal> {
+fn conditions(args: &[Bytes]) -> Result<impl Fn(u64, u64) -> bool, Refusal> {
     let known = ["nx", "xx", "gt", "lt"];
-    let is = |word: &[u8], option: &str| word.eq_ignore_ascii_case(option.as_bytes());
-    let unknown = |word: &&Bytes| !known.iter().any(|option| is(word, option));
-    if let Some(word) = words.iter().find(unknown) {
-        let word = String::from_utf8_lossy(word);
-        return Err(format!("ERR Unsupported option {word}").into());
+    let is = |arg: &[u8], option: &str| arg.eq_ignore_ascii_case(option.as_bytes());
+    let unknown = |arg: &&Bytes| !known.iter().any(|option| is(arg, option));
+    if let Some(arg) = args.iter().find(unknown) {
+        let arg = String::from_utf8_lossy(arg);
+        return Err(format!("ERR Unsupported option {arg}").into());
     }
-    let [nx, xx, gt, lt] = known.map(|option| words.iter().any(|word| is(word, option)));
+    let has = |option: &str| args.iter().any(|arg| is(arg, option));
+    let nx = has("nx");
+    let xx = has("xx");
+    let gt = has("gt");
+    let lt = has("lt");
     if nx && (xx || gt || lt) {
         return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into());
     }

@@ -32,7 +32,7 @@ impl<'a> Glob<'a> {
     }
 }
 
-/// Only the last `*` is tried again with more bytes, so the time is not exponential.
+/// Backtracks only to the last `*`, so the time is not exponential.
 fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     // The pattern after the last `*`, and the text that it was tried with.
     let mut star: Option<(&[u8], &[u8])> = None;

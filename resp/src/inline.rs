@@ -1,31 +1,31 @@
-//! Splits an inline command into words. An inline command is sent as a line of text, for example
-//! with telnet.
+//! Splits an inline command into arguments. An inline command is sent as a line of text, for
+//! example with telnet.
 //!
-//! The rules are those of Redis, except for rare control characters. A word can be in double
+//! The rules are those of Redis, except for rare control characters. An argument can be in double
 //! quotes, in single quotes, or without quotes.
 
 use std::ops::Range;
 
-/// Appends the words of `line`, without their quotes, to `text`, and their positions to `words`.
-/// Returns `None` if a quote is not closed, or if a word continues after its closing quote.
-pub(super) fn split(line: &[u8], text: &mut Vec<u8>, words: &mut Vec<Range<usize>>) -> Option<()> {
+/// Appends the arguments of `line`, without their quotes, to `text`, and their positions to `args`.
+/// Returns `None` if a quote is not closed, or if an argument continues after its closing quote.
+pub(super) fn split(line: &[u8], text: &mut Vec<u8>, args: &mut Vec<Range<usize>>) -> Option<()> {
     let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
         let start = text.len();
-        rest = word(rest, text)?.trim_ascii_start();
-        words.push(start..text.len());
+        rest = arg(rest, text)?.trim_ascii_start();
+        args.push(start..text.len());
     }
     Some(())
 }
 
-/// Appends the first word of the line to `text`. Returns the rest of the line.
-fn word<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
+/// Appends the first argument of the line to `text`. Returns the rest of the line.
+fn arg<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         match rest {
             [] => return Some(rest),
             [quote @ (b'"' | b'\''), tail @ ..] => {
                 let rest = quoted(*quote, tail, text)?;
-                // A closing quote ends the word.
+                // A closing quote ends the argument.
                 let is_ended = rest.first().is_none_or(u8::is_ascii_whitespace);
                 return is_ended.then_some(rest);
             }
@@ -78,27 +78,27 @@ fn unescaped(byte: u8) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    fn words(line: &str) -> Option<Vec<String>> {
+    fn args(line: &str) -> Option<Vec<String>> {
         let mut text = Vec::new();
-        let mut words = Vec::new();
-        super::split(line.as_bytes(), &mut text, &mut words)?;
-        let word = |word: std::ops::Range<usize>| String::from_utf8(text[word].to_vec()).unwrap();
-        Some(words.into_iter().map(word).collect())
+        let mut args = Vec::new();
+        super::split(line.as_bytes(), &mut text, &mut args)?;
+        let arg = |arg: std::ops::Range<usize>| String::from_utf8(text[arg].to_vec()).unwrap();
+        Some(args.into_iter().map(arg).collect())
     }
 
     #[test]
     fn a_line_is_split_as_redis_splits_it() {
         assert_eq!(
-            words("  set a  b "),
+            args("  set a  b "),
             Some(vec!["set".into(), "a".into(), "b".into()])
         );
         assert_eq!(
-            words(r#""a \"b\x41\n" 'c\'d'"#),
+            args(r#""a \"b\x41\n" 'c\'d'"#),
             Some(vec!["a \"bA\n".into(), "c'd".into()])
         );
-        assert_eq!(words(""), Some(vec![]));
-        assert_eq!(words("\"\""), Some(vec![String::new()]));
-        assert_eq!(words("\"a"), None);
-        assert_eq!(words("'a'b"), None);
+        assert_eq!(args(""), Some(vec![]));
+        assert_eq!(args("\"\""), Some(vec![String::new()]));
+        assert_eq!(args("\"a"), None);
+        assert_eq!(args("'a'b"), None);
     }
 }

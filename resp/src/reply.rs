@@ -52,7 +52,7 @@ impl<'a> Replies<'a> {
         }
     }
 
-    /// Text for a human reader. Version 3 of the protocol has a type for it.
+    /// Text for a human reader. In RESP3, this is a verbatim string.
     pub fn text(&mut self, text: &str) {
         match self.proto {
             Proto::Resp2 => self.bulk(text.as_bytes()),
@@ -93,8 +93,8 @@ impl<'a> Replies<'a> {
         }
     }
 
-    /// The start of a list of pairs. In version 3 of the protocol, each of them is a list, which
-    /// begins with [`Self::pair`].
+    /// The start of an array of pairs. In RESP3, each pair is a nested array, which begins with
+    /// [`Self::pair`].
     pub fn list_of_pairs(&mut self, length: usize) {
         self.array(match self.proto {
             Proto::Resp2 => length * 2,
@@ -126,7 +126,7 @@ impl<'a> Replies<'a> {
         self.number(kind, length);
     }
 
-    /// The start of a message that answers no request. This number of replies must follow.
+    /// The start of an out-of-band push message. This number of replies must follow.
     pub fn push(&mut self, length: usize) {
         let kind = if self.proto == Proto::Resp3 {
             b'>'

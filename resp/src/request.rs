@@ -1,23 +1,24 @@
-//! Parses requests: arrays of strings, or *inline* requests, which are lines as people type them.
+//! Parses requests: arrays of bulk strings, or *inline* requests, which are lines as people type
+//! them.
 //!
 //! The input is a slice that begins with the first unread request. The parser remembers how far it
 //! has read, so that a long request that arrives in pieces is parsed only once. It stores where
-//! each word begins and ends, and reserves no memory for words that have not arrived.
+//! each argument begins and ends, and reserves no memory for arguments that have not arrived.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use super::inline;
 
-/// Maximum number of words in a request.
-const WORDS_MAX: i64 = 1024 * 1024;
-/// Maximum length of a word. Redis accepts 512 MiB, which is too long for a cache.
+/// Maximum number of arguments in a request.
+const ARGS_MAX: i64 = 1024 * 1024;
+/// Maximum length of an argument. Redis accepts 512 MiB, which is too long for a cache.
 pub const BULK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum length of a line, which contains a number or an inline request.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// For how many words the parser keeps memory between requests.
-const WORDS_KEPT: usize = 1024;
+/// For how many arguments the parser keeps memory between requests.
+const ARGS_KEPT: usize = 1024;
 
 /// What is wrong with a request. The connection is closed after this error.
 pub type ProtocolError = Cow<'static, str>;
@@ -25,7 +26,7 @@ pub type ProtocolError = Cow<'static, str>;
 /// What the input begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A request with this number of bytes; [`Parser::args`] has its words.
+    /// A request with this number of bytes; [`Parser::args`] has its arguments.
     Command(usize),
     /// This number of bytes without a request, such as an empty line.
     Nothing(usize),
@@ -33,50 +34,50 @@ pub enum Step {
     Incomplete,
 }
 
-/// The words of a request.
+/// The arguments of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Args<'a> {
     pub bytes: &'a [u8],
-    /// Where the words are in `bytes`.
-    pub words: &'a [Range<usize>],
+    /// Where the arguments are in `bytes`.
+    pub ranges: &'a [Range<usize>],
 }
 
 impl<'a> Args<'a> {
     pub fn len(self) -> usize {
-        self.words.len()
+        self.ranges.len()
     }
 
     pub fn is_empty(self) -> bool {
-        self.words.is_empty()
+        self.ranges.is_empty()
     }
 
-    /// The `nth` word. Panics if there are fewer words, so callers check the number first.
+    /// The `nth` argument. Panics if there are fewer arguments, so callers check the number first.
     pub fn get(self, nth: usize) -> &'a [u8] {
-        &self.bytes[self.words[nth].clone()]
+        &self.bytes[self.ranges[nth].clone()]
     }
 
-    /// The words from `nth` on.
+    /// The arguments from `nth` on.
     pub fn from(self, nth: usize) -> Self {
-        let words = self.words.get(nth..).unwrap_or_default();
-        Self { words, ..self }
+        let ranges = self.ranges.get(nth..).unwrap_or_default();
+        Self { ranges, ..self }
     }
 
     pub fn iter(self) -> impl ExactSizeIterator<Item = &'a [u8]> + Clone {
-        self.words.iter().map(|word| &self.bytes[word.clone()])
+        self.ranges.iter().map(|range| &self.bytes[range.clone()])
     }
 }
 
 /// See the documentation of this module.
 #[derive(Debug, Default)]
 pub struct Parser {
-    words: Vec<Range<usize>>,
-    /// Words still to come; 0 between requests.
+    ranges: Vec<Range<usize>>,
+    /// Arguments still to come; 0 between requests.
     left: i64,
-    /// The length of the next word, if the length has been read.
+    /// The length of the next argument, if the length has been read.
     bulk: Option<usize>,
     /// How far the input has been read.
     at: usize,
-    /// The words of an inline request, without their quotes.
+    /// The arguments of an inline request, without their quotes.
     unquoted: Vec<u8>,
     is_inline: bool,
 }
@@ -87,8 +88,8 @@ impl Parser {
     pub fn step(&mut self, input: &[u8]) -> Result<Step, ProtocolError> {
         if self.left == 0 {
             // This also runs when all requests are answered, so an idle client needs little memory.
-            self.words.clear();
-            self.words.shrink_to(WORDS_KEPT);
+            self.ranges.clear();
+            self.ranges.shrink_to(ARGS_KEPT);
             match input.first() {
                 None => return Ok(Step::Incomplete),
                 Some(b'*') => {}
@@ -97,18 +98,18 @@ impl Parser {
             let Some((number, end)) = line(input, 1, "too big mbulk count string")? else {
                 return Ok(Step::Incomplete);
             };
-            let words = integer(number).filter(|words| *words <= WORDS_MAX);
-            let words = words.ok_or("invalid multibulk length")?;
-            if words <= 0 {
+            let count = integer(number).filter(|count| *count <= ARGS_MAX);
+            let count = count.ok_or("invalid multibulk length")?;
+            if count <= 0 {
                 // Redis ignores a negative count, too.
                 return Ok(Step::Nothing(end));
             }
             self.is_inline = false;
-            self.left = words;
+            self.left = count;
             self.at = end;
         }
         while self.left > 0 {
-            if !self.word(input)? {
+            if !self.read_arg(input)? {
                 return Ok(Step::Incomplete);
             }
             self.left -= 1;
@@ -116,7 +117,7 @@ impl Parser {
         Ok(Step::Command(std::mem::take(&mut self.at)))
     }
 
-    /// The words of the request that [`Self::step`] has just found in `input`.
+    /// The arguments of the request that [`Self::step`] has just found in `input`.
     pub fn args<'a>(&'a self, input: &'a [u8]) -> Args<'a> {
         Args {
             bytes: if self.is_inline {
@@ -124,12 +125,12 @@ impl Parser {
             } else {
                 input
             },
-            words: &self.words,
+            ranges: &self.ranges,
         }
     }
 
-    /// Reads one word. Returns `false` if it has not arrived.
-    fn word(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
+    /// Reads one argument. Returns `false` if it has not arrived.
+    fn read_arg(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
         let length = match self.bulk {
             Some(length) => length,
             None => {
@@ -152,7 +153,8 @@ impl Parser {
                     return Err(format!("invalid bulk length {length}, at most {max}").into());
                 }
                 self.at = end;
-                *self.bulk.insert(length)
+                self.bulk = Some(length);
+                length
             }
         };
         let end = self.at + length;
@@ -161,7 +163,7 @@ impl Parser {
             Some(b"\r\n") => {}
             Some(_) => return Err("a bulk string does not end with CRLF".into()),
         }
-        self.words.push(self.at..end);
+        self.ranges.push(self.at..end);
         self.at = end + 2;
         self.bulk = None;
         Ok(true)
@@ -177,10 +179,10 @@ impl Parser {
         };
         let text = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
         self.unquoted.clear();
-        inline::split(text, &mut self.unquoted, &mut self.words)
+        inline::split(text, &mut self.unquoted, &mut self.ranges)
             .ok_or("unbalanced quotes in request")?;
         self.is_inline = true;
-        Ok(match self.words.len() {
+        Ok(match self.ranges.len() {
             0 => Step::Nothing(end + 1),
             _ => Step::Command(end + 1),
         })
@@ -211,11 +213,18 @@ pub fn integer(text: &[u8]) -> Option<i64> {
         [b'-', digits @ ..] => (-1, digits),
         digits => (1, digits),
     };
-    digits.first().filter(|first| **first != b'0')?;
-    digits.iter().try_fold(0_i64, |value, byte| {
-        let digit = byte.is_ascii_digit().then_some(i64::from(*byte) - 48)?;
-        value.checked_mul(10)?.checked_add(sign * digit)
-    })
+    if matches!(digits, [] | [b'0', ..]) {
+        return None;
+    }
+    let mut value = 0_i64;
+    for byte in digits {
+        if !byte.is_ascii_digit() {
+            return None;
+        }
+        let digit = i64::from(*byte - b'0');
+        value = value.checked_mul(10)?.checked_add(sign * digit)?;
+    }
+    Some(value)
 }
 
 #[cfg(test)]
@@ -229,6 +238,6 @@ mod tests {
         let step = parser.step(input.as_bytes());
         assert_eq!(step, Ok(Step::Command(input.len())));
         assert_eq!(parser.step(b""), Ok(Step::Incomplete));
-        assert!(parser.words.capacity() < 2 * WORDS_KEPT);
+        assert!(parser.ranges.capacity() < 2 * ARGS_KEPT);
     }
 }

@@ -9,38 +9,38 @@ use redis_protocol::resp2::types::OwnedFrame;
 use crate::fuzz::requests;
 use crate::{Parser, Step};
 
-/// A request with these words.
-fn request(words: &[&[u8]]) -> Vec<u8> {
-    let mut request = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        request.extend(format!("${}\r\n", word.len()).into_bytes());
-        request.extend_from_slice(word);
+/// A request with these arguments.
+fn request(args: &[&[u8]]) -> Vec<u8> {
+    let mut request = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args {
+        request.extend(format!("${}\r\n", arg.len()).into_bytes());
+        request.extend_from_slice(arg);
         request.extend_from_slice(b"\r\n");
     }
     request
 }
 
-type Words = Vec<Vec<u8>>;
+type Arguments = Vec<Vec<u8>>;
 
 /// The requests in `input`, as the other crate parses them.
-fn decoded(mut input: &[u8]) -> Vec<Words> {
+fn decoded(mut input: &[u8]) -> Vec<Arguments> {
     let mut requests = Vec::new();
     while let Some((frame, length)) = decode(input).unwrap() {
-        let OwnedFrame::Array(words) = frame else {
+        let OwnedFrame::Array(args) = frame else {
             panic!("{frame:?} is not a request");
         };
-        let word = |frame| match frame {
-            OwnedFrame::BulkString(word) => word,
+        let arg = |frame| match frame {
+            OwnedFrame::BulkString(arg) => arg,
             other => panic!("{other:?} is not a word"),
         };
-        requests.push(words.into_iter().map(word).collect());
+        requests.push(args.into_iter().map(arg).collect());
         input = &input[length..];
     }
     requests
 }
 
 fn random_request(rng: &mut StdRng) -> Vec<u8> {
-    let words: Words = (0..rng.random_range(1..6))
+    let args: Arguments = (0..rng.random_range(1..6))
         .map(|_| {
             let length = [0, 1, 3, 9, 700][rng.random_range(0..5)];
             (0..length)
@@ -48,7 +48,7 @@ fn random_request(rng: &mut StdRng) -> Vec<u8> {
                 .collect()
         })
         .collect();
-    request(&words.iter().map(Vec::as_slice).collect::<Vec<_>>())
+    request(&args.iter().map(Vec::as_slice).collect::<Vec<_>>())
 }
 
 fn random_cuts(rng: &mut StdRng, length: usize) -> Vec<usize> {
@@ -119,8 +119,8 @@ fn invalid_and_too_long_requests_are_rejected() {
 /// If the parser started from the beginning of the request for each piece, this would take minutes.
 #[test]
 fn many_words_in_many_pieces_take_linear_time() {
-    let words = vec![b"word".as_slice(); 100_000];
-    let input = request(&words);
+    let args = vec![b"word".as_slice(); 100_000];
+    let input = request(&args);
     let cuts: Vec<_> = (0..input.len()).step_by(7).collect();
-    assert_eq!(requests(&input, &cuts).unwrap()[0].len(), words.len());
+    assert_eq!(requests(&input, &cuts).unwrap()[0].len(), args.len());
 }

@@ -14,40 +14,45 @@ use crate::access::AccessScope;
 use crate::config::Permission;
 use crate::service::{DELETED_BY, new_session_id};
 
-/// By how many bytes upkeep can make a key longer.
+/// By how many bytes a renewal or a release can grow the value of a key.
 const HIGH_PRIORITY_BYTES_MAX: usize = 128;
 
 impl Transaction<'_> {
     /// Whether the changes so far only renew or release locks. No quota refuses such a request, and
-    /// it goes before the others of its token.
+    /// it has priority over the other requests of its access token.
     ///
-    /// Each release can leave one mark: a number or an item in a list, with which libraries
-    /// recognize a repeated request or wake a waiter.
+    /// Each release can leave one marker: a number or an item in a list, with which libraries
+    /// recognize a duplicate request or wake a waiter.
     pub(super) fn is_high_priority(&self) -> bool {
         let mut renewals = 0;
         let mut releases = 0;
-        let mut marks = 0;
-        for entry in self.keys.values().filter(|entry| entry.is_changed) {
+        let mut markers = 0;
+        for entry in self.entries.values().filter(|entry| entry.is_changed) {
             let Some(after) = &entry.data else {
-                releases += usize::from(entry.found.is_some());
+                if entry.found.is_some() {
+                    releases += 1;
+                }
                 continue;
             };
             if after.bytes() > entry.before().map_or(0, Data::bytes) + HIGH_PRIORITY_BYTES_MAX {
                 return false;
             }
             match (entry.before(), after) {
-                (None, Data::List(_)) => marks += 1,
-                (None, _) if after.is_beside_lock() && entry.expiry != Expiry::Never => marks += 1,
+                (None, Data::List(_)) => markers += 1,
+                (None, _) if after.is_auxiliary() && entry.expiry != Expiry::Never => markers += 1,
                 (Some(before), _) if before == after => {
-                    renewals += usize::from(entry.expiry != Expiry::Kept);
+                    let is_renewed = entry.expiry != Expiry::Kept;
+                    if is_renewed {
+                        renewals += 1;
+                    }
                 }
                 (Some(before), Data::List(_)) => {
-                    marks += after.items().saturating_sub(before.items())
+                    markers += after.items().saturating_sub(before.items())
                 }
                 // A holder leaves, or changes its count or its own expiry.
                 (Some(before), _) if !after.has_new_holder(before) => releases += 1,
-                // The counter of a semaphore gets permits back. That needs no mark.
-                (Some(Data::Text(old)), Data::Text(new))
+                // The counter of a semaphore gets permits back. That needs no marker.
+                (Some(Data::String(old)), Data::String(new))
                     if entry.is_counter
                         && integer(old).is_some_and(|old| Some(old) < integer(new)) =>
                 {
@@ -56,24 +61,24 @@ impl Transaction<'_> {
                 _ => return false,
             }
         }
-        renewals + releases > 0 && marks <= releases
+        renewals + releases > 0 && markers <= releases
     }
 
     /// The operation that makes all changes, if there are any.
     pub(super) fn changes(&self) -> Result<Option<Keys>, Error> {
-        // A script can have caught the error of a limit.
+        // A script may have caught a limit error with `redis.pcall`, so check the limits again.
         self.work.spend(0, 0)?;
-        let mut steps = Vec::with_capacity(self.keys.len());
+        let mut steps = Vec::with_capacity(self.entries.len());
         let mut bytes = 0;
-        for (lock, entry) in &self.keys {
+        for (lock, entry) in &self.entries {
             let change = self.change_of(lock, entry)?;
             if let Some(KeyChange::Set { value, .. }) = &change {
                 bytes += lock.as_str().len() + value.len();
             }
             if bytes > limits::BODY_BYTES_MAX {
-                let most = limits::BODY_BYTES_MAX;
+                let max = limits::BODY_BYTES_MAX;
                 return Err(Error::OverLimit(format!(
-                    "the values are too large: a request can set {most} bytes"
+                    "the values are too large: a request can set {max} bytes"
                 )));
             }
             self.work.spend(0, 0)?;
@@ -91,7 +96,7 @@ impl Transaction<'_> {
             return Err(Error::Leaving);
         }
         let is_new = |entry: &&Entry| entry.found.is_none() && entry.data.is_some();
-        let mut new = self.keys.values().filter(is_new);
+        let mut new = self.entries.values().filter(is_new);
         if !is_high_priority && new.any(|entry| entry.key_bytes > KEY_BYTES_MAX) {
             return Err(Error::OverLimit(format!(
                 "a new key has at most {KEY_BYTES_MAX} bytes"
@@ -107,10 +112,10 @@ impl Transaction<'_> {
         }))
     }
 
-    /// What the changes do to the lock of another client. `None` if they change none.
-    pub(super) fn operation(&self, changes: &Keys) -> Option<&'static str> {
+    /// The command name for the audit log, if the changes affect the lock of another client.
+    pub(super) fn audited_call(&self, changes: &Keys) -> Option<&'static str> {
         let mut changed = changes.steps.iter().filter(|step| step.change.is_some());
-        let step = changed.find(|step| self.is_foreign(&step.lock, &self.keys[&step.lock]))?;
+        let step = changed.find(|step| self.is_foreign(&step.lock, &self.entries[&step.lock]))?;
         Some(match step.change {
             Some(KeyChange::Set { .. } | KeyChange::Extend(_)) => "SET",
             _ => "DEL",
@@ -123,7 +128,7 @@ impl Transaction<'_> {
         }
         let before = entry.before();
         let is_same = before.is_some() && before == entry.data.as_ref();
-        if is_same && entry.expiry == Expiry::Kept && !matches!(before, Some(Data::Text(_))) {
+        if is_same && entry.expiry == Expiry::Kept && !matches!(before, Some(Data::String(_))) {
             return Ok(None);
         }
         let tenant = &self.caller.tenant;
@@ -135,7 +140,7 @@ impl Transaction<'_> {
         }
         let is_revoked = entry.found.as_ref().is_some_and(|found| found.is_revoked);
         let is_holder =
-            |it: &Data| entry.is_watched || it.is_beside_lock() || it.is_held_with(self.words);
+            |it: &Data| entry.is_watched || it.is_auxiliary() || it.is_held_with(self.args);
         Ok(Some(match &entry.data {
             Some(_) if is_revoked => return Err(Error::Revoked),
             Some(data) => match self.ttl(entry)? {
@@ -171,13 +176,13 @@ impl Transaction<'_> {
         // A number that expires may be the token of a holder.
         let key = &lock.as_str()[prefix_of(database_of(lock.as_str())).len()..];
         let is_counter = found.version.until == Deadline::NEVER || is_fence_counter(key.as_bytes());
-        !(before.is_beside_lock() && is_counter)
+        !(before.is_auxiliary() && is_counter)
     }
 
     fn ttl(&self, entry: &Entry) -> Result<Option<Ttl>, Error> {
         let service = &self.caller.service;
         let is_lock = match entry.data {
-            Some(Data::Text(_)) => !entry.is_counter,
+            Some(Data::String(_)) => !entry.is_counter,
             Some(Data::Hash(_)) => true,
             _ => false,
         };

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use mlua::{Error, Lua, LuaString, Result, Table, Value, Variadic};
-use rmpv::Value as Plain;
+use rmpv::Value as Tree;
 
 use super::value::VALUE_BYTES;
 use super::work::Work;
@@ -16,11 +16,12 @@ pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
     let json = lua.create_table()?;
     let pack = lua.create_table()?;
     let encode = |lua: &Lua, value: Value| {
-        let text = serde_json::to_string(&plain(lua, &value, true, 0)?).map_err(Error::runtime)?;
+        let text =
+            serde_json::to_string(&from_lua(lua, &value, true, 0)?).map_err(Error::runtime)?;
         Ok(text.replace('/', "\\/"))
     };
     let decode = |lua: &Lua, text: LuaString| {
-        let value = serde_json::from_slice(&counted(lua, &text)?).map_err(Error::runtime)?;
+        let value = serde_json::from_slice(&charge_input(lua, &text)?).map_err(Error::runtime)?;
         into_lua(lua, value, &Value::NULL)
     };
     json.raw_set("encode", lua.create_function(encode)?)?;
@@ -29,13 +30,13 @@ pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
     let encode = |lua: &Lua, values: Variadic<Value>| {
         let mut bytes = Vec::new();
         for value in values.iter() {
-            let value = plain(lua, value, false, 0)?;
+            let value = from_lua(lua, value, false, 0)?;
             rmpv::encode::write_value(&mut bytes, &value).map_err(Error::runtime)?;
         }
         lua.create_string(bytes)
     };
     let decode = |lua: &Lua, text: LuaString| {
-        let bytes = counted(lua, &text)?;
+        let bytes = charge_input(lua, &text)?;
         let mut values = Variadic::new();
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
@@ -50,43 +51,45 @@ pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
     Ok((json, pack))
 }
 
-/// Counts work for the script that runs.
+/// Charges work to the running script.
 fn spend(lua: &Lua, steps: usize, bytes: usize) -> Result<()> {
     let work = lua.app_data_ref::<Rc<Work>>().expect("each run sets it");
     work.spend(steps, bytes).map_err(Error::external)
 }
 
-/// A text that is to be decoded. Each of its bytes can become a value.
-fn counted(lua: &Lua, text: &LuaString) -> Result<Vec<u8>> {
+/// Copies a string, and charges the work of decoding it. Each of its bytes can become a value.
+fn charge_input(lua: &Lua, text: &LuaString) -> Result<Vec<u8>> {
     let bytes = text.as_bytes();
-    spend(lua, 2 * bytes.len(), bytes.len()).map(|()| bytes.to_vec())
+    spend(lua, 2 * bytes.len(), bytes.len())?;
+    Ok(bytes.to_vec())
 }
 
+/// Converts a Lua value into a tree that can be written as JSON or as MessagePack.
 #[expect(clippy::cast_possible_truncation, reason = "the number is compared")]
-fn plain(lua: &Lua, value: &Value, is_json: bool, depth: usize) -> Result<Plain> {
+fn from_lua(lua: &Lua, value: &Value, is_json: bool, depth: usize) -> Result<Tree> {
     let length = value.as_string().map_or(0, |text| text.as_bytes().len());
     spend(lua, 4 + length / VALUE_BYTES, VALUE_BYTES + length)?;
-    let inner = |value: &Value| plain(lua, value, is_json, depth + 1);
+    let inner = |value: &Value| from_lua(lua, value, is_json, depth + 1);
     Ok(match value {
-        Value::Nil | Value::LightUserData(_) => Plain::Nil,
-        Value::Boolean(is) => Plain::from(*is),
-        Value::Integer(number) => Plain::from(*number),
-        Value::Number(it) if !is_json && f64::from(*it as f32).eq(it) => Plain::from(*it as f32),
-        Value::Number(number) if number.is_finite() => Plain::from(*number),
-        Value::String(text) if !is_json && text.to_str().is_err() => Plain::from(&*text.as_bytes()),
-        Value::String(text) => Plain::from(&*text.to_str()?),
+        Value::Nil | Value::LightUserData(_) => Tree::Nil,
+        Value::Boolean(flag) => Tree::from(*flag),
+        Value::Integer(number) => Tree::from(*number),
+        Value::Number(it) if !is_json && f64::from(*it as f32).eq(it) => Tree::from(*it as f32),
+        Value::Number(number) if number.is_finite() => Tree::from(*number),
+        Value::String(text) if !is_json && text.to_str().is_err() => Tree::from(&*text.as_bytes()),
+        Value::String(text) => Tree::from(&*text.to_str()?),
         Value::Table(table) if depth < DEPTH_MAX => {
             let mut pairs = Vec::new();
             table.for_each(|key: Value, value: Value| {
                 pairs.push((inner(&key)?, inner(&value)?));
                 Ok(())
             })?;
-            let is_index = |(key, _): &(Plain, _)| {
+            let is_index = |(key, _): &(Tree, _)| {
                 key.as_u64()
                     .is_some_and(|key| (1..=pairs.len() as u64).contains(&key))
             };
             if !pairs.iter().all(is_index) || (is_json && pairs.is_empty()) {
-                return Ok(Plain::Map(pairs));
+                return Ok(Tree::Map(pairs));
             }
             pairs.sort_by_key(|(key, _)| key.as_u64());
             pairs.into_iter().map(|(_, value)| value).collect()
@@ -99,9 +102,9 @@ fn plain(lua: &Lua, value: &Value, is_json: bool, depth: usize) -> Result<Plain>
     })
 }
 
-fn into_lua(lua: &Lua, value: Plain, null: &Value) -> Result<Value> {
+fn into_lua(lua: &Lua, value: Tree, null: &Value) -> Result<Value> {
     let inner = |value| into_lua(lua, value, null);
-    let table = |pairs: Vec<(Plain, Plain)>| {
+    let table = |pairs: Vec<(Tree, Tree)>| {
         let table = lua.create_table()?;
         for (key, value) in pairs {
             table.raw_set(inner(key)?, inner(value)?)?;
@@ -109,11 +112,11 @@ fn into_lua(lua: &Lua, value: Plain, null: &Value) -> Result<Value> {
         Ok(Value::Table(table))
     };
     match value {
-        Plain::Boolean(is) => Ok(Value::Boolean(is)),
-        Plain::String(text) => lua.create_string(text.as_bytes()).map(Value::String),
-        Plain::Binary(bytes) => lua.create_string(bytes).map(Value::String),
-        Plain::Array(values) => table((1..).map(Plain::from).zip(values).collect()),
-        Plain::Map(pairs) => table(pairs),
+        Tree::Boolean(flag) => Ok(Value::Boolean(flag)),
+        Tree::String(text) => lua.create_string(text.as_bytes()).map(Value::String),
+        Tree::Binary(bytes) => lua.create_string(bytes).map(Value::String),
+        Tree::Array(values) => table((1..).map(Tree::from).zip(values).collect()),
+        Tree::Map(pairs) => table(pairs),
         other => Ok(other.as_f64().map_or_else(|| null.clone(), Value::Number)),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::data::ITEMS_MAX;
 use super::error::Error;
-use super::keys::{self, Reply, number, shown, wrong_words};
+use super::keys::{self, Reply, number, shown, wrong_arity};
 use super::transaction::{KEYS_MAX, Transaction, too_many_keys};
 use super::value::Value;
 use super::work::{COMMAND_STEPS, FREE_KEY_BYTES};
@@ -17,34 +17,34 @@ type Run = fn(&mut Transaction<'_>, &[&[u8]]) -> Reply;
 /// A command.
 pub(super) struct Command {
     name: &'static str,
-    /// The least and the most words of a request, including the name.
-    words: (usize, usize),
+    /// The minimum and maximum number of arguments, including the command name.
+    arity: (usize, usize),
     run: Run,
     writes: bool,
 }
 
-/// The most words of a request with several keys.
-const KEY_WORDS_MAX: usize = 1 + KEYS_MAX;
-/// The most words of a request with several keys and their values.
-const PAIR_WORDS_MAX: usize = 1 + 2 * KEYS_MAX;
-/// The most words of a request with several fields, members or items: enough for a whole
+/// The most arguments of a request with several keys.
+const KEY_ARGS_MAX: usize = 1 + KEYS_MAX;
+/// The most arguments of a request with several keys and their values.
+const PAIR_ARGS_MAX: usize = 1 + 2 * KEYS_MAX;
+/// The most arguments of a request with several fields, members or items: enough for a whole
 /// collection and some options.
-const ITEM_WORDS_MAX: usize = 8 + 2 * ITEMS_MAX;
+const ITEM_ARGS_MAX: usize = 8 + 2 * ITEMS_MAX;
 
 const COMMANDS: &[Command] = &[
     // The longest request is: SET key token NX GET IFEQ value PX ms KEEPTTL
     // Some of these options exclude each other. `set` then returns a syntax error.
     write("set", (3, 10), keys::set),
     read("get", (2, 2), keys::get),
-    write("del", (2, KEY_WORDS_MAX), keys::del),
+    write("del", (2, KEY_ARGS_MAX), keys::del),
     write("pexpire", (3, 4), keys::pexpire),
-    read("exists", (2, KEY_WORDS_MAX), keys::exists),
+    read("exists", (2, KEY_ARGS_MAX), keys::exists),
     read("pttl", (2, 2), keys::pttl),
     read("fence", (2, 4), keys::fence),
     write("delex", (2, 4), keys::delex),
-    write("unlink", (2, KEY_WORDS_MAX), keys::del),
+    write("unlink", (2, KEY_ARGS_MAX), keys::del),
     write("publish", (3, 3), keys::publish),
-    read("mget", (2, KEY_WORDS_MAX), keys::mget),
+    read("mget", (2, KEY_ARGS_MAX), keys::mget),
     read("getrange", (4, 4), keys::getrange),
     read("strlen", (2, 2), keys::strlen),
     read("type", (2, 2), keys::kind),
@@ -52,8 +52,8 @@ const COMMANDS: &[Command] = &[
     write("setnx", (3, 3), keys::setnx),
     write("setex", (4, 4), keys::setex),
     write("psetex", (4, 4), keys::psetex),
-    write("mset", (3, PAIR_WORDS_MAX), keys::mset),
-    write("msetnx", (3, PAIR_WORDS_MAX), keys::msetnx),
+    write("mset", (3, PAIR_ARGS_MAX), keys::mset),
+    write("msetnx", (3, PAIR_ARGS_MAX), keys::msetnx),
     write("getset", (3, 3), keys::getset),
     write("getdel", (2, 2), keys::getdel),
     write("getex", (2, 4), keys::getex),
@@ -66,20 +66,20 @@ const COMMANDS: &[Command] = &[
     write("decr", (2, 2), keys::decr),
     write("decrby", (3, 3), keys::decrby),
     read("time", (1, 1), keys::time),
-    write("hset", (4, ITEM_WORDS_MAX), collections::hset),
-    write("hmset", (4, ITEM_WORDS_MAX), collections::hmset),
+    write("hset", (4, ITEM_ARGS_MAX), collections::hset),
+    write("hmset", (4, ITEM_ARGS_MAX), collections::hmset),
     write("hsetnx", (4, 4), collections::hsetnx),
     write("hincrby", (4, 4), collections::hincrby),
     read("hget", (3, 3), collections::hget),
-    read("hmget", (3, ITEM_WORDS_MAX), collections::hmget),
+    read("hmget", (3, ITEM_ARGS_MAX), collections::hmget),
     read("hgetall", (2, 2), collections::hgetall),
     read("hkeys", (2, 2), collections::hkeys),
     read("hvals", (2, 2), collections::hvals),
     read("hlen", (2, 2), collections::hlen),
     read("hexists", (3, 3), collections::hexists),
-    write("hdel", (3, ITEM_WORDS_MAX), collections::hdel),
-    write("lpush", (3, ITEM_WORDS_MAX), collections::lpush),
-    write("rpush", (3, ITEM_WORDS_MAX), collections::rpush),
+    write("hdel", (3, ITEM_ARGS_MAX), collections::hdel),
+    write("lpush", (3, ITEM_ARGS_MAX), collections::lpush),
+    write("rpush", (3, ITEM_ARGS_MAX), collections::rpush),
     write("lpop", (2, 3), collections::pop),
     write("rpop", (2, 3), collections::pop),
     read("lrange", (4, 4), collections::lrange),
@@ -87,14 +87,14 @@ const COMMANDS: &[Command] = &[
     read("lindex", (3, 3), collections::lindex),
     read("llen", (2, 2), collections::llen),
     write("lrem", (4, 4), collections::lrem),
-    write("sadd", (3, ITEM_WORDS_MAX), collections::sadd),
-    write("srem", (3, ITEM_WORDS_MAX), collections::srem),
+    write("sadd", (3, ITEM_ARGS_MAX), collections::sadd),
+    write("srem", (3, ITEM_ARGS_MAX), collections::srem),
     read("scard", (2, 2), collections::scard),
     read("sismember", (3, 3), collections::sismember),
     read("smembers", (2, 2), collections::smembers),
-    write("zadd", (4, ITEM_WORDS_MAX), sorted::zadd),
+    write("zadd", (4, ITEM_ARGS_MAX), sorted::zadd),
     write("zincrby", (4, 4), sorted::zincrby),
-    write("zrem", (3, ITEM_WORDS_MAX), sorted::zrem),
+    write("zrem", (3, ITEM_ARGS_MAX), sorted::zrem),
     read("zscore", (3, 3), sorted::zscore),
     read("zrank", (3, 3), sorted::zrank),
     read("zcard", (2, 2), sorted::zcard),
@@ -110,19 +110,19 @@ const COMMANDS: &[Command] = &[
     read("unwatch", (1, 1), |_, _| Ok(Value::OK)),
 ];
 
-const fn read(name: &'static str, words: (usize, usize), run: Run) -> Command {
+const fn read(name: &'static str, arity: (usize, usize), run: Run) -> Command {
     Command {
         name,
-        words,
+        arity,
         run,
         writes: false,
     }
 }
 
-const fn write(name: &'static str, words: (usize, usize), run: Run) -> Command {
+const fn write(name: &'static str, arity: (usize, usize), run: Run) -> Command {
     Command {
         writes: true,
-        ..read(name, words, run)
+        ..read(name, arity, run)
     }
 }
 
@@ -145,15 +145,15 @@ pub(super) struct ScriptCall<'a> {
     pub(super) names: &'a [&'a [u8]],
 }
 
-/// Reads a request to run a script. `None` if it is a request for another command.
-pub(super) fn script<'a>(words: &'a [&'a [u8]]) -> Option<Result<ScriptCall<'a>, Error>> {
-    let is_digest = match words.first()?.to_ascii_lowercase().as_slice() {
+/// Parses a request to run a script. `None` if it is a request for another command.
+pub(super) fn script<'a>(args: &'a [&'a [u8]]) -> Option<Result<ScriptCall<'a>, Error>> {
+    let is_digest = match args.first()?.to_ascii_lowercase().as_slice() {
         b"eval" | b"eval_ro" => false,
         b"evalsha" | b"evalsha_ro" => true,
         _ => return None,
     };
-    let [_, text, count, words @ ..] = words else {
-        return Some(Err(wrong_words("eval")));
+    let [_, text, count, args @ ..] = args else {
+        return Some(Err(wrong_arity("eval")));
     };
     let count = number(count)
         .ok()
@@ -161,7 +161,7 @@ pub(super) fn script<'a>(words: &'a [&'a [u8]]) -> Option<Result<ScriptCall<'a>,
     if count.is_some_and(|count| count > KEYS_MAX) {
         return Some(Err(too_many_keys()));
     }
-    let parts = count.and_then(|count| words.split_at_checked(count));
+    let parts = count.and_then(|count| args.split_at_checked(count));
     let call = parts.map(|(names, _)| ScriptCall {
         text,
         is_digest,
@@ -175,11 +175,12 @@ pub(super) fn script<'a>(words: &'a [&'a [u8]]) -> Option<Result<ScriptCall<'a>,
 /// Returns how many requests, from the first one on, can run at the same time, because no two of
 /// them name the same key. At least 1: a request that names no key runs alone.
 ///
-/// A request that wakes other clients runs after all before it: they look at the keys then.
+/// A request that wakes other clients runs after all earlier requests, because the woken clients
+/// read the keys at once.
 pub(super) fn independent(requests: &[Vec<&[u8]>]) -> usize {
     let mut seen: HashSet<&[u8]> = HashSet::new();
-    for (nth, words) in requests.iter().enumerate() {
-        match names_in(words) {
+    for (nth, args) in requests.iter().enumerate() {
+        match names_in(args) {
             Some(names) if names.iter().all(|name| !seen.contains(name)) => seen.extend(names),
             _ => return nth.max(1),
         }
@@ -187,48 +188,49 @@ pub(super) fn independent(requests: &[Vec<&[u8]>]) -> usize {
     requests.len()
 }
 
-/// The keys that a request names. `None` if it names none. There can be other words among the keys,
-/// such as the values of `MSET`. At worst, two requests then run one after the other without need.
-fn names_in<'a>(words: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
-    if let Some(script) = script(words) {
+/// The keys that a request names. `None` if it names none. There can be other arguments among the
+/// keys, such as the values of `MSET`. At worst, two requests then run one after the other without
+/// need.
+fn names_in<'a>(args: &'a [&'a [u8]]) -> Option<&'a [&'a [u8]]> {
+    if let Some(script) = script(args) {
         // A script that names no keys can still use some.
         return Some(script.ok()?.names).filter(|names| !names.is_empty());
     }
-    let command = find(words[0])?;
+    let command = find(args[0])?;
     if ["publish", "lpush", "rpush", "keys"].contains(&command.name) {
         return None;
     }
-    Some(match (command.words, words) {
+    Some(match (command.arity, args) {
         // Only commands with several keys have these limits.
-        ((_, KEY_WORDS_MAX | PAIR_WORDS_MAX), [_, names @ ..]) => names,
+        ((_, KEY_ARGS_MAX | PAIR_ARGS_MAX), [_, names @ ..]) => names,
         (_, [_, name, ..]) => std::slice::from_ref(name),
         _ => return None,
     })
 }
 
-/// Runs a command. `words` starts with its name.
-pub(super) fn run(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Result<Value, Error> {
-    let free = words.get(1).map_or(0, |key| key.len().min(FREE_KEY_BYTES));
-    let bytes = words.iter().map(|word| word.len()).sum::<usize>() - free;
-    keys.work.spend(COMMAND_STEPS + words.len(), bytes)?;
-    let command = check(words)?;
-    if command.writes && keys.is_read_only {
+/// Runs a command. `args` starts with its name.
+pub(super) fn run(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Result<Value, Error> {
+    let free = args.get(1).map_or(0, |key| key.len().min(FREE_KEY_BYTES));
+    let bytes = args.iter().map(|arg| arg.len()).sum::<usize>() - free;
+    transaction.work.spend(COMMAND_STEPS + args.len(), bytes)?;
+    let command = check(args)?;
+    if command.writes && transaction.is_read_only {
         return Err("ERR Write commands are not allowed from read-only scripts.".into());
     }
-    let reply = (command.run)(keys, words)?;
-    keys.work.spend(0, reply.size())?;
+    let reply = (command.run)(transaction, args)?;
+    transaction.work.spend(0, reply.size())?;
     Ok(reply)
 }
 
-/// Finds a command, and checks the number of its words.
-pub(super) fn check(words: &[&[u8]]) -> Result<&'static Command, Error> {
-    let name = words.first().copied().unwrap_or_default();
+/// Finds a command, and checks the number of its arguments.
+pub(super) fn check(args: &[&[u8]]) -> Result<&'static Command, Error> {
+    let name = args.first().copied().unwrap_or_default();
     let Some(command) = find(name) else {
         return Err(unknown(name));
     };
-    match command.words {
-        (_, most @ (KEY_WORDS_MAX | PAIR_WORDS_MAX)) if words.len() > most => Err(too_many_keys()),
-        (least, most) if !(least..=most).contains(&words.len()) => Err(wrong_words(command.name)),
+    match command.arity {
+        (_, max @ (KEY_ARGS_MAX | PAIR_ARGS_MAX)) if args.len() > max => Err(too_many_keys()),
+        (min, max) if !(min..=max).contains(&args.len()) => Err(wrong_arity(command.name)),
         _ => Ok(command),
     }
 }

@@ -1,8 +1,9 @@
 //! Runs a request until its changes are committed.
 //!
 //! A request runs on the state that this node has applied. Its changes are committed as one
-//! operation. If a key has changed since the request read it, the operation has no effect, and the
-//! request runs again. To make that rare, requests for the same key take [turns](super::turns).
+//! operation. If a key has changed since the request read it, that is a conflict: the operation has
+//! no effect, and the request is retried. To make conflicts rare, requests for the same key take
+//! [turns](super::turns).
 //!
 //! If a request changes nothing or fails, there is nothing to commit. Such a request runs a second
 //! time after a linearizable read, so that its result reflects all earlier changes.
@@ -21,14 +22,15 @@ use super::work::Work;
 use crate::access::{AccessError, Caller, Charge, Lane};
 use crate::service::{Consistency, Freshness, Key, ServiceError, outcome};
 
-/// How long to repeat a request if other clients keep changing its keys.
-const REPEAT_WITHIN: Duration = Duration::from_secs(5);
-/// If upkeep has been repeated for so long, the node warns.
-const LATE_AFTER: Duration = Duration::from_secs(1);
+/// How long a request is retried after conflicts.
+const RETRY_WITHIN: Duration = Duration::from_secs(5);
+/// The node logs a warning if a renewal or a release has been retried for this long.
+const WARN_AFTER: Duration = Duration::from_secs(1);
 const ADVICE: &str = "other clients keep changing its keys: connect all clients through Sentinel, \
     or if a client holds few locks, renew each alone, in Redisson with setLockWatchdogBatchSize(1)";
 
-/// What a request does with its words. It may run several times, and on any thread.
+/// The function that executes a request, given a transaction and the arguments. It may run several
+/// times, and on any thread.
 pub(super) trait Request<T>:
     Fn(&mut Transaction<'_>, &[&[u8]]) -> Result<T, Error> + Clone + Send + Sync + 'static
 {
@@ -39,34 +41,34 @@ impl<T, F> Request<T> for F where
 {
 }
 
-/// How a request runs.
+/// The state that is carried from one attempt of a request to the next.
 #[derive(Clone, Copy)]
 struct Run {
     now: ClusterTime,
     /// See [`Transaction::is_fresh`].
     is_fresh: bool,
-    /// Set if it runs on a separate thread.
+    /// Set if the request runs on a separate thread.
     lane: Option<Lane>,
-    /// Since when it is repeated. The time in which it waits for its turn does not count.
+    /// The start of the first attempt, plus the time spent waiting for turns.
     begun: Instant,
 }
 
-/// What is to be done after a run.
+/// What to do after an attempt.
 enum Next<T> {
     Commit(T, Changes),
     Reply(Result<T, Error>),
-    /// Run it again on a fresh state.
+    /// Retry after a linearizable read.
     Refresh,
-    /// Run it again on a separate thread.
-    Move(Lane),
+    /// Retry on a separate thread.
+    Offload(Lane),
 }
 
-/// What a run has changed.
+/// What an attempt has changed.
 struct Changes {
     keys: Keys,
-    /// Its name in the audit log, if it needs the permission `operate`.
+    /// The command name for the audit log, if the changes need the permission `operate`.
     call: Option<&'static str>,
-    /// The memory for the result of the run, at most.
+    /// Charges an upper bound for the memory of the attempt's result.
     _memory: Charge,
 }
 
@@ -74,7 +76,7 @@ struct Changes {
 pub(super) async fn run<T: Send + 'static>(
     caller: &Caller,
     client: &Client,
-    words: &[&[u8]],
+    args: &[&[u8]],
     request: impl Request<T>,
 ) -> Result<T, Error> {
     let mut run = Run {
@@ -84,16 +86,16 @@ pub(super) async fn run<T: Send + 'static>(
         begun: Instant::now(),
     };
     let mut turn = None;
-    let mut has_lost = false;
+    let mut had_conflict = false;
     let mut has_warned = false;
     loop {
         let next = match run.lane {
-            None => attempt(caller, client, words, &request, run),
-            Some(lane) => Box::pin(attempt_in(lane, caller, client, words, &request, run)).await,
+            None => attempt(caller, client, args, &request, run),
+            Some(lane) => Box::pin(attempt_in(lane, caller, client, args, &request, run)).await,
         };
         match next {
             Next::Reply(result) => return result,
-            Next::Move(lane) => run.lane = Some(lane),
+            Next::Offload(lane) => run.lane = Some(lane),
             Next::Refresh => {
                 turn = None;
                 run.refresh(caller, Freshness::default()).await?;
@@ -101,7 +103,8 @@ pub(super) async fn run<T: Send + 'static>(
             Next::Commit(result, changes) => {
                 let is_new = turn.is_none();
                 let is_high_priority = changes.keys.is_high_priority;
-                let own = turn.get_or_insert_with(|| join(caller, client, &changes.keys, has_lost));
+                let own =
+                    turn.get_or_insert_with(|| join(caller, client, &changes.keys, had_conflict));
                 if is_new && !own.is_first() {
                     drop((result, changes));
                     if !is_high_priority {
@@ -119,12 +122,19 @@ pub(super) async fn run<T: Send + 'static>(
                     Err(error) => return Err(error.into()),
                 };
                 drop(result);
-                if is_high_priority && has_lost && !has_warned && run.begun.elapsed() > LATE_AFTER {
+                if is_high_priority
+                    && had_conflict
+                    && !has_warned
+                    && run.begun.elapsed() > WARN_AFTER
+                {
                     client.warn(&caller.tenant, &lock, ADVICE);
                     has_warned = true;
                 }
-                has_lost = true;
-                turn.take_if(|own| !own.is_for(&lock));
+                had_conflict = true;
+                // If the turn does not cover the conflicting key, the retry takes a new turn.
+                if turn.as_ref().is_some_and(|own| !own.is_for(&lock)) {
+                    turn = None;
+                }
                 // This revision includes everything that was committed before the request.
                 run.refresh(caller, applied(revision)).await?;
             }
@@ -133,28 +143,30 @@ pub(super) async fn run<T: Send + 'static>(
 }
 
 impl Run {
-    /// Waits for a fresh state, unless the request has been repeated for too long.
+    /// Waits for a fresh state, unless the request has been retried for too long.
     async fn refresh(&mut self, caller: &Caller, freshness: Freshness) -> Result<(), Error> {
-        if self.is_fresh && self.begun.elapsed() > REPEAT_WITHIN {
+        if self.is_fresh && self.begun.elapsed() > RETRY_WITHIN {
             return Err(Error::Contended);
         }
-        (self.now, self.is_fresh) = (read_time(caller, freshness).await?, true);
+        self.now = read_time(caller, freshness).await?;
+        self.is_fresh = true;
         Ok(())
     }
 
-    /// Waits for a turn, and until this node has applied the changes of those before it.
+    /// Waits for a turn, and until this node has applied the changes of earlier turns.
     async fn wait(&mut self, caller: &Caller, turn: &Turn<'_>) -> Result<(), Error> {
-        let (joined, revision) = (Instant::now(), turn.wait().await);
+        let joined = Instant::now();
+        let revision = turn.wait().await;
         self.begun += joined.elapsed();
         self.now = read_time(caller, applied(revision)).await?.max(self.now);
         Ok(())
     }
 }
 
-/// Joins the queues of the keys that a request changes, and after it has lost, of those that it
+/// Joins the queues of the keys that a request changes, and after a conflict, also of those that it
 /// only reads. So the waiters of a fair lock, which read its key, do not delay its renewal.
-fn join<'a>(caller: &Caller, client: &'a Client, keys: &Keys, has_lost: bool) -> Turn<'a> {
-    let needs_turn = |step: &&KeyStep| step.change.is_some() || has_lost;
+fn join<'a>(caller: &Caller, client: &'a Client, keys: &Keys, had_conflict: bool) -> Turn<'a> {
+    let needs_turn = |step: &&KeyStep| step.change.is_some() || had_conflict;
     let steps = keys.steps.iter().filter(needs_turn);
     let locks = steps.map(|step| step.lock.clone()).collect();
     client.node.turns.join(keys.token_id, &caller.budget, locks)
@@ -172,18 +184,18 @@ async fn attempt_in<T: Send + 'static>(
     lane: Lane,
     caller: &Caller,
     client: &Client,
-    words: &[&[u8]],
+    args: &[&[u8]],
     request: &impl Request<T>,
     run: Run,
 ) -> Next<T> {
-    let words: Vec<_> = words.iter().map(|word| word.to_vec()).collect();
-    let _charge = caller.budget.charge(words.iter().map(Vec::len).sum());
-    let own = caller.clone();
+    let args: Vec<_> = args.iter().map(|arg| arg.to_vec()).collect();
+    let _charge = caller.budget.charge(args.iter().map(Vec::len).sum());
+    let owned_caller = caller.clone();
     let client = client.clone();
     let request = request.clone();
     let attempt = move || {
-        let words: Vec<_> = words.iter().map(Vec::as_slice).collect();
-        attempt(&own, &client, &words, &request, run)
+        let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
+        attempt(&owned_caller, &client, &args, &request, run)
     };
     caller.budget.compute(lane, attempt).await
 }
@@ -192,7 +204,7 @@ async fn attempt_in<T: Send + 'static>(
 fn attempt<T>(
     caller: &Caller,
     client: &Client,
-    words: &[&[u8]],
+    args: &[&[u8]],
     request: &impl Request<T>,
     run: Run,
 ) -> Next<T> {
@@ -200,10 +212,10 @@ fn attempt<T>(
         Some(_) => Work::on_separate_thread(),
         None => Work::on_serving_thread(),
     };
-    let mut keys = Transaction {
+    let mut transaction = Transaction {
         caller,
         client,
-        words: &words.iter().copied().collect::<HashSet<_>>(),
+        args: &args.iter().copied().collect::<HashSet<_>>(),
         now: run.now,
         is_fresh: run.is_fresh,
         needs_fresh: false,
@@ -211,32 +223,40 @@ fn attempt<T>(
         is_read_only: false,
         is_high_priority_only: false,
         work: Rc::new(work),
-        keys: BTreeMap::new(),
+        entries: BTreeMap::new(),
         messages: Vec::new(),
     };
-    let result = request(&mut keys, words).and_then(|result| Ok((result, keys.changes()?)));
+    let result = request(&mut transaction, args);
+    let result = result.and_then(|result| Ok((result, transaction.changes()?)));
+    if transaction.work.must_offload.get() {
+        let lane = if transaction.is_high_priority() {
+            Lane::HighPriority
+        } else if transaction.is_script {
+            Lane::Scripts
+        } else {
+            Lane::Reads
+        };
+        return Next::Offload(lane);
+    }
     match result {
-        _ if keys.work.must_move.get() => Next::Move(match keys.is_high_priority() {
-            true => Lane::HighPriority,
-            false if keys.is_script => Lane::Scripts,
-            false => Lane::Reads,
-        }),
-        // A node that stops may not get a fresh state any more.
+        // A node that is shutting down may no longer complete a linearizable read.
         Err(Error::Leaving) => Next::Reply(Err(Error::Leaving)),
-        // On a follower, `now` can be much too early. Then the remaining time that the request has
-        // read is too long.
-        Ok((_, Some(_))) if keys.needs_fresh && !run.is_fresh => Next::Refresh,
+        // On a follower, `now` can lag far behind. Then a TTL that the request has read is too
+        // long.
+        Ok((_, Some(_))) if transaction.needs_fresh && !run.is_fresh => Next::Refresh,
         Ok((result, Some(changes))) => {
             let changes = Changes {
-                call: keys.operation(&changes),
+                call: transaction.audited_call(&changes),
                 keys: changes,
-                _memory: caller.budget.charge(keys.work.bytes.get()),
+                _memory: caller.budget.charge(transaction.work.bytes.get()),
             };
             Next::Commit(result, changes)
         }
-        _ if !keys.is_current() => Next::Refresh,
-        // A client that watches a key reads it in order to release it.
-        Ok((result, _)) if keys.keys.values().any(|key| key.is_watched) => Next::Reply(Ok(result)),
+        _ if !transaction.is_current() => Next::Refresh,
+        // A client that watches a key reads it in order to release it, so no quota applies.
+        Ok((result, _)) if transaction.entries.values().any(|key| key.is_watched) => {
+            Next::Reply(Ok(result))
+        }
         result => {
             let counted = caller.tenant.count_request().map_err(Error::from);
             Next::Reply(counted.and(result).map(|(result, _)| result))

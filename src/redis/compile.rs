@@ -63,7 +63,7 @@ async fn ask_child(source: &[u8]) -> io::Result<Result<Vec<u8>, String>> {
     }
     let status = status?;
     match status.signal().and_then(Signal::from_named_raw) {
-        // The limits of time, memory and stack.
+        // The child has exceeded its limit of CPU time, memory or stack.
         Some(Signal::XCPU | Signal::ABORT | Signal::SEGV | Signal::BUS) => {
             Ok(Err(TOO_COMPLEX.into()))
         }
@@ -81,7 +81,7 @@ pub(crate) fn compile_for_parent() -> io::Result<()> {
     }
     let mut source = Vec::new();
     io::stdin().read_to_end(&mut source)?;
-    // The stack of the main thread has another size on each machine.
+    // The stack size of the main thread differs between machines.
     let compiler = thread::Builder::new().stack_size(STACK_BYTES_MAX);
     let compiler = compiler.spawn(move || compile_here(&source))?;
     let compiled = compiler.join().unwrap_or(Err(TOO_COMPLEX.into()));
@@ -91,9 +91,9 @@ pub(crate) fn compile_for_parent() -> io::Result<()> {
 }
 
 /// Lowers a limit of this process.
-fn limit(resource: Resource, most: u64) -> io::Result<()> {
+fn limit(resource: Resource, max: u64) -> io::Result<()> {
     let mut limit = getrlimit(resource);
-    limit.current = Some(limit.current.map_or(most, |old| old.min(most)));
+    limit.current = Some(limit.current.map_or(max, |old| old.min(max)));
     Ok(setrlimit(resource, limit)?)
 }
 

@@ -29,8 +29,8 @@ const LATENCY_SECONDS: [f64; 13] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0,
 ];
 
-/// How long a node that stops goes on serving its clients. Redisson looks for a new leader every
-/// second.
+/// How long a node that is shutting down keeps serving its clients. Redisson looks for a new leader
+/// every second.
 const LEAVE_WITHIN: Duration = Duration::from_secs(2);
 
 /// How long a client that has subscribed needs to learn of a new leader.
@@ -81,20 +81,21 @@ impl Server {
     }
 
     /// Gives the clients some time to move to the new leader. Unlike HTTP clients, they cannot
-    /// safely repeat a request whose reply is lost.
+    /// safely retry a request whose reply is lost.
     pub(crate) async fn let_clients_leave(&self) {
         self.connections.close();
         let _ = timeout(LEAVE_WITHIN, self.connections.wait()).await;
     }
 
     /// Whether clients with support for Sentinel are about to leave this node.
-    pub(super) fn is_being_left(&self) -> bool {
+    pub(super) fn are_clients_leaving(&self) -> bool {
         let replaced = self.nodes.lock().replaced;
         self.service.sends_clients_away() || replaced.is_some_and(|at| at.elapsed() < LEAVE_WITHIN)
     }
 
-    /// Whether it stops as the master, or has only just named its successor.
-    pub(super) fn hands_over(&self) -> bool {
+    /// Whether this node is the Sentinel master and sends its clients away, or has only just
+    /// announced another master in its place.
+    pub(super) fn is_handing_over(&self) -> bool {
         let Nodes {
             master, replaced, ..
         } = *self.nodes.lock();
@@ -127,14 +128,14 @@ impl Server {
 pub(super) struct Nodes {
     /// Where each node serves Redis clients.
     pub(super) ports: BTreeMap<NodeId, u16>,
-    /// The node that it has last named to clients.
+    /// The node that was last reported to clients as the master.
     pub(super) master: Option<NodeId>,
-    /// When it has last named another node after itself.
+    /// When the master last changed from this node to another.
     pub(super) replaced: Option<Instant>,
 }
 
-/// The newest cursors of each access token, and the last names that the clients have seen. Cursors
-/// are random numbers, so that no other node knows them.
+/// The newest `SCAN` cursors of each access token, each with the name after which the scan resumes.
+/// Cursors are random numbers, so that no other node knows them.
 #[derive(Debug, Default)]
 pub(super) struct Cursors(HashMap<TokenId, VecDeque<(u32, LockName)>>);
 
@@ -160,15 +161,15 @@ pub(super) struct Connection {
     pub(super) server: Arc<Server>,
     pub(super) id: u64,
     pub(super) proto: Proto,
-    /// The authenticated client. `None` as long as it still has to show an access token.
+    /// The authenticated client. `None` until it has sent an access token.
     pub(super) tenant: Option<Tenant>,
     pub(super) address: IpAddr,
     pub(super) client: Client,
-    /// See [`super::libraries::repeats_requests`].
-    pub(super) repeats_requests: bool,
+    /// See [`super::libraries::resends_on_failover`].
+    pub(super) resends_on_failover: bool,
     pub(super) multi: Multi,
     pub(super) waiting: Waiting,
-    /// The request that waits for an item in a list.
+    /// The blocked `BLPOP` or `BRPOP`, if any.
     pub(super) pop: Option<Pop>,
     /// Counts this connection for the limits.
     pub(super) admitted: Admitted,
@@ -184,14 +185,15 @@ impl Connection {
         })
     }
 
-    /// Records that the client has shown its access token, or needs none.
+    /// Records that the client has authenticated, or needs no access token.
     ///
     /// Subscriptions were permitted by the previous token, and would outlive its removal. So a
-    /// subscriber that shows another token gets no more messages, and its connection is closed.
+    /// subscriber that authenticates with another token gets no more messages, and its connection
+    /// is closed.
     pub(super) fn identify(&mut self, tenant: Tenant) {
         let is_other = self.tenant.as_ref().is_some_and(|it| !it.is(&tenant));
         if is_other && !self.waiting.is_empty() {
-            self.waiting.inbox.lose();
+            self.waiting.inbox.mark_gap();
         }
         self.admitted.identify(&tenant);
         self.tenant = Some(tenant);

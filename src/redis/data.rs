@@ -1,8 +1,8 @@
 //! What a key contains.
 //!
-//! For most clients, a lock is a text: the token of its holder. Some libraries keep the holders of
-//! a lock in a hash or a set, and those that wait for it in a list. The cluster stores all of them
-//! as the value of a lease: a token as it is, and a collection as `redis:` and JSON.
+//! For most clients, a lock is a string: the token of its holder. Some libraries keep the holders
+//! of a lock in a hash or a set, and those that wait for it in a list. The cluster stores all of
+//! them as the value of a lease: a token as it is, and a collection as `redis:` and JSON.
 
 use std::collections::HashSet;
 
@@ -12,20 +12,20 @@ use serde::{Deserialize, Serialize};
 use super::error::Error;
 use super::libraries::check_hash;
 
-/// Prefix of stored text that is not UTF-8. Its bytes follow as hexadecimal digits.
+/// Prefix of a stored string that is not UTF-8. Its bytes follow as hexadecimal digits.
 const HEX: &str = "hex:";
 /// Prefix of a stored collection.
 const COLLECTION: &str = "redis:";
 
-/// The longest stored text.
-const TEXT_BYTES_MAX: usize = 8 * 1024;
-/// The most items of a collection. Commands look at all of them.
+/// Maximum length of a stored string.
+const STRING_BYTES_MAX: usize = 8 * 1024;
+/// The most items of a collection. Commands scan them linearly.
 pub(super) const ITEMS_MAX: usize = 1024;
 
 /// What a key contains.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Data {
-    Text(Vec<u8>),
+    String(Vec<u8>),
     Hash(Hash),
     List(List),
     Set(Set),
@@ -39,15 +39,15 @@ pub(super) struct Hash(pub(super) Vec<(Vec<u8>, Vec<u8>)>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct List(pub(super) Vec<Vec<u8>>);
 
-/// Different members, in the order in which they were added.
+/// Distinct members, in the order in which they were added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Set(pub(super) Vec<Vec<u8>>);
 
-/// Different members and their scores, in the order of the scores.
+/// Distinct members and their scores, in the order of the scores.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Sorted(pub(super) Vec<(Vec<u8>, f64)>);
 
-/// A collection as it is stored. Scores are text, because JSON has no infinite numbers.
+/// A collection as it is stored. Scores are strings, because JSON has no infinite numbers.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Stored {
@@ -99,10 +99,10 @@ macro_rules! collections {
 collections!(Hash List Set Sorted);
 
 impl Data {
-    /// The name that Redis has for this kind.
+    /// The name of the type, as `TYPE` returns it.
     pub(super) const fn kind(&self) -> &'static str {
         match self {
-            Self::Text(_) => "string",
+            Self::String(_) => "string",
             Self::Hash(_) => "hash",
             Self::List(_) => "list",
             Self::Set(_) => "set",
@@ -113,7 +113,7 @@ impl Data {
     /// The number of its items.
     pub(super) fn items(&self) -> usize {
         match self {
-            Self::Text(_) => 1,
+            Self::String(_) => 1,
             Self::Hash(hash) => hash.len(),
             Self::List(list) => list.len(),
             Self::Set(set) => set.len(),
@@ -121,10 +121,10 @@ impl Data {
         }
     }
 
-    /// The length of its texts.
+    /// The total length of its strings.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Text(token) => token.len(),
+            Self::String(token) => token.len(),
             Self::Hash(Hash(fields)) => fields.iter().map(|(a, b)| a.len() + b.len()).sum(),
             Self::List(List(items)) | Self::Set(Set(items)) => items.iter().map(Vec::len).sum(),
             Self::Sorted(Sorted(members)) => members.iter().map(|(member, _)| member.len()).sum(),
@@ -134,7 +134,7 @@ impl Data {
     /// What identifies the holders of the lock.
     fn holders(&self) -> Vec<&[u8]> {
         match self {
-            Self::Text(token) => vec![token],
+            Self::String(token) => vec![token],
             Self::Hash(hash) => hash.0.iter().map(|(field, _)| field.as_slice()).collect(),
             Self::Set(set) => set.0.iter().map(Vec::as_slice).collect(),
             Self::Sorted(set) => set.0.iter().map(|(member, _)| member.as_slice()).collect(),
@@ -148,16 +148,16 @@ impl Data {
         !self.holders().iter().all(|holder| before.contains(holder))
     }
 
-    /// Whether a client that sends these words holds the lock.
-    pub(super) fn is_held_with(&self, words: &HashSet<&[u8]>) -> bool {
-        self.holders().iter().any(|holder| words.contains(holder))
+    /// Whether a client that sends these arguments holds the lock.
+    pub(super) fn is_held_with(&self, args: &HashSet<&[u8]>) -> bool {
+        self.holders().iter().any(|holder| args.contains(holder))
     }
 
     /// Whether this is a number or a list. Libraries keep these beside a lock. They identify no
     /// holder.
-    pub(super) fn is_beside_lock(&self) -> bool {
+    pub(super) fn is_auxiliary(&self) -> bool {
         match self {
-            Self::Text(text) => lockring_resp::integer(text).is_some(),
+            Self::String(text) => lockring_resp::integer(text).is_some(),
             Self::List(_) => true,
             Self::Hash(_) | Self::Set(_) | Self::Sorted(_) => false,
         }
@@ -170,58 +170,63 @@ impl Data {
                 "a key can have at most {ITEMS_MAX} items"
             )));
         }
-        let texts = |all: &[Vec<u8>]| all.iter().map(|text| text_of(text)).collect();
+        let strings = |all: &[Vec<u8>]| all.iter().map(|text| encode_bytes(text)).collect();
         let stored = match self {
-            Self::Text(token) => return short(text_of(token), TEXT_BYTES_MAX),
+            Self::String(token) => return within_limit(encode_bytes(token), STRING_BYTES_MAX),
             Self::Hash(Hash(fields)) => {
                 check_hash(fields)?;
                 let fields = fields.iter();
-                Stored::Hash(fields.map(|(a, b)| (text_of(a), text_of(b))).collect())
+                let encoded = fields.map(|(a, b)| (encode_bytes(a), encode_bytes(b)));
+                Stored::Hash(encoded.collect())
             }
-            Self::List(List(items)) => Stored::List(texts(items)),
-            Self::Set(Set(members)) => Stored::Set(texts(members)),
+            Self::List(List(items)) => Stored::List(strings(items)),
+            Self::Set(Set(members)) => Stored::Set(strings(members)),
             Self::Sorted(Sorted(members)) => {
                 let members = members.iter();
-                Stored::Sorted(members.map(|(a, b)| (text_of(a), b.to_string())).collect())
+                let encoded = members.map(|(a, b)| (encode_bytes(a), b.to_string()));
+                Stored::Sorted(encoded.collect())
             }
         };
         let json = serde_json::to_string(&stored).expect("these types are valid JSON");
-        short(format!("{COLLECTION}{json}"), limits::KEY_VALUE_BYTES_MAX)
+        within_limit(format!("{COLLECTION}{json}"), limits::KEY_VALUE_BYTES_MAX)
     }
 
     pub(super) fn decode(value: &str) -> Self {
         let json = value.strip_prefix(COLLECTION);
         let stored = json.and_then(|json| serde_json::from_str(json).ok());
-        let all = |texts: Vec<String>| texts.iter().map(|text| bytes_of(text)).collect();
+        let all = |strings: Vec<String>| strings.iter().map(|text| decode_bytes(text)).collect();
         match stored {
-            None => Self::Text(bytes_of(value)),
+            None => Self::String(decode_bytes(value)),
             Some(Stored::Hash(fields)) => {
-                let fields = fields.iter().map(|(a, b)| (bytes_of(a), bytes_of(b)));
+                let fields = fields
+                    .iter()
+                    .map(|(a, b)| (decode_bytes(a), decode_bytes(b)));
                 Self::Hash(Hash(fields.collect()))
             }
             Some(Stored::List(items)) => Self::List(List(all(items))),
             Some(Stored::Set(members)) => Self::Set(Set(all(members))),
             Some(Stored::Sorted(members)) => {
                 let members = members.iter();
-                let members = members.map(|(a, b)| (bytes_of(a), b.parse().unwrap_or_default()));
+                let members =
+                    members.map(|(a, b)| (decode_bytes(a), b.parse().unwrap_or_default()));
                 Self::Sorted(Sorted(members.collect()))
             }
         }
     }
 }
 
-fn short(value: String, bytes_max: usize) -> Result<String, Error> {
-    if value.len() <= bytes_max {
-        Ok(value)
-    } else {
-        Err(Error::OverLimit(
+fn within_limit(value: String, bytes_max: usize) -> Result<String, Error> {
+    if value.len() > bytes_max {
+        return Err(Error::OverLimit(
             "the value is too long: lockring is not a store for data".into(),
-        ))
+        ));
     }
+    Ok(value)
 }
 
-/// Text as it is, and other bytes as digits.
-pub(super) fn text_of(bytes: &[u8]) -> String {
+/// Encodes bytes for storage: as they are if they are UTF-8 without a reserved prefix, and
+/// otherwise in hexadecimal.
+pub(super) fn encode_bytes(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.starts_with(HEX) && !text.starts_with(COLLECTION) => text.to_owned(),
         _ => format!("{HEX}{}", hex(bytes)),
@@ -229,12 +234,13 @@ pub(super) fn text_of(bytes: &[u8]) -> String {
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-    let halves = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    halves.map(digit).collect()
+    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+    let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    nibbles.map(digit).collect()
 }
 
-pub(super) fn bytes_of(text: &str) -> Vec<u8> {
+/// The inverse of [`encode_bytes`].
+pub(super) fn decode_bytes(text: &str) -> Vec<u8> {
     let digits = text.strip_prefix(HEX).map(str::as_bytes);
     let bytes = digits.and_then(|digits| {
         let pairs = digits.chunks(2).map(std::str::from_utf8);
@@ -254,9 +260,9 @@ mod tests {
         let bytes = |text: &str| text.as_bytes().to_vec();
         let pair = |name: &str, value: &str| (bytes(name), bytes(value));
         for (data, stored) in [
-            (Data::Text(bytes("token")), "token"),
-            (Data::Text(vec![0xff]), "hex:ff"),
-            (Data::Text(bytes("redis:")), "hex:72656469733a"),
+            (Data::String(bytes("token")), "token"),
+            (Data::String(vec![0xff]), "hex:ff"),
+            (Data::String(bytes("redis:")), "hex:72656469733a"),
             (
                 Data::Hash(Hash(vec![pair("mode", "read"), pair("a:1", "2")])),
                 r#"redis:{"hash":[["mode","read"],["a:1","2"]]}"#,
@@ -289,6 +295,6 @@ mod tests {
         };
         assert!(!hash(&["a"]).has_new_holder(&hash(&["a", "b"])));
         assert!(hash(&["a", "b"]).has_new_holder(&hash(&["a"])));
-        assert!(Data::Text(vec![1]).has_new_holder(&Data::Text(vec![2])));
+        assert!(Data::String(vec![1]).has_new_holder(&Data::String(vec![2])));
     }
 }

@@ -1,6 +1,6 @@
 //! Answers requests. This file has the commands about the connection itself. Those on keys are in
-//! [`commands`], those for transactions in [`super::multi`], and those of clients that wait in
-//! [`super::pubsub`].
+//! [`commands`], those for transactions in [`super::multi`], and pub/sub and the blocking commands
+//! in [`super::pubsub`].
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use lockring_resp::{Proto, Replies};
 use super::commands::{self, unknown};
 use super::connection::Connection;
 use super::error::Error;
-use super::keys::{self, number, shown, wrong_words};
-use super::libraries::{drops_requests, repeats_requests};
+use super::keys::{self, number, shown, wrong_arity};
+use super::libraries::{is_redisson_acquire, resends_on_failover};
 use super::multi::Multi;
 use super::names::DATABASES;
 use super::script::Script;
@@ -24,7 +24,7 @@ use crate::config::Permission;
 
 /// The version of Redis that lockring reports. Clients choose their commands by it.
 const REDIS_VERSION: &str = "7.2.0";
-/// So many words of a refused script are searched for a held key.
+/// How many arguments of a refused script are searched for a held key.
 const SEARCHED_MAX: usize = 16;
 
 /// The length of a SHA-1 digest in hexadecimal digits.
@@ -35,8 +35,8 @@ const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 impl Connection {
     /// Answers a request. Returns `false` if the connection must be closed.
-    pub(super) async fn request(&mut self, words: &[&[u8]], out: &mut Vec<u8>) -> bool {
-        let name = words[0].to_ascii_lowercase();
+    pub(super) async fn request(&mut self, args: &[&[u8]], out: &mut Vec<u8>) -> bool {
+        let name = args[0].to_ascii_lowercase();
         let reply = match name.as_slice() {
             // This is HTTP: a web page can make a browser send it to a local port. Redis also
             // closes such connections.
@@ -45,84 +45,86 @@ impl Connection {
                 Replies::new(out, self.proto).ok();
                 return false;
             }
-            b"hello" => match self.hello(words) {
+            b"hello" => match self.hello(args) {
                 Ok(()) => {
                     self.write_greeting(out);
                     return true;
                 }
                 Err(error) => Err(error),
             },
-            b"auth" => self.auth(words.last().copied().unwrap_or_default()),
+            b"auth" => self.auth(args.last().copied().unwrap_or_default()),
             _ if self.tenant.is_none() => Err(Error::NoToken),
             b"subscribe" | b"psubscribe" | b"unsubscribe" | b"punsubscribe" => {
-                match self.subscribe(words, out).await {
+                match self.subscribe(args, out).await {
                     Ok(()) => return true,
                     Err(error) => Err(error),
                 }
             }
             b"watch" | b"unwatch" | b"multi" | b"exec" | b"discard" => {
-                self.multi_command(words).await
+                self.multi_command(args).await
             }
-            _ if self.multi.is_open() => self.multi.queue(words),
+            _ if self.multi.is_open() => self.multi.queue(args),
             // Load balancers check nodes with it.
             b"ping" if self.server.service.sends_clients_away() => Err(Error::Leaving),
-            b"ping" => Ok(self.pong(words.get(1).copied())),
-            b"blpop" | b"brpop" => match self.pop(words).await {
+            b"ping" => Ok(self.pong(args.get(1).copied())),
+            b"blpop" | b"brpop" => match self.pop(args).await {
                 Some(reply) => reply,
                 None => return true,
             },
-            b"echo" if words.len() == 2 => Ok(Value::text(words[1])),
-            b"select" => self.select(words),
-            b"scan" => self.scan(words).await,
+            b"echo" if args.len() == 2 => Ok(Value::bulk(args[1])),
+            b"select" => self.select(args),
+            b"scan" => self.scan(args).await,
             b"flushdb" => self.flush([self.client.database]).await,
             b"flushall" => self.flush(0..DATABASES).await,
-            b"sentinel" => self.server.sentinel(words).await,
+            b"sentinel" => self.server.sentinel(args).await,
             // Each change is already on the disks of a majority.
             b"wait" => Ok(keys::count(self.server.service.members().members.len() / 2)),
-            b"client" => self.client_command(words),
-            b"info" => Ok(Value::text(info())),
-            b"role" => Ok(Value::List(vec![
-                Value::text("master"),
+            b"client" => self.client_command(args),
+            b"info" => Ok(Value::bulk(info())),
+            b"role" => Ok(Value::Array(vec![
+                Value::bulk("master"),
                 Value::Integer(0),
-                Value::List(Vec::new()),
+                Value::Array(Vec::new()),
             ])),
-            b"command" => Ok(command_list(words)),
-            b"script" => self.script_command(words).await,
-            _ => self.with_keys(words).await,
+            b"command" => Ok(command_list(args)),
+            b"script" => self.script_command(args).await,
+            _ => self.run_on_keys(args).await,
         };
         let has_failed = reply.is_err();
         let in_multi = self.multi.is_open();
-        self.multi.has_failed |= has_failed && in_multi;
-        self.reply(words, reply, out);
+        if has_failed && in_multi {
+            self.multi.has_failed = true;
+        }
+        self.reply(args, reply, out);
         // The client may already have sent a transaction that relies on this `WATCH`.
         let must_close = has_failed && !in_multi && name == b"watch";
         !must_close
     }
 
     /// Answers `WATCH`, `UNWATCH`, `MULTI`, `EXEC` and `DISCARD`.
-    async fn multi_command(&mut self, words: &[&[u8]]) -> Result<Value, Error> {
-        let name = words[0].to_ascii_lowercase();
+    async fn multi_command(&mut self, args: &[&[u8]]) -> Result<Value, Error> {
+        let name = args[0].to_ascii_lowercase();
         match (name.as_slice(), self.multi.is_open()) {
             (b"watch", false) => {
                 let caller = self.caller()?;
-                return self.multi.watch(&caller, &self.client, &words[1..]).await;
+                return self.multi.watch(&caller, &self.client, &args[1..]).await;
             }
             (b"exec", true) => {
                 let multi = std::mem::take(&mut self.multi);
                 return multi.run(&self.caller()?, &self.client).await;
             }
-            (b"unwatch", true) => return self.multi.queue(words),
+            (b"unwatch", true) => return self.multi.queue(args),
             (b"multi", false) => self.multi.queue = Some(Vec::new()),
             (b"unwatch", false) | (b"discard", true) => self.multi = Multi::default(),
             (_, is_open) => {
                 let place = if is_open { "inside" } else { "without" };
-                return Err(format!("ERR {} {place} MULTI", shown(words[0])).into());
+                return Err(format!("ERR {} {place} MULTI", shown(args[0])).into());
             }
         }
         Ok(Value::OK)
     }
 
-    pub(super) fn reply(&self, words: &[&[u8]], reply: Result<Value, Error>, out: &mut Vec<u8>) {
+    pub(super) fn reply(&self, args: &[&[u8]], reply: Result<Value, Error>, out: &mut Vec<u8>) {
         let mut replies = Replies::new(out, self.proto);
         match reply {
             Ok(value) => value.write_to(&mut replies),
@@ -131,9 +133,9 @@ impl Connection {
                 let text = error.to_string();
                 match error {
                     Error::NoToken | Error::WrongToken | Error::Forbidden(_) => {
-                        self.log_denied(words[0], &text)
+                        self.log_denied(args[0], &text)
                     }
-                    Error::OverLimit(_) | Error::Full(_) => self.warn_of_limit(words, &text),
+                    Error::OverLimit(_) | Error::Full(_) => self.warn_of_limit(args, &text),
                     Error::Contended | Error::Leaving | Error::Revoked | Error::Other(_) => {}
                 }
                 replies.error(&text);
@@ -141,14 +143,14 @@ impl Connection {
         }
     }
 
-    /// Warns if a request that was refused for a limit is a script that names a held key. It may
-    /// have ended before it could show that it is a renewal.
-    pub(super) fn warn_of_limit(&self, words: &[&[u8]], error: &str) {
-        let (Some(tenant), Some(_)) = (&self.tenant, commands::script(words)) else {
+    /// Warns if a request that was refused for a limit is a script that names a held key. The
+    /// script may be a renewal that was aborted before it could be recognized as one.
+    pub(super) fn warn_of_limit(&self, args: &[&[u8]], error: &str) {
+        let (Some(tenant), Some(_)) = (&self.tenant, commands::script(args)) else {
             return;
         };
-        let keys = words.iter().skip(3).take(SEARCHED_MAX);
-        let mut locks = keys.filter_map(|key| self.client.lock_name(key).ok());
+        let candidates = args.iter().skip(3).take(SEARCHED_MAX);
+        let mut locks = candidates.filter_map(|key| self.client.lock_name(key).ok());
         let is_held = |lock: &_| self.server.service.view(|it| it.key(lock).is_some());
         if let Some(lock) = locks.find(|lock| check_read(tenant, lock).is_ok() && is_held(lock)) {
             self.client.warn(tenant, &lock, error);
@@ -171,21 +173,21 @@ impl Connection {
     }
 
     /// Runs a command or a script on keys.
-    pub(super) async fn with_keys(&self, words: &[&[u8]]) -> Result<Value, Error> {
+    pub(super) async fn run_on_keys(&self, args: &[&[u8]]) -> Result<Value, Error> {
         let caller = self.caller()?;
-        let is_repeated = self.repeats_requests && self.server.hands_over();
-        let script = match commands::script(words) {
+        let may_be_resent = self.resends_on_failover && self.server.is_handing_over();
+        let script = match commands::script(args) {
             None => {
-                let reads_watched = matches!(words, [name, key]
+                let reads_watched = matches!(args, [name, key]
                     if name.eq_ignore_ascii_case(b"get") && self.multi.watches(&self.client, key));
-                let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
-                    keys.is_high_priority_only = is_repeated;
+                let run = move |transaction: &mut Transaction<'_>, args: &[&[u8]]| {
+                    transaction.is_high_priority_only = may_be_resent;
                     if reads_watched {
-                        keys.watch(&keys.client.lock_name(words[1])?)?;
+                        transaction.watch(&transaction.client.lock_name(args[1])?)?;
                     }
-                    commands::run(keys, words)
+                    commands::run(transaction, args)
                 };
-                return commit::run(&caller, &self.client, words, run).await;
+                return commit::run(&caller, &self.client, args, run).await;
             }
             Some(call) => call?,
         };
@@ -195,29 +197,29 @@ impl Connection {
             self.load(&caller, script.text).await?
         };
         let count = script.names.len();
-        let is_read_only = words[0].to_ascii_lowercase().ends_with(b"_ro") || code.is_read_only();
+        let is_read_only = args[0].to_ascii_lowercase().ends_with(b"_ro") || code.is_read_only();
         let server = Arc::clone(&self.server);
-        let run = move |keys: &mut Transaction<'_>, words: &[&[u8]]| {
-            keys.is_script = true;
-            keys.is_read_only = is_read_only;
-            keys.is_high_priority_only =
-                is_repeated || server.is_being_left() && drops_requests(&code.text, words);
-            let (names, arguments) = words.split_at(count);
-            let work = Rc::clone(&keys.work);
-            code.run(names, arguments, &work, &mut |words| {
-                commands::run(keys, words)
+        let run = move |transaction: &mut Transaction<'_>, args: &[&[u8]]| {
+            transaction.is_script = true;
+            transaction.is_read_only = is_read_only;
+            transaction.is_high_priority_only = may_be_resent
+                || server.are_clients_leaving() && is_redisson_acquire(&code.text, args);
+            let (names, arguments) = args.split_at(count);
+            let work = Rc::clone(&transaction.work);
+            code.run(names, arguments, &work, &mut |args| {
+                commands::run(transaction, args)
             })
         };
-        commit::run(&caller, &self.client, &words[3..], run).await
+        commit::run(&caller, &self.client, &args[3..], run).await
     }
 
-    /// Answers `SCAN`. A cursor is a number, but a node continues after a name. So it remembers the
-    /// names of the newest cursors.
-    async fn scan(&self, words: &[&[u8]]) -> Result<Value, Error> {
+    /// Answers `SCAN`. A cursor is a number, but a scan resumes after a lock name. So the node
+    /// remembers the names of the newest cursors.
+    async fn scan(&self, args: &[&[u8]]) -> Result<Value, Error> {
         let caller = self.caller()?;
         let cursors = &self.server.cursors;
-        let [_, cursor, options @ ..] = words else {
-            return Err(wrong_words("scan"));
+        let [_, cursor, options @ ..] = args else {
+            return Err(wrong_arity("scan"));
         };
         let token_id = caller.tenant.token_id().unwrap_or_default();
         let after = match number(cursor)? {
@@ -227,13 +229,13 @@ impl Connection {
                 Some(name.ok_or("ERR invalid cursor: this node does not know it, begin with 0")?)
             }
         };
-        let run = move |keys: &mut Transaction<'_>, options: &[&[u8]]| {
-            scan::scan(keys, options, after.as_ref())
+        let run = move |transaction: &mut Transaction<'_>, options: &[&[u8]]| {
+            scan::scan(transaction, options, after.as_ref())
         };
         let (found, next) = commit::run(&caller, &self.client, options, run).await?;
         let next = next.map_or(0, |name| cursors.lock().add(token_id, name));
-        let found = Value::List(found.into_iter().map(Value::Text).collect());
-        Ok(Value::List(vec![Value::text(next.to_string()), found]))
+        let found = Value::Array(found.into_iter().map(Value::Bulk).collect());
+        Ok(Value::Array(vec![Value::bulk(next.to_string()), found]))
     }
 
     /// Answers `FLUSHDB` and `FLUSHALL`.
@@ -251,8 +253,8 @@ impl Connection {
             };
             let mut after = None;
             loop {
-                let run = move |keys: &mut Transaction<'_>, _: &[&[u8]]| {
-                    scan::flush(keys, after.as_ref())
+                let run = move |transaction: &mut Transaction<'_>, _: &[&[u8]]| {
+                    scan::flush(transaction, after.as_ref())
                 };
                 after = commit::run(&caller, &client, &[], run).await?;
                 if after.is_none() {
@@ -263,8 +265,8 @@ impl Connection {
         Ok(Value::OK)
     }
 
-    fn select(&mut self, words: &[&[u8]]) -> Result<Value, Error> {
-        let database = words.get(1).and_then(|word| number(word).ok());
+    fn select(&mut self, args: &[&[u8]]) -> Result<Value, Error> {
+        let database = args.get(1).and_then(|arg| number(arg).ok());
         let database = database.and_then(|number| u8::try_from(number).ok());
         let database = database.filter(|number| *number < DATABASES);
         self.client.database = database.ok_or("ERR DB index is out of range")?;
@@ -283,14 +285,14 @@ impl Connection {
         Ok(Value::OK)
     }
 
-    fn hello(&mut self, words: &[&[u8]]) -> Result<(), Error> {
-        let proto = match words.get(1).copied() {
+    fn hello(&mut self, args: &[&[u8]]) -> Result<(), Error> {
+        let proto = match args.get(1).copied() {
             None => self.proto,
             Some(b"2") => Proto::Resp2,
             Some(b"3") => Proto::Resp3,
             Some(_) => return Err("NOPROTO unsupported protocol version".into()),
         };
-        let mut options = words.get(2..).unwrap_or_default();
+        let mut options = args.get(2..).unwrap_or_default();
         while let [option, rest @ ..] = options {
             options = match (option.to_ascii_lowercase().as_slice(), rest) {
                 (b"auth", [_, token, rest @ ..]) => {
@@ -324,7 +326,7 @@ impl Connection {
         replies.array(0);
     }
 
-    /// The name becomes the owner of the client's locks. A long one is cut off.
+    /// The name becomes the owner of the client's locks. A long one is truncated.
     fn set_name(&mut self, name: &[u8]) -> Result<(), Error> {
         let name = std::str::from_utf8(name).unwrap_or_default();
         let name = &name[..name.floor_char_boundary(limits::OWNER_BYTES_MAX)];
@@ -333,19 +335,19 @@ impl Connection {
         Ok(())
     }
 
-    fn client_command(&mut self, words: &[&[u8]]) -> Result<Value, Error> {
-        let verb = words.get(1).map(|verb| verb.to_ascii_lowercase());
-        match (verb.as_deref(), words.get(2)) {
+    fn client_command(&mut self, args: &[&[u8]]) -> Result<Value, Error> {
+        let subcommand = args.get(1).map(|arg| arg.to_ascii_lowercase());
+        match (subcommand.as_deref(), args.get(2)) {
             (Some(b"setname"), Some(name)) => self.set_name(name)?,
-            (Some(b"getname"), None) => return Ok(Value::text(self.client.owner.as_str())),
+            (Some(b"getname"), None) => return Ok(Value::bulk(self.client.owner.as_str())),
             (Some(b"id"), None) => {
                 return Ok(Value::Integer(i64::try_from(self.id).unwrap_or(i64::MAX)));
             }
             (Some(b"setinfo"), Some(_)) => {
-                self.repeats_requests |= words.get(3).is_some_and(|it| repeats_requests(it));
+                self.resends_on_failover |= args.get(3).is_some_and(|it| resends_on_failover(it));
             }
             (Some(b"no-evict" | b"no-touch"), Some(_)) => {}
-            _ => return Err(unknown(&words.join(&b' '))),
+            _ => return Err(unknown(&args.join(&b' '))),
         }
         Ok(Value::OK)
     }
@@ -371,13 +373,13 @@ impl Connection {
         self.server.scripts.load(token_id, text).await
     }
 
-    async fn script_command(&self, words: &[&[u8]]) -> Result<Value, Error> {
+    async fn script_command(&self, args: &[&[u8]]) -> Result<Value, Error> {
         let caller = self.caller()?;
-        let verb = words.get(1).map(|verb| verb.to_ascii_lowercase());
-        match (verb.as_deref(), words.get(2..).unwrap_or_default()) {
+        let subcommand = args.get(1).map(|arg| arg.to_ascii_lowercase());
+        match (subcommand.as_deref(), args.get(2..).unwrap_or_default()) {
             (Some(b"load"), [text]) => {
                 let script = self.load(&caller, text).await?;
-                Ok(Value::text(&*script.digest))
+                Ok(Value::bulk(&*script.digest))
             }
             (Some(b"exists"), digests) => {
                 let mut known = Vec::with_capacity(digests.len());
@@ -385,21 +387,21 @@ impl Connection {
                     caller.budget.step().await;
                     known.push(Value::flag(self.find_script(&caller, digest).await.is_ok()));
                 }
-                Ok(Value::List(known))
+                Ok(Value::Array(known))
             }
             // Other programs with the same token may still need the scripts.
             (Some(b"flush"), _) => Ok(Value::OK),
-            _ => Err(unknown(&words.join(&b' '))),
+            _ => Err(unknown(&args.join(&b' '))),
         }
     }
 }
 
-fn command_list(words: &[&[u8]]) -> Value {
-    let verb = words.get(1).map(|verb| verb.to_ascii_lowercase());
-    match verb.as_deref() {
+fn command_list(args: &[&[u8]]) -> Value {
+    let subcommand = args.get(1).map(|arg| arg.to_ascii_lowercase());
+    match subcommand.as_deref() {
         Some(b"count") => keys::count(commands::names().count()),
-        Some(b"list") => Value::List(commands::names().map(Value::text).collect()),
-        _ => Value::List(Vec::new()),
+        Some(b"list") => Value::Array(commands::names().map(Value::bulk).collect()),
+        _ => Value::Array(Vec::new()),
     }
 }
 

@@ -16,10 +16,10 @@ pub(super) enum Error {
     WrongToken,
     #[error("NOPERM {0}")]
     Forbidden(String),
-    /// A limit for requests or keys.
+    /// A limit for requests or keys was exceeded.
     #[error("ERR over a limit: {0}")]
     OverLimit(String),
-    /// A limit for the stored state.
+    /// A limit for the stored state was reached.
     #[error("OOM {0}")]
     Full(lockring_core::Limit),
     #[error("TRYAGAIN other clients keep changing the keys")]

@@ -7,23 +7,24 @@ use super::script::Script;
 use super::value::Value;
 use super::work::Work;
 
-/// Runs `input` as a script whose commands return their own words. Then checks that the next script
-/// on this thread runs as if nothing had happened.
+/// Runs `input` as a script whose commands return their own arguments. Then checks that the next
+/// script on this thread runs as if nothing had happened.
 pub fn script(input: &[u8]) {
-    let mut echo = |words: &[&[u8]]| match words {
+    let mut echo = |args: &[&[u8]]| match args {
         [] => Err("ERR a command has at least one word".into()),
-        words => Ok(Value::List(
-            words.iter().map(|word| Value::text(*word)).collect(),
+        args => Ok(Value::Array(
+            args.iter().map(|arg| Value::bulk(*arg)).collect(),
         )),
     };
     let mut run = |text: &[u8]| {
         let script = Script::new(text, compile_here(text)?);
-        let mut run = |work| {
+        let mut attempt = |work| {
             let work = Rc::new(work);
             let result = script.run(&[b"key"], &[b"1", b"two"], &work, &mut echo);
-            (!work.must_move.get()).then_some(result)
+            (!work.must_offload.get()).then_some(result)
         };
-        let result = run(Work::on_serving_thread()).or_else(|| run(Work::on_separate_thread()));
+        let result =
+            attempt(Work::on_serving_thread()).or_else(|| attempt(Work::on_separate_thread()));
         result.expect("it moves only once")
     };
     let _ = run(input);

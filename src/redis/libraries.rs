@@ -13,8 +13,8 @@ const REDISSON_COUNTER: &str = "redisson_lock_token:";
 /// How much longer than its lock such a counter is stored.
 pub(super) const COUNTER_KEPT_MS: u64 = 60_000;
 
-/// The channels on which Redisson wakes its waiters. A waiter that is woken always looks at its
-/// lock, semaphore or latch again, so one message too many does no harm.
+/// The channels on which Redisson wakes its waiters. A waiter that is woken always checks its lock,
+/// semaphore or latch again, so a duplicate message does no harm.
 const WAKE_UPS: [&str; 3] = [
     SEMAPHORE,
     "redisson_lock__channel:",
@@ -22,7 +22,7 @@ const WAKE_UPS: [&str; 3] = [
 ];
 const SEMAPHORE: &str = "redisson_sc:";
 const WAKE_UP_KEPT: Duration = Duration::from_secs(60);
-/// A node remembers the messages of at least so many channels, and at most twice as many.
+/// A node remembers the messages of at least this many channels, and at most twice as many.
 const WAKE_UPS_MAX: usize = 28_000;
 
 /// Whether a library uses this key as a fencing token. Its number follows the fences of the
@@ -41,7 +41,7 @@ pub(super) fn fence_counter_of(key: &[u8]) -> Vec<u8> {
 }
 
 /// Refuses the hashes of the two locks of Redisson in which many holders share a key. Its watchdog
-/// can keep losing against the changes of the others, and then does not tell the holder.
+/// can keep conflicting with the changes of other holders, and then does not tell the holder.
 pub(super) fn check_hash(fields: &[(Vec<u8>, Vec<u8>)]) -> Result<(), Error> {
     let [(first, value), (second, count), ..] = fields else {
         return Ok(());
@@ -64,23 +64,24 @@ pub(super) fn check_hash(fields: &[(Vec<u8>, Vec<u8>)]) -> Result<(), Error> {
     Err(format!("ERR lockring refuses Redisson's {lock}, because {why}: use {instead}").into())
 }
 
-/// Whether this may be an acquire of Redisson. When that learns of another master, it closes its
-/// connections at once, and would never release a lock whose reply was on its way. It repeats a
-/// request that was refused. Its holders are a UUID and a thread, and its permits are a counter.
-pub(super) fn drops_requests(script: &[u8], words: &[&[u8]]) -> bool {
+/// Whether this may be an acquire of Redisson. When Redisson learns of another master, it closes
+/// its connections at once, and would never release a lock whose reply was in flight. It retries a
+/// request that was refused. An acquire is recognized by a holder of the form `UUID:thread`, or by
+/// a script that decrements the permits of a semaphore.
+pub(super) fn is_redisson_acquire(script: &[u8], args: &[&[u8]]) -> bool {
     const TAKES_PERMITS: &[u8] = b"redis.call('decrby', KEYS[1], ";
-    let is_holder = |word: &&[u8]| {
-        let signs = [8, 13, 18, 23, 36].map(|at| word.get(at).copied().unwrap_or_default());
-        signs == *b"----:"
+    let is_holder = |arg: &&[u8]| {
+        let separators = [8, 13, 18, 23, 36].map(|at| arg.get(at).copied().unwrap_or_default());
+        separators == *b"----:"
     };
     let mut pieces = script.windows(TAKES_PERMITS.len());
-    words.iter().any(is_holder) || pieces.any(|piece| piece == TAKES_PERMITS)
+    args.iter().any(is_holder) || pieces.any(|piece| piece == TAKES_PERMITS)
 }
 
-/// Whether this is the name of go-redis. When that learns of another master, it sends its open
-/// requests there again. An acquire that has waited here for the next leader could then take the
-/// lock a second time, after its release. It also repeats a request that was refused.
-pub(super) fn repeats_requests(library: &[u8]) -> bool {
+/// Whether this is the name of go-redis. When go-redis learns of another master, it resends its
+/// in-flight requests there. An acquire that has waited here for the next leader could then take
+/// the lock a second time, after its release. It also retries a request that was refused.
+pub(super) fn resends_on_failover(library: &[u8]) -> bool {
     library.starts_with(b"go-redis")
 }
 
@@ -92,11 +93,13 @@ pub(super) fn permits_of(channel: &[u8]) -> Option<&[u8]> {
 }
 
 /// The last message on each channel that wakes waiters. Redisson subscribes again after a failure,
-/// but does not look whether it has missed a release. So a new subscriber gets that message.
+/// but does not check whether it has missed a release. So a new subscriber gets that message.
 #[derive(Debug, Default)]
 pub(super) struct WakeUps {
-    /// By the hash of the channel. When the first table is full, it replaces the second one.
-    tables: [HashMap<u64, (Instant, i64)>; 2],
+    /// The time and the content of each message, by the hash of its channel.
+    current: HashMap<u64, (Instant, i64)>,
+    /// Replaced by `current` when that is full.
+    previous: HashMap<u64, (Instant, i64)>,
     hasher: RandomState,
 }
 
@@ -105,17 +108,19 @@ impl WakeUps {
         if WAKE_UPS.iter().any(|prefix| channel.starts_with(prefix))
             && let Some(number) = integer(text.as_bytes())
         {
-            if self.tables[0].len() == WAKE_UPS_MAX {
-                self.tables.swap(0, 1);
-                self.tables[0].clear();
+            if self.current.len() == WAKE_UPS_MAX {
+                std::mem::swap(&mut self.current, &mut self.previous);
+                self.current.clear();
             }
-            self.tables[0].insert(self.hasher.hash_one(channel), (Instant::now(), number));
+            let hash = self.hasher.hash_one(channel);
+            self.current.insert(hash, (Instant::now(), number));
         }
     }
 
     pub(super) fn last(&self, channel: &str) -> Option<i64> {
         let hash = self.hasher.hash_one(channel);
-        let (sent, number) = self.tables.iter().find_map(|table| table.get(&hash))?;
+        let current = self.current.get(&hash);
+        let (sent, number) = current.or_else(|| self.previous.get(&hash))?;
         (sent.elapsed() < WAKE_UP_KEPT).then_some(*number)
     }
 }
@@ -125,7 +130,9 @@ impl WakeUps {
 async fn wake_ups_are_kept_for_a_minute_in_bounded_memory() {
     let mut all = WakeUps::default();
     let channel = |nth| format!("{SEMAPHORE}{nth}");
-    (0..=2 * WAKE_UPS_MAX).for_each(|nth| all.add(&channel(nth), "1"));
+    for nth in 0..=2 * WAKE_UPS_MAX {
+        all.add(&channel(nth), "1");
+    }
     all.add(&channel(WAKE_UPS_MAX), "2");
     assert_eq!(all.last(&channel(0)), None);
     assert_eq!(all.last(&channel(WAKE_UPS_MAX)), Some(2));

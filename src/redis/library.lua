@@ -2,9 +2,9 @@
 -- that seeds its random numbers.
 --
 -- A built-in function counts as one step, so none of them may take long. So there are no patterns,
--- `string.rep` and `table.sort`, and the functions that read any number of texts as numbers have a
--- limit. There are no `pcall` and coroutines either, with which a script could catch the error that
--- ends it.
+-- `string.rep` and `table.sort`, and the functions that parse any number of strings as numbers have
+-- a limit. There are no `pcall` and coroutines either, with which a script could catch the error
+-- that ends it.
 local commands, cjson, cmsgpack, step, bytes_max = ...
 
 local function choose(from, names)
@@ -34,7 +34,7 @@ local function limited(original)
     end
 end
 
--- These move or read all elements, if they have at least so many arguments after the list.
+-- These move or read all elements, if they have at least `count` arguments after the list.
 for name, count in { insert = 2, remove = 1, maxn = 0 } do
     local original = table[name]
     table[name] = function(list, ...)

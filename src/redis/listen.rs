@@ -5,7 +5,7 @@
 //! replies are sent together, in the order of the requests.
 //!
 //! When the node closes a connection, each request has either been answered, or has not run. So the
-//! client can send the open ones to another node.
+//! client can resend the unanswered ones to another node.
 
 use std::borrow::Cow;
 use std::io;
@@ -35,22 +35,22 @@ use crate::step::measured;
 
 /// Maximum length of a request.
 const REQUEST_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum length of a request before the client has shown its access token.
+/// Maximum length of a request before the client has authenticated.
 const FIRST_REQUEST_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of words in a request.
-const WORDS_MAX: usize = 8 * 1024;
-/// The memory for a word while its request runs, apart from its text.
-const WORD_BYTES: usize = 48;
+/// Maximum number of arguments in a request.
+const ARGS_MAX: usize = 8 * 1024;
+/// The memory for an argument while its request runs, apart from its content.
+const ARG_BYTES: usize = 48;
 /// Space for each read. Most requests have about 100 bytes.
 const READ_BYTES: usize = 4 * 1024;
-/// At most this much is read at a time. When a connection has so many bytes of requests or of
+/// At most this much is read at a time. When a connection has this many bytes of requests or of
 /// replies, it begins no further requests until it has sent the replies.
 const ROUND_BYTES: usize = 64 * 1024;
 /// Capacity that each buffer of an idle connection keeps for the next requests.
 const KEPT_BYTES: usize = 8 * 1024;
 /// The most requests of a connection that run at the same time.
 const CONCURRENT_MAX: usize = 32;
-/// Time to show an access token, and for the TLS handshake.
+/// Timeout for authentication, and for the TLS handshake.
 const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
 /// Time for a client to read its replies.
 const WRITE_WITHIN: Duration = Duration::from_secs(30);
@@ -123,7 +123,7 @@ async fn serve_connection(
             database: 0,
             node: Arc::clone(&server.shared),
         },
-        repeats_requests: false,
+        resends_on_failover: false,
         multi: Multi::default(),
         waiting: Waiting::new(&admitted.budget),
         pop: None,
@@ -140,7 +140,7 @@ async fn serve_connection(
     connection.run(stream, stop).await
 }
 
-/// The bytes of a connection, and their charge.
+/// The buffers of a connection, and the charge for their memory.
 struct Buffers {
     parser: Parser,
     input: Vec<u8>,
@@ -165,10 +165,10 @@ impl Connection {
         let mut has_answered = false;
         let mut is_last = false;
         let mut roles = server.service.roles();
-        let mut is_cut_off = std::pin::pin!(roles.wait_for(|role| !role.reaches_quorum).map(drop));
+        let mut quorum_lost = std::pin::pin!(roles.wait_for(|role| !role.reaches_quorum).map(drop));
         loop {
             budget.step().await;
-            if !self.renew() {
+            if !self.reauthenticate() {
                 return Ok(());
             }
             let progress = self.answer(&mut buffers).await;
@@ -189,7 +189,7 @@ impl Connection {
             *budget.phase.lock() = Phase::Receiving;
             let is_stream = self.subscriptions() > 0;
             budget.is_stream.store(is_stream, Ordering::Relaxed);
-            let is_unknown = self.tenant.is_none();
+            let is_anonymous = self.tenant.is_none();
             let pop_deadline = self.pop.as_ref().and_then(|pop| pop.deadline);
             let mut space = (&mut buffers.input).limit(ROUND_BYTES);
             if stop.is_cancelled() {
@@ -205,23 +205,27 @@ impl Connection {
                     }
                 }
                 notices = self.waiting.inbox.next() => match notices {
-                    Some(notices) if self.renew() => {
-                        notices.iter().for_each(|it| self.notify(it, &mut buffers.out));
+                    Some(notices) if self.reauthenticate() => {
+                        for notice in &notices {
+                            self.notify(notice, &mut buffers.out);
+                        }
                     }
                     _ => return Ok(()),
                 },
                 () = sleep_until(pop_deadline.unwrap_or(begun)), if pop_deadline.is_some() => {}
                 // A new client gets an answer first, which says what is wrong.
-                () = &mut is_cut_off, if has_answered => return close(stream).await,
+                () = &mut quorum_lost, if has_answered => return close(stream).await,
                 () = stop.cancelled() => {}
-                () = sleep_until(begun + AUTHENTICATE_WITHIN), if is_unknown => return Ok(()),
+                () = sleep_until(begun + AUTHENTICATE_WITHIN), if is_anonymous => return Ok(()),
             }
         }
     }
 
     fn authenticate(&mut self, certificate: Option<&Certificate>) {
         let tenant = self.server.access.tokens().authenticate(None, certificate);
-        tenant.into_iter().for_each(|tenant| self.identify(tenant));
+        if let Some(tenant) = tenant {
+            self.identify(tenant);
+        }
     }
 
     /// Sends the replies.
@@ -230,7 +234,11 @@ impl Connection {
         S: AsyncWrite + Unpin,
     {
         // Meanwhile, messages can arrive that the client does not read.
-        let unread = UNREAD_BYTES_MAX * self.subscriptions().min(1);
+        let unread = if self.subscriptions() > 0 {
+            UNREAD_BYTES_MAX
+        } else {
+            0
+        };
         buffers.charge.set(self.size(buffers) + unread);
         *self.admitted.budget.phase.lock() = Phase::Sending;
         let sent = async {
@@ -247,13 +255,13 @@ impl Connection {
     /// charge of their own.
     fn size(&self, buffers: &Buffers) -> usize {
         let grown = |buffer: &Vec<u8>| buffer.capacity().saturating_sub(KEPT_BYTES);
-        let words = buffers.parser.args(&buffers.input).len() * WORD_BYTES;
-        grown(&buffers.input) + grown(&buffers.out) + words + self.multi.size()
+        let arg_bytes = buffers.parser.args(&buffers.input).len() * ARG_BYTES;
+        grown(&buffers.input) + grown(&buffers.out) + arg_bytes + self.multi.size()
     }
 
     /// Looks up the access token again, because it may have changed. Returns `false` if the client
     /// waits for something that it may no longer read.
-    fn renew(&mut self) -> bool {
+    fn reauthenticate(&mut self) -> bool {
         let Some(before) = self.tenant.take() else {
             return true;
         };
@@ -268,7 +276,7 @@ impl Connection {
 
     /// Finds the requests that have arrived completely.
     fn split(&self, parser: &mut Parser, input: &[u8]) -> Result<Received, ProtocolError> {
-        // Requests run alone until the client is authenticated: each may show the access token.
+        // Requests run alone until the client is authenticated: each may carry the access token.
         let (count_max, bytes_max) = match self.tenant {
             Some(_) => (CONCURRENT_MAX, REQUEST_BYTES_MAX),
             None => (1, FIRST_REQUEST_BYTES_MAX),
@@ -284,8 +292,8 @@ impl Connection {
                 Ok(Step::Incomplete) if rest.len() >= bytes_max => {
                     Err(Cow::Borrowed("the request is too large"))
                 }
-                Ok(_) if parser.args(rest).len() > WORDS_MAX => {
-                    Err(format!("a request can have at most {WORDS_MAX} words").into())
+                Ok(_) if parser.args(rest).len() > ARGS_MAX => {
+                    Err(format!("a request can have at most {ARGS_MAX} words").into())
                 }
                 step => step,
             };
@@ -326,21 +334,24 @@ impl Connection {
             }
         };
         let all = requests.iter().map(|(parser, bytes)| {
-            let words = parser.args(&buffers.input[bytes.clone()]);
-            words.iter().collect::<Vec<_>>()
+            let args = parser.args(&buffers.input[bytes.clone()]);
+            args.iter().collect::<Vec<_>>()
         });
         let all: Vec<_> = all.collect();
-        let words = all.iter().map(Vec::len).sum::<usize>() * WORD_BYTES;
+        let arg_bytes = all.iter().map(Vec::len).sum::<usize>() * ARG_BYTES;
         let mut done = 0;
         while done < all.len() {
-            buffers.charge.set(self.size(buffers) + words);
+            buffers.charge.set(self.size(buffers) + arg_bytes);
             let rest = &all[done..];
-            let now = &rest[..self.multi.independent(rest)];
-            if !self.answer_together(now, &mut buffers.out).await {
+            let batch = &rest[..self.multi.independent(rest)];
+            if !self.answer_together(batch, &mut buffers.out).await {
                 return None;
             }
-            // A request that waits is read again later.
-            done += now.len() - usize::from(self.pop.is_some());
+            done += batch.len();
+            if self.pop.is_some() {
+                // A blocked `BLPOP` or `BRPOP` stays in the input, and is parsed again later.
+                done -= 1;
+            }
             if let Some((_, next)) = requests.get(done)
                 && (self.pop.is_some() || buffers.out.len() >= ROUND_BYTES)
             {
@@ -364,15 +375,15 @@ impl Connection {
         let begun = Instant::now();
         *budget.phase.lock() = Phase::Working;
         let mut stays_open = true;
-        if let [words] = requests {
+        if let [args] = requests {
             budget.step().await;
-            stays_open = budget.request(self.request(words, out)).await;
+            stays_open = budget.request(self.request(args, out)).await;
         } else {
             let connection = &*self;
             let budget = &budget;
-            let replies = requests.iter().map(|words| async move {
+            let replies = requests.iter().map(|args| async move {
                 let mut reply = Vec::new();
-                connection.reply(words, connection.with_keys(words).await, &mut reply);
+                connection.reply(args, connection.run_on_keys(args).await, &mut reply);
                 (budget.charge(reply.capacity()), reply)
             });
             for (_charge, reply) in &budget.requests(replies.collect()).await {
@@ -381,9 +392,9 @@ impl Connection {
             }
         }
         let seconds = begun.elapsed().as_secs_f64();
-        requests
-            .iter()
-            .for_each(|_| self.server.latency.observe(seconds));
+        for _ in requests {
+            self.server.latency.observe(seconds);
+        }
         stays_open
     }
 }
@@ -412,9 +423,9 @@ async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()
 
 /// The requests in the input.
 struct Received {
-    /// The words of each request, and where it is.
+    /// For each request, the parser with its arguments, and its position in the input.
     requests: Vec<(Parser, Range<usize>)>,
-    /// The length of all.
+    /// The number of input bytes that were consumed.
     used: usize,
     progress: Progress,
 }

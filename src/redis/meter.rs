@@ -1,7 +1,7 @@
 //! Rewrites a script, so that it cannot run for long without a step that is counted.
 //!
-//! Luau lets the node count steps only at calls and at the end of a loop. But an operator can
-//! take a millisecond: `s + s` reads two numbers from a text of any length. A script has room for
+//! Luau lets the node count steps only at calls and at the end of a loop. But an operator can take
+//! a millisecond: `s + s` parses two numbers from a string of any length. A script has room for
 //! 8,000 operators without a call between them.
 //!
 //! So each such operator gets a call. `a + b` becomes `a + __step^b`, and `__step` is a table whose
@@ -12,7 +12,7 @@
 /// The global variable with the table.
 pub(super) const STEP: &str = "__step";
 
-/// The operators whose time depends on the length of a text, longest first.
+/// The operators whose time depends on the length of a string, longest first.
 const OPERATORS: [&str; 20] = [
     "//=", "..=", "//", "..", "<=", ">=", "+=", "-=", "*=", "/=", "%=", "^=", "+", "-", "*", "/",
     "%", "^", "<", ">",
@@ -48,11 +48,11 @@ fn token_length(text: &[u8]) -> usize {
     };
     let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
     match text {
-        [b'-', b'-', comment @ ..] => match long_text_length(comment) {
+        [b'-', b'-', comment @ ..] => match long_string_length(comment) {
             Some(length) => 2 + length,
             None => end_of(2, |byte| !b"\r\n".contains(byte)),
         },
-        [b'[', ..] => long_text_length(text).unwrap_or(1),
+        [b'[', ..] => long_string_length(text).unwrap_or(1),
         [quote @ (b'"' | b'\''), ..] => {
             let mut at = 1;
             while let Some(byte) = text.get(at).filter(|byte| *byte != quote) {
@@ -75,8 +75,8 @@ fn token_length(text: &[u8]) -> usize {
     }
 }
 
-/// The length of a text in long brackets, such as `[==[text]==]`, if one begins here.
-fn long_text_length(text: &[u8]) -> Option<usize> {
+/// The length of a string in long brackets, such as `[==[text]==]`, if one begins here.
+fn long_string_length(text: &[u8]) -> Option<usize> {
     let inside = text.strip_prefix(b"[")?;
     let level = inside.iter().take_while(|byte| **byte == b'=').count();
     let inside = inside[level..].strip_prefix(b"[")?;

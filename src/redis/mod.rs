@@ -5,17 +5,17 @@
 //! token of its holder, and its expiry is the TTL of the lease. So these programs get replicated
 //! locks with fencing tokens if they only change the address of the server.
 //!
-//! [`listen`] reads requests, and [`dispatch`] passes them on and has the commands about the
+//! [`listen`] reads requests, and [`dispatch`] routes them and implements the commands about the
 //! connection itself. [`commands`] lists those that read and change keys. [`script`] runs the
 //! scripts of clients, in Lua as Redis does, and [`multi`] runs several commands together. Each of
 //! them runs in a [`transaction`], which is then committed as one operation. If one of its keys has
 //! changed in the meantime, it runs again. Scripts are not trusted: a child process compiles them
-//! ([`compile`]), and [`meter`] and [`work`] stop one that does too much.
+//! ([`compile`]), and [`meter`] and [`work`] abort a script that exceeds its limits.
 //!
 //! Some libraries keep more than a token: the count of a reentrant lock, a queue, or the holders of
 //! a semaphore. So a key can also contain a small collection, see [`data`]. Waiting clients get
-//! messages about releases ([`subscriptions`]), and find the leader by [`sentinel`]. What
-//! is only true of particular libraries is in [`libraries`].
+//! messages about releases ([`subscriptions`]), and find the leader by [`sentinel`]. Special cases
+//! for particular libraries are in [`libraries`].
 //!
 //! A file imports only from those before it in this list.
 

@@ -20,8 +20,8 @@ use crate::access::Caller;
 
 /// Maximum size of the watched keys and the queued commands of a client.
 const BYTES_MAX: usize = 64 * 1024;
-/// Bytes that each word counts in addition to its text.
-const WORD_BYTES: usize = 16;
+/// Bytes that each argument counts in addition to its length.
+const ARG_BYTES: usize = 16;
 
 /// What a client has sent for its next `EXEC`.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ pub(super) struct Multi {
     pub(super) queue: Option<Vec<Vec<Vec<u8>>>>,
     /// The locks of the watched keys, and their versions at the time of `WATCH`.
     watched: Vec<(LockName, Option<KeyVersion>)>,
-    /// The size of both.
+    /// The size of `queue` and `watched`.
     bytes: usize,
     /// Whether a request since `MULTI` has failed. Then `EXEC` must fail, too, because the client
     /// may have sent it before it got the error.
@@ -38,7 +38,7 @@ pub(super) struct Multi {
 }
 
 impl Multi {
-    /// Whether commands are queued.
+    /// Whether the client is between `MULTI` and `EXEC`.
     pub(super) const fn is_open(&self) -> bool {
         self.queue.is_some()
     }
@@ -64,25 +64,24 @@ impl Multi {
     }
 
     /// Queues a command.
-    pub(super) fn queue(&mut self, words: &[&[u8]]) -> Result<Value, Error> {
-        if commands::script(words).is_some() {
+    pub(super) fn queue(&mut self, args: &[&[u8]]) -> Result<Value, Error> {
+        if commands::script(args).is_some() {
             return Err("ERR scripts cannot be part of a transaction".into());
         }
-        commands::check(words)?;
-        self.count(words)?;
-        let words = words.iter().map(|word| word.to_vec()).collect();
-        self.queue.get_or_insert_default().push(words);
+        commands::check(args)?;
+        self.add_size(args)?;
+        let args = args.iter().map(|arg| arg.to_vec()).collect();
+        self.queue.get_or_insert_default().push(args);
         Ok(Value::Status("QUEUED".into()))
     }
 
-    fn count(&mut self, words: &[&[u8]]) -> Result<(), Error> {
-        let sizes = words.iter().map(|word| word.len() + WORD_BYTES);
+    fn add_size(&mut self, args: &[&[u8]]) -> Result<(), Error> {
+        let sizes = args.iter().map(|arg| arg.len() + ARG_BYTES);
         self.bytes += sizes.sum::<usize>();
-        if self.bytes <= BYTES_MAX {
-            Ok(())
-        } else {
-            Err(format!("ERR a transaction can have at most {BYTES_MAX} bytes").into())
+        if self.bytes > BYTES_MAX {
+            return Err(format!("ERR a transaction can have at most {BYTES_MAX} bytes").into());
         }
+        Ok(())
     }
 
     /// Watches keys, for `WATCH`.
@@ -93,18 +92,19 @@ impl Multi {
         names: &[&[u8]],
     ) -> Result<Value, Error> {
         if names.is_empty() {
-            return Err(keys::wrong_words("watch"));
+            return Err(keys::wrong_arity("watch"));
         }
-        self.count(names)?;
-        let look = |keys: &mut Transaction<'_>, names: &[&[u8]]| -> Result<Vec<_>, Error> {
-            let mut watched = Vec::with_capacity(names.len());
-            for name in names {
-                let lock = keys.client.lock_name(name)?;
-                watched.push((lock.clone(), keys.watch(&lock)?));
-            }
-            Ok(watched)
-        };
-        let watched = commit::run(caller, client, names, look).await?;
+        self.add_size(names)?;
+        let read_versions =
+            |transaction: &mut Transaction<'_>, names: &[&[u8]]| -> Result<Vec<_>, Error> {
+                let mut watched = Vec::with_capacity(names.len());
+                for name in names {
+                    let lock = transaction.client.lock_name(name)?;
+                    watched.push((lock.clone(), transaction.watch(&lock)?));
+                }
+                Ok(watched)
+            };
+        let watched = commit::run(caller, client, names, read_versions).await?;
         self.watched.extend(watched);
         Ok(Value::OK)
     }
@@ -116,21 +116,24 @@ impl Multi {
         }
         let _charge = caller.budget.charge(self.size());
         let multi = Arc::new(self);
-        let own = Arc::clone(&multi);
-        let run = move |keys: &mut Transaction<'_>, mut words: &[&[u8]]| -> Result<Value, Error> {
-            for (name, version) in &own.watched {
-                if keys.watch(name)? != *version {
-                    return Ok(Value::NilList);
+        let shared = Arc::clone(&multi);
+        let run =
+            move |transaction: &mut Transaction<'_>, mut args: &[&[u8]]| -> Result<Value, Error> {
+                for (name, version) in &shared.watched {
+                    if transaction.watch(name)? != *version {
+                        return Ok(Value::NilArray);
+                    }
                 }
-            }
-            let replies = own.queue.iter().flatten().map(|command| {
-                let words = words.split_off(..command.len());
-                commands::run(keys, words.expect("these are the words of all commands"))
-            });
-            Ok(Value::List(replies.collect::<Result<_, _>>()?))
-        };
-        let words = multi.queue.iter().flatten().flatten();
-        let words: Vec<_> = words.map(Vec::as_slice).collect();
-        commit::run(caller, client, &words, run).await
+                let mut replies = Vec::new();
+                for command in shared.queue.iter().flatten() {
+                    let args = args.split_off(..command.len());
+                    let args = args.expect("these are the words of all commands");
+                    replies.push(commands::run(transaction, args)?);
+                }
+                Ok(Value::Array(replies))
+            };
+        let args = multi.queue.iter().flatten().flatten();
+        let args: Vec<_> = args.map(Vec::as_slice).collect();
+        commit::run(caller, client, &args, run).await
     }
 }

@@ -1,8 +1,9 @@
 //! The names of the locks for keys and channels, which can have any bytes.
 //!
 //! A key that is a valid name is that name, so that Redis clients and HTTP clients exclude each
-//! other. Other keys keep their beginning, for the rules of access tokens. A name that was made
-//! here is a valid key for the same lock, so a client can use each name that it sees in a list.
+//! other. Other keys are escaped or hashed, but keep their prefix, so that the rules of access
+//! tokens still match. A name that was made here is a valid key for the same lock, so a client can
+//! use each name that it sees in a list.
 
 use std::fmt::Write;
 
@@ -16,23 +17,22 @@ use super::error::Error;
 pub(super) const DATABASES: u8 = 16;
 /// Comes before the digest of a key that is too long for a name, or empty.
 const DIGEST: &str = "#sha256:";
-/// The bytes that a name with a digest keeps of its beginning.
+/// The length of the prefix that a name with a digest keeps.
 pub(super) const KEPT_BYTES: usize = limits::LOCK_NAME_BYTES_MAX - DIGEST.len() - 64;
 
 /// The longest key that an acquire can create.
 pub(super) const KEY_BYTES_MAX: usize = 1024;
 /// The longest key or channel that a request can use. Libraries put further text around the name of
-/// a lock. The digest of a whole request would keep a thread for too long.
+/// a lock. Hashing a key as long as a whole request would block the thread for too long.
 const USED_BYTES_MAX: usize = 2 * KEY_BYTES_MAX;
 
 pub(super) fn check_length(key: &[u8]) -> Result<(), Error> {
-    if key.len() <= USED_BYTES_MAX {
-        Ok(())
-    } else {
-        Err(Error::OverLimit(format!(
+    if key.len() > USED_BYTES_MAX {
+        return Err(Error::OverLimit(format!(
             "a key or a channel has at most {USED_BYTES_MAX} bytes"
-        )))
+        )));
     }
+    Ok(())
 }
 
 /// The name for a key in a database.
@@ -104,7 +104,7 @@ pub(super) fn key_of(name: &str) -> Vec<u8> {
     }
 }
 
-/// What the names in a database have before the key.
+/// The prefix of the lock names in a database.
 pub(super) fn prefix_of(database: u8) -> String {
     match database {
         0 => String::new(),

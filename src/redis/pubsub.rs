@@ -1,4 +1,4 @@
-//! Requests of clients that wait: for messages, or for an item in a list.
+//! The commands of pub/sub subscribers, and the blocking commands `BLPOP` and `BRPOP`.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use tokio::time::{Duration, Instant};
 
 use super::connection::Connection;
 use super::error::Error;
-use super::keys::{shown, wrong_words};
+use super::keys::{shown, wrong_arity};
 use super::libraries::permits_of;
 use super::names::{KEPT_BYTES, channel_name, check_length, is_sentinel_event, key_of};
 use super::subscriptions::{Kind, Notice, Pop, UNREAD_BYTES_MAX};
@@ -29,7 +29,7 @@ impl Connection {
         self.waiting.names(Kind::Channel).len() + self.waiting.names(Kind::Prefix).len()
     }
 
-    /// Prepares the connection to wait for something.
+    /// Joins the subscriber group of the access token, which must precede any subscription.
     fn join(&mut self) -> Result<(), Error> {
         let Caller { tenant, budget, .. } = self.caller()?;
         self.waiting
@@ -41,22 +41,22 @@ impl Connection {
     /// reply of its own. Other tasks can run between them, because there can be many long ones.
     pub(super) async fn subscribe(
         &mut self,
-        words: &[&[u8]],
+        args: &[&[u8]],
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
-        let verb = words[0].to_ascii_lowercase();
-        let kind = if verb.starts_with(b"p") {
+        let command = args[0].to_ascii_lowercase();
+        let kind = if command.starts_with(b"p") {
             Kind::Prefix
         } else {
             Kind::Channel
         };
-        let verb = shown(&verb);
-        let begins = !verb.contains("unsub");
+        let command = shown(&command);
+        let is_subscribe = !command.contains("unsub");
         let subscribed: Vec<_>;
-        let mut names = Cow::from(&words[1..]);
-        if begins {
+        let mut names = Cow::from(&args[1..]);
+        if is_subscribe {
             if names.is_empty() {
-                return Err(wrong_words(&verb));
+                return Err(wrong_arity(&command));
             }
             self.check_all(kind, &names).await?;
             self.join()?;
@@ -64,20 +64,20 @@ impl Connection {
             subscribed = self.waiting.names(kind).values().cloned().collect();
             names = subscribed.iter().map(Vec::as_slice).collect();
             if names.is_empty() {
-                self.confirm(&verb, None, out);
+                self.confirm(&command, None, out);
             }
         }
         for name in &*names {
             self.admitted.budget.step().await;
             match topic_of(kind, name) {
-                Ok(topic) if begins => self.waiting.add(kind, &topic, name),
+                Ok(topic) if is_subscribe => self.waiting.add(kind, &topic, name),
                 Ok(topic) => self.waiting.remove(kind, &topic),
                 // The name is too long, so there is no subscription to remove.
                 Err(_) => {}
             }
-            self.confirm(&verb, Some(name), out);
+            self.confirm(&command, Some(name), out);
         }
-        if begins && kind == Kind::Channel {
+        if is_subscribe && kind == Kind::Channel {
             for name in &*names {
                 self.admitted.budget.step().await;
                 self.wake_up(name, out);
@@ -111,7 +111,7 @@ impl Connection {
 
     /// Checks all names of a request, and that the connection has room for the new ones.
     async fn check_all(&self, kind: Kind, names: &[&[u8]]) -> Result<(), Error> {
-        let most = match kind {
+        let max = match kind {
             Kind::Prefix => PATTERNS_MAX,
             Kind::Channel | Kind::Key => CHANNELS_MAX,
         };
@@ -119,10 +119,12 @@ impl Connection {
         let mut count = subscribed.len();
         for name in names {
             self.admitted.budget.step().await;
-            count += usize::from(!subscribed.contains_key(&topic_of(kind, name)?));
+            if !subscribed.contains_key(&topic_of(kind, name)?) {
+                count += 1;
+            }
             self.check(kind, name)?;
-            if count > most {
-                return Err(format!("ERR a connection can have at most {most} of these").into());
+            if count > max {
+                return Err(format!("ERR a connection can have at most {max} of these").into());
             }
         }
         Ok(())
@@ -142,7 +144,7 @@ impl Connection {
         let prefix = text.strip_suffix('*');
         let prefix = prefix.filter(|prefix| !prefix.contains(['*', '?', '[', '\\']));
         let prefix = prefix.ok_or("ERR a pattern is a prefix and `*`, such as `locks:*`")?;
-        // The names of matching channels would not always begin with any other prefix.
+        // Channel names are escaped and truncated, so a longer or binary prefix could miss matches.
         if prefix.len() > KEPT_BYTES || std::str::from_utf8(name).is_err() {
             return Err(format!(
                 "ERR the prefix of a pattern is UTF-8, and has at most {KEPT_BYTES} bytes"
@@ -152,10 +154,10 @@ impl Connection {
         Ok(tenant.check_prefix(prefix)?)
     }
 
-    fn confirm(&self, verb: &str, name: Option<&[u8]>, out: &mut Vec<u8>) {
+    fn confirm(&self, command: &str, name: Option<&[u8]>, out: &mut Vec<u8>) {
         let mut replies = Replies::new(out, self.proto);
         replies.push(3);
-        replies.bulk(verb.as_bytes());
+        replies.bulk(command.as_bytes());
         match name {
             Some(name) => replies.bulk(name),
             None => replies.null(),
@@ -165,7 +167,7 @@ impl Connection {
 
     /// Sends a message to the client.
     pub(super) fn notify(&self, notice: &Notice, out: &mut Vec<u8>) {
-        // The client could take a message for a reply if it has ended the subscription.
+        // The client could mistake a message for a reply if it has ended the subscription.
         let Some(written) = self.waiting.names(notice.kind).get(notice.topic()) else {
             return;
         };
@@ -179,39 +181,41 @@ impl Connection {
         }
     }
 
-    fn push(&self, words: &[&[u8]], out: &mut Vec<u8>) {
+    fn push(&self, elements: &[&[u8]], out: &mut Vec<u8>) {
         let mut replies = Replies::new(out, self.proto);
-        replies.push(words.len());
-        words.iter().for_each(|word| replies.bulk(word));
+        replies.push(elements.len());
+        for element in elements {
+            replies.bulk(element);
+        }
     }
 
-    /// In version 2 of the protocol, a client that has subscribed gets another reply to `PING`.
+    /// In RESP2, a client that has subscribed gets a different reply to `PING`.
     pub(super) fn pong(&self, text: Option<&[u8]>) -> Value {
         match text {
             _ if self.proto == Proto::Resp2 && self.subscriptions() > 0 => {
                 let text = text.unwrap_or_default();
-                Value::List(vec![Value::text("pong"), Value::text(text)])
+                Value::Array(vec![Value::bulk("pong"), Value::bulk(text)])
             }
-            Some(text) => Value::text(text),
+            Some(text) => Value::bulk(text),
             None => Value::Status("PONG".into()),
         }
     }
 
-    /// Answers `BLPOP` and `BRPOP`. `None` if all lists are empty: the request is then repeated
-    /// when one of them has changed, or at its deadline.
-    pub(super) async fn pop(&mut self, words: &[&[u8]]) -> Option<Result<Value, Error>> {
-        let reply = self.try_pop(words).await.transpose()?;
+    /// Answers `BLPOP` and `BRPOP`. `None` if all lists are empty: the request is then retried when
+    /// one of them has changed, or at its deadline.
+    pub(super) async fn pop(&mut self, args: &[&[u8]]) -> Option<Result<Value, Error>> {
+        let reply = self.try_pop(args).await.transpose()?;
         self.pop = None;
         self.waiting.remove_all(Kind::Key);
         Some(reply)
     }
 
-    async fn try_pop(&mut self, words: &[&[u8]]) -> Result<Option<Value>, Error> {
-        let [name, lists @ .., timeout] = words else {
-            return Err(wrong_words("blpop"));
+    async fn try_pop(&mut self, args: &[&[u8]]) -> Result<Option<Value>, Error> {
+        let [name, lists @ .., timeout] = args else {
+            return Err(wrong_arity("blpop"));
         };
         if !(1..=LISTS_MAX).contains(&lists.len()) {
-            return Err(format!("{}: it takes 1 to {LISTS_MAX} keys", wrong_words("blpop")).into());
+            return Err(format!("{}: it takes 1 to {LISTS_MAX} keys", wrong_arity("blpop")).into());
         }
         let seconds = std::str::from_utf8(timeout)
             .ok()
@@ -219,11 +223,13 @@ impl Connection {
         let timeout = seconds.and_then(|s: f64| Duration::try_from_secs_f64(s).ok());
         let timeout = timeout.ok_or("ERR timeout is not a float or out of range")?;
         if self.pop.is_none() {
-            let deadline = (!timeout.is_zero()).then(|| Instant::now().checked_add(timeout));
-            self.pop = Some(Pop {
-                deadline: deadline.flatten(),
-            });
-            // Before the lists are read, so that no change is missed.
+            let deadline = if timeout.is_zero() {
+                None
+            } else {
+                Instant::now().checked_add(timeout)
+            };
+            self.pop = Some(Pop { deadline });
+            // Subscribe before the lists are read, so that no change is missed.
             self.join()?;
             for list in lists {
                 self.admitted.budget.step().await;
@@ -236,24 +242,24 @@ impl Connection {
         } else {
             b"rpop"
         };
-        let pop_first = move |keys: &mut Transaction<'_>, lists: &[&[u8]]| {
+        let pop_first = move |transaction: &mut Transaction<'_>, lists: &[&[u8]]| {
             for list in lists {
-                match commands::run(keys, &[pop, list])? {
+                match commands::run(transaction, &[pop, list])? {
                     Value::Nil => {}
-                    item => return Ok(Some(Value::List(vec![Value::text(list), item]))),
+                    item => return Ok(Some(Value::Array(vec![Value::bulk(list), item]))),
                 }
             }
             Ok(None)
         };
         let popped = commit::run(&self.caller()?, &self.client, lists, pop_first).await?;
         let deadline = self.pop.as_ref().and_then(|pop| pop.deadline);
-        let is_over = deadline.is_some_and(|deadline| deadline <= Instant::now());
-        Ok(popped.or(is_over.then_some(Value::NilList)))
+        let has_timed_out = deadline.is_some_and(|deadline| deadline <= Instant::now());
+        Ok(popped.or(has_timed_out.then_some(Value::NilArray)))
     }
 }
 
 /// The topic of a channel or a pattern. The patterns for Sentinel's events get names that no
-/// channel can have, because these never occur here.
+/// channel can have, so they match no message.
 fn topic_of(kind: Kind, name: &[u8]) -> Result<String, Error> {
     check_length(name)?;
     Ok(match (kind, name.strip_suffix(b"*")) {

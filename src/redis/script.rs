@@ -4,10 +4,10 @@
 //! atomically. Here a script runs in a [`transaction`](super::transaction), and runs again if one
 //! of its keys has changed in the meantime.
 //!
-//! Scripts come from clients that do not trust each other, so they run in Luau, a Lua that is made
-//! for such code. They can only call the commands of [`keys`](super::keys), and have few steps
-//! and little memory. As in Redis, they cannot set global variables or change the library, so a run
-//! leaves nothing behind for the next one.
+//! Scripts come from clients that do not trust each other, so they run in Luau, a Lua dialect that
+//! is made for sandboxing. They can only call the [`commands`](super::commands), and their steps
+//! and memory are limited. As in Redis, they cannot set global variables or change the library, so
+//! a run leaves nothing behind for the next one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -29,7 +29,7 @@ use super::value::{VALUE_BYTES, Value};
 use super::work::{FREE_KEY_BYTES, Work};
 use crate::service::draw;
 
-/// Scripts that a node remembers for each access token. Clients send a forgotten one again. Lock
+/// How many scripts a node caches for each access token. Clients send an evicted one again. Lock
 /// clients have only a few scripts.
 const SCRIPTS_MAX: usize = 64;
 /// Maximum length of a script.
@@ -37,25 +37,25 @@ const SCRIPT_BYTES_MAX: usize = 16 * 1024;
 /// The memory that a script can allocate. Nothing is collected while it runs, because the collector
 /// would make the limit depend on the speed of the machine.
 const MEMORY_BYTES_MAX: usize = 8 << 20;
-/// A script that needs more moves to a separate thread.
+/// A script that allocates more than this moves to a separate thread.
 const SERVING_BYTES_MAX: usize = 1 << 20;
 /// The memory that scripts may leave behind before it is collected.
 const GARBAGE_BYTES_MAX: usize = 256 * 1024;
-/// The most text in the arguments of a function that reads them as numbers.
+/// Maximum total length of the string arguments of a function that parses them as numbers.
 const NUMBERS_BYTES_MAX: usize = 64 * 1024;
-/// The error or status of a script is cut off after so many bytes.
+/// The error or status of a script is truncated to this length.
 const ERROR_BYTES_MAX: usize = 2 * 1024;
 
 /// Lua code that prepares what scripts can use.
 const LIBRARY: &str = include_str!("library.lua");
 
 thread_local! {
-    /// The interpreter of a thread that serves clients. A new one takes most of a millisecond.
+    /// The interpreter of a thread that serves clients. Creating one takes almost 1 ms.
     static INTERPRETER: Cell<Option<Interpreter>> = const { Cell::new(None) };
 }
 
 /// The scripts that clients have sent to this node. Each access token has its own, so that no
-/// client can delete the scripts of another.
+/// client can evict the scripts of another.
 #[derive(Debug, Default)]
 pub(super) struct Scripts {
     by_token: Mutex<HashMap<TokenId, OwnScripts>>,
@@ -78,7 +78,7 @@ struct OwnScripts {
 pub(super) struct Script {
     /// The SHA-1 digest of its text.
     pub(super) digest: String,
-    /// As a client has sent it.
+    /// The source code, as the client has sent it.
     pub(super) text: Vec<u8>,
     bytecode: Vec<u8>,
 }
@@ -101,7 +101,7 @@ struct Interpreter {
 }
 
 impl Scripts {
-    /// Remembers a script for the clients with this access token.
+    /// Compiles and caches a script for the clients with this access token.
     pub(super) async fn load(&self, token_id: TokenId, text: &[u8]) -> Result<Arc<Script>, Error> {
         if text.len() > SCRIPT_BYTES_MAX {
             return Err(format!("ERR a script has at most {SCRIPT_BYTES_MAX} bytes").into());
@@ -110,7 +110,7 @@ impl Scripts {
         if let Some(script) = self.get(token_id, digest.as_bytes()) {
             return Ok(script);
         }
-        let _first = self.turn(token_id).await;
+        let _turn = self.turn(token_id).await;
         // Many connections can send a new script at the same time.
         if let Some(script) = self.get(token_id, digest.as_bytes()) {
             return Ok(script);
@@ -124,7 +124,7 @@ impl Scripts {
         Ok(script)
     }
 
-    /// Waits until no other request with this access token gets a script.
+    /// Waits until no other request with this access token is compiling or fetching a script.
     pub(super) async fn turn(&self, token_id: TokenId) -> tokio::sync::OwnedMutexGuard<()> {
         let queue = Arc::clone(&self.by_token.lock().entry(token_id).or_default().queue);
         queue.lock_owned().await
@@ -188,7 +188,7 @@ impl Script {
         };
         result.map_err(|error| match cause_of(&error) {
             mlua::Error::MemoryError(_) => {
-                work.must_move.set(!work.is_on_separate_thread());
+                work.must_offload.set(!work.is_on_separate_thread());
                 Error::OverLimit("not enough memory for the script".into())
             }
             cause => message_of(cause),
@@ -238,10 +238,10 @@ impl Interpreter {
         let lua = &self.lua;
         let counted = Rc::clone(work);
         let step = move || counted.spend(1, 0).map_err(mlua::Error::external);
-        let strings = |words: &[&[u8]]| {
-            let strings = words
+        let strings = |args: &[&[u8]]| {
+            let strings = args
                 .iter()
-                .map(|word| step().and_then(|()| lua.create_string(word)));
+                .map(|arg| step().and_then(|()| lua.create_string(arg)));
             lua.create_sequence_from(strings.collect::<mlua::Result<Vec<_>>>()?)
         };
         lua.set_app_data(Rc::clone(work));
@@ -252,34 +252,34 @@ impl Interpreter {
         let script = script.set_mode(ChunkMode::Binary);
         let script = script.set_environment(self.view.clone()).into_function()?;
         let commands = RefCell::new(commands);
-        let bytes_max = lua.used_memory()
-            + if work.is_on_separate_thread() {
-                MEMORY_BYTES_MAX
-            } else {
-                SERVING_BYTES_MAX
-            };
-        let call = |words: mlua::Variadic<mlua::Value>| {
-            let words = words
+        let allowed = if work.is_on_separate_thread() {
+            MEMORY_BYTES_MAX
+        } else {
+            SERVING_BYTES_MAX
+        };
+        let bytes_max = lua.used_memory() + allowed;
+        let call = |args: mlua::Variadic<mlua::Value>| {
+            let args = args
                 .iter()
                 .enumerate()
-                .map(|(nth, it)| word_of(nth, it, work));
-            let words = words.collect::<Result<Vec<_>, _>>()?;
-            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            (commands.borrow_mut())(&words)
+                .map(|(nth, it)| arg_of(nth, it, work));
+            let args = args.collect::<Result<Vec<_>, _>>()?;
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            (commands.borrow_mut())(&args)
         };
         lua.scope(|scope| {
             self.commands.raw_set(
                 "call",
-                scope.create_function(|lua, words| {
-                    let value = call(words).map_err(mlua::Error::external)?;
+                scope.create_function(|lua, args| {
+                    let value = call(args).map_err(mlua::Error::external)?;
                     into_lua(lua, value)
                 })?,
             )?;
             self.commands.raw_set(
                 "pcall",
-                scope.create_function(|lua, words| {
+                scope.create_function(|lua, args| {
                     let caught = |error: Error| Value::Error(error.to_string());
-                    into_lua(lua, call(words).unwrap_or_else(caught))
+                    into_lua(lua, call(args).unwrap_or_else(caught))
                 })?,
             )?;
             // The limit is only set while the script runs, because it makes every access to the
@@ -294,15 +294,15 @@ impl Interpreter {
     }
 }
 
-/// Counts a value that is copied out of a script. In Lua, a list that contains the same text many
+/// Counts a value that is copied out of a script. In Lua, a list that contains the same string many
 /// times needs little memory, but here each element is a copy.
 fn count(value: &mlua::Value, free_bytes: usize, work: &Work) -> Result<(), Error> {
     let length = value.as_string().map_or(0, |text| text.as_bytes().len());
     work.spend(1, length.saturating_sub(free_bytes) + VALUE_BYTES)
 }
 
-/// A word of a command that a script calls.
-fn word_of(nth: usize, value: &mlua::Value, work: &Work) -> Result<Vec<u8>, Error> {
+/// An argument of a command that a script calls.
+fn arg_of(nth: usize, value: &mlua::Value, work: &Work) -> Result<Vec<u8>, Error> {
     count(value, if nth == 1 { FREE_KEY_BYTES } else { 0 }, work)?;
     match value {
         mlua::Value::String(text) => Ok(text.as_bytes().to_vec()),
@@ -315,30 +315,30 @@ fn word_of(nth: usize, value: &mlua::Value, work: &Work) -> Result<Vec<u8>, Erro
 /// A reply as Redis gives it to scripts.
 fn into_lua(lua: &Lua, value: Value) -> mlua::Result<mlua::Value> {
     Ok(match value {
-        Value::Nil | Value::NilList => mlua::Value::Boolean(false),
+        Value::Nil | Value::NilArray => mlua::Value::Boolean(false),
         #[expect(clippy::cast_precision_loss, reason = "Lua 5.1 has only such numbers")]
         Value::Integer(number) => mlua::Value::Number(number as f64),
-        Value::Text(bytes) => mlua::Value::String(lua.create_string(bytes)?),
+        Value::Bulk(bytes) => mlua::Value::String(lua.create_string(bytes)?),
         Value::Status(text) => mlua::Value::Table(lua.create_table_from([("ok", &*text)])?),
         Value::Error(text) => mlua::Value::Table(lua.create_table_from([("err", text)])?),
-        Value::List(values) => {
+        Value::Array(values) => {
             let values = values.into_iter().map(|value| into_lua(lua, value));
             let values = values.collect::<mlua::Result<Vec<_>>>()?;
             mlua::Value::Table(lua.create_sequence_from(values)?)
         }
-        Value::Score(score) => into_lua(lua, Value::text(score.to_string()))?,
+        Value::Score(score) => into_lua(lua, Value::bulk(score.to_string()))?,
         Value::Set(members) => {
-            let members = members.into_iter().map(Value::Text);
-            into_lua(lua, Value::List(members.collect()))?
+            let members = members.into_iter().map(Value::Bulk);
+            into_lua(lua, Value::Array(members.collect()))?
         }
         Value::Scored(members) => {
             let pairs = members.into_iter();
-            let pairs = pairs.map(|(member, score)| (Value::Text(member), Value::Score(score)));
+            let pairs = pairs.map(|(member, score)| (Value::Bulk(member), Value::Score(score)));
             into_lua(lua, Value::Map(pairs.collect()))?
         }
         Value::Map(pairs) => {
-            let texts = pairs.into_iter().flat_map(|(key, value)| [key, value]);
-            into_lua(lua, Value::List(texts.collect()))?
+            let elements = pairs.into_iter().flat_map(|(key, value)| [key, value]);
+            into_lua(lua, Value::Array(elements.collect()))?
         }
     })
 }
@@ -354,7 +354,7 @@ fn from_lua(value: mlua::Value, depth: usize, work: &Work) -> mlua::Result<Value
         mlua::Value::Integer(number) => Value::Integer(number),
         #[expect(clippy::cast_possible_truncation, reason = "Redis does the same")]
         mlua::Value::Number(number) => Value::Integer(number as i64),
-        mlua::Value::String(text) => Value::text(text.as_bytes()),
+        mlua::Value::String(text) => Value::bulk(text.as_bytes()),
         mlua::Value::Table(table) => {
             if let Some(error) = field(&table, "err", work)? {
                 return Ok(Value::Error(error));
@@ -367,13 +367,13 @@ fn from_lua(value: mlua::Value, depth: usize, work: &Work) -> mlua::Result<Value
             }
             let values = table.sequence_values::<mlua::Value>();
             let values = values.map(|value| from_lua(value?, depth + 1, work));
-            Value::List(values.collect::<mlua::Result<_>>()?)
+            Value::Array(values.collect::<mlua::Result<_>>()?)
         }
         _ => Value::Nil,
     })
 }
 
-/// The text in a field of a table, if there is any. Line breaks are replaced by spaces, because a
+/// The string in a field of a table, if there is any. Line breaks are replaced by spaces, because a
 /// status ends at the first one, and the client would read the rest as another reply.
 fn field(table: &Table, name: &str, work: &Work) -> mlua::Result<Option<String>> {
     let Some(text) = table.raw_get::<Option<mlua::LuaString>>(name)? else {
@@ -385,7 +385,7 @@ fn field(table: &Table, name: &str, work: &Work) -> mlua::Result<Option<String>>
     Ok(Some(text.replace(['\r', '\n'], " ")))
 }
 
-/// The error reply of a script that failed, without its trace.
+/// The error reply of a script that failed, without its stack trace.
 fn message_of(error: &mlua::Error) -> Error {
     if let Some(of_command) = error.downcast_ref::<Error>() {
         return of_command.clone();
@@ -430,7 +430,7 @@ mod tests {
             let lua = Lua::new();
             let text = "a".repeat(3 << 20);
             let status = lua.create_table_from([(name, text)]).unwrap();
-            // In Lua, this list contains the text only once.
+            // In Lua, this list contains the string only once.
             let list = lua.create_sequence_from([status.clone(), status]).unwrap();
             let error =
                 from_lua(mlua::Value::Table(list), 0, &Work::on_separate_thread()).unwrap_err();

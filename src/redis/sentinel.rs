@@ -1,10 +1,10 @@
 //! Nodes answer as Redis Sentinels, so that clients find a node that works.
 //!
 //! A client with support for Sentinel knows the addresses of all nodes, and asks them for the
-//! server to connect to. Any node would do. But some libraries ask all nodes in turn, and connect
-//! again whenever the answer differs. So all nodes name the same one: the leader. If that
-//! has failed, they name the first live member until there is a new one. A node that has lost the
-//! others names none, so that the client asks the next one.
+//! server to connect to. Any node would do. But some libraries ask all nodes in turn, and reconnect
+//! whenever the answer differs. So all nodes name the same one: the leader. If that has failed,
+//! they name the first live member until there is a new one. A node that cannot reach a quorum
+//! names none, so that the client asks the next one.
 //!
 //! Each node asks the others on which port they serve Redis clients.
 
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::connection::Server;
 use super::error::Error;
-use super::keys::{shown, wrong_words};
+use super::keys::{shown, wrong_arity};
 use super::value::Value;
 use crate::service::MemberStatus;
 
@@ -25,10 +25,12 @@ use crate::service::MemberStatus;
 const MASTER: &str = "lockring";
 /// The channel on which nodes announce a new leader.
 const SWITCH: &str = "+switch-master";
-/// How often a node asks the others for their ports, until it knows all, and then.
-const ASK_EVERY: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(10)];
+/// How often a node asks the others for their ports while some are unknown.
+const DISCOVER_EVERY: Duration = Duration::from_millis(250);
+/// How often a node asks again once it knows all ports.
+const REFRESH_EVERY: Duration = Duration::from_secs(10);
 
-/// What a node asks the others.
+/// An RPC request to the other nodes.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Question {
     /// The port for Redis clients.
@@ -78,7 +80,11 @@ impl Server {
         loop {
             roles.mark_unchanged();
             self.master();
-            let pause = ASK_EVERY[usize::from(self.knows_all())];
+            let pause = if self.knows_all_ports() {
+                REFRESH_EVERY
+            } else {
+                DISCOVER_EVERY
+            };
             tokio::select! {
                 changed = roles.changed() => if changed.is_err() { return },
                 () = sleep(pause) => self.ask_for_ports().await,
@@ -86,7 +92,7 @@ impl Server {
         }
     }
 
-    fn knows_all(&self) -> bool {
+    fn knows_all_ports(&self) -> bool {
         let members = self.service.members().members;
         members.iter().all(|member| self.address(member).is_some())
     }
@@ -122,17 +128,20 @@ impl Server {
         })
     }
 
-    /// Chooses the node for clients, and announces it if it is another one than before.
+    /// Chooses the master that is reported to clients, and announces it if it has changed.
     fn master(&self) -> Option<Address> {
-        let (service, role) = (&self.service, self.service.roles().borrow().clone());
+        let service = &self.service;
+        let role = service.roles().borrow().clone();
         let before = self.nodes.lock().master;
         if !role.reaches_quorum {
             return None;
         }
         // A node that has just started must not lead clients away from the leader.
-        let members = before
-            .map(|_| service.members().members)
-            .unwrap_or_default();
+        let members = if before.is_some() {
+            service.members().members
+        } else {
+            Vec::new()
+        };
         let others = before.into_iter().chain(members.iter().map(|it| it.id));
         let leader = role.leader.filter(|id| !service.is_down(*id));
         let mut choices = leader
@@ -142,7 +151,8 @@ impl Server {
         // The leader may not serve Redis clients at all.
         let own = || Some((service.node_id(), self.address_of(service.node_id())?));
         let (id, new) = found.or_else(|| leader.and_then(|_| own()))?;
-        let before = self.nodes.lock().master.replace(id).filter(|it| *it != id);
+        let before = self.nodes.lock().master.replace(id);
+        let before = before.filter(|it| *it != id);
         if before == Some(service.node_id()) {
             self.nodes.lock().replaced = Some(Instant::now());
         }
@@ -154,36 +164,36 @@ impl Server {
     }
 
     /// Answers `SENTINEL`.
-    pub(super) async fn sentinel(&self, words: &[&[u8]]) -> Result<Value, Error> {
+    pub(super) async fn sentinel(&self, args: &[&[u8]]) -> Result<Value, Error> {
         let leader = self.service.roles().borrow().usable_leader();
         if leader.is_some_and(|leader| self.address_of(leader).is_none()) {
             // This node has just started.
             self.ask_for_ports().await;
         }
-        let verb = words.get(1).map(|verb| verb.to_ascii_lowercase());
-        let verb = verb.ok_or_else(|| wrong_words("sentinel"))?;
-        let is_known = match words.get(2) {
+        let subcommand = args.get(1).map(|arg| arg.to_ascii_lowercase());
+        let subcommand = subcommand.ok_or_else(|| wrong_arity("sentinel"))?;
+        let is_known = match args.get(2) {
             Some(name) => *name == MASTER.as_bytes(),
-            None => verb == b"masters",
+            None => subcommand == b"masters",
         };
-        if verb == b"get-master-addr-by-name" {
+        if subcommand == b"get-master-addr-by-name" {
             let address = self.master().filter(|_| is_known);
-            return Ok(address.map_or(Value::NilList, |address| {
+            return Ok(address.map_or(Value::NilArray, |address| {
                 let port = address.port.to_string();
-                Value::List(vec![Value::text(address.host), Value::text(port)])
+                Value::Array(vec![Value::bulk(address.host), Value::bulk(port)])
             }));
         }
         if !is_known {
             return Err(format!("ERR No such master with that name: it is `{MASTER}`").into());
         }
-        match verb.as_slice() {
+        match subcommand.as_slice() {
             b"master" => self
                 .describe_master()
                 .ok_or_else(|| "ERR no node is known".into()),
-            b"masters" => Ok(Value::List(self.describe_master().into_iter().collect())),
+            b"masters" => Ok(Value::Array(self.describe_master().into_iter().collect())),
             b"sentinels" => Ok(self.others()),
-            b"replicas" | b"slaves" => Ok(Value::List(Vec::new())),
-            _ => Err(format!("ERR Unknown sentinel subcommand '{}'", shown(&verb)).into()),
+            b"replicas" | b"slaves" => Ok(Value::Array(Vec::new())),
+            _ => Err(format!("ERR Unknown sentinel subcommand '{}'", shown(&subcommand)).into()),
         }
     }
 
@@ -210,7 +220,7 @@ impl Server {
             let name = address.shown(':');
             address.describe(&[("name", &name), ("flags", "sentinel")])
         });
-        Value::List(others.collect())
+        Value::Array(others.collect())
     }
 }
 
@@ -225,7 +235,7 @@ impl Address {
         let id = self.shown(':');
         let address = [("ip", &*self.host), ("port", &port), ("runid", &id)];
         let fields = address.iter().chain(fields);
-        let fields = fields.map(|(name, value)| (Value::text(name), Value::text(value)));
+        let fields = fields.map(|(name, value)| (Value::bulk(name), Value::bulk(value)));
         Value::Map(fields.collect())
     }
 }

@@ -1,7 +1,7 @@
 //! Commands on sorted sets, in which libraries keep the holders of semaphores and the time at which
 //! each of them expires.
 
-use super::collections::{FULL, change, items, look};
+use super::collections::{WRONG_TYPE_SIZE, change, read, read_or_empty};
 use super::data::Sorted;
 use super::error::Error;
 use super::keys::{Reply, SYNTAX, count, number, range_of};
@@ -20,23 +20,23 @@ impl Sorted {
             let order = other.total_cmp(&score);
             order.then_with(|| name.as_slice().cmp(member)).is_lt()
         };
-        let place = self.0.partition_point(is_before);
-        self.0.insert(place, (member.to_vec(), score));
+        let rank = self.0.partition_point(is_before);
+        self.0.insert(rank, (member.to_vec(), score));
     }
 }
 
-fn score_of(word: &[u8]) -> Result<f64, Error> {
-    let score = std::str::from_utf8(word)
+fn score_of(arg: &[u8]) -> Result<f64, Error> {
+    let score = std::str::from_utf8(arg)
         .ok()
         .and_then(|text| text.parse().ok());
     let score = score.filter(|score: &f64| !score.is_nan());
     score.ok_or_else(|| "ERR value is not a valid float".into())
 }
 
-pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let is_option = |word: &&&[u8]| score_of(word).is_err();
-    let options = words[2..].iter().take_while(is_option).count();
-    let (options, rest) = words[2..].split_at(options);
+pub(super) fn zadd(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    let is_option = |arg: &&&[u8]| score_of(arg).is_err();
+    let options = args[2..].iter().take_while(is_option).count();
+    let (options, rest) = args[2..].split_at(options);
     let (pairs, rest) = rest.as_chunks::<2>();
     if pairs.is_empty() || !rest.is_empty() {
         return Err(SYNTAX.into());
@@ -45,7 +45,12 @@ pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     let options: Vec<Vec<u8>> = options.collect();
     let has = |name: &[u8]| options.iter().any(|option| option == name);
     let known: [&[u8]; 6] = [b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"];
-    let [nx, xx, gt, lt, ch, incr] = known.map(has);
+    let nx = has(b"nx");
+    let xx = has(b"xx");
+    let gt = has(b"gt");
+    let lt = has(b"lt");
+    let ch = has(b"ch");
+    let incr = has(b"incr");
     let are_known = options.iter().all(|it| known.contains(&it.as_slice()));
     if !are_known || (nx && (xx || gt || lt)) || (gt && lt) || (incr && pairs.len() > 1) {
         return Err(SYNTAX.into());
@@ -54,22 +59,32 @@ pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
         .iter()
         .map(|[score, member]| Ok((score_of(score)?, member)));
     let pairs = pairs.collect::<Result<Vec<_>, Error>>()?;
-    change(keys, words, |set: &mut Sorted| {
+    change(transaction, args, |set: &mut Sorted| {
         let mut added = 0;
         let mut changed = 0;
         let mut score = Value::Nil;
         for (new, member) in pairs {
             let old = set.score(member);
-            let new = new + old.filter(|_| incr).unwrap_or_default();
+            let base = if incr { old.unwrap_or_default() } else { 0.0 };
+            let new = new + base;
             if new.is_nan() {
                 return Err("ERR resulting score is not a number (NaN)".into());
             }
-            if !old.map_or(xx, |old| nx || (gt && new <= old) || (lt && new >= old)) {
-                set.set(member, new);
-                added += usize::from(old.is_none());
-                changed += usize::from(old != Some(new));
-                score = Value::Score(new);
+            let is_skipped = match old {
+                None => xx,
+                Some(old) => nx || (gt && new <= old) || (lt && new >= old),
+            };
+            if is_skipped {
+                continue;
             }
+            set.set(member, new);
+            if old.is_none() {
+                added += 1;
+            }
+            if old != Some(new) {
+                changed += 1;
+            }
+            score = Value::Score(new);
         }
         Ok(if incr {
             score
@@ -79,39 +94,39 @@ pub(super) fn zadd(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     })
 }
 
-pub(super) fn zincrby(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    score_of(words[2])?;
-    zadd(keys, &[b"zadd", words[1], b"incr", words[2], words[3]])
+pub(super) fn zincrby(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    score_of(args[2])?;
+    zadd(transaction, &[b"zadd", args[1], b"incr", args[2], args[3]])
 }
 
-pub(super) fn zrem(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words, |set: &mut Sorted| {
+pub(super) fn zrem(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    change(transaction, args, |set: &mut Sorted| {
         let before = set.0.len();
-        set.0.retain(|(member, _)| !words[2..].contains(&&**member));
+        set.0.retain(|(member, _)| !args[2..].contains(&&**member));
         Ok(count(before - set.0.len()))
     })
 }
 
-pub(super) fn zscore(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let set: &Sorted = items(keys, words)?;
-    Ok(set.score(words[2]).map_or(Value::Nil, Value::Score))
+pub(super) fn zscore(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    let set: &Sorted = read_or_empty(transaction, args)?;
+    Ok(set.score(args[2]).map_or(Value::Nil, Value::Score))
 }
 
-pub(super) fn zrank(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let set: &Sorted = items(keys, words)?;
-    let place = set.0.iter().position(|(member, _)| member == words[2]);
-    Ok(place.map_or(Value::Nil, count))
+pub(super) fn zrank(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    let set: &Sorted = read_or_empty(transaction, args)?;
+    let rank = set.0.iter().position(|(member, _)| member == args[2]);
+    Ok(rank.map_or(Value::Nil, count))
 }
 
-pub(super) fn zcard(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    zcount(keys, &[b"zcount", words[1], b"-inf", b"+inf"])
+pub(super) fn zcard(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    zcount(transaction, &[b"zcount", args[1], b"-inf", b"+inf"])
 }
 
-pub(super) fn zcount(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let from = bound(words[2])?;
-    let to = bound(words[3])?;
-    let Some(set) = look::<Sorted>(keys, words)? else {
-        return Ok(Value::Integer(FULL));
+pub(super) fn zcount(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    let from = bound(args[2])?;
+    let to = bound(args[3])?;
+    let Some(set) = read::<Sorted>(transaction, args)? else {
+        return Ok(Value::Integer(WRONG_TYPE_SIZE));
     };
     let scores = set.0.iter().map(|(_, score)| *score);
     Ok(count(
@@ -119,51 +134,58 @@ pub(super) fn zcount(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
     ))
 }
 
-/// A limit for scores, and whether it is excluded.
-type Bound = (f64, bool);
+/// One end of a range of scores.
+#[derive(Clone, Copy)]
+struct Bound {
+    score: f64,
+    is_exclusive: bool,
+}
 
-/// Reads a limit. An excluded one begins with `(`.
-fn bound(word: &[u8]) -> Result<Bound, Error> {
-    let excluded = word.strip_prefix(b"(");
-    let score = score_of(excluded.unwrap_or(word));
+/// Parses a bound. An exclusive one begins with `(`.
+fn bound(arg: &[u8]) -> Result<Bound, Error> {
+    let excluded = arg.strip_prefix(b"(");
+    let score = score_of(excluded.unwrap_or(arg));
     let score = score.map_err(|_| "ERR min or max is not a float")?;
-    Ok((score, excluded.is_some()))
+    Ok(Bound {
+        score,
+        is_exclusive: excluded.is_some(),
+    })
 }
 
 fn is_between(score: f64, from: Bound, to: Bound) -> bool {
-    let is_above = score > from.0 || (score == from.0 && !from.1);
-    let is_below = score < to.0 || (score == to.0 && !to.1);
+    let is_above = score > from.score || (score == from.score && !from.is_exclusive);
+    let is_below = score < to.score || (score == to.score && !to.is_exclusive);
     is_above && is_below
 }
 
-pub(super) fn zremrangebyscore(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let from = bound(words[2])?;
-    let to = bound(words[3])?;
-    if look::<Sorted>(keys, words)?.is_none() {
+pub(super) fn zremrangebyscore(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    let from = bound(args[2])?;
+    let to = bound(args[3])?;
+    if read::<Sorted>(transaction, args)?.is_none() {
         return Ok(Value::Integer(0));
     }
-    change(keys, words, |set: &mut Sorted| {
+    change(transaction, args, |set: &mut Sorted| {
         let before = set.0.len();
         set.0.retain(|(_, score)| !is_between(*score, from, to));
         Ok(count(before - set.0.len()))
     })
 }
 
-pub(super) fn zremrangebyrank(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    change(keys, words, |set: &mut Sorted| {
-        let range = range_of(words[2], words[3], set.0.len())?;
+pub(super) fn zremrangebyrank(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    change(transaction, args, |set: &mut Sorted| {
+        let range = range_of(args[2], args[3], set.0.len())?;
         Ok(count(set.0.drain(range).count()))
     })
 }
 
 /// Answers `ZRANGE`, `ZREVRANGE` and `ZRANGEBYSCORE`.
-pub(super) fn zrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
-    let mut is_reverse = words[0].eq_ignore_ascii_case(b"zrevrange");
-    let mut by_score = words[0].eq_ignore_ascii_case(b"zrangebyscore");
+pub(super) fn zrange(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
+    let mut is_reverse = args[0].eq_ignore_ascii_case(b"zrevrange");
+    let mut by_score = args[0].eq_ignore_ascii_case(b"zrangebyscore");
     let mut with_scores = false;
     let mut skipped = 0;
-    let mut most = usize::MAX;
-    let mut options = words[4..].iter();
+    let mut limit = usize::MAX;
+    let mut options = args[4..].iter();
     while let Some(option) = options.next() {
         let mut next = || number(options.next().ok_or(SYNTAX)?);
         match option.to_ascii_lowercase().as_slice() {
@@ -173,30 +195,31 @@ pub(super) fn zrange(keys: &mut Transaction<'_>, words: &[&[u8]]) -> Reply {
             b"limit" => {
                 skipped = usize::try_from(next()?).map_err(|_| SYNTAX)?;
                 // A negative number means all.
-                most = usize::try_from(next()?).unwrap_or(usize::MAX);
+                limit = usize::try_from(next()?).unwrap_or(usize::MAX);
             }
             _ => return Err(SYNTAX.into()),
         }
     }
-    let mut members: Vec<_> = items::<Sorted>(keys, words)?.0.iter().collect();
+    let set: &Sorted = read_or_empty(transaction, args)?;
+    let mut members: Vec<_> = set.0.iter().collect();
     if is_reverse {
         members.reverse();
     }
     if by_score {
-        let mut from = bound(words[2])?;
-        let mut to = bound(words[3])?;
+        let mut from = bound(args[2])?;
+        let mut to = bound(args[3])?;
         if is_reverse {
             std::mem::swap(&mut from, &mut to);
         }
         members.retain(|(_, score)| is_between(*score, from, to));
     } else {
-        let places = range_of(words[2], words[3], members.len())?;
-        members = members.drain(places).collect();
+        let ranks = range_of(args[2], args[3], members.len())?;
+        members = members.drain(ranks).collect();
     }
-    let members = members.into_iter().skip(skipped).take(most);
+    let members = members.into_iter().skip(skipped).take(limit);
     Ok(if with_scores {
         Value::Scored(members.cloned().collect())
     } else {
-        Value::List(members.map(|(member, _)| Value::text(member)).collect())
+        Value::Array(members.map(|(member, _)| Value::bulk(member)).collect())
     })
 }

@@ -1,12 +1,12 @@
-//! Clients that wait for something: for the messages of other clients, or until a key has changed.
+//! Delivers pub/sub messages to subscribers, and wakes clients that are blocked on a key.
 //!
 //! A message is part of the operation that publishes it, so every node gets it when it applies that
 //! operation. One message can have many thousands of subscriptions. So each access token has a task
-//! that passes messages on to its connections, and uses the time of that token.
+//! that fans messages out to its connections. The time of that task is charged to the token.
 //!
 //! **No message is lost without notice.** If a client or its token is too slow, or the node has
-//! skipped operations with a snapshot, the connection is closed. Libraries then connect again.
-//! Those that do not look at their locks then get the last message again, see [`WakeUps`].
+//! skipped operations with a snapshot, the connection is closed. Libraries then reconnect. Those
+//! that do not check their locks then get the last message again, see [`WakeUps`].
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -22,7 +22,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::data::bytes_of;
+use super::data::decode_bytes;
 use super::libraries::WakeUps;
 use crate::access::{Charge, ConnectionBudget, Tenant};
 use crate::service::AppliedEvents;
@@ -30,9 +30,9 @@ use crate::step::{Steps, measured};
 
 /// The memory that the unread messages of a connection can use.
 pub(super) const UNREAD_BYTES_MAX: usize = 64 * 1024;
-/// Bytes that each message counts in addition to its texts.
+/// Bytes that each message counts in addition to its channel and payload.
 const MESSAGE_BYTES: usize = 64;
-/// The same for a subscription, whose name is stored twice.
+/// Bytes that each subscription counts in addition to the copies of its name.
 const TOPIC_BYTES: usize = 512;
 /// Messages that can wait for the task of an access token.
 const QUEUED_MAX: usize = 4096;
@@ -61,7 +61,7 @@ pub(super) struct Message {
 pub(super) struct Notice {
     pub(super) message: Arc<Message>,
     pub(super) kind: Kind,
-    /// The subscription is for so many bytes of the message's name.
+    /// The length of the subscribed name, which is a prefix of the message's name, or all of it.
     length: usize,
 }
 
@@ -106,7 +106,7 @@ struct Topics {
 
 #[derive(Debug, Default)]
 struct Tables {
-    /// For each [`Kind`], who has subscribed to a name. A hash table would grow in long steps.
+    /// For each [`Kind`], who has subscribed to a name. A hash table would stall while it resizes.
     by_name: [BTreeMap<String, Inboxes>; 3],
     /// The names of [`Kind::Prefix`].
     prefixes: PatriciaMap<()>,
@@ -126,10 +126,10 @@ pub(super) struct Waiting {
     memory: Charge,
 }
 
-/// A request that waits for an item in one of its lists.
+/// A blocked `BLPOP` or `BRPOP`.
 #[derive(Debug)]
 pub(super) struct Pop {
-    /// `None` if it waits as long as it takes.
+    /// `None` if it has no timeout.
     pub(super) deadline: Option<Instant>,
 }
 
@@ -145,14 +145,19 @@ impl Inbox {
     pub(super) async fn next(&self) -> Option<Vec<Notice>> {
         self.arrived.notified().await;
         let mut unread = self.unread.lock();
-        (!unread.has_gap).then(|| std::mem::take(&mut *unread).notices)
+        if unread.has_gap {
+            return None;
+        }
+        Some(std::mem::take(&mut *unread).notices)
     }
 
     fn add(&self, notice: &Notice) {
         let mut unread = self.unread.lock();
         let Message { name, text } = &*notice.message;
-        // A connection only needs to wake up for a change.
-        if let Some(text) = text.as_ref().filter(|_| !unread.has_gap) {
+        // A change of a lock is not queued: it only wakes the connection.
+        if let Some(text) = text
+            && !unread.has_gap
+        {
             unread.bytes += MESSAGE_BYTES + name.len() + text.len();
             unread.notices.push(notice.clone());
             if unread.bytes > UNREAD_BYTES_MAX {
@@ -163,8 +168,8 @@ impl Inbox {
         self.arrived.notify_one();
     }
 
-    /// Ends the messages. The connection is then closed.
-    pub(super) fn lose(&self) {
+    /// Records that messages are missing. The connection is then closed.
+    pub(super) fn mark_gap(&self) {
         self.unread.lock().has_gap = true;
         self.arrived.notify_one();
     }
@@ -188,7 +193,7 @@ impl Waiting {
         self.memory.bytes() == 0
     }
 
-    /// Prepares the connection to wait with this access token.
+    /// Joins the group of this access token. Drops any subscriptions made with another token.
     pub(super) fn join(&mut self, all: &Subscriptions, tenant: &Tenant, budget: &ConnectionBudget) {
         if !self.group.as_ref().is_some_and(|it| it.tenant.is(tenant)) {
             self.leave();
@@ -289,23 +294,26 @@ impl Subscriptions {
         group
     }
 
-    /// Passes on what happens until the node stops.
+    /// Forwards the messages and lock changes of applied entries until the node stops.
     pub(super) async fn follow(&self, mut applied: Receiver<Arc<AppliedEvents>>) {
         let mut steps = Steps::default();
         loop {
             match applied.recv().await {
-                Ok(applied) if !applied.gap => self.pass_on(&applied, &mut steps).await,
+                Ok(applied) if !applied.gap => self.fan_out(&applied, &mut steps).await,
                 Ok(_) | Err(RecvError::Lagged(_)) => {
                     *self.wake_ups.lock() = WakeUps::default();
-                    self.groups().iter().for_each(|it| it.miss());
+                    for group in &self.groups() {
+                        group.mark_gap();
+                    }
                 }
                 Err(RecvError::Closed) => return,
             }
         }
     }
 
-    async fn pass_on(&self, applied: &AppliedEvents, steps: &mut Steps) {
-        // First, so that a client that subscribes now gets each message in one way or the other.
+    async fn fan_out(&self, applied: &AppliedEvents, steps: &mut Steps) {
+        // Record the wake-ups first, so that a client that subscribes now gets each one either live
+        // or as a replay.
         for message in &applied.messages {
             let remember = || {
                 self.wake_ups
@@ -332,8 +340,9 @@ impl Subscriptions {
 
     /// Passes a message on to the clients of this node.
     pub(super) fn publish(&self, channel: &str, text: &str) {
-        let groups = self.groups();
-        groups.iter().for_each(|it| it.offer(channel, Some(text)));
+        for group in &self.groups() {
+            group.offer(channel, Some(text));
+        }
     }
 }
 
@@ -351,14 +360,16 @@ impl Group {
         };
         if is_wanted {
             let name = name.into();
-            let text = text.map(bytes_of);
+            let text = text.map(decode_bytes);
             let queued = self.queue.try_send(Some(Arc::new(Message { name, text })));
-            queued.unwrap_or_else(|_| self.miss());
+            if queued.is_err() {
+                self.mark_gap();
+            }
         }
     }
 
     /// Tells the task that it has missed messages.
-    fn miss(&self) {
+    fn mark_gap(&self) {
         self.topics.has_gap.store(true, Ordering::Release);
         // If the queue is full, the task will run anyway.
         let _ = self.queue.try_send(None);
@@ -373,7 +384,8 @@ impl Topics {
         budget: &ConnectionBudget,
     ) {
         while let Some(message) = queue.recv().await {
-            if self.has_gap.swap(false, Ordering::Acquire) {
+            let has_gap = self.has_gap.swap(false, Ordering::Acquire);
+            if has_gap {
                 while queue.try_recv().is_ok() {}
                 self.report_gap();
                 continue;
@@ -412,13 +424,15 @@ impl Topics {
         [channel].into_iter().chain(prefixes).collect()
     }
 
-    /// Closes the connections that may have missed messages. Those that wait for a key look again.
+    /// Closes the connections that may have missed messages, and wakes those blocked on a key.
     fn report_gap(&self) {
         let [channels, prefixes, keys] = &self.tables.lock().by_name;
-        let messages = channels.values().chain(prefixes.values()).flatten();
-        messages.for_each(|(_, inbox)| inbox.lose());
-        let keys = keys.values().flatten();
-        keys.for_each(|(_, inbox)| inbox.arrived.notify_one());
+        for (_, inbox) in channels.values().chain(prefixes.values()).flatten() {
+            inbox.mark_gap();
+        }
+        for (_, inbox) in keys.values().flatten() {
+            inbox.arrived.notify_one();
+        }
     }
 }
 
@@ -440,8 +454,12 @@ mod tests {
         let budget = ConnectionBudget::new(&Arc::default());
         let mut waiting = Waiting::new(&budget);
         waiting.join(&Subscriptions::default(), &Tenant::default(), &budget);
-        let add = |nth| waiting.add(Kind::Key, &format!("{nth:512}"), &[]);
-        budget.run(pin!(async { (0..22_000).for_each(add) })).await;
+        let add_all = async {
+            for nth in 0..22_000 {
+                waiting.add(Kind::Key, &format!("{nth:512}"), &[]);
+            }
+        };
+        budget.run(pin!(add_all)).await;
         assert!(budget.closing.is_cancelled());
     }
 
@@ -465,7 +483,9 @@ mod tests {
         let all = Subscriptions::default();
         let flooded = subscriber(&all, &Tenant::default(), Kind::Channel, "a");
         let other = subscriber(&all, &Tenant::default(), Kind::Channel, "b");
-        (0..=QUEUED_MAX).for_each(|_| all.publish("a", ""));
+        for _ in 0..=QUEUED_MAX {
+            all.publish("a", "");
+        }
         all.publish("b", "free");
         assert!(flooded.inbox.next().await.is_none());
         assert_eq!(other.inbox.next().await.unwrap().len(), 1);

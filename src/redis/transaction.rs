@@ -1,7 +1,7 @@
 //! The keys that a request reads and changes.
 //!
-//! Commands see the keys as they have changed them. When the request has run, [`super::commit`]
-//! makes the changes.
+//! Writes are buffered, and the commands of a transaction read their own writes. When the request
+//! has run, [`super::commit`] commits the changes.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use lockring_core::{ClusterTime, KeyVersion, KeyView, LockName, Machine, Message, Owner, limits};
 use prometheus_client::metrics::counter::Counter;
 
-use super::data::{Data, text_of};
+use super::data::{Data, encode_bytes};
 use super::error::Error;
 use super::libraries::{COUNTER_KEPT_MS, fence_counter_of};
 use super::names::{channel_name, is_sentinel_event, name_in};
@@ -22,8 +22,8 @@ use super::work::{COMMAND_STEPS, Work};
 use crate::access::{AccessScope, Caller, Denied, Tenant};
 use crate::config::Permission;
 
-/// Prefix of the token that clients see if the lock is held in another way than they expect.
-const OTHER: &str = "lockring:held-otherwise:";
+/// Prefix of the placeholder that clients read as the token if the lock is not held as a string.
+const PLACEHOLDER: &str = "lockring:held-otherwise:";
 /// The most keys of a request. Redisson renews 100 locks together, and each can have a counter.
 pub(super) const KEYS_MAX: usize = 256;
 /// The most messages that a request can publish.
@@ -40,12 +40,12 @@ pub(super) struct Shared {
     warnings: Denied,
 }
 
-/// A client, as its requests on keys need it.
+/// The part of a connection's state that transactions need.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Client {
     /// The owner of its locks: the name that it has set, or else its address.
     pub(super) owner: Owner,
-    /// The number of its database. The keys of other databases than 0 are other locks.
+    /// The number of its database. The same key in two databases names two different locks.
     pub(super) database: u8,
     pub(super) node: Arc<Shared>,
 }
@@ -74,22 +74,22 @@ impl Client {
 pub(super) struct Transaction<'a> {
     pub(super) caller: &'a Caller,
     pub(super) client: &'a Client,
-    /// The words of the request. If the token of a key is among them, the client counts as the
+    /// The arguments of the request. If the token of a key is among them, the client counts as the
     /// holder of that key.
-    pub(super) words: &'a HashSet<&'a [u8]>,
+    pub(super) args: &'a HashSet<&'a [u8]>,
     pub(super) now: ClusterTime,
     /// Whether the state reflects everything that was committed before the request.
     pub(super) is_fresh: bool,
-    /// Whether the request has read something that is wrong in an old state, although no key has
+    /// Whether the request has read something that is wrong in a stale state, although no key has
     /// changed since, such as the remaining time of a key.
     pub(super) needs_fresh: bool,
     pub(super) is_script: bool,
     /// Whether it is a script that may not change anything.
     pub(super) is_read_only: bool,
-    /// Whether it may only extend and release, because its reply may get lost.
+    /// Whether it may only renew and release locks, because its reply may get lost.
     pub(super) is_high_priority_only: bool,
     pub(super) work: Rc<Work>,
-    pub(super) keys: BTreeMap<LockName, Entry>,
+    pub(super) entries: BTreeMap<LockName, Entry>,
     pub(super) messages: Vec<Message>,
 }
 
@@ -127,13 +127,13 @@ impl Transaction<'_> {
         Ok(self.entry(key)?.data.as_ref())
     }
 
-    /// The token of the holder. If the lock is held in another way than with a token, this is a
-    /// text that no client uses as one.
+    /// The token of the holder. If the lock is not held as a string, this is a placeholder that no
+    /// client uses as a token.
     pub(super) fn token(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let entry = self.entry(key)?;
         let token = entry.data.as_ref().map(|data| match data {
-            Data::Text(token) => token.clone(),
-            _ => held_otherwise(entry.found.as_ref()),
+            Data::String(token) => token.clone(),
+            _ => placeholder_token(entry.found.as_ref()),
         });
         self.work.spend(1, token.as_ref().map_or(0, Vec::len))?;
         Ok(token)
@@ -201,7 +201,7 @@ impl Transaction<'_> {
 
     /// Sets what a key contains. Its expiry stays as it is. A new key has none.
     pub(super) fn set(&mut self, key: &[u8], data: Data) -> Result<(), Error> {
-        let entry = self.settable(key)?;
+        let entry = self.entry_for_write(key)?;
         if entry.data.is_none() {
             entry.expiry = Expiry::Never;
         }
@@ -225,17 +225,17 @@ impl Transaction<'_> {
 
     /// As [`Self::set`], for a counter.
     pub(super) fn set_counter(&mut self, key: &[u8], number: i64) -> Result<(), Error> {
-        self.set(key, Data::Text(number.to_string().into_bytes()))?;
+        self.set(key, Data::String(number.to_string().into_bytes()))?;
         self.entry(key)?.is_counter = true;
         Ok(())
     }
 
     /// Sets after how many milliseconds a key expires, or that it never does.
     pub(super) fn set_expiry(&mut self, key: &[u8], in_ms: Option<u64>) -> Result<(), Error> {
-        let entry = self.settable(key)?;
+        let entry = self.entry_for_write(key)?;
         entry.expiry = in_ms.map_or(Expiry::Never, Expiry::In);
         match entry.data {
-            Some(Data::Hash(_)) => self.keep_counter(key, in_ms),
+            Some(Data::Hash(_)) => self.expire_fence_counter(key, in_ms),
             _ => Ok(()),
         }
     }
@@ -244,26 +244,28 @@ impl Transaction<'_> {
     pub(super) fn delete(&mut self, key: &[u8]) -> Result<bool, Error> {
         let entry = self.entry(key)?;
         let before = entry.data.take();
-        entry.is_changed |= before.is_some();
+        if before.is_some() {
+            entry.is_changed = true;
+        }
         if matches!(before, Some(Data::Hash(_))) {
-            self.keep_counter(key, Some(0))?;
+            self.expire_fence_counter(key, Some(0))?;
         }
         Ok(before.is_some())
     }
 
-    /// If a lock has a counter for its fences, that expires a little later than the lock.
-    fn keep_counter(&mut self, lock: &[u8], in_ms: Option<u64>) -> Result<(), Error> {
+    /// If a lock has a fence counter, lets the counter expire a little later than the lock.
+    fn expire_fence_counter(&mut self, lock: &[u8], in_ms: Option<u64>) -> Result<(), Error> {
         let key = fence_counter_of(lock);
         let name = self.client.lock_name(&key)?;
         let on = AccessScope::Lock(name.as_str());
         let is_stored = || self.caller.service.view(|it| it.key(&name).is_some());
-        if !(self.keys.contains_key(&name) || is_stored())
-            || self.caller.tenant.check(Permission::Lock, on).is_err()
-            || !self
-                .get(&key)?
-                .is_some_and(|it| matches!(it, Data::Text(_)) && it.is_beside_lock())
-            || self.is_revoked(&key)?
-        {
+        let exists = self.entries.contains_key(&name) || is_stored();
+        if !exists || self.caller.tenant.check(Permission::Lock, on).is_err() {
+            return Ok(());
+        }
+        let data = self.get(&key)?;
+        let is_number = data.is_some_and(|it| matches!(it, Data::String(_)) && it.is_auxiliary());
+        if !is_number || self.is_revoked(&key)? {
             return Ok(());
         }
         self.entry(&key)?.is_counter = true;
@@ -273,12 +275,12 @@ impl Transaction<'_> {
     /// Publishes a message when the changes are committed. A channel is protected like the lock
     /// with its name.
     pub(super) fn publish(&mut self, channel: &[u8], text: &[u8]) -> Result<(), Error> {
-        // A text that is too long stays so.
-        let text = text_of(&text[..text.len().min(limits::VALUE_BYTES_MAX + 1)]);
+        // Encode at most one byte more than the limit: that is enough for the check below.
+        let text = encode_bytes(&text[..text.len().min(limits::VALUE_BYTES_MAX + 1)]);
         if text.len() > limits::VALUE_BYTES_MAX || self.messages.len() == MESSAGES_MAX {
-            let most = limits::VALUE_BYTES_MAX;
+            let max = limits::VALUE_BYTES_MAX;
             return Err(Error::OverLimit(format!(
-                "a request can publish {MESSAGES_MAX} messages of {most} bytes"
+                "a request can publish {MESSAGES_MAX} messages of {max} bytes"
             )));
         }
         let channel = channel_name(channel)?;
@@ -294,8 +296,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// The key, if it can be set.
-    fn settable(&mut self, key: &[u8]) -> Result<&mut Entry, Error> {
+    /// Marks a key as changed, and returns its entry. Fails if the key cannot be set.
+    fn entry_for_write(&mut self, key: &[u8]) -> Result<&mut Entry, Error> {
         let entry = self.entry(key)?;
         let found = entry.found.as_ref();
         if found.is_some_and(|key| key.value.is_none()) {
@@ -315,16 +317,16 @@ impl Transaction<'_> {
     }
 
     fn look_up(&mut self, name: &LockName) -> Result<&mut Entry, Error> {
-        if !self.keys.contains_key(name) {
-            if self.keys.len() == KEYS_MAX {
+        if !self.entries.contains_key(name) {
+            if self.entries.len() == KEYS_MAX {
                 return Err(too_many_keys());
             }
             check_read(&self.caller.tenant, name)?;
             let service = &self.caller.service;
-            let found = service.view(|machine| look(machine, name, self.now));
+            let found = service.view(|machine| live_key(machine, name, self.now));
             let data = found.as_ref().map(|key| match &key.value {
                 Some(value) => Data::decode(value),
-                None => Data::Text(held_otherwise(Some(key))),
+                None => Data::String(placeholder_token(Some(key))),
             });
             let items = data.as_ref().map_or(0, Data::items);
             let bytes = found.as_ref().map_or(0, |it| it.version.value_bytes) as usize;
@@ -340,9 +342,9 @@ impl Transaction<'_> {
                 is_watched: false,
                 is_counter: false,
             };
-            self.keys.insert(name.clone(), entry);
+            self.entries.insert(name.clone(), entry);
         }
-        Ok(self.keys.get_mut(name).expect("it was just inserted"))
+        Ok(self.entries.get_mut(name).expect("it was just inserted"))
     }
 
     /// Whether the keys that were read belong to one state, which is not older than the request.
@@ -351,12 +353,12 @@ impl Transaction<'_> {
     pub(super) fn is_current(&self) -> bool {
         let version = |key: Option<&KeyView>| key.map(|key| key.version);
         let is_unchanged = |machine: &Machine| {
-            self.keys.iter().all(|(lock, entry)| {
-                let now = look(machine, lock, self.now);
+            self.entries.iter().all(|(lock, entry)| {
+                let now = live_key(machine, lock, self.now);
                 version(now.as_ref()) == version(entry.found.as_ref())
             })
         };
-        match self.keys.len() {
+        match self.entries.len() {
             0 => self.is_fresh || !self.needs_fresh,
             1 => self.is_fresh,
             _ => self.is_fresh && self.caller.service.view(is_unchanged),
@@ -382,24 +384,24 @@ pub(super) fn too_many_keys() -> Error {
     Error::OverLimit(format!("a request can have at most {KEYS_MAX} keys"))
 }
 
-/// The token of a lock that is not held with one. It contains the fence. A lock in its delay has no
-/// lease, and so no fence.
-fn held_otherwise(found: Option<&KeyView>) -> Vec<u8> {
+/// The placeholder token of a lock that is not held as a string. It contains the fence. A lock in
+/// its delay has no lease, and so no fence.
+fn placeholder_token(found: Option<&KeyView>) -> Vec<u8> {
     let fence = found.and_then(|found| found.version.fence);
     let fence = fence.map_or(0, |fence| fence.number());
-    format!("{OTHER}{fence}").into_bytes()
+    format!("{PLACEHOLDER}{fence}").into_bytes()
 }
 
-/// The time of day of this node, in microseconds since 1970.
-pub(super) fn time_of_day_us() -> i64 {
+/// The wall clock of this node, in microseconds since 1970.
+pub(super) fn unix_time_us() -> i64 {
     let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
 
 /// Finds a key. `None` if the lock is free or its lease has expired. A lock in its delay is not
 /// free.
-fn look(machine: &Machine, lock: &LockName, now: ClusterTime) -> Option<KeyView> {
+fn live_key(machine: &Machine, lock: &LockName, now: ClusterTime) -> Option<KeyView> {
     let key = machine.key(lock)?;
-    let is_due = key.version.fence.is_some() && key.version.until <= now;
-    (!is_due).then_some(key)
+    let is_expired = key.version.fence.is_some() && key.version.until <= now;
+    (!is_expired).then_some(key)
 }

@@ -1,10 +1,12 @@
-//! Lets requests that change the same key take turns.
+//! Serializes requests that change the same key. Each key has a FIFO queue, and a *turn* is the
+//! place of a request in the queues of its keys.
 //!
-//! A request runs again if another one has changed one of its keys first. So without turns, a long
-//! script, such as the renewal of a hundred locks, would never win against short ones.
+//! A request conflicts and is retried if another one has changed one of its keys first. So without
+//! turns, a long script, such as the renewal of a hundred locks, would be starved by short ones.
 //!
-//! Turns only save repetitions. The state machine still compares the keys, because clients of other
-//! nodes do not wait here. Nor do those with other access tokens, so that none can delay another.
+//! Turns only avoid retries. The state machine still compares the keys, because clients of other
+//! nodes do not wait here. Nor do those with other access tokens, so that no token can delay
+//! another.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use tokio::time::{Duration, Instant, timeout_at};
 
 use crate::access::{Charge, ConnectionBudget};
 
-/// It has no permits, and is closed when a turn ends.
+/// Signals the end of a turn: the semaphore has no permits, and is closed when the turn ends.
 type End = Arc<Semaphore>;
 
 /// After this time, a request no longer waits for its turn.
@@ -59,9 +61,13 @@ impl Turns {
             .map(|key| KEY_BYTES + 2 * key.as_str().len())
             .sum();
         let keys: Vec<_> = keys.into_iter().map(|key| (token_id, key)).collect();
-        let (end, mut last) = (Arc::new(Semaphore::new(0)), self.last.lock());
-        let replace = |key: &Key| last.insert(key.clone(), Arc::clone(&end));
-        let before = keys.iter().filter_map(replace).collect();
+        let end = Arc::new(Semaphore::new(0));
+        let mut last = self.last.lock();
+        let mut before = Vec::new();
+        for key in &keys {
+            let previous = last.insert(key.clone(), Arc::clone(&end));
+            before.extend(previous);
+        }
         Turn {
             all: self,
             keys,
@@ -121,7 +127,9 @@ mod tests {
                 keys.split(' ').map(key).collect(),
             )
         };
-        let [a, b, both] = ["a", "b", "b a"].map(join);
+        let a = join("a");
+        let b = join("b");
+        let both = join("b a");
         assert!(a.is_first() && b.is_first());
         drop(a);
         assert!(both.wait().now_or_never().is_none());

@@ -1,8 +1,8 @@
-//! Counts the work of a request on keys, and ends one that does too much.
+//! Counts the work of a request on keys, and aborts a request that exceeds the limits.
 //!
 //! The limits are steps and bytes, so a script passes or fails in the same way on every machine,
 //! however busy it is. Time only decides where a request runs: it begins on the thread that serves
-//! its connection, and begins again on a separate one if it takes too long for that.
+//! its connection, and restarts on a separate one if it takes too long for that.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -15,13 +15,14 @@ use crate::step::{STEP, cpu_time};
 const STEPS_MAX: usize = 500_000;
 /// What a command costs, and the first use of a key.
 pub(super) const COMMAND_STEPS: usize = 20;
-/// So many items of a collection are compared in a step.
+/// How many comparisons of collection items count as one step.
 pub(super) const ITEMS_PER_STEP: usize = 16;
 /// The most bytes that a request reads from keys, passes to commands, and gets from them.
 const BYTES_MAX: usize = 4 << 20;
-/// The bytes of a key that are not counted. A script can name the longest ones for each waiter.
+/// This many bytes of a key are not counted, because a script may pass a key of the maximum length
+/// to a command once for each waiter.
 pub(super) const FREE_KEY_BYTES: usize = 1200;
-/// So many steps take about as long as a request may keep a thread that serves clients.
+/// This many steps take about as long as a request may block a thread that serves clients.
 const SERVING_STEPS_MAX: usize = 20_000;
 /// A step can be made slow on purpose, for example with a number of 100,000 digits. This ends such
 /// a script. Other scripts reach the limit of steps after about 25 ms.
@@ -35,8 +36,8 @@ pub(super) struct Work {
     begun: Instant,
     /// The CPU time of the thread at the beginning, if it is a separate one.
     cpu_time: Option<Duration>,
-    /// Whether the run must be repeated on a separate thread. Its result then means nothing.
-    pub(super) must_move: Cell<bool>,
+    /// Whether the request must restart on a separate thread. This run's result is then discarded.
+    pub(super) must_offload: Cell<bool>,
 }
 
 impl Work {
@@ -47,7 +48,7 @@ impl Work {
             bytes: Cell::new(0),
             begun: Instant::now(),
             cpu_time: None,
-            must_move: Cell::new(false),
+            must_offload: Cell::new(false),
         }
     }
 
@@ -82,7 +83,7 @@ impl Work {
         let elapsed = self.begun.elapsed();
         match self.cpu_time {
             None if elapsed > STEP || steps > SERVING_STEPS_MAX => {
-                self.must_move.set(true);
+                self.must_offload.set(true);
                 too_long("it must move to a separate thread".into())
             }
             Some(before) if elapsed > CPU_TIME_MAX && cpu_time() - before > CPU_TIME_MAX => {
