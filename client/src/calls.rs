@@ -22,7 +22,7 @@ use crate::wire::{
     SetValue, Top, TopQuery, TransferLeader, ValueSet, Why, WhyQuery, route,
 };
 
-/// The calls of operators, see [`Client::admin`].
+/// The administrative calls, see [`Client::admin`].
 #[derive(Clone, Copy, Debug)]
 pub struct Admin<'a>(&'a Client);
 
@@ -193,7 +193,7 @@ calls! {
 }
 
 impl Client {
-    /// The calls of operators: they change the cluster, end the leases of others, and read the
+    /// The administrative calls: they change the cluster, end the leases of others, and read the
     /// history.
     ///
     /// ```no_run
@@ -214,7 +214,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn renew_session(&self, session: SessionId) -> Result<Renewed, Error> {
         self.sessions().check_open()?;
-        // A renewal needs no idempotency key, because repeating it does no harm.
+        // A renewal needs no idempotency key, because it is idempotent.
         let mut request = self
             .transport()
             .request_without_key(Method::Post, route::renew(session));

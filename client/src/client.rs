@@ -16,10 +16,10 @@ use crate::transport::{Timeouts, Transport};
 /// The nodes that `lockring dev` starts.
 pub const DEFAULT_ENDPOINTS: &str =
     "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440";
-/// 30 years. Longer timeouts are shortened to this, so that their end can be represented.
+/// 30 years. Longer timeouts are shortened to this, so that their deadlines do not overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 /// How long dropping the last handle of a client waits at most.
-const DROPS_WITHIN: Duration = Duration::from_secs(1);
+const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client of one cluster. Create one for the process, and clone it: clones share everything.
 ///
@@ -40,14 +40,17 @@ const DROPS_WITHIN: Duration = Duration::from_secs(1);
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Client(Arc<InUse>);
+pub struct Client(Arc<ClientInner>);
 
-/// Exists while the program can use the client. The tasks of its thread have only the pool.
-struct InUse(Arc<SessionPool>);
+/// Closes the client when its last clone is dropped. Background tasks hold only the pool, so they
+/// do not keep the client open.
+struct ClientInner {
+    pool: Arc<SessionPool>,
+}
 
-impl Drop for InUse {
+impl Drop for ClientInner {
     fn drop(&mut self) {
-        self.0.sessions.close_within(DROPS_WITHIN);
+        self.pool.sessions.close_within(DROP_TIMEOUT);
     }
 }
 
@@ -127,14 +130,14 @@ impl ClientBuilder {
     /// token is ignored, such as the line break at the end of a file.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.token = Some(Token::of_text(&token.into()));
+        self.token = Some(Token::from_string(&token.into()));
         self
     }
 
     /// Reads the [token](Self::token) from this file for each request, so that it can be replaced.
     #[must_use]
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.token = Some(Token::of_file(path.into()));
+        self.token = Some(Token::from_file(path.into()));
         self
     }
 
@@ -177,14 +180,15 @@ impl ClientBuilder {
             self.tls = Some(Tls::builder().build()?);
         }
         let parse = |url: &String| Endpoint::parse_with(url, self.tls.as_ref());
-        let known = self.endpoints.iter().map(parse);
-        let known = known.collect::<Result<Vec<_>, _>>()?;
-        if known.is_empty() {
+        let endpoints = self.endpoints.iter().map(parse);
+        let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
+        if endpoints.is_empty() {
             return Err(Error::invalid("client", "needs at least one endpoint"));
         }
-        let transport = Transport::new(Endpoints::new(known, self.tls), self.token, self.timeouts)?;
+        let endpoints = Endpoints::new(endpoints, self.tls);
+        let transport = Transport::new(endpoints, self.token, self.timeouts)?;
         let pool = SessionPool::new(Sessions::start(transport)?);
-        Ok(Client(Arc::new(InUse(pool))))
+        Ok(Client(Arc::new(ClientInner { pool })))
     }
 }
 
@@ -210,10 +214,11 @@ impl Client {
     /// # Errors
     /// As [`ClientBuilder::build`].
     pub fn new<U: AsRef<str>>(endpoints: impl IntoIterator<Item = U>) -> Result<Self, Error> {
-        endpoints
-            .into_iter()
-            .fold(Self::builder(), ClientBuilder::endpoint)
-            .build()
+        let mut builder = Self::builder();
+        for endpoint in endpoints {
+            builder = builder.endpoint(endpoint);
+        }
+        builder.build()
     }
 
     /// A client with settings.
@@ -231,8 +236,8 @@ impl Client {
         }
     }
 
-    /// Closes this client and its clones for good, and waits until the cluster has confirmed that,
-    /// for at most its [timeout](ClientBuilder::timeout).
+    /// Closes this client and its clones permanently, and waits until the cluster has confirmed
+    /// that, for at most its [timeout](ClientBuilder::timeout).
     ///
     /// Its guards are lost, and their locks are released with a warning. Its ring members stop
     /// serving, and leave without a drain as soon as their [`SlotGuard`](crate::SlotGuard)s are
@@ -245,7 +250,7 @@ impl Client {
     }
 
     pub(crate) fn pool(&self) -> &Arc<SessionPool> {
-        &self.0.0
+        &self.0.pool
     }
 
     pub(crate) fn sessions(&self) -> &Arc<Sessions> {

@@ -53,7 +53,7 @@ impl BootTime {
         Self(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
     }
 
-    /// The time with this number, see [`Self::nanos`].
+    /// The inverse of [`Self::nanos`].
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
@@ -85,7 +85,8 @@ pub(crate) fn countdown_end(sent: BootTime, ttl: Duration) -> BootTime {
     sent.plus(ttl - ttl / DRIFT_DIVISOR)
 }
 
-/// When a countdown of the whole `ttl` has begun, if it ends at `end`.
+/// The inverse of [`countdown_end`]: the start of a countdown of the whole `ttl` that ends at
+/// `end`.
 pub(crate) fn countdown_start(end: BootTime, ttl: Duration) -> BootTime {
     BootTime(end.0.saturating_sub(countdown_end(BootTime(0), ttl).0))
 }

@@ -1,7 +1,7 @@
 //! Elections: one leader among several candidates.
 //!
 //! An election is a lock, and its holder is the leader. So a leader has a fence, and is notified
-//! when its lease ends. The text shown with the lease tells others how to reach the leader.
+//! when its lease ends. The value of the lease tells others how to reach the leader.
 //!
 //! Observers read the lock after each of its events. They also read it every second or two, in case
 //! there is no event stream.
@@ -96,7 +96,7 @@ pub struct Leader {
     pub session: String,
     /// The owner name of its session.
     pub owner: String,
-    /// The text that it shows to others.
+    /// The value of its lease, such as its address.
     pub value: String,
     /// The fencing token of its leadership.
     pub fence: Fence,
@@ -105,7 +105,7 @@ pub struct Leader {
 /// A [`Stream`] of the leaders of an election, see [`Client::observe`].
 ///
 /// The first item is the current leader. A further one comes when there is another leader, no
-/// leader, or another text. Leaders that change quickly may be skipped.
+/// leader, or another value. Leaders that change quickly may be skipped.
 ///
 /// It waits while the cluster is unavailable. But if no node has ever answered, it yields an error
 /// after the client's timeout. It ends after an error that is not [temporary](Error::is_temporary).
@@ -133,7 +133,8 @@ impl Observation {
     async fn next(&mut self) -> Result<Option<Leader>, Error> {
         loop {
             // The stream is opened before the leader is read, so that no later change is missed.
-            // If that fails, the leader is read regularly. The first call waits for no change.
+            // If that fails, the lock is polled. The first call needs no stream, because it returns
+            // the current leader.
             if self.last.is_some() {
                 let _ = timeout(OBSERVER_TIMEOUT, self.events.connect()).await;
             }

@@ -56,7 +56,7 @@ impl Client {
 }
 
 impl EventsBuilder {
-    /// Only events of locks whose names start with this text, and none of sessions.
+    /// Only events of locks whose names start with this prefix, and no session events.
     pub fn prefix(mut self, prefix: &str) -> Self {
         self.0.stream.path = format!("{}?prefix={}", route::EVENTS, route::segment(prefix));
         self
@@ -88,7 +88,7 @@ impl EventsBuilder {
     }
 }
 
-/// A [`Stream`] that has each event once, in the order of revisions, and reports gaps. If the
+/// A [`Stream`] that yields each event once, in the order of revisions, and reports gaps. If the
 /// connection breaks, it continues after the last event, at any server.
 ///
 /// If that fails, it yields an error of [`EventsBuilder::subscribe`], and tries again for the next

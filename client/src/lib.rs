@@ -79,7 +79,7 @@
 //! limits that. Ring members are renewed on your runtime: one that hangs loses its slots.
 //!
 //! **Futures can be dropped,** also with their whole runtime. That cancels an acquisition, and a
-//! lock that was granted at that moment is released. A dropped release goes on.
+//! lock that was granted at that moment is released. A dropped release continues in the background.
 //!
 //! # Logs
 //!

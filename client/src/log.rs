@@ -1,12 +1,12 @@
-//! Logs from the thread that renews, which must never wait for a subscriber: that may write to a
-//! full pipe, or to an output that the program has locked.
+//! Non-blocking logging. The thread that renews sessions must never wait for a `tracing`
+//! subscriber, which may write to a full pipe, or to an output that the program has locked.
 
 use std::sync::LazyLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use tracing::{Dispatch, dispatcher};
 
-/// Further events are dropped.
+/// The capacity of the queue. While it is full, new events are dropped.
 const QUEUED_MAX: usize = 1024;
 
 type Event = Box<dyn FnOnce() + Send>;
@@ -15,7 +15,11 @@ static QUEUE: LazyLock<SyncSender<Event>> = LazyLock::new(|| {
     let (queue, events) = sync_channel::<Event>(QUEUED_MAX);
     let thread = std::thread::Builder::new().name("lockring-log".to_owned());
     // Without the thread, all events are dropped.
-    let _ = thread.spawn(|| events.into_iter().for_each(|event| event()));
+    let _ = thread.spawn(move || {
+        for event in events {
+            event();
+        }
+    });
     queue
 });
 

@@ -13,7 +13,8 @@ type Step<S, T> = BoxFuture<'static, (Result<T, Error>, S)>;
 
 pub(crate) struct Unfold<S, T> {
     begin: fn(S) -> Step<S, T>,
-    /// `None` after a permanent error. A caller that skips errors would repeat it without a pause.
+    /// `None` after a permanent error. Otherwise, a caller that ignores errors would retry in a
+    /// busy loop.
     step: Option<Step<S, T>>,
 }
 

@@ -55,10 +55,10 @@ impl Client {
             .unwrap_or_default();
         let directory = life::directory().map_err(invalid)?;
         tracing::info!(directory = %directory.display(), "watching");
-        let closed = Closed::watch(&directory, cluster).map_err(invalid)?;
-        let turns = Arc::new(Semaphore::new(life::REPORTS_MAX));
-        // Files whose process is being reported, or for which the cluster has refused that.
+        let closed = CloseEvents::watch(&directory, cluster).map_err(invalid)?;
+        let permits = Arc::new(Semaphore::new(life::REPORTS_MAX));
         let mut reports = JoinSet::new();
+        // Files that scans skip: they are being checked, or the cluster has rejected their report.
         let mut skipped = HashSet::new();
         let mut scans = interval(SCAN_EVERY);
         scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -75,8 +75,9 @@ impl Client {
             };
             skipped.retain(|path: &PathBuf| path.exists());
             for path in paths {
-                if skipped.insert(path.clone()) || tries > 1 {
-                    reports.spawn(self.clone().look_at(path, tries, turns.clone()));
+                let is_new = skipped.insert(path.clone());
+                if is_new || tries > 1 {
+                    reports.spawn(self.clone().check_life_file(path, tries, permits.clone()));
                 }
             }
         }
@@ -84,8 +85,13 @@ impl Client {
 
     /// Reports the death of the process with this life file, if it is dead. Returns the path,
     /// unless the cluster refuses the report.
-    async fn look_at(self, path: PathBuf, tries: u32, turns: Arc<Semaphore>) -> Option<PathBuf> {
-        let _turn = turns.acquire().await;
+    async fn check_life_file(
+        self,
+        path: PathBuf,
+        tries: u32,
+        permits: Arc<Semaphore>,
+    ) -> Option<PathBuf> {
+        let _permit = permits.acquire().await;
         for nth in 1..=tries {
             match life::report_if_dead(self.transport(), &path).await {
                 Ok(false) if nth < tries && path.exists() => sleep(TRY_EVERY).await,
@@ -100,15 +106,16 @@ impl Client {
     }
 }
 
-/// The life files that are closed.
-struct Closed<'a> {
+/// Reports life files when their processes close them.
+struct CloseEvents<'a> {
     directory: &'a Path,
     cluster: u64,
-    /// The file descriptor of inotify. The type only serves to wait: tokio has none for others.
+    /// The file descriptor of inotify. It is not a socket: the type is only used to wait until the
+    /// descriptor is readable.
     events: UnixStream,
 }
 
-impl<'a> Closed<'a> {
+impl<'a> CloseEvents<'a> {
     fn watch(directory: &'a Path, cluster: u64) -> io::Result<Self> {
         let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         inotify::add_watch(&events, directory, WatchFlags::CLOSE_WRITE)?;

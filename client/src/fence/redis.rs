@@ -16,8 +16,8 @@
 /// Cluster needs. `ARGV[1]` is the fence, followed by the command and its arguments.
 ///
 /// Returns `{1, reply}`, or `{0, highest}` if the fence is stale and nothing has changed. The fence
-/// is stored even if the command fails. Fences are compared as text, because Lua numbers have only
-/// 53 bits.
+/// is stored even if the command fails. Fences are compared as strings, because Lua numbers have
+/// only 53 bits.
 pub const SCRIPT: &str = "\
 local fence, seen = ARGV[1], redis.call('GET', KEYS[1])
 if seen and (#seen > #fence or (#seen == #fence and seen > fence)) then

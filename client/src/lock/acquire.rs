@@ -1,6 +1,5 @@
 //! Waits for locks, through outages and lost sessions.
 
-use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,10 +27,11 @@ const WAIT_MAX: Duration = Duration::from_millis(lockring_core::limits::WAIT_MS_
 /// When a wait has lasted this long, the client logs who holds the lock. This shows tasks that
 /// wait for each other or for themselves, and holders that have forgotten their lock.
 const LONG_WAIT: Duration = Duration::from_secs(30);
-/// Pauses before an acquisition begins again.
-const PAUSE_FIRST: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Lets a request time out before its acquisition, because only its error has the cause.
+/// The backoff between the attempts of an acquisition.
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Added to the timeout of an acquisition, so that its request times out first. Only the error of
+/// the request has the cause.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 
 /// The options of a [`super::LockRequest`].
@@ -45,21 +45,22 @@ pub(super) struct Options {
     pub(super) follows_events: bool,
 }
 
-/// What the program has asked for.
+/// The locks that the program has requested, and its options.
 pub(super) struct Acquisition {
     pub(super) pool: Arc<SessionPool>,
     pub(super) wants: Wants,
     pub(super) options: Options,
 }
 
-/// What an acquisition has got in one session.
+/// The leases that an acquisition was granted in one session.
 pub(super) struct Acquired {
     pub(super) session: SessionId,
     pub(super) leases: Vec<LeaseRow>,
     pub(super) validity: Arc<Validity>,
     /// A revision before the first grant.
     pub(super) revision: Option<u64>,
-    /// Whether a copy of a request may still arrive, so that the session cannot be reused.
+    /// Whether a duplicate of a request may still reach the cluster, so that the session cannot be
+    /// reused.
     pub(super) is_in_doubt: bool,
 }
 
@@ -79,7 +80,7 @@ impl Acquisition {
         let within = wait.saturating_add(self.transport().timeouts.call);
         let acquired = timeout(
             within.saturating_add(TIMEOUT_MARGIN),
-            self.attempt_repeatedly(wait),
+            self.acquire_with_retries(wait),
         )
         .await;
         acquired.unwrap_or_else(|_| {
@@ -88,7 +89,7 @@ impl Acquisition {
         })
     }
 
-    async fn attempt_repeatedly(&self, wait: Duration) -> Result<(LockSession, Acquired), Error> {
+    async fn acquire_with_retries(&self, wait: Duration) -> Result<(LockSession, Acquired), Error> {
         let begun = BootTime::now();
         let end = begun.plus(wait);
         if end == begun {
@@ -97,28 +98,27 @@ impl Acquisition {
         let mut had_idle = self.pool.has_idle();
         let mut has_ended_early = false;
         let mut idle = self.pool.take(&self.options.session);
-        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         loop {
             let error = match self.attempt(idle.take(), end).await {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => error,
             };
+            // Retry this only once: the maximum hold time may be shorter than a round trip.
+            if self.may_have_reached_max_hold(&error) {
+                if has_ended_early {
+                    return Err(error);
+                }
+                has_ended_early = true;
+            }
             let retries_until = match (&error, error.code()) {
-                // Idle sessions count for the quota, and may belong to an earlier token.
+                // Idle sessions count towards the quota, and may belong to a replaced access token.
                 (_, Some(ErrorCode::Limit | ErrorCode::Forbidden)) if had_idle => {
                     had_idle = false;
                     self.pool.close_idle().await;
                     continue;
                 }
-                // The maximum hold time may be too short for the answer to arrive.
-                (Error::Lost(LostCause::MaxHold), _) | (_, Some(ErrorCode::LeaseEnded))
-                    if self.options.max_hold.is_some()
-                        && self.wants.len() == 1
-                        && replace(&mut has_ended_early, true) =>
-                {
-                    begun
-                }
-                // These say nothing about the lock, so even a call that does not wait goes on.
+                // These errors say nothing about the lock, so even `try_lock` retries.
                 (Error::Lost(_), _)
                 | (
                     _,
@@ -126,7 +126,10 @@ impl Acquisition {
                 ) => end.max(begun.plus(self.transport().timeouts.call)),
                 // The wait can be longer than the server accepts.
                 (_, Some(ErrorCode::WaitTimeout)) => end,
-                _ if end == BootTime::NEVER && !self.transport().has_ever_answered() => begun,
+                // The endpoints are probably wrong, so do not wait forever.
+                _ if end == BootTime::NEVER && !self.transport().has_ever_answered() => {
+                    return Err(error);
+                }
                 // The caller still has time, so there is at least one more attempt.
                 _ if error.is_temporary() && BootTime::now() < end => BootTime::NEVER,
                 _ => return Err(error),
@@ -141,10 +144,19 @@ impl Acquisition {
         }
     }
 
+    /// Whether a single lease with a maximum hold time ended before the program could use it.
+    fn may_have_reached_max_hold(&self, error: &Error) -> bool {
+        let has_ended = matches!(error, Error::Lost(LostCause::MaxHold))
+            || error.code() == Some(ErrorCode::LeaseEnded);
+        has_ended && self.options.max_hold.is_some() && self.wants.len() == 1
+    }
+
     /// A call that does not wait must not fail because of a guard that was dropped before it.
     async fn wait_for_dropped_guards(&self) {
         let mut dropped = self.pool.dropped.subscribe();
-        let fences: Vec<_> = (dropped.borrow().iter())
+        let fences: Vec<_> = dropped
+            .borrow()
+            .iter()
             .filter(|(_, lock)| self.wants.iter().any(|want| want.lock == **lock))
             .map(|(fence, _)| *fence)
             .collect();
@@ -181,20 +193,22 @@ impl Acquisition {
             (Ok(()), Some(cause)) => Error::Lost(cause),
             (Err(error), _) => error,
         };
-        let is_clean = acquired.leases.is_empty() && !acquired.is_in_doubt;
+        let is_reusable = acquired.leases.is_empty() && !acquired.is_in_doubt;
         match error.code() {
-            Some(ErrorCode::Held | ErrorCode::Delayed) if is_clean => {
+            Some(ErrorCode::Held | ErrorCode::Delayed) if is_reusable => {
                 self.pool.keep(self.options.session.clone(), session);
             }
-            // The cluster answers, so free the other locks before the program goes on.
-            _ if error.is_held() => _ = Box::pin(session.session.close()).await,
+            // The cluster is reachable, so release the other locks before this call returns.
+            _ if error.is_held() => {
+                let _ = Box::pin(session.session.close()).await;
+            }
             _ => {}
         }
         Err(error)
     }
 
     /// Requests several locks together if they are free. Otherwise waits for them in the order of
-    /// their names, so that two acquisitions never wait for each other.
+    /// their names, so that two acquisitions cannot deadlock.
     async fn request_all(&self, acquired: &mut Acquired, end: BootTime) -> Result<(), Error> {
         let max_hold_ms = self.options.max_hold.map(millis);
         if self.wants.len() > 1 {
@@ -263,7 +277,8 @@ impl Acquisition {
         match self.transport().call(&mut request, from_json::<Lock>).await {
             Ok(seen) => {
                 let holder = seen.body.holders.into_iter().next();
-                let (owner, session) = holder.map(|it| (it.owner.to_string(), it.session)).unzip();
+                let owner = holder.as_ref().map(|holder| holder.owner.to_string());
+                let session = holder.map(|holder| holder.session);
                 log!(INFO, lock, owner, session, "still waiting for this holder");
             }
             // The token may lack the permission `read`.

@@ -1,5 +1,5 @@
-//! Learns at once what an operator has done. An event that is missed costs only time, because the
-//! next renewal shows the same.
+//! Follows the event stream of a session, to learn at once that a lease was revoked or has ended. A
+//! missed event only causes a delay, because the next renewal reports the same.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::transport::stream::EventStream;
 use crate::wire::{LeaseEndCause, SessionEvent, route};
 
 /// The pause after the stream could not be opened.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn follow(transport: &Arc<Transport>, acquired: &Acquired) -> Infallible {
     let after = acquired.revision.map(|revision| revision.to_string());
@@ -24,20 +24,20 @@ pub(super) async fn follow(transport: &Arc<Transport>, acquired: &Acquired) -> I
             .await
             .map(|event| serde_json::from_str(&event.data))
         {
-            Ok(Ok(event)) => note(acquired, event),
+            Ok(Ok(event)) => apply_event(acquired, event),
             // Newer servers may send other events.
             Ok(Err(_)) => {}
             Err(error) => {
                 if let Some(cause) = error.session_lost() {
                     acquired.validity.lose(cause);
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-fn note(acquired: &Acquired, event: SessionEvent) {
+fn apply_event(acquired: &Acquired, event: SessionEvent) {
     let is_ours = |fence| acquired.leases.iter().any(|lease| lease.fence == fence);
     let validity = &acquired.validity;
     match event {
@@ -67,7 +67,8 @@ fn note(acquired: &Acquired, event: SessionEvent) {
             deadline_in_ms,
             ..
         } if is_ours(fence) => {
-            // If the event is late, this end is too late, too. The next renewal corrects it.
+            // If the event is late, the computed deadline is late, too. The next renewal corrects
+            // it.
             validity.revoke(reason.as_str(), BootTime::now(), deadline_in_ms);
         }
         SessionEvent::Ended { cause, reason } => {

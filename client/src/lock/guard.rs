@@ -35,7 +35,7 @@ use crate::wire::{LeaseRow, Mode, SetValue};
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     pub(super) held: Held,
-    /// It is dropped after `held`, because that may close it.
+    /// Must be dropped after `held`, because dropping the last clone closes the client.
     pub(super) client: Client,
 }
 
@@ -107,7 +107,8 @@ impl LockGuard {
     }
 
     /// Runs `work` while the lock is held, and drops it when the lock is lost. The lease is checked
-    /// before each step of the work, and after the last one. Tasks that it has spawned go on.
+    /// before each poll of the work, and after the last one. Tasks that it has spawned keep
+    /// running.
     ///
     /// # Errors
     /// [`Error::Lost`] if the lock was not held for the whole time.
@@ -117,8 +118,10 @@ impl LockGuard {
             cause = self.lost() => return Err(Error::Lost(cause)),
             output = work => output,
         };
-        let loss = self.held.validity.loss();
-        loss.map_or(Ok(output), |cause| Err(Error::Lost(cause)))
+        match self.held.validity.loss() {
+            Some(cause) => Err(Error::Lost(cause)),
+            None => Ok(output),
+        }
     }
 
     /// Waits until the lease is lost, and returns the cause. To stop work then, use [`Self::run`].
@@ -156,7 +159,7 @@ impl LockGuard {
     ///
     /// # Errors
     /// [`Error::Lost`] if the lease had ended before, so that another client may have held the
-    /// lock. After another error, the client goes on trying until the TTL has passed.
+    /// lock. After another error, the client keeps retrying until the TTL has passed.
     pub async fn release(self) -> Result<(), Error> {
         self.end(None).await
     }

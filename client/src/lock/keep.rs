@@ -42,7 +42,8 @@ impl Acquisition {
         mut caller: oneshot::Sender<Result<Held, Error>>,
         mut work: Work,
     ) {
-        // Requests are large futures. In boxes, they take no memory while the lock is held.
+        // Requests are large futures. They are boxed, so that they take no memory while the lock is
+        // held.
         let acquired = tokio::select! {
             biased;
             () = work.stopped() => Err(Error::Closed),
@@ -51,7 +52,10 @@ impl Acquisition {
         };
         let (mut session, acquired) = match acquired {
             Ok(acquired) => acquired,
-            Err(error) => return drop(caller.send(Err(error))),
+            Err(error) => {
+                let _ = caller.send(Err(error));
+                return;
+            }
         };
         let validity = &acquired.validity;
         let (release, mut released) = oneshot::channel();
@@ -110,13 +114,21 @@ impl Acquisition {
 
     async fn release_dropped(&self, session: LockSession, acquired: &Acquired) {
         let dropped = &self.pool.dropped;
-        let leases = || acquired.leases.iter();
-        dropped.send_modify(|all| all.extend(leases().map(|it| (it.fence, it.lock.clone()))));
+        dropped.send_modify(|dropped| {
+            for lease in &acquired.leases {
+                dropped.insert(lease.fence, lease.lock.clone());
+            }
+        });
         let _ = self.release(session, acquired, None).await;
-        dropped.send_modify(|all| leases().for_each(|it| drop(all.remove(&it.fence))));
+        dropped.send_modify(|dropped| {
+            for lease in &acquired.leases {
+                dropped.remove(&lease.fence);
+            }
+        });
     }
 
-    /// After an error, the session is dropped, and closing it releases the locks.
+    /// Releases the locks. After an error, the session is dropped, which closes it in the
+    /// background and so releases them, too.
     async fn release(
         &self,
         mut session: LockSession,
@@ -124,13 +136,13 @@ impl Acquisition {
         once_per: Option<Duration>,
     ) -> Result<(), Error> {
         let [lease] = &*acquired.leases else {
+            // Closing the session releases several locks in one step.
             let closed = session.session.close().await.map_err(as_loss)?;
             let had_all = closed.released.len() >= acquired.leases.len().min(LISTED_MAX);
-            return if had_all || closed.replayed {
-                Ok(())
-            } else {
-                Err(Error::Lost(LostCause::Broken { reason: None }))
-            };
+            if !had_all && !closed.replayed {
+                return Err(Error::Lost(LostCause::Broken { reason: None }));
+            }
+            return Ok(());
         };
         let body = to_json(&Release {
             session: acquired.session,
@@ -140,7 +152,7 @@ impl Acquisition {
         let transport = self.transport();
         let path = route::release(lease.lock.as_str());
         let mut request = transport.request(Method::Post, path, body);
-        // The release can wait for its turn among thousands of others.
+        // Keep renewing, because the release may be queued behind thousands of other requests.
         let renew = async {
             while session.renewed().await.is_ok() {}
             std::future::pending().await
@@ -160,7 +172,8 @@ impl Acquisition {
     }
 }
 
-/// A holder gets the same error for a loss, whether the client or the cluster has noticed it.
+/// Converts a rejection that means a lost lease to [`Error::Lost`]. So a holder gets the same error
+/// for a loss, whether the client or the cluster has noticed it.
 pub(super) fn as_loss(error: Error) -> Error {
     match error.code() {
         Some(ErrorCode::FenceStale) => Error::Lost(LostCause::Broken { reason: None }),

@@ -5,7 +5,7 @@
 //!
 //! request ── starts a task ───────▶ acquire   takes a session, and waits for the locks
 //!  guard ◀── gets the grant ─────── keep      renews the session
-//!    ├────── reads ──▶ validity ◀──   │       and notes what it learns, also from `events`
+//!    ├────── reads ──▶ validity ◀──   │       and updates the validity, also from `events`
 //!    └────── is released or dropped ─▶┘       releases the locks
 //! ```
 //!

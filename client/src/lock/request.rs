@@ -1,4 +1,4 @@
-//! Asking for locks.
+//! The builder of a lock request.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -47,8 +47,8 @@ impl Client {
     /// Acquires up to 128 locks, or none of them.
     ///
     /// If they are not all free, they are acquired one by one, in the order of their names. So two
-    /// such calls do not wait for each other. A name that is given twice counts once, and must have
-    /// the same mode both times.
+    /// such calls cannot deadlock. A name that is given twice counts once, and must have the same
+    /// mode both times.
     pub fn lock_all<L: Into<String>>(
         &self,
         locks: impl IntoIterator<Item = (L, Mode)>,
@@ -98,7 +98,8 @@ impl LockRequest {
 
     /// Sets the mode.
     pub fn mode(mut self, mode: Mode) -> Self {
-        self.locks[0].1 = mode;
+        let (_name, lock_mode) = &mut self.locks[0];
+        *lock_mode = mode;
         self
     }
 

@@ -5,10 +5,10 @@
 //! hold time or the end of a revocation itself, like the TTL of the session. If an operator breaks
 //! the lease, the next renewal shows that. Until then, only the fence protects the resource.
 //!
-//! *Revocations.* Each response to a renewal lists the revoked leases, and the client notes their
-//! ends before it extends the countdown of the session. The cluster does not end a revoked lease
-//! before the countdown that the client had at the revocation. So either the client knows the end,
-//! or it has stopped before.
+//! *Revocations.* Each response to a renewal lists the revoked leases, and the client records their
+//! deadlines before it extends the countdown of the session. The cluster does not end a revoked
+//! lease before the end of the countdown that the client had at the revocation. So the client
+//! either learns the deadline, or has stopped using the lock by then.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -35,7 +35,8 @@ pub struct Revocation {
 }
 
 pub(super) struct Validity {
-    /// The clock is read while this is locked. So no renewal revives what a reader has seen end.
+    /// The clock is read while this is locked. So once a reader has seen a lease expire, no renewal
+    /// can make it valid again.
     state: Mutex<State>,
     changed: Notify,
 }
@@ -46,8 +47,9 @@ struct State {
     lease_end: BootTime,
     /// The reason of the operator who has revoked a lease.
     revoked: Option<String>,
-    /// The number of leases, and when the last grant has arrived.
+    /// The number of leases that were granted.
     leases: usize,
+    /// When the last grant arrived.
     granted: BootTime,
     /// A loss before the end of the countdown.
     lost: Option<LostCause>,
@@ -66,8 +68,10 @@ impl State {
     }
 
     fn cause_of_end(&self) -> LostCause {
+        if self.session_end < self.lease_end {
+            return LostCause::Unreachable;
+        }
         match self.revoked.clone() {
-            _ if self.session_end < self.lease_end => LostCause::Unreachable,
             Some(reason) => LostCause::Revoked { reason },
             None => LostCause::MaxHold,
         }
@@ -105,11 +109,11 @@ impl Validity {
     }
 
     pub(super) async fn lost(&self) -> LostCause {
-        self.until(State::loss).await
+        self.wait_for(State::loss).await
     }
 
     pub(super) async fn revoked(&self) -> Revocation {
-        self.until(|state| {
+        self.wait_for(|state| {
             let reason = state.revoked.clone()?;
             let deadline = Instant::now() + BootTime::now().until(state.lease_end);
             Some(Revocation { reason, deadline })
@@ -117,16 +121,16 @@ impl Validity {
         .await
     }
 
-    /// So many further leases were granted. `end` is that of their maximum hold time.
+    /// Records the grant of `leases` further leases, whose maximum hold time runs out at `end`.
     pub(super) fn grant(&self, leases: usize, end: BootTime) {
         self.change(|state| {
-            state.leases = state.leases + leases;
+            state.leases += leases;
             state.granted = BootTime::now();
             state.lease_end = state.lease_end.min(end);
         });
     }
 
-    /// A lease ends `in_ms` after `sent`. Of several ends, the earliest counts.
+    /// Records a revocation whose deadline is `in_ms` after `sent`. The earliest deadline applies.
     pub(super) fn revoke(&self, reason: &str, sent: BootTime, in_ms: u64) {
         let end = countdown_end(sent, Duration::from_millis(in_ms));
         self.change(|state| {
@@ -139,7 +143,8 @@ impl Validity {
         self.change(|state| state.lost = Some(cause));
     }
 
-    /// Renews the session until the acquisition is lost, and then wakes those who wait for that.
+    /// Renews the session until the acquisition is lost, and then wakes the tasks in
+    /// [`Self::lost`].
     pub(super) async fn renew(&self, session: &mut LockSession, wants: &Wants) -> LostCause {
         loop {
             let changed = self.changed.notified();
@@ -152,13 +157,14 @@ impl Validity {
                 biased;
                 () = changed => {}
                 () = sleep_until(end) => {}
-                () = self.note_renewal(session, wants) => {}
+                () = self.apply_next_renewal(session, wants) => {}
             }
         }
     }
 
-    /// Waits for the answer to a renewal, which an earlier acquisition may have sent.
-    async fn note_renewal(&self, session: &mut LockSession, wants: &Wants) {
+    /// Waits for the response to a renewal, and applies it. The request may have been sent during
+    /// an earlier acquisition in the same session.
+    async fn apply_next_renewal(&self, session: &mut LockSession, wants: &Wants) {
         let (sent, renewed) = match session.renewed().await {
             Ok(answer) => (answer.sent, answer.body),
             Err(cause) => return self.lose(cause),
@@ -166,7 +172,8 @@ impl Validity {
         for lease in &renewed.revoked {
             // The command of `lockring exec` can take other locks in the same session.
             let is_wanted = wants.iter().any(|want| want.lock == lease.lock);
-            if is_wanted && Some(lease.fence) > session.released {
+            let is_current = session.released.is_none_or(|fence| lease.fence > fence);
+            if is_wanted && is_current {
                 self.revoke(lease.reason.as_str(), sent, lease.ends_in_ms);
             }
         }
@@ -178,7 +185,8 @@ impl Validity {
         });
     }
 
-    /// What is lost stays lost, because the holder may have stopped its work.
+    /// Changes the state, unless the leases are lost. A loss is final, because the holder may have
+    /// stopped its work.
     fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = locked(&self.state);
         if state.loss().is_none() {
@@ -188,11 +196,12 @@ impl Validity {
         self.changed.notify_waiters();
     }
 
-    /// Each poll looks again: after a pause, the program can run before the thread of the client.
-    async fn until<T>(&self, look: impl Fn(&State) -> Option<T>) -> T {
+    /// Waits until `check` returns a value. Each poll checks again, even without a notification:
+    /// after a pause of the process, the program can run before the thread of the client.
+    async fn wait_for<T>(&self, check: impl Fn(&State) -> Option<T>) -> T {
         loop {
             let mut changed = pin!(self.changed.notified());
-            let found = poll_fn(|context| match look(&locked(&self.state)) {
+            let found = poll_fn(|context| match check(&locked(&self.state)) {
                 None => changed.as_mut().poll(context).map(|()| None),
                 found => Poll::Ready(found),
             });

@@ -1,21 +1,21 @@
 //! Life files: with them, other processes on the same machine learn that a process has died.
 //!
 //! A connection that closes does not prove that. A proxy can close it, too, and the process behind
-//! it works on. So each client that renews sessions also has a *life file* with their ids, and
-//! keeps the file locked. The kernel frees this lock when the process and all its
-//! forked copies are gone, in whatever way. A *witness* then reports the death to the cluster, and
-//! the next clients get the locks at once, instead of after the TTL.
+//! it keeps running. So each client that renews sessions also has a *life file* with their ids, and
+//! keeps the file locked. The kernel frees this lock when the process and all its forked copies are
+//! gone, in whatever way. A *witness* then reports the death to the cluster, and the next clients
+//! get the locks at once, instead of after the TTL.
 //!
 //! Each client looks for dead processes once, before it uses its first session. So a program that
 //! starts again after a crash gets its own old locks. A witness does it all the time.
 //!
 //! The files are in memory, in `/dev/shm/lockring-UID`, where only the user has access. Each name
 //! begins with the number of the cluster. If anything is unusual there, the client works without a
-//! life file, and the TTL decides.
+//! life file, and its sessions only expire after their TTL.
 //!
 //! A copy of a life file is not locked, although its process is alive. So the first line of a file
 //! has its own device and inode, and the file proves nothing if they are wrong. Each further line
-//! has a session, or as many spaces after its end.
+//! has a session id, which is overwritten with spaces when the session ends.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Metadata};
@@ -42,32 +42,32 @@ use crate::transport::connection::Method;
 use crate::transport::retry::Backoff;
 use crate::wire::{Closed, route};
 
-/// Changes the directory, which must be on a tmpfs. If this variable is empty, there are no life
-/// files.
-const DIRECTORY: &str = "LOCKRING_LIFE_DIR";
+/// The environment variable that overrides the directory, which must be on a tmpfs. If this
+/// variable is empty, there are no life files.
+const DIRECTORY_VARIABLE: &str = "LOCKRING_LIFE_DIR";
 /// The extension of a life file that is not complete.
-const NEW: &str = "new";
+const NEW_EXTENSION: &str = "new";
 /// Maximum number of simultaneous reports.
 pub(crate) const REPORTS_MAX: usize = 32;
 /// How long the first session of a client waits until the deaths of others are reported.
-const LOOKS_WITHIN: Duration = Duration::from_secs(1);
-/// Pauses between two reports of the same death.
-const PAUSE_FIRST: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The backoff between attempts to report a death.
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The length of a line with a session.
 const LINE_BYTES: usize = 33;
-/// No more of a file is read. This is enough for 500,000 sessions.
+/// Maximum number of bytes that are read from a file. This is enough for 500,000 sessions.
 const READ_BYTES_MAX: u64 = 16 << 20;
 
-/// What a client knows about life files.
+/// Registers the sessions of a client in its life file, which is created on demand.
 #[derive(Debug, Default)]
-pub(crate) struct Lives {
+pub(crate) struct LifeRegistry {
     /// Set when the client has looked for dead processes.
-    has_looked: OnceCell<()>,
+    has_scanned: OnceCell<()>,
     file: Mutex<Weak<LifeFile>>,
 }
 
-/// The line of a session in a life file. When those of all sessions are dropped without
+/// The line of a session in a life file. When the lines of all sessions are dropped without
 /// [`Self::end`], the file is unlocked: nothing renews them any more, so a witness may end them.
 #[derive(Debug)]
 pub(crate) struct Life {
@@ -87,16 +87,16 @@ struct LifeFile {
 #[derive(Debug)]
 struct Lines {
     used: usize,
-    /// The offsets of those that can be used again.
+    /// The offsets of blank lines, which can be reused.
     free: Vec<u64>,
     end: u64,
     is_deleted: bool,
 }
 
-impl Lives {
+impl LifeRegistry {
     /// Adds a session to the life file. For the first one of this client, also reports the
     /// deaths of others, and waits for that for at most a quarter of the session's `lifetime`.
-    pub(crate) async fn enter(
+    pub(crate) async fn register(
         &self,
         transport: &Arc<Transport>,
         session: SessionId,
@@ -109,18 +109,21 @@ impl Lives {
         let cluster = transport.endpoints.cluster_number()?;
         let created = async {
             let directory = directory()?;
-            let look = async || {
+            let scan = async || {
                 let files = files(&directory, cluster).unwrap_or_default();
-                let within = LOOKS_WITHIN.min(lifetime / 4);
+                let within = SCAN_TIMEOUT.min(lifetime / 4);
                 let _ = timeout(within, report_deaths(transport, files)).await;
             };
-            self.has_looked.get_or_init(look).await;
+            self.has_scanned.get_or_init(scan).await;
             self.begin(&directory, cluster, session)
         };
-        let created = created.await;
-        created
-            .map_err(|error| log!(DEBUG, %error, "no life file"))
-            .ok()
+        match created.await {
+            Ok(life) => Some(life),
+            Err(error) => {
+                log!(DEBUG, %error, "no life file");
+                None
+            }
+        }
     }
 
     fn begin(&self, directory: &Path, cluster: u64, session: SessionId) -> io::Result<Life> {
@@ -143,7 +146,8 @@ impl Life {
             return;
         };
         // After an error, a witness reports a session that has ended, which does no harm.
-        let _ = (self.file.locked).write_all_at(&[b' '; LINE_BYTES - 1], offset);
+        let blank = [b' '; LINE_BYTES - 1];
+        let _ = self.file.locked.write_all_at(&blank, offset);
         let mut lines = locked(&self.file.lines);
         lines.free.push(offset);
         lines.used -= 1;
@@ -160,7 +164,7 @@ impl Life {
 
 impl Drop for Life {
     fn drop(&mut self) {
-        // Other sessions keep the file locked, so the TTL decides about this one.
+        // Other sessions keep the file locked, so this one is left to expire after its TTL.
         if Arc::strong_count(&self.file) > 1 {
             self.end();
         }
@@ -168,10 +172,10 @@ impl Drop for Life {
 }
 
 impl LifeFile {
-    /// Creates a file without sessions. `first` only gives it its name.
+    /// Creates a file without sessions. `first` is only used for the file name.
     fn create(directory: &Path, cluster: u64, first: SessionId) -> io::Result<Self> {
         let path = directory.join(format!("{}{}", prefix(cluster), first.short()));
-        let new = path.with_extension(NEW);
+        let new = path.with_extension(NEW_EXTENSION);
         let mut options = File::options();
         let mut file = options
             .write(true)
@@ -185,8 +189,14 @@ impl LifeFile {
             // From now on, witnesses see the file.
             fs::rename(&new, &path).map(|()| line.len() as u64)
         };
-        // The file system may be full.
-        let end = complete().inspect_err(|_| _ = fs::remove_file(&new))?;
+        let end = match complete() {
+            Ok(end) => end,
+            Err(error) => {
+                // The file system may be full.
+                let _ = fs::remove_file(&new);
+                return Err(error);
+            }
+        };
         let lines = Lines {
             used: 0,
             free: Vec::new(),
@@ -207,7 +217,8 @@ impl LifeFile {
             return Ok(None);
         }
         let offset = lines.free.pop().unwrap_or(lines.end);
-        (self.locked).write_all_at(format!("{session}\n").as_bytes(), offset)?;
+        let line = format!("{session}\n");
+        self.locked.write_all_at(line.as_bytes(), offset)?;
         lines.end = lines.end.max(offset + LINE_BYTES as u64);
         lines.used += 1;
         Ok(Some(Life {
@@ -219,7 +230,7 @@ impl LifeFile {
 
 /// The sessions of a dead process, and its life file, which stays locked so that no other witness
 /// reports the same death. `None` if the process is alive.
-fn dead(path: &Path) -> Option<(Vec<SessionId>, File)> {
+fn sessions_if_dead(path: &Path) -> Option<(Vec<SessionId>, File)> {
     // Opening a FIFO would wait for a writer.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
@@ -247,7 +258,7 @@ fn prefix(cluster: u64) -> String {
 /// Whether this is the name of a complete life file of this cluster.
 pub(crate) fn is_life_file(name: &OsStr, cluster: u64) -> bool {
     let name = name.as_encoded_bytes();
-    name.starts_with(prefix(cluster).as_bytes()) && !name.ends_with(NEW.as_bytes())
+    name.starts_with(prefix(cluster).as_bytes()) && !name.ends_with(NEW_EXTENSION.as_bytes())
 }
 
 /// The life files of this cluster.
@@ -262,7 +273,7 @@ pub(crate) fn files(directory: &Path, cluster: u64) -> io::Result<Vec<PathBuf>> 
 /// # Errors
 /// If other users have access to it, or on systems without `/dev/shm`.
 pub(crate) fn directory() -> io::Result<PathBuf> {
-    let directory = match std::env::var_os(DIRECTORY) {
+    let directory = match std::env::var_os(DIRECTORY_VARIABLE) {
         None => format!("/dev/shm/lockring-{}", geteuid().as_raw()).into(),
         Some(path) if path.is_empty() => return Err(io::Error::other("life files are turned off")),
         Some(path) => PathBuf::from(path),
@@ -285,7 +296,7 @@ fn create_private(directory: &Path) -> io::Result<()> {
 }
 
 /// Ends the session of a process that is dead, so that its locks are free at once, or after
-/// their lock delay. Repeats this until the cluster has confirmed it, so use a timeout.
+/// their lock delay. Retries until the cluster has confirmed it, so use a timeout.
 ///
 /// Only report what the kernel knows, for example from `waitpid`. A process that does not
 /// respond may continue later.
@@ -296,7 +307,7 @@ pub(crate) async fn report_death(
     transport: Arc<Transport>,
     session: SessionId,
 ) -> Result<(), Error> {
-    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     loop {
         let path = route::report_death(session);
         let mut request = transport.request_without_key(Method::Delete, path);
@@ -309,12 +320,12 @@ pub(crate) async fn report_death(
 }
 
 async fn report_deaths(transport: &Arc<Transport>, files: Vec<PathBuf>) {
-    let turns = Arc::new(Semaphore::new(REPORTS_MAX));
+    let permits = Arc::new(Semaphore::new(REPORTS_MAX));
     let reports = files.into_iter().map(|path| {
         let transport = transport.clone();
-        let turns = turns.clone();
+        let permits = permits.clone();
         async move {
-            let _turn = turns.acquire().await;
+            let _permit = permits.acquire().await;
             report_if_dead(&transport, &path).await
         }
     });
@@ -324,7 +335,7 @@ async fn report_deaths(transport: &Arc<Transport>, files: Vec<PathBuf>) {
 /// Reports the death of the process with this life file, and deletes the file. Returns `false`
 /// if the process is alive, or if another witness reports its death.
 pub(crate) async fn report_if_dead(transport: &Arc<Transport>, path: &Path) -> Result<bool, Error> {
-    let Some((sessions, _locked)) = dead(path) else {
+    let Some((sessions, _locked)) = sessions_if_dead(path) else {
         return Ok(false);
     };
     for sessions in sessions.chunks(REPORTS_MAX) {
@@ -350,27 +361,27 @@ mod tests {
     #[test]
     fn process_is_dead_when_its_life_file_is_unlocked() {
         let directory = tempfile::tempdir().unwrap();
-        let lives = Lives::default();
+        let registry = LifeRegistry::default();
         let session = SessionId::from_bits;
-        let begin = |bits| lives.begin(directory.path(), 1, session(bits)).unwrap();
+        let begin = |bits| registry.begin(directory.path(), 1, session(bits)).unwrap();
         let ended = begin(7);
         let alive = begin(8);
         ended.end();
         let paths = files(directory.path(), 1).unwrap();
         assert_eq!(paths, std::slice::from_ref(&alive.file.path));
         assert!(files(directory.path(), 2).unwrap().is_empty());
-        assert!(dead(&paths[0]).is_none());
+        assert!(sessions_if_dead(&paths[0]).is_none());
         drop((ended, alive));
-        let (found, _locked) = dead(&paths[0]).unwrap();
+        let (found, _locked) = sessions_if_dead(&paths[0]).unwrap();
         assert_eq!(found, [session(8)]);
-        assert!(dead(&paths[0]).is_none(), "reported twice");
+        assert!(sessions_if_dead(&paths[0]).is_none(), "reported twice");
     }
 
     #[test]
     fn life_file_is_deleted_with_its_last_session() {
         let directory = tempfile::tempdir().unwrap();
-        let lives = Lives::default();
-        let begin = || lives.begin(directory.path(), 1, SessionId::from_bits(7));
+        let registry = LifeRegistry::default();
+        let begin = || registry.begin(directory.path(), 1, SessionId::from_bits(7));
         let count = || files(directory.path(), 1).unwrap().len();
         let first = begin().unwrap();
         first.end();
@@ -382,16 +393,18 @@ mod tests {
     #[test]
     fn copies_links_and_fifos_prove_no_death() {
         let directory = tempfile::tempdir().unwrap();
-        let lives = Lives::default();
-        let life = lives.begin(directory.path(), 1, SessionId::from_bits(7));
+        let registry = LifeRegistry::default();
+        let life = registry.begin(directory.path(), 1, SessionId::from_bits(7));
         let life = life.unwrap();
-        let [copy, link, fifo] = ["copy", "link", "fifo"].map(|name| directory.path().join(name));
+        let copy = directory.path().join("copy");
+        let link = directory.path().join("link");
+        let fifo = directory.path().join("fifo");
         fs::copy(&life.file.path, &copy).unwrap();
         std::os::unix::fs::symlink(&life.file.path, &link).unwrap();
         rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
         drop(life);
         for path in [copy, link, fifo] {
-            assert!(dead(&path).is_none(), "{path:?}");
+            assert!(sessions_if_dead(&path).is_none(), "{path:?}");
         }
     }
 

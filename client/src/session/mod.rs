@@ -22,12 +22,12 @@ use crate::transport::answer::from_json;
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
 use crate::wire::{Closed, OpenSession, Opened, route};
-use life::{Life, Lives};
+use life::{Life, LifeRegistry};
 pub(crate) use pool::{LockSession, SessionPool};
 use thread::{Background, block_for};
 
 /// The pause after a call that could not close a session.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The settings of a session. `None`: the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,14 +42,15 @@ pub(crate) struct Settings {
 pub(crate) struct Sessions {
     pub(crate) transport: Arc<Transport>,
     background: Background,
-    /// The process that has this thread.
+    /// The id of the process that started the thread, to detect a fork.
     process: u32,
-    lives: Lives,
+    life_registry: LifeRegistry,
     is_closed: watch::Sender<bool>,
     closing: Notify,
 }
 
-/// Work that may leave a session behind. Closing the client waits until this is dropped.
+/// A guard for work that may still have to close a session, as in a wait group: closing the client
+/// waits until all these guards are dropped.
 #[derive(Debug)]
 pub(crate) struct Work(watch::Receiver<bool>);
 
@@ -67,30 +68,29 @@ impl Sessions {
             transport,
             background: Background::start().map_err(failed)?,
             process: std::process::id(),
-            lives: Lives::default(),
+            life_registry: LifeRegistry::default(),
             is_closed: watch::Sender::new(false),
             closing: Notify::new(),
         }))
     }
 
-    /// A forked process has no thread that would answer.
+    /// Fails in a forked process, which does not inherit the thread of the client.
     pub(crate) fn check_process(&self) -> Result<(), Error> {
-        if self.process == std::process::id() {
-            Ok(())
-        } else {
-            Err(Error::invalid(
+        if self.process != std::process::id() {
+            return Err(Error::invalid(
                 "client",
                 "was created before a fork; create a new one",
-            ))
+            ));
         }
+        Ok(())
     }
 
     pub(crate) fn check_open(&self) -> Result<(), Error> {
         self.check_process()?;
-        match *self.is_closed.borrow() {
-            true => Err(Error::Closed),
-            false => Ok(()),
+        if *self.is_closed.borrow() {
+            return Err(Error::Closed);
         }
+        Ok(())
     }
 
     pub(crate) fn begin_work(&self) -> Work {
@@ -116,7 +116,8 @@ impl Sessions {
         }
         self.is_closed.send_replace(true);
         self.closing.notify_waiters();
-        // The session of a ring member does not end while its runtime or a request hangs.
+        // This needs a timeout: the session of a ring member does not end while its runtime or a
+        // request hangs.
         let work = self.is_closed.clone();
         let within = self.transport.timeouts.call;
         let ended = async move { timeout(within, work.closed()).await };
@@ -132,7 +133,7 @@ impl Sessions {
         }
     }
 
-    /// Opens a session. If the future is dropped, the request goes on, and its session is closed.
+    /// Opens a session. If the future is dropped, the request continues, and its session is closed.
     pub(crate) async fn open(self: &Arc<Self>, settings: &Settings) -> Result<Session, Error> {
         let owner = settings.owner.as_deref().map(Owner::parse).transpose();
         let owner = owner.map_err(|error| Error::invalid("owner", error))?;
@@ -146,7 +147,10 @@ impl Sessions {
         let work = self.begin_work();
         self.check_open()?;
         let (caller, opened) = oneshot::channel();
-        self.spawn(async move { drop(caller.send(sessions.send_open(&open, work).await)) });
+        self.spawn(async move {
+            let session = sessions.send_open(&open, work).await;
+            let _ = caller.send(session);
+        });
         opened.await.unwrap_or(Err(Error::Closed))
     }
 
@@ -161,7 +165,11 @@ impl Sessions {
             id,
             ttl,
             end: countdown_end(answer.sent, lifetime(answer.body.expires_in_ms)),
-            life: self.lives.enter(transport, id, ttl).await.map(Arc::new),
+            life: self
+                .life_registry
+                .register(transport, id, ttl)
+                .await
+                .map(Arc::new),
             on_drop: OnDrop::Close,
             sessions: self,
             _work: work,
@@ -172,12 +180,12 @@ impl Sessions {
     async fn send_end(&self, path: String, life: Option<&Life>) -> Result<Closed, Error> {
         let mut request = self.transport.request(Method::Delete, path, Vec::new());
         let ended = self.transport.call(&mut request, from_json).await;
-        if ended
-            .as_ref()
-            .err()
-            .is_none_or(|error| error.session_lost().is_some())
-        {
-            life.inspect(|life| life.end());
+        let has_ended = match &ended {
+            Ok(_) => true,
+            Err(error) => error.session_lost().is_some(),
+        };
+        if has_ended && let Some(life) = life {
+            life.end();
         }
         Ok(ended?.body)
     }
@@ -211,7 +219,7 @@ enum OnDrop {
 }
 
 impl Session {
-    /// Releases all its locks. After an error, that is repeated in the background.
+    /// Closes the session, which releases its locks. After an error, retries in the background.
     pub(crate) async fn close(mut self) -> Result<Closed, Error> {
         let path = route::session(self.id);
         let life = self.life.as_deref();
@@ -242,7 +250,7 @@ impl Drop for Session {
                 && error.is_temporary()
                 && BootTime::now() < expiry
             {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             drop(work);
         });

@@ -22,12 +22,13 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Less than half of the shortest TTL, so that no idle session expires.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
 
-/// A session for locks.
+/// A session for locks, with its renewals.
 #[derive(Debug)]
 pub(crate) struct LockSession {
     pub(crate) session: Session,
     renewal: Renewal,
-    /// The last lease that it has released. All higher fences belong to its present acquisition.
+    /// The fence of the last lease that the session has released. All higher fences belong to its
+    /// current acquisition.
     pub(crate) released: Option<Fence>,
 }
 
@@ -45,7 +46,11 @@ impl LockSession {
                     self.session.end = self.session.end.max(end);
                     return Ok(answer);
                 }
-                Err(error) => error.session_lost().map_or(Ok(()), Err)?,
+                Err(error) => {
+                    if let Some(cause) = error.session_lost() {
+                        return Err(cause);
+                    }
+                }
             }
         }
     }
@@ -83,7 +88,8 @@ impl SessionPool {
         })
     }
 
-    /// Takes the idle session that was used last, so that those that are not needed are closed.
+    /// Takes the most recently used idle session, so that surplus sessions stay idle and are
+    /// closed.
     pub(crate) fn take(&self, settings: &Settings) -> Option<LockSession> {
         let (session, until) = locked(&self.idle).get_mut(settings)?.pop()?;
         (BootTime::now() < until).then_some(session)
@@ -120,7 +126,8 @@ impl SessionPool {
     async fn sweep(self: Arc<Self>, mut work: Work) {
         loop {
             let is_closed = timeout(SWEEP_EVERY, work.stopped()).await.is_ok();
-            let (now, mut all) = (BootTime::now(), locked(&self.idle));
+            let now = BootTime::now();
+            let mut all = locked(&self.idle);
             all.retain(|_, sessions| {
                 sessions.retain(|(_, until)| now < *until && !is_closed);
                 !sessions.is_empty()

@@ -1,13 +1,15 @@
 //! Renews a group of sessions, so that nothing else that the client does can delay that.
 //!
-//! - When a session is due, one request renews it and all others that are due soon.
-//! - The request has a connection that no other request uses.
-//! - If the answer is late, the next attempt begins on a new connection, at the next server. The
-//!   first attempt continues, because its answer still counts from the time of its request.
+//! - When a session is due, it begins a *round*, which renews it together with all others that are
+//!   due soon.
+//! - Renewals have their own pool of connections.
+//! - Requests are hedged: if the response is late, the next attempt begins on a new connection, at
+//!   the next server. The first attempt continues, because its response still extends the
+//!   countdown, from the time when its request was sent.
 //!
 //! The first session that notices that it is due sends the request, on its runtime. The sessions
 //! for locks are one group, on the thread of the client. Each ring member is a group of its own, on
-//! the runtime of the program, so that it loses its slots if that hangs.
+//! the runtime of the program, so that it loses its slots if that runtime hangs.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -32,14 +34,15 @@ use crate::transport::request::{Pool, to_json};
 use crate::wire::{Certainty, Problem, RenewSessions, Renewed, SessionsRenewed, route};
 
 /// The longest pause after a failure. A new leader is elected within a second.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 /// For how long an attempt continues after the next one has begun.
 const LATE_MAX: Duration = Duration::from_secs(30);
-/// Results that a session has not read. If there are more, it learns the same from later ones.
+/// Maximum number of unread results of a session. Further ones are dropped, because later renewals
+/// report the same.
 const UNREAD_MAX: usize = 8;
 
 /// The result of an attempt for one session.
-pub(crate) type Attempted = Result<Answer<Renewed>, Error>;
+pub(crate) type RenewalResult = Result<Answer<Renewed>, Error>;
 
 /// The sessions that are renewed together.
 #[derive(Debug)]
@@ -54,12 +57,12 @@ pub(crate) struct Renewals {
 struct Schedule {
     ttl: Duration,
     /// From then on, the session is renewed together with another one that is due.
-    joins_at: BootTime,
+    eligible_at: BootTime,
     due: BootTime,
     /// When the last successful renewal was sent.
     renewed: BootTime,
     has_failed: bool,
-    results: mpsc::Sender<Box<Attempted>>,
+    results: mpsc::Sender<Box<RenewalResult>>,
 }
 
 /// A session is renewed as long as this exists.
@@ -67,19 +70,19 @@ struct Schedule {
 pub(crate) struct Renewal {
     group: Arc<Renewals>,
     session: SessionId,
-    results: mpsc::Receiver<Box<Attempted>>,
+    results: mpsc::Receiver<Box<RenewalResult>>,
 }
 
 impl Renewal {
     /// Waits for the result of the next attempt. [`Error::session_lost`] shows whether the session
     /// has ended.
-    pub(crate) async fn next(&mut self) -> Attempted {
+    pub(crate) async fn next(&mut self) -> RenewalResult {
         loop {
             let due = || self.group.due(self.session);
             tokio::select! {
                 biased;
                 Some(result) = self.results.recv() => return *result,
-                // Another session may have taken this one along.
+                // The round of another session may have included this one meanwhile.
                 () = sleep_until(due()) => if due() <= BootTime::now() {
                     self.group.begin_round();
                 }
@@ -114,7 +117,7 @@ impl Renewals {
         let (sender, results) = mpsc::channel(UNREAD_MAX);
         let mut schedule = Schedule {
             ttl,
-            joins_at: sent,
+            eligible_at: sent,
             due: sent,
             renewed: sent,
             has_failed: false,
@@ -134,34 +137,37 @@ impl Renewals {
         let mut sessions = Vec::new();
         let mut schedules = locked(&self.schedules);
         self.last_round.store(now.nanos(), Relaxed);
-        let joins = |schedule: &Schedule| schedule.joins_at <= now;
-        let ttls = schedules.values().filter(|it| joins(it)).map(|it| it.ttl);
+        let is_eligible = |schedule: &Schedule| schedule.eligible_at <= now;
+        let ttls = schedules
+            .values()
+            .filter(|it| is_eligible(it))
+            .map(|it| it.ttl);
         let shortest = ttls.min().unwrap_or_default();
-        let patience = (shortest / 6).min(self.transport.timeouts.attempt);
-        for (session, schedule) in schedules.iter_mut().filter(|(_, it)| joins(it)) {
-            schedule.retry_after(now.plus(patience));
+        let hedge_delay = (shortest / 6).min(self.transport.timeouts.attempt);
+        for (session, schedule) in schedules.iter_mut().filter(|(_, it)| is_eligible(it)) {
+            schedule.retry_after(now.plus(hedge_delay));
             sessions.push(*session);
         }
         for sessions in sessions.chunks(SESSIONS_PER_REQUEST_MAX) {
-            // The task ends after `patience` and `LATE_MAX` at the latest.
-            tokio::spawn(self.clone().attempt_renewal(sessions.to_vec(), patience));
+            // The task ends after `hedge_delay` and `LATE_MAX` at the latest.
+            tokio::spawn(self.clone().attempt_renewal(sessions.to_vec(), hedge_delay));
         }
     }
 
-    async fn attempt_renewal(self: Arc<Self>, sessions: Vec<SessionId>, patience: Duration) {
+    async fn attempt_renewal(self: Arc<Self>, sessions: Vec<SessionId>, hedge_delay: Duration) {
         let endpoints = &self.transport.endpoints;
         let begun = BootTime::now();
         let server = endpoints.pick();
         let mut request = pin!(self.renew_at(&server, &sessions));
-        let error = match timeout(patience, &mut request).await {
-            Ok(Ok(results)) => return self.answered(&sessions, begun, results),
+        let error = match timeout(hedge_delay, &mut request).await {
+            Ok(Ok(results)) => return self.record_results(&sessions, begun, results),
             Ok(Err(error)) => error,
             Err(_) => {
                 endpoints.failed(&server);
-                let error = no_answer(&server, patience, "timed out", Certainty::Unknown);
-                self.failed(&sessions, begun, &error);
+                let error = no_answer(&server, hedge_delay, "timed out", Certainty::Unknown);
+                self.record_failure(&sessions, begun, &error);
                 if let Ok(Ok(results)) = timeout(LATE_MAX, request).await {
-                    self.answered(&sessions, begun, results);
+                    self.record_results(&sessions, begun, results);
                 }
                 return;
             }
@@ -170,7 +176,7 @@ impl Renewals {
             Error::Refused { .. } | Error::Foreign { .. } => endpoints.skip(&server),
             _ => endpoints.failed(&server),
         }
-        self.failed(&sessions, begun, &error);
+        self.record_failure(&sessions, begun, &error);
     }
 
     /// Sends one request. Each session has its own result.
@@ -178,7 +184,7 @@ impl Renewals {
         &self,
         server: &Server,
         sessions: &[SessionId],
-    ) -> Result<Vec<Attempted>, Error> {
+    ) -> Result<Vec<RenewalResult>, Error> {
         let mut request = self
             .transport
             .request_without_key(Method::Post, route::SESSIONS_RENEW.to_owned());
@@ -229,12 +235,12 @@ impl Renewals {
         schedule.due.max(last_round.plus(schedule.pause()))
     }
 
-    fn answered(&self, sessions: &[SessionId], begun: BootTime, results: Vec<Attempted>) {
+    fn record_results(&self, sessions: &[SessionId], begun: BootTime, results: Vec<RenewalResult>) {
         for (session, result) in sessions.iter().zip(results) {
             if let Err(error) = &result
                 && error.session_lost().is_none()
             {
-                self.failed(&[*session], begun, error);
+                self.record_failure(&[*session], begun, error);
             } else if let Some(schedule) = locked(&self.schedules).get_mut(session) {
                 if let Ok(answer) = &result {
                     schedule.succeeded(answer.sent);
@@ -244,18 +250,24 @@ impl Renewals {
         }
     }
 
-    /// An attempt that has `begun` at this time has failed.
-    fn failed(&self, sessions: &[SessionId], begun: BootTime, error: &Error) {
-        let (now, mut schedules, mut is_new) = (BootTime::now(), locked(&self.schedules), false);
+    /// Schedules a retry after the attempt that started at `begun` has failed. Skips sessions that
+    /// a later attempt has renewed.
+    fn record_failure(&self, sessions: &[SessionId], begun: BootTime, error: &Error) {
+        let now = BootTime::now();
+        let mut schedules = locked(&self.schedules);
+        let mut is_new_failure = false;
         for session in sessions {
             if let Some(schedule) = schedules.get_mut(session).filter(|it| it.renewed <= begun) {
-                is_new |= !std::mem::replace(&mut schedule.has_failed, true);
+                if !schedule.has_failed {
+                    schedule.has_failed = true;
+                    is_new_failure = true;
+                }
                 schedule.retry_after(now);
                 let _ = schedule.results.try_send(Box::new(Err(error.clone())));
             }
         }
         drop(schedules);
-        if is_new {
+        if is_new_failure {
             let sessions = sessions.len();
             let error = error.clone();
             log!(WARN, sessions, %error, "not renewed, trying again");
@@ -266,18 +278,18 @@ impl Renewals {
 impl Schedule {
     fn succeeded(&mut self, sent: BootTime) {
         self.renewed = self.renewed.max(sent);
-        self.joins_at = self.renewed.plus(self.ttl / 6);
+        self.eligible_at = self.renewed.plus(self.ttl / 6);
         self.due = self.renewed.plus(self.ttl / 3);
         self.has_failed = false;
     }
 
     /// Some errors come back immediately, so the next attempt follows after a pause.
     fn retry_after(&mut self, failure: BootTime) {
-        self.joins_at = failure;
+        self.eligible_at = failure;
         self.due = failure.plus(self.pause());
     }
 
     fn pause(&self) -> Duration {
-        (self.ttl / 24).min(PAUSE_MAX)
+        (self.ttl / 24).min(RETRY_DELAY_MAX)
     }
 }

@@ -32,7 +32,9 @@ impl Background {
                 let _ = report.send(Ok(runtime.handle().clone()));
                 let _ = runtime.block_on(stopped);
             }
-            Err(error) => _ = report.send(Err(error)),
+            Err(error) => {
+                let _ = report.send(Err(error));
+            }
         };
         let thread = thread::Builder::new().name("lockring-client".to_owned());
         thread.spawn(run)?;
@@ -49,9 +51,11 @@ impl Wake for Unpark {
     }
 }
 
-/// Blocks until a future that needs no runtime is done. `None` after `time`.
+/// Blocks until a future that needs no runtime is done. Returns `None` if that takes longer than
+/// `time`.
 pub(crate) fn block_for<F: Future>(time: Duration, future: F) -> Option<F::Output> {
-    // In a task that has used up its budget, tokio's channels would wait until it has yielded.
+    // In a task that has used up its cooperative scheduling budget, tokio's channels would wait
+    // until it has yielded.
     let mut future = pin!(tokio::task::unconstrained(future));
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let begun = Instant::now();

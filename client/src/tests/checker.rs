@@ -46,7 +46,9 @@ impl Checker {
     /// `lost` has completed in a program.
     pub(super) fn notices(&self, program: usize) {
         for holder in &mut self.known().holders {
-            holder.noticed |= holder.program == program;
+            if holder.program == program {
+                holder.noticed = true;
+            }
         }
     }
 
@@ -63,7 +65,9 @@ impl Checker {
     /// A program was suspended.
     pub(super) fn slept(&self, program: usize) {
         for holder in &mut self.known().holders {
-            holder.slept |= holder.program == program;
+            if holder.program == program {
+                holder.slept = true;
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! The settings and the results of simulations.
 
-/// What can be wrong on purpose, to test the checker.
+/// Bugs that can be planted in a simulation, to test the checker.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct World {
     /// The speed of the leader's clock in percent.

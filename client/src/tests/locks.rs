@@ -68,7 +68,8 @@ async fn renewal_shows_what_an_operator_has_done() {
     assert!(matches!(ended.lost().await, LostCause::Gone { .. }));
     assert!(now_ms() < 7_000);
 
-    let (begun, revoked) = (now_ms(), client.lock("db").await.unwrap());
+    let begun = now_ms();
+    let revoked = client.lock("db").await.unwrap();
     revoke();
     let reason = revoked.revoke_requested().await.reason;
     assert!(revoked.is_valid() && reason == "why");

@@ -35,8 +35,9 @@ impl Program {
         loop {
             let wait = self.random_time(0, 1_500);
             // Some acquire calls are dropped before they end.
-            let patience = self.random_time(100, 2_000);
-            if let Ok(Ok(guard)) = timeout(patience, client.lock("db").ttl(ttl).wait(wait)).await {
+            let cancel_after = self.random_time(100, 2_000);
+            let request = client.lock("db").ttl(ttl).wait(wait);
+            if let Ok(Ok(guard)) = timeout(cancel_after, request).await {
                 self.work(guard).await;
             }
             sleep(self.random_time(0, 50)).await;

@@ -19,7 +19,7 @@ pub(super) const ALWAYS: usize = usize::MAX;
 /// What happens to a request.
 #[derive(Clone)]
 pub(super) enum Fault {
-    /// It takes so many milliseconds to arrive, and its answer so many.
+    /// The delays of the request and of its response, in milliseconds.
     Delay(u64, u64),
     /// It is applied, but the connection breaks before the answer.
     Cut,
@@ -28,12 +28,18 @@ pub(super) enum Fault {
     Answer(serde_json::Value),
 }
 
+/// A fault for the next `times` requests whose request line ends with `suffix`.
+struct Injection {
+    times: usize,
+    suffix: &'static str,
+    fault: Fault,
+}
+
 struct Script {
     begun: Instant,
     cluster: Cluster,
     rng: Rng,
-    /// For how many further requests whose line ends like this.
-    faults: Vec<(usize, &'static str, Fault)>,
+    faults: Vec<Injection>,
     requests: Vec<Request>,
 }
 
@@ -71,19 +77,24 @@ pub(crate) fn start() -> Client {
     Client::new(["http://simulated:1"]).unwrap()
 }
 
-pub(super) fn inject(times: usize, end: &'static str, fault: Fault) {
-    with(|script| script.faults.push((times, end, fault)));
+pub(super) fn inject(times: usize, suffix: &'static str, fault: Fault) {
+    let injection = Injection {
+        times,
+        suffix,
+        fault,
+    };
+    with(|script| script.faults.push(injection));
 }
 
 pub(super) fn heal() {
     with(|script| script.faults.clear());
 }
 
-/// The bodies of the requests whose line ends like this.
-pub(super) fn sent(end: &str) -> Vec<String> {
+/// The bodies of the requests whose request line ends with `suffix`.
+pub(super) fn sent(suffix: &str) -> Vec<String> {
     let requests = with(|script| script.requests.clone()).into_iter();
     requests
-        .filter(|it| it.line.ends_with(end))
+        .filter(|it| it.line.ends_with(suffix))
         .map(|it| it.body)
         .collect()
 }
@@ -117,10 +128,9 @@ pub(super) fn break_lock() {
 /// Serves the new connections, if this thread has a script.
 pub(super) fn accept() {
     if nanos().is_some() {
-        DIALLED
-            .take()
-            .into_iter()
-            .for_each(|stream| drop(tokio::spawn(serve(stream))));
+        for stream in DIALLED.take() {
+            tokio::spawn(serve(stream));
+        }
     }
 }
 
@@ -134,9 +144,9 @@ async fn serve(mut stream: DuplexStream) {
         let fault = with(|script| {
             script.requests.push(request.clone());
             let mut faults = script.faults.iter_mut();
-            let found = faults.find(|(left, end, _)| *left > 0 && request.line.ends_with(end))?;
-            found.0 -= 1;
-            Some(found.2.clone())
+            let found = faults.find(|it| it.times > 0 && request.line.ends_with(it.suffix))?;
+            found.times -= 1;
+            Some(found.fault.clone())
         });
         let answer = match fault.unwrap_or(Fault::Delay(1, 1)) {
             Fault::Delay(there, back) => {
@@ -145,7 +155,10 @@ async fn serve(mut stream: DuplexStream) {
                 pass(back).await;
                 answer
             }
-            Fault::Cut => return drop(answer(&request)),
+            Fault::Cut => {
+                answer(&request);
+                return;
+            }
             Fault::Refuse(code) => http::problem(code),
             Fault::Answer(body) => http::response(200, &body),
         };

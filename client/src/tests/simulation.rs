@@ -341,8 +341,9 @@ impl Simulation {
                 cause: lockring_core::CloseCause::Died,
             });
             let (reply, events) = self.cluster.apply(self.now, None, op);
-            let has_ended = matches!(reply.outcome, Outcome::Closed { .. });
-            self.checker.known().found.deaths += u64::from(has_ended);
+            if matches!(reply.outcome, Outcome::Closed { .. }) {
+                self.checker.known().found.deaths += 1;
+            }
             self.follow(events);
         }
     }

@@ -1,4 +1,5 @@
-//! Acquire requests. They may wait in the queue for longer than one HTTP request can last.
+//! Acquire requests. They may wait in the queue for longer than one HTTP request can last, so they
+//! use long polling.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -22,7 +23,7 @@ const POLL_PAUSE_MAX: Duration = Duration::from_millis(50);
 const HOLD_DIVISOR: u32 = 50;
 
 /// A permit for each connection on which a request may wait for a lock. Waits may take half of the
-/// descriptors of the process. The others are for renewals, and for the program.
+/// file descriptors of the process. The others are for renewals, and for the program.
 static WAITS: LazyLock<Semaphore> = LazyLock::new(|| {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     Semaphore::new((descriptors / 2).min(1 << 20) as usize)
@@ -85,12 +86,13 @@ impl Transport {
         let deadline = Instant::now() + request.timeout.saturating_add(wait);
         let wait_ends = Instant::now() + wait;
         loop {
-            let _turn = match request.wait {
-                // After the end of the wait, the response comes at once.
+            let _permit = match request.wait {
+                // After the end of the wait, no permit is needed: the response comes at once.
                 Wait::Queued => {
-                    (timeout_at(wait_ends, WAITS.acquire()).await.ok()).and_then(Result::ok)
+                    let permit = timeout_at(wait_ends, WAITS.acquire()).await;
+                    permit.ok().and_then(Result::ok)
                 }
-                // All but a few of these are sent in batches.
+                // These need few connections, because all but a few are sent in batches.
                 Wait::No | Wait::IfHeld => None,
             };
             let polled = Instant::now();
@@ -99,8 +101,8 @@ impl Transport {
             let grant = match body {
                 Acquired::Granted(grant) => grant,
                 Acquired::Queued(queued) => {
-                    // The server responds to a repeated request when there is news. If it responds
-                    // at once, the pause prevents a busy loop.
+                    // The server holds a repeated request open, as a long poll. If it responds at
+                    // once, the pause prevents a busy loop.
                     let pause = match request.wait {
                         Wait::Queued => POLL_PAUSE_MAX,
                         _ => POLL_PAUSE_MAX.min(Duration::from_millis(queued.retry_after_ms)),
@@ -114,10 +116,10 @@ impl Transport {
             if hold.is_none_or(|hold| sent.until(BootTime::now()) < hold / HOLD_DIVISOR) {
                 return Ok((sent, grant));
             }
-            // The holder counts this time from when it sent the request, so after a long wait
-            // little of it would be left. Repeating the request returns the same grant at once,
-            // with the remaining time and a later start. It must keep its key, so it is repeated as
-            // one that may already have had an effect.
+            // The holder counts the maximum hold time from when it sent the request, so after a
+            // long wait little of it would be left. Repeating the request returns the same grant at
+            // once, with the remaining time and a later start. It must keep its key, so it is
+            // repeated as one that may already have had an effect.
             request.timeout = self.timeouts.call;
             request.wait = Wait::Queued;
             return match self.call(request, from_json::<G>).await {

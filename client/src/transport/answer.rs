@@ -1,4 +1,4 @@
-//! What an attempt of a request leads to: an answer, or an error.
+//! The result of one attempt of a request: a decoded response, or an error.
 
 use std::time::Duration;
 

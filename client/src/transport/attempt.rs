@@ -2,8 +2,9 @@
 //!
 //! A request that waits for a lock can take 25 s, so it has no short timeout. If its server is
 //! paused or unreachable, the cluster may have granted the lock long before the client learns of
-//! it. So the client asks the server for a sign of life. Without one, all its requests that wait
-//! there are repeated at another server. They keep their keys, and so their positions in the queue.
+//! it. So the client sends health checks to the server. If one gets no response, all requests that
+//! wait there are retried at another server. They keep their idempotency keys, and so their
+//! positions in the queue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,19 +13,19 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Transport;
 use super::answer::{Answer, Decode, from_json, no_answer, read};
-use super::batch::{SendMode, Sender};
+use super::batch::{BatchResult, SendMode, Sender};
 use super::connection::Method;
-use super::endpoints::{ASKED_EVERY, Server};
+use super::endpoints::{HEALTH_CHECK_INTERVAL, Server};
 use super::request::{Request, Wait, to_json};
 use crate::error::Error;
 use crate::wire::{Batch, BatchResponses, Certainty, route};
 
-/// How long the answer to a request for a sign of life can take.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// A server that does not respond to a health check within this time counts as unresponsive.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Transport {
     /// Sends a request to one server. If the request waits for a lock, it fails as soon as the
-    /// server is silent.
+    /// server is unresponsive.
     pub(crate) async fn attempt_while_alive<T>(
         self: &Arc<Self>,
         server: &Arc<Server>,
@@ -39,37 +40,37 @@ impl Transport {
         tokio::select! {
             biased;
             answer = attempt => answer,
-            () = self.silence_of(server) => {
+            () = self.wait_until_unresponsive(server) => {
                 let why = "does not respond any more";
                 Err(no_answer(server, request.timeout, why, Certainty::Unknown))
             }
         }
     }
 
-    /// Waits until the server is silent.
-    async fn silence_of(&self, server: &Server) {
-        let mut silences = server.silences.subscribe();
-        let ask = async {
+    /// Sends health checks until this task or another one finds the server unresponsive.
+    async fn wait_until_unresponsive(&self, server: &Server) {
+        let mut unresponsive = server.unresponsive.subscribe();
+        let check_health = async {
             loop {
-                sleep(ASKED_EVERY).await;
-                if server.may_be_asked(Instant::now()) {
+                sleep(HEALTH_CHECK_INTERVAL).await;
+                if server.try_begin_health_check(Instant::now()) {
                     let request = self.request(Method::Get, route::HEALTHZ.to_owned(), Vec::new());
                     let decode = |_, _: &[u8]| Ok(());
                     let mut certainty = Certainty::NoEffect;
                     let answer = self.send::<()>(server, &request, decode, &mut certainty);
-                    // An error response is a sign of life, too.
+                    // An error response also shows that the server is alive.
                     if let Err(_) | Ok(Err(Error::NoAnswer { .. })) =
-                        timeout(ANSWER_WITHIN, answer).await
+                        timeout(HEALTH_CHECK_TIMEOUT, answer).await
                     {
-                        self.endpoints.silent(server);
+                        self.endpoints.mark_unresponsive(server);
                     }
                 }
             }
         };
         tokio::select! {
             biased;
-            _ = silences.changed() => {}
-            () = ask => {}
+            _ = unresponsive.changed() => {}
+            () = check_health => {}
         }
     }
 
@@ -96,13 +97,19 @@ impl Transport {
                 response
             }
         };
-        let (response, before) = response.await.unwrap_or_else(|_| {
+        let BatchResult {
+            response,
+            earlier_attempt,
+        } = response.await.unwrap_or_else(|_| {
             let why = "the task that sends requests has stopped";
             let error = no_answer(server, request.timeout, why, Certainty::Unknown);
-            (Err(error), Certainty::Unknown)
+            BatchResult {
+                response: Err(error),
+                earlier_attempt: Certainty::Unknown,
+            }
         });
-        if before == Certainty::Unknown {
-            *certainty = before;
+        if earlier_attempt == Certainty::Unknown {
+            *certainty = Certainty::Unknown;
         }
         let (sent, response) = response?;
         Ok(Answer {
@@ -137,7 +144,10 @@ impl Transport {
             };
             for (caller, response) in callers.into_iter().zip(responses) {
                 // The caller may have given up.
-                let _ = caller.send((response, certainty));
+                let _ = caller.send(BatchResult {
+                    response,
+                    earlier_attempt: certainty,
+                });
             }
         }
     }

@@ -38,12 +38,18 @@ struct State {
     queue: VecDeque<(BatchRequest, Caller)>,
 }
 
-/// When a batch was sent, the response to one of its requests, and whether an earlier attempt to
-/// send it may have had an effect.
-type BatchedResponse = (Result<(BootTime, BatchResponse), Error>, Certainty);
+/// The result of one request of a batch.
+#[derive(Debug)]
+pub(crate) struct BatchResult {
+    /// When the batch was sent, and the response to this request.
+    pub(crate) response: Result<(BootTime, BatchResponse), Error>,
+    /// Whether an earlier attempt to send the batch may have had an effect.
+    pub(crate) earlier_attempt: Certainty,
+}
+
 /// Sends the response to the task that made the request.
-type Caller = oneshot::Sender<BatchedResponse>;
-type Response = oneshot::Receiver<BatchedResponse>;
+type Caller = oneshot::Sender<BatchResult>;
+type Response = oneshot::Receiver<BatchResult>;
 
 /// How a request is sent.
 pub(crate) enum SendMode<'a> {
@@ -111,16 +117,14 @@ impl Sender {
             return None;
         }
         let mut bytes = 0;
-        let fits = |(request, _): &&(BatchRequest, Caller)| {
+        let mut count: usize = 0;
+        for (request, _) in state.queue.iter().take(REQUESTS_MAX) {
             bytes += request.path.len() + request.body.as_ref().map_or(0, |body| body.get().len());
-            bytes <= BYTES_MAX
-        };
-        let count = state
-            .queue
-            .iter()
-            .take(REQUESTS_MAX)
-            .take_while(fits)
-            .count();
+            if bytes > BYTES_MAX {
+                break;
+            }
+            count += 1;
+        }
         // At least one, even if it is longer than `BYTES_MAX`.
         Some(state.queue.drain(..count.max(1)).unzip())
     }

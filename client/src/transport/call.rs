@@ -1,4 +1,4 @@
-//! A call: the attempts of one request.
+//! A call: one request with its retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::log::log;
 use crate::wire::{Certainty, ErrorCode, Problem, Retry};
 
 /// The pause after the first failed attempt.
-const PAUSE_FIRST: Duration = Duration::from_millis(10);
+const BACKOFF_FIRST: Duration = Duration::from_millis(10);
 /// A new leader is elected within a second, so longer pauses would waste time.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 impl Transport {
-    /// Sends a request until it succeeds, is rejected for good, or times out.
+    /// Sends a request until it succeeds, is rejected permanently, or times out.
     ///
     /// Dropping the future closes the connection of the current attempt, unless the request was
     /// sent in a batch.
@@ -35,24 +35,24 @@ impl Transport {
             // The request is in the queue of the lock, and may be granted even if this call fails.
             Wait::Queued => Certainty::Unknown,
         };
-        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         let mut untrusted = 0;
         let endpoints = &self.endpoints;
         let mut attempts = 0;
-        let mut earlier = None;
+        let mut previous_error = None;
         loop {
             attempts += 1;
             let server = endpoints.pick();
             let until = deadline.min(Instant::now() + request.attempt_timeout);
-            let mut first_copy = Certainty::NoEffect;
-            let attempt = self.attempt_while_alive(&server, request, decode, &mut first_copy);
+            let mut first_send = Certainty::NoEffect;
+            let attempt = self.attempt_while_alive(&server, request, decode, &mut first_send);
             let attempt = timeout_at(until, attempt).await;
-            if first_copy == Certainty::Unknown {
-                certainty = first_copy;
+            if first_send == Certainty::Unknown {
+                certainty = first_send;
                 request.is_in_doubt = true;
             }
-            // If the end of the call has cut the attempt short, the one before says what is wrong.
-            let cause = earlier.filter(|_| attempt.is_err() && until == deadline);
+            // If the deadline of the call has cut this attempt short, report the previous error.
+            let cause = previous_error.filter(|_| attempt.is_err() && until == deadline);
             let error = match attempt {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => error,
@@ -80,18 +80,18 @@ impl Transport {
                 }
                 Error::Lost(_) | Error::Closed | Error::Invalid { .. } => false,
             };
-            let requested = error.problem().and_then(|problem| match problem.retry() {
-                // A server that has lost contact to the others asks for a pause, but the next one
-                // can be ready.
+            let retry_after = error.problem().and_then(|problem| match problem.retry() {
+                // A server that cannot reach a quorum asks the client to back off, but the next
+                // server may be ready.
                 Retry::SameKey if attempts < endpoints.len() => None,
                 _ => problem.retry_after_ms,
             });
-            let requested = Duration::from_millis(requested.unwrap_or(0));
-            let pause = self.keys.jittered(backoff.next()).max(requested);
+            let retry_after = Duration::from_millis(retry_after.unwrap_or(0));
+            let pause = self.keys.jittered(backoff.next()).max(retry_after);
             if !may_retry || Instant::now() + pause >= deadline {
                 return Err(cause.unwrap_or(error).with_certainty(certainty));
             }
-            earlier = Some(error.clone());
+            previous_error = Some(error.clone());
             log!(DEBUG, server = server.endpoint.url(), %error, ?pause, "retrying");
             tokio::time::sleep(pause).await;
         }
@@ -124,9 +124,9 @@ impl Transport {
                 false
             }
         };
-        if needs_new_key {
-            request.key = request.key.as_ref().map(|_| self.keys.key());
-            request.seen = request.key.as_ref().and(self.revision());
+        if needs_new_key && request.key.is_some() {
+            request.key = Some(self.keys.key());
+            request.seen = self.revision();
         }
         true
     }

@@ -78,7 +78,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// A POST request with a key.
+    /// A POST request with an idempotency key.
     #[must_use]
     pub const fn post(path: &'a str, key: &'a str, body: &'a [u8]) -> Self {
         Self {
@@ -220,10 +220,11 @@ impl Connection {
 
     /// Sends a request and reads the head of its response.
     async fn send(&mut self, call: Call<'_>) -> io::Result<()> {
-        if !std::mem::replace(&mut self.reusable, false) {
+        if !self.reusable {
             let why = "connection cannot be used again";
             return Err(io::Error::new(io::ErrorKind::NotConnected, why));
         }
+        self.reusable = false;
         write_request(&mut self.request, &self.prefix, &self.headers, call)?;
         self.stream.write_all(&self.request).await?;
         self.stream.flush().await?;
@@ -255,7 +256,7 @@ impl Connection {
 }
 
 /// Connects, and makes the kernel close the connection about 10 s after the machine of the server
-/// has stopped responding. A client that waits for a lock can then repeat its request at another
+/// has stopped responding. A client that waits for a lock can then retry its request at another
 /// server. Without this, it would not notice that the cluster has granted it the lock meanwhile.
 async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let tcp = resolver::connect(addresses).await?;
@@ -283,7 +284,7 @@ fn header_lines(endpoint: &Endpoint, token: Option<&str>) -> Vec<u8> {
     lines.into_bytes()
 }
 
-/// Whether the text is not empty and all visible ASCII, so that it cannot end its header line.
+/// Whether the string is not empty and all visible ASCII, so that it cannot end its header line.
 pub(crate) fn is_visible_ascii(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic())
 }

@@ -26,7 +26,7 @@ pub struct Endpoint {
     url: String,
     host: String,
     port: u16,
-    /// What comes before the path of each request. Usually empty.
+    /// The prefix of each request path. Usually empty.
     pub(crate) path: String,
     resolver: Resolver,
     tls: Option<Tls>,

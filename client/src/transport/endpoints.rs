@@ -36,8 +36,8 @@ const IDLE_MAX: usize = 256;
 /// How long a connection can be idle and still be used. Servers close it after 75 s, and a firewall
 /// may drop it earlier without notice. A request on a broken connection has an unknown outcome.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
-/// How often a server is asked for a sign of life, by all waiting requests together.
-pub(crate) const ASKED_EVERY: Duration = Duration::from_secs(1);
+/// The interval between health checks of a server. All requests that wait there share them.
+pub(crate) const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A server and the idle connections to it.
 #[derive(Debug)]
@@ -47,13 +47,13 @@ pub(crate) struct Server {
     /// Whether its last response came from another cluster.
     is_foreign: AtomicBool,
     idle: Mutex<Vec<Idle>>,
-    /// The queues of the runtimes. The tasks that send the requests of a queue make progress only
-    /// while their runtime is running.
+    /// One batch queue for each runtime. The tasks that send the requests of a queue make progress
+    /// only while their runtime is running.
     batchers: Mutex<HashMap<Id, Arc<Batcher>>>,
-    /// Changes when the server was found silent.
-    pub(crate) silences: watch::Sender<()>,
-    /// When a waiting request has last asked for a sign of life.
-    asked: Mutex<Option<Instant>>,
+    /// Notifies the waiting requests when the server is found unresponsive.
+    pub(crate) unresponsive: watch::Sender<()>,
+    /// When a waiting request last began a health check.
+    last_health_check: Mutex<Option<Instant>>,
 }
 
 /// An idle connection.
@@ -74,20 +74,20 @@ impl Server {
             is_foreign: AtomicBool::new(false),
             idle: Mutex::new(Vec::new()),
             batchers: Mutex::default(),
-            silences: watch::Sender::new(()),
-            asked: Mutex::default(),
+            unresponsive: watch::Sender::new(()),
+            last_health_check: Mutex::default(),
         })
     }
 
-    /// Whether a waiting request may ask for a sign of life now, or another one has just done so.
-    pub(crate) fn may_be_asked(&self, now: Instant) -> bool {
-        let mut asked = locked(&self.asked);
-        // Timers are not exact, so requests ask a little more often than the interval says.
-        let may = asked.is_none_or(|last| now >= last + ASKED_EVERY / 2);
-        if may {
-            *asked = Some(now);
+    /// Records that a health check begins. Returns `false` if another request has just begun one.
+    pub(crate) fn try_begin_health_check(&self, now: Instant) -> bool {
+        let mut last_health_check = locked(&self.last_health_check);
+        // Timers are not exact, so allow a check after half of the interval.
+        let is_due = last_health_check.is_none_or(|last| now >= last + HEALTH_CHECK_INTERVAL / 2);
+        if is_due {
+            *last_health_check = Some(now);
         }
-        may
+        is_due
     }
 
     /// The queue of the current runtime.
@@ -109,14 +109,14 @@ impl Server {
         let mut idle = locked(&self.idle);
         let expired = idle.partition_point(|one| one.since.until(now) >= IDLE_TIME_MAX);
         idle.drain(..expired);
-        let fits = |one: &Idle| (one.runtime, one.pool) == (runtime, pool);
+        let fits = |one: &Idle| one.runtime == runtime && one.pool == pool;
         while let Some(last) = idle.iter().rposition(fits) {
             let mut connection = idle.remove(last).connection;
             if connection.is_usable() {
                 return Some(connection);
             }
         }
-        // This runtime may be a new one. The connections of those that have ended are unusable.
+        // This runtime may be a new one. The connections of runtimes that have ended are unusable.
         idle.retain_mut(|one| one.connection.is_usable());
         None
     }
@@ -212,7 +212,7 @@ impl Endpoints {
         }
         let mut servers = state.servers.iter();
         let known = servers.position(|server| server.endpoint.url() == endpoint.url());
-        let leader = known.and_then(|at| state.servers.remove(at));
+        let leader = known.and_then(|index| state.servers.remove(index));
         state.servers.retain(|server| server.is_configured);
         let leader = leader.unwrap_or_else(|| Server::new(endpoint, false));
         state.servers.push_front(leader);
@@ -223,7 +223,9 @@ impl Endpoints {
         self.skip(server);
         let now = Instant::now();
         let mut state = locked(&self.state);
-        (state.avoided).retain(|_, avoided| now < avoided.until + AVOIDED_MAX);
+        state
+            .avoided
+            .retain(|_, avoided| now < avoided.until + AVOIDED_MAX);
         let url = server.endpoint.url().to_owned();
         let avoided = state.avoided.entry(url).or_insert_with(|| Avoided {
             until: now,
@@ -235,11 +237,11 @@ impl Endpoints {
         }
     }
 
-    /// Records that a server has gone silent, and lets all requests that wait there continue at
+    /// Records that a server is unresponsive, and makes all requests that wait there fail over to
     /// another one.
-    pub(crate) fn silent(&self, server: &Server) {
+    pub(crate) fn mark_unresponsive(&self, server: &Server) {
         self.failed(server);
-        server.silences.send_replace(());
+        server.unresponsive.send_replace(());
     }
 
     /// Records that a server has responded, so its earlier failures no longer count.
@@ -254,8 +256,9 @@ impl Endpoints {
     ) -> Result<(), &'static str> {
         let mut state = locked(&self.state);
         if let Some(cluster) = cluster {
-            let met = *state.cluster.get_or_insert(cluster);
-            let is_foreign = met.number != cluster.number || met.generation > cluster.generation;
+            let expected = *state.cluster.get_or_insert(cluster);
+            let is_foreign =
+                expected.number != cluster.number || expected.generation > cluster.generation;
             server.is_foreign.store(is_foreign, Ordering::Relaxed);
             if is_foreign {
                 return Err("this server belongs to another cluster than the one before");
@@ -276,7 +279,9 @@ impl Endpoints {
     /// Begins to resolve the names of all servers, so that their delays do not add up.
     pub(crate) fn prefetch(&self) {
         let state = locked(&self.state);
-        (state.servers.iter()).for_each(|server| server.endpoint.prefetch());
+        for server in &state.servers {
+            server.endpoint.prefetch();
+        }
     }
 
     pub(crate) fn cluster_number(&self) -> Option<u64> {
@@ -291,11 +296,13 @@ impl Endpoints {
     pub(crate) fn skip(&self, server: &Server) {
         server.close_idle();
         let mut state = locked(&self.state);
-        if state.servers[0].endpoint.url() == server.endpoint.url()
-            && let Some(first) = state.servers.pop_front()
-            && first.is_configured
-        {
-            state.servers.push_back(first);
+        if state.servers[0].endpoint.url() != server.endpoint.url() {
+            return;
+        }
+        if state.servers[0].is_configured {
+            state.servers.rotate_left(1);
+        } else {
+            state.servers.pop_front();
         }
     }
 }

@@ -43,7 +43,8 @@ impl Transport {
         let opened = Connection::open(&server.endpoint, token.as_deref(), self.timeouts.connect);
         let opened = opened.await;
         opened.map_err(|error| match error.kind() {
-            // A leader with an internal certificate counts as unreachable: use a configured server.
+            // A leader that is not a configured endpoint may have an internal certificate. It only
+            // counts as unreachable, so that the client falls back to a configured server.
             std::io::ErrorKind::InvalidData if server.is_configured => Error::Distrusted {
                 server: server.endpoint.url().to_owned(),
                 certainty: Certainty::NoEffect,
@@ -97,7 +98,8 @@ impl Transport {
             self.revision.fetch_max(revision, Ordering::Relaxed);
         }
         let body = read(status, response.body, decode);
-        // Nothing would use or close a connection to a server that the client has left.
+        // Pool the connection only if this is still the current server. Otherwise, nothing would
+        // use or close it.
         if std::ptr::eq(server, &*self.endpoints.pick()) {
             server.keep(request.pool, connection);
         }

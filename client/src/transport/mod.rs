@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! acquire    repeats a request that waits for a lock         stream    follows events
-//!   call     repeats a request that has failed
+//!   call     retries a request that has failed
 //! attempt    sends it to one server, alone or in a batch
 //! exchange   sends it over one connection, and reads the response
 //! ```
@@ -37,22 +37,22 @@ use crate::error::Error;
 use connection::Method;
 use endpoints::Endpoints;
 use request::{Pool, Request, Wait};
-use retry::Keys;
+use retry::KeyGenerator;
 use token::Token;
 
-/// The way to one cluster.
+/// Sends requests to one cluster.
 pub(crate) struct Transport {
     pub(crate) endpoints: Endpoints,
     pub(crate) timeouts: Timeouts,
     token: Option<Token>,
-    keys: Keys,
+    keys: KeyGenerator,
     /// The highest revision in any response.
     revision: AtomicU64,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// Of a call with its retries.
+    /// The timeout of a call with its retries.
     pub(crate) call: Duration,
     pub(crate) attempt: Duration,
     pub(crate) connect: Duration,
@@ -70,12 +70,14 @@ impl Transport {
         token: Option<Token>,
         timeouts: Timeouts,
     ) -> Result<Arc<Self>, Error> {
-        token.iter().try_for_each(Token::check)?;
+        if let Some(token) = &token {
+            token.check()?;
+        }
         Ok(Arc::new(Self {
             endpoints,
             timeouts,
             token,
-            keys: Keys::draw()?,
+            keys: KeyGenerator::random()?,
             revision: AtomicU64::new(0),
         }))
     }
@@ -83,11 +85,16 @@ impl Transport {
     /// A request with the client's timeouts, and with a new `Idempotency-Key` if it changes
     /// something.
     pub(crate) fn request(&self, method: Method, path: String, body: Vec<u8>) -> Request {
-        let key = (method != Method::Get).then(|| self.keys.key());
+        let is_write = method != Method::Get;
+        let key = if is_write {
+            Some(self.keys.key())
+        } else {
+            None
+        };
         Request {
             method,
             path,
-            seen: key.as_ref().and(self.revision()),
+            seen: if is_write { self.revision() } else { None },
             key,
             body,
             wait: Wait::No,
@@ -98,8 +105,8 @@ impl Transport {
         }
     }
 
-    /// A request that changes something, without an `Idempotency-Key`. Use it only if repeating the
-    /// request does no harm.
+    /// A request that changes something, without an `Idempotency-Key`. Use it only if the request
+    /// is idempotent.
     pub(crate) fn request_without_key(&self, method: Method, path: String) -> Request {
         Request {
             method,

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use super::connection::Method;
 use crate::wire::{BatchRequest, route};
 
-/// Which requests use a connection.
+/// A pool of connections. Renewals have their own, so that other requests cannot delay them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pool {
     Shared,
@@ -38,8 +38,8 @@ pub(crate) struct Request {
     pub(crate) body: Vec<u8>,
     pub(crate) wait: Wait,
     pub(crate) pool: Pool,
-    /// Whether an attempt has failed, for another reason than a busy lock. A copy of the request
-    /// may then still arrive.
+    /// Whether an attempt has failed, for another reason than a busy lock. A duplicate of the
+    /// request may then still reach the cluster.
     pub(crate) is_in_doubt: bool,
     /// Timeout of all attempts together.
     pub(crate) timeout: Duration,
@@ -54,13 +54,13 @@ impl Request {
     /// wait for a lock.
     pub(crate) fn fits_in_a_batch(&self) -> bool {
         let path = &self.path;
-        let is_operation = path.ends_with("/revoke")
+        let is_admin_request = path.ends_with("/revoke")
             || path.ends_with("/break")
             // An operator ends a session with a reason.
             || path.contains("?reason=");
         let mut paths = [route::LOCKS, route::SESSIONS].iter();
         let is_change = self.method != Method::Get && self.wait != Wait::Queued;
-        is_change && !is_operation && paths.any(|start| path.starts_with(start))
+        is_change && !is_admin_request && paths.any(|start| path.starts_with(start))
     }
 
     /// This request as an entry of a batch.

@@ -1,7 +1,7 @@
 //! Finds the addresses of a server, and connects to one of them.
 //!
-//! A lookup can take longer than the attempt of a request. So it continues by itself, and the next
-//! attempt uses its result. While it is slow or fails, the addresses of the one before are used.
+//! A DNS lookup can take longer than the attempt of a request. So it runs in the background, and
+//! the next attempt uses its result. While it is slow or fails, the cached addresses are used.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 /// How long the client waits for a lookup or a connection before it tries an alternative, as in
 /// [RFC 8305](https://www.rfc-editor.org/rfc/rfc8305#section-5).
-const ALTERNATIVE_AFTER: Duration = Duration::from_millis(250);
+const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 
 /// The addresses of a host. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct Resolver(Arc<watch::Sender<Lookup>>);
 #[derive(Debug, Default)]
 struct Lookup {
     is_running: bool,
-    /// The result of the last one that succeeded.
+    /// The result of the last lookup that succeeded.
     addresses: Vec<SocketAddr>,
     error: String,
 }
@@ -32,8 +32,15 @@ struct Lookup {
 impl Resolver {
     /// Begins a lookup, unless one is running.
     pub(crate) fn refresh(&self, host: &str, port: u16) {
-        let begin = |lookup: &mut Lookup| !std::mem::replace(&mut lookup.is_running, true);
-        if host.parse::<IpAddr>().is_ok() || !self.0.send_if_modified(begin) {
+        if host.parse::<IpAddr>().is_ok() {
+            return;
+        }
+        let has_begun = self.0.send_if_modified(|lookup| {
+            let was_idle = !lookup.is_running;
+            lookup.is_running = true;
+            was_idle
+        });
+        if !has_begun {
             return;
         }
         let resolver = self.clone();
@@ -65,7 +72,7 @@ impl Resolver {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
         let within = if self.has_addresses() {
-            ALTERNATIVE_AFTER
+            FALLBACK_DELAY
         } else {
             Duration::MAX
         };
@@ -74,14 +81,14 @@ impl Resolver {
         drop(timeout(within, changes.wait_for(|lookup| !lookup.is_running)).await);
         let lookup = self.0.borrow();
         if lookup.addresses.is_empty() {
-            Err(io::Error::other(lookup.error.clone()))
-        } else {
-            Ok(lookup.addresses.clone())
+            return Err(io::Error::other(lookup.error.clone()));
         }
+        Ok(lookup.addresses.clone())
     }
 }
 
-/// Connects to the first address that accepts. One that is silent delays the next only briefly.
+/// Connects to the first address that accepts. If one does not respond within [`FALLBACK_DELAY`],
+/// the next one is tried in parallel.
 pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let mut addresses = addresses.iter();
     let mut attempts = JoinSet::new();
@@ -92,11 +99,12 @@ pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
         tokio::select! {
             ended = attempts.join_next() => {
                 let connected = ended.expect("there is an address")?;
-                if connected.is_ok() || attempts.is_empty() && addresses.len() == 0 {
+                let was_last = attempts.is_empty() && addresses.len() == 0;
+                if connected.is_ok() || was_last {
                     return connected;
                 }
             }
-            () = sleep(ALTERNATIVE_AFTER), if addresses.len() > 0 => {}
+            () = sleep(FALLBACK_DELAY), if addresses.len() > 0 => {}
         }
     }
 }

@@ -208,7 +208,9 @@ impl Head {
                 }
                 head.length = Length::Chunked;
             } else if is("connection") {
-                head.keep_alive &= !header.value.eq_ignore_ascii_case(b"close");
+                if header.value.eq_ignore_ascii_case(b"close") {
+                    head.keep_alive = false;
+                }
             } else if is(crate::wire::header::REVISION) {
                 head.revision = number(header.value);
             } else if is(crate::wire::header::FENCE) {
@@ -223,16 +225,19 @@ impl Head {
         if matches!(status, 204 | 304) {
             head.length = Length::Known(0);
         }
-        head.keep_alive &= head.length != Length::Close;
+        if head.length == Length::Close {
+            head.keep_alive = false;
+        }
         Ok(head)
     }
 }
 
 fn number(text: &[u8]) -> Option<u64> {
     // `parse` alone would accept a leading plus.
-    let is_decimal = text.iter().all(u8::is_ascii_digit);
-    let text = std::str::from_utf8(text).ok()?;
-    text.parse().ok().filter(|_| is_decimal)
+    if !text.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Moves the complete chunks from `buffer` to `body`. Returns `true` after the last one.
@@ -299,7 +304,9 @@ mod tests {
         loop {
             if (reader.head.is_some() || reader.read_head()?) && reader.collect_body()? {
                 // What the server sent after the response.
-                parts.for_each(|part| reader.buffer.extend_from_slice(part));
+                for part in parts {
+                    reader.buffer.extend_from_slice(part);
+                }
                 return Ok(reader);
             }
             match parts.next() {

@@ -1,7 +1,7 @@
-//! Keys, pauses and certainty of retries.
+//! What retries need: idempotency keys, backoff, and whether a call may have had an effect.
 //!
-//! A request that changes something has an `Idempotency-Key`, unless repeating it does no harm. The
-//! cluster remembers the outcomes of the latest keys. So a request can be repeated after a broken
+//! A request that changes something has an `Idempotency-Key`, unless it is idempotent anyway. The
+//! cluster remembers the outcomes of the latest keys. So a request can be retried after a broken
 //! connection, when the client does not know whether the first attempt arrived: it takes effect at
 //! most once. [`ErrorCode::retry`] says which errors allow a retry.
 
@@ -11,19 +11,19 @@ use std::time::Duration;
 use crate::error::Error;
 use crate::wire::{Certainty, ErrorCode};
 
-/// A source of keys and of jitter.
+/// Generates idempotency keys, and jitter.
 #[derive(Debug)]
-pub(crate) struct Keys {
+pub(crate) struct KeyGenerator {
     /// A random number, different for each client.
     client: u128,
     counter: AtomicU64,
 }
 
-impl Keys {
-    /// A source whose keys differ from those of all other clients.
-    pub(crate) fn draw() -> Result<Self, Error> {
+impl KeyGenerator {
+    /// A generator whose keys differ from those of all other clients.
+    pub(crate) fn random() -> Result<Self, Error> {
         let mut random = [0; 16];
-        draw(&mut random).map_err(|error| {
+        fill_random(&mut random).map_err(|error| {
             let why = format!("cannot be read: {error}");
             Error::invalid("random number generator of the system", why)
         })?;
@@ -52,7 +52,7 @@ impl Keys {
     }
 }
 
-fn draw(random: &mut [u8]) -> Result<(), getrandom::Error> {
+fn fill_random(random: &mut [u8]) -> Result<(), getrandom::Error> {
     #[cfg(test)]
     if crate::tests::simulated_random(random) {
         return Ok(());
@@ -60,7 +60,7 @@ fn draw(random: &mut [u8]) -> Result<(), getrandom::Error> {
     getrandom::fill(random)
 }
 
-/// Pauses that double up to a maximum.
+/// Exponential backoff: pauses that double up to a maximum.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     next: Duration,
@@ -88,8 +88,8 @@ pub(crate) fn certainty_after(before: Certainty, attempt: &Error) -> Certainty {
     }
 }
 
-/// Whether the error is the stored outcome of the key, and so of all attempts. Other errors can
-/// come from one node, and say nothing about earlier attempts.
+/// Whether the error is the stored outcome of the idempotency key, and so of all attempts. Other
+/// errors can come from one node, and say nothing about earlier attempts.
 const fn is_outcome(code: ErrorCode) -> bool {
     matches!(
         code,
@@ -113,7 +113,7 @@ mod tests {
         let mut backoff = Backoff::new(ms(10), ms(50));
         let pauses = [(); 5].map(|()| backoff.next());
         assert_eq!(pauses, [10, 20, 40, 50, 50].map(ms));
-        let keys = Keys::draw().unwrap();
+        let keys = KeyGenerator::random().unwrap();
         for _ in 0..100 {
             let jittered = keys.jittered(ms(50));
             assert!(ms(25) <= jittered && jittered <= ms(50), "{jittered:?}");
@@ -122,8 +122,8 @@ mod tests {
 
     #[test]
     fn keys_are_unique_and_valid() {
-        let one = Keys::draw().unwrap();
-        let other = Keys::draw().unwrap();
+        let one = KeyGenerator::random().unwrap();
+        let other = KeyGenerator::random().unwrap();
         let keys = [one.key(), one.key(), other.key()];
         for (at, key) in keys.iter().enumerate() {
             assert!(lockring_core::RequestId::of_key(key).is_ok(), "{key}");

@@ -1,7 +1,7 @@
 //! Parses server-sent events, however their bytes are split.
 //!
 //! The format is <https://html.spec.whatwg.org/multipage/server-sent-events.html>. `retry:` is
-//! ignored, because the client has its own pauses.
+//! ignored, because the client has its own backoff.
 
 use std::io;
 
@@ -73,7 +73,11 @@ impl Parser {
                 self.last_id = (!id.is_empty()).then_some(id);
             }
             let event = std::mem::take(&mut self.event);
-            return std::mem::take(&mut self.has_data).then_some(event);
+            if !self.has_data {
+                return None;
+            }
+            self.has_data = false;
+            return Some(event);
         }
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);

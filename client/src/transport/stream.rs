@@ -1,5 +1,5 @@
-//! Follows a stream of server-sent events. If its connection breaks or its server is silent, it
-//! continues after the last event, at any server.
+//! Follows a stream of server-sent events. If its connection breaks or its server is unresponsive,
+//! it resumes after the last event, at any server.
 
 use std::io;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::wire::{Certainty, route};
 
 /// How long a stream can be without data before its server counts as unreachable or paused. Servers
 /// send a comment every second.
-const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// Pauses between attempts to open a stream. The first one is also the pause after an open stream
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
+/// The backoff between attempts to open a stream. The first pause also applies after an open stream
 /// was interrupted.
-const PAUSE_FIRST: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct EventStream {
@@ -72,7 +72,7 @@ impl EventStream {
             path += &format!("after={}", route::segment(after));
         }
         let deadline = Instant::now() + self.transport.timeouts.call;
-        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         let (server, connection, revision) = loop {
             let server = self.transport.endpoints.pick();
             let error = match self.transport.open_stream_at(&server, &path).await {
@@ -85,8 +85,9 @@ impl EventStream {
             }
             sleep(pause).await;
         };
-        let start = revision.map(|revision| revision.to_string());
-        self.after = self.after.take().or(start);
+        if self.after.is_none() {
+            self.after = revision.map(|revision| revision.to_string());
+        }
         self.open = Some(Open {
             server,
             connection,
@@ -112,13 +113,13 @@ impl EventStream {
                 Ok(event) => return Ok(event),
                 Err(error) => {
                     if error.kind() == io::ErrorKind::TimedOut {
-                        self.transport.endpoints.silent(&open.server);
+                        self.transport.endpoints.mark_unresponsive(&open.server);
                     }
                     log!(DEBUG, %error, "event stream interrupted");
                 }
             }
             self.open = None;
-            sleep(PAUSE_FIRST).await;
+            sleep(BACKOFF_FIRST).await;
         }
     }
 }
@@ -146,7 +147,7 @@ impl Transport {
             }
             // Read the whole body, which has the error.
             let mut body = Vec::new();
-            while !(connection.read_stream(&mut body).await).map_err(failed)? {}
+            while !connection.read_stream(&mut body).await.map_err(failed)? {}
             Err(rejection(status, &body).with_certainty(Certainty::NoEffect))
         };
         let opened = timeout(within, open).await;
@@ -170,8 +171,8 @@ impl Open {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let read = self.connection.read_stream(self.parser.buffer());
-            self.ended = timeout(SILENCE_MAX, read).await.map_err(|_| {
-                let why = format!("received nothing for {SILENCE_MAX:?}");
+            self.ended = timeout(READ_TIMEOUT, read).await.map_err(|_| {
+                let why = format!("received nothing for {READ_TIMEOUT:?}");
                 io::Error::new(io::ErrorKind::TimedOut, why)
             })??;
         }

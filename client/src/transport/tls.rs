@@ -1,4 +1,4 @@
-//! TLS, with the cargo feature `tls`. Without the feature, [`Tls`] has no values.
+//! TLS, with the cargo feature `tls`. Without the feature, [`Tls`] is uninhabited.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -87,11 +87,11 @@ impl TlsBuilder {
 }
 
 /// The CA, the client certificate and its key.
-type Parts<T> = [Option<T>; 3];
+type PemSet<T> = [Option<T>; 3];
 
 #[cfg(not(feature = "tls"))]
 impl Tls {
-    fn open(_: Parts<Pem>) -> Result<Self, Error> {
+    fn open(_: PemSet<Pem>) -> Result<Self, Error> {
         Err(Error::invalid(
             "TLS",
             "needs the cargo feature `tls` of lockring-client",
@@ -111,18 +111,23 @@ mod enabled {
     use tokio_rustls::TlsConnector;
     use tokio_rustls::client::TlsStream;
 
-    use super::{Parts, Pem};
+    use super::{Pem, PemSet};
     use crate::error::Error;
 
     /// TLS settings: the trusted CA, and optionally a client certificate.
     #[derive(Clone)]
     pub struct Tls {
-        sources: Parts<Pem>,
-        /// The last contents of the files that were valid.
-        last: Arc<Mutex<(Parts<Vec<u8>>, TlsConnector)>>,
+        sources: PemSet<Pem>,
+        last_valid: Arc<Mutex<Loaded>>,
     }
 
-    fn read([ca, cert, key]: &Parts<Pem>) -> Result<Parts<Vec<u8>>, Error> {
+    /// The contents of the sources, and the connector that was built from them.
+    struct Loaded {
+        contents: PemSet<Vec<u8>>,
+        connector: TlsConnector,
+    }
+
+    fn read([ca, cert, key]: &PemSet<Pem>) -> Result<PemSet<Vec<u8>>, Error> {
         let read = |what, pem: &Option<Pem>| match pem {
             None => Ok(None),
             Some(Pem::Bytes(bytes)) => Ok(Some(bytes.clone())),
@@ -131,11 +136,9 @@ mod enabled {
             }),
         };
         let ca = read("CA certificate", ca)?;
-        Ok([
-            ca,
-            read("client certificate", cert)?,
-            read("client key", key)?,
-        ])
+        let cert = read("client certificate", cert)?;
+        let key = read("client key", key)?;
+        Ok([ca, cert, key])
     }
 
     impl std::fmt::Debug for Tls {
@@ -175,14 +178,20 @@ mod enabled {
     }
 
     impl Tls {
-        pub(super) fn open(sources: Parts<Pem>) -> Result<Self, Error> {
+        pub(super) fn open(sources: PemSet<Pem>) -> Result<Self, Error> {
             let contents = read(&sources)?;
             let connector = Self::connector(&contents)?;
-            let last = Arc::new(Mutex::new((contents, connector)));
-            Ok(Self { sources, last })
+            let last_valid = Arc::new(Mutex::new(Loaded {
+                contents,
+                connector,
+            }));
+            Ok(Self {
+                sources,
+                last_valid,
+            })
         }
 
-        fn connector([ca, cert, key]: &Parts<Vec<u8>>) -> Result<TlsConnector, Error> {
+        fn connector([ca, cert, key]: &PemSet<Vec<u8>>) -> Result<TlsConnector, Error> {
             let roots = ca.as_deref().map_or_else(roots_of_the_system, roots_in)?;
             let crypto = Arc::new(rustls::crypto::ring::default_provider());
             let builder = rustls::ClientConfig::builder_with_provider(crypto)
@@ -206,18 +215,24 @@ mod enabled {
             Ok(TlsConnector::from(Arc::new(config)))
         }
 
-        fn newest(&self) -> TlsConnector {
-            let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        fn current_connector(&self) -> TlsConnector {
+            let mut last = self
+                .last_valid
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             // A pipe can be read only once.
-            let is_spent = |pem: &Pem| matches!(pem, Pem::File(path) if !path.is_file());
-            if !self.sources.iter().flatten().any(is_spent)
+            let cannot_reread = |pem: &Pem| matches!(pem, Pem::File(path) if !path.is_file());
+            if !self.sources.iter().flatten().any(cannot_reread)
                 && let Ok(contents) = read(&self.sources)
-                && contents != last.0
+                && contents != last.contents
                 && let Ok(connector) = Self::connector(&contents)
             {
-                *last = (contents, connector);
+                *last = Loaded {
+                    contents,
+                    connector,
+                };
             }
-            last.1.clone()
+            last.connector.clone()
         }
 
         pub(crate) async fn connect(
@@ -227,7 +242,7 @@ mod enabled {
         ) -> io::Result<TlsStream<TcpStream>> {
             let name = ServerName::try_from(host.to_owned())
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-            self.newest().connect(name, tcp).await
+            self.current_connector().connect(name, tcp).await
         }
     }
 
@@ -304,7 +319,8 @@ mod enabled {
 
         #[tokio::test]
         async fn new_connection_uses_the_last_valid_files() {
-            let ((url, new), (_, old)) = (server("").await, server("").await);
+            let (url, new) = server("").await;
+            let (_, old) = server("").await;
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, &old).unwrap();
             let tls = Tls::builder().ca_file(file.path()).build().unwrap();
@@ -318,7 +334,8 @@ mod enabled {
 
         #[tokio::test]
         async fn untrusted_certificate_is_an_error_without_retries() {
-            let ((url, _), (_, other)) = (server("").await, server("").await);
+            let (url, _) = server("").await;
+            let (_, other) = server("").await;
             let tls = Tls::builder().ca_pem(other.as_bytes()).build().unwrap();
             let within = Duration::from_secs(600);
             let builder = Client::builder().tls(tls).timeout(within);

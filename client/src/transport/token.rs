@@ -14,12 +14,12 @@ pub(crate) struct Token {
 }
 
 impl Token {
-    pub(crate) fn of_text(text: &str) -> Self {
+    pub(crate) fn from_string(text: &str) -> Self {
         let last = Arc::new(Mutex::new(text.trim().to_owned()));
         Self { file: None, last }
     }
 
-    pub(crate) fn of_file(path: PathBuf) -> Self {
+    pub(crate) fn from_file(path: PathBuf) -> Self {
         let file = Some(path);
         let last = Arc::default();
         Self { file, last }
@@ -28,20 +28,20 @@ impl Token {
     /// Fails if there is no valid token.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if let Some(path) = &self.file {
-            let unread = |error| format!("cannot be read from {}: {error}", path.display());
-            std::fs::read(path).map_err(|error| Error::invalid("access token", unread(error)))?;
+            let unreadable = |error| format!("cannot be read from {}: {error}", path.display());
+            std::fs::read(path)
+                .map_err(|error| Error::invalid("access token", unreadable(error)))?;
         }
-        if is_visible_ascii(&self.get()) {
-            Ok(())
-        } else {
-            Err(Error::invalid(
+        if !is_visible_ascii(&self.get()) {
+            return Err(Error::invalid(
                 "access token",
                 "must be non-empty visible ASCII",
-            ))
+            ));
         }
+        Ok(())
     }
 
-    /// The token. While its file is being replaced, this is the one before.
+    /// The token. While its file is being replaced, this is the last valid token.
     pub(crate) fn get(&self) -> String {
         let read = self.file.as_ref().map(std::fs::read_to_string);
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);

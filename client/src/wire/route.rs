@@ -160,9 +160,9 @@ pub fn ring_member(ring: &str, member: &str) -> String {
     format!("{RINGS}/{}/members/{}", segment(ring), segment(member))
 }
 
-/// Percent-encodes a text for use as one segment of a path or as the value of a query parameter.
+/// Percent-encodes a string for use as one segment of a path or as the value of a query parameter.
 ///
-/// A text of only dots is encoded as well, because some HTTP libraries resolve `..` before they
+/// A string of only dots is encoded as well, because some HTTP libraries resolve `..` before they
 /// send a path.
 ///
 /// ```
