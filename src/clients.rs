@@ -1,8 +1,8 @@
 //! Accepts the connections of clients, for all protocols.
 //!
 //! The number of connections is limited, in total and by address, see [`crate::access`]. If there
-//! are too many in total, a new one replaces the oldest that has not shown an access token, so that
-//! a few attackers cannot block other clients.
+//! are too many in total, a new one evicts the oldest that has not presented an access token, so
+//! that a few attackers cannot block other clients.
 
 use std::fmt::Display;
 use std::io;
@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use crate::access::{Access, Admitted};
 use crate::step;
 
-/// Pause after an accept failed because file descriptors or memory ran out.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
+/// The backoff after an accept failed because file descriptors or memory ran out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Creates the response to a client above a limit, from the name of the limit.
 pub(crate) type LimitResponse = fn(&str) -> Vec<u8>;
@@ -51,8 +51,8 @@ pub(crate) async fn serve<C, E>(
         };
         let address = from.ip();
         let needs_no_token = access.tokens().is_empty();
-        match (access.connections.admit(address, needs_no_token), refusal) {
-            (Ok(admitted), _) => {
+        match access.connections.admit(address, needs_no_token) {
+            Ok(admitted) => {
                 let budget = Arc::clone(&admitted.budget);
                 let served = connect(stream, address, admitted);
                 connections.spawn(step::measured(async move {
@@ -64,8 +64,11 @@ pub(crate) async fn serve<C, E>(
                 }));
             }
             // This does not wait for the client, so that a flood of connections needs no tasks.
-            (Err(limit), Some(refusal)) => drop(stream.try_write(&refusal(limit))),
-            (Err(_), None) => {}
+            Err(limit) => {
+                if let Some(refusal) = refusal {
+                    let _ = stream.try_write(&refusal(limit));
+                }
+            }
         }
     }
     drop(listener);
@@ -86,17 +89,17 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match listener.accept().await {
             Ok(accepted) => return accepted,
-            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept connections, retrying");
-                sleep(ACCEPT_AGAIN).await;
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
 /// Whether an accept failed because of the connection, not the listener.
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted

@@ -37,7 +37,7 @@ use crate::planted::{self, Plant};
 struct Anchor {
     term: u64,
     clock: ClusterTime,
-    /// The value of [`ClusterClock::steady`] when the anchor was set.
+    /// The value of [`ClusterClock::monotonic`] when the anchor was set.
     at: Duration,
 }
 
@@ -48,7 +48,7 @@ struct Anchor {
 pub struct ClusterClock {
     anchor: Arc<Mutex<Option<Anchor>>>,
     /// The time since a fixed moment.
-    steady: Source<Duration>,
+    monotonic: Source<Duration>,
     /// Wall clock time in milliseconds.
     wall_ms: Source<u64>,
 }
@@ -56,6 +56,12 @@ pub struct ClusterClock {
 /// A function that reads a clock.
 #[derive(Clone)]
 struct Source<T>(Arc<dyn Fn() -> T + Send + Sync>);
+
+impl<T> Source<T> {
+    fn read(&self) -> T {
+        (self.0)()
+    }
+}
 
 impl<T> fmt::Debug for Source<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,7 +73,7 @@ impl Default for ClusterClock {
     fn default() -> Self {
         Self {
             anchor: Arc::default(),
-            steady: Source(Arc::new(steady)),
+            monotonic: Source(Arc::new(monotonic_raw)),
             wall_ms: Source(Arc::new(wall_ms)),
         }
     }
@@ -81,7 +87,7 @@ impl ClusterClock {
         let start = instant();
         Self {
             anchor: Arc::default(),
-            steady: Source(Arc::new(move || instant() - start)),
+            monotonic: Source(Arc::new(move || instant() - start)),
             wall_ms: Source(Arc::new(wall_ms)),
         }
     }
@@ -98,7 +104,7 @@ impl ClusterClock {
         let new = Anchor {
             term,
             clock,
-            at: (self.steady.0)(),
+            at: self.monotonic.read(),
         };
         *anchor = match *anchor {
             Some(old) if planted::is(Plant::KeptAnchor) => Some(Anchor { term, ..old }),
@@ -120,14 +126,14 @@ impl ClusterClock {
         if anchor.term != term {
             return None;
         }
-        let elapsed = (self.steady.0)().saturating_sub(anchor.at);
+        let elapsed = self.monotonic.read().saturating_sub(anchor.at);
         Some(anchor.clock.plus_ms(whole_ms(elapsed)))
     }
 
     /// The wall clock time in milliseconds since 1970.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
-        (self.wall_ms.0)()
+        self.wall_ms.read()
     }
 
     /// The stamp for a new entry in `term`, or `None` if the anchor is of another term.
@@ -143,7 +149,7 @@ impl ClusterClock {
 }
 
 /// The time since the machine was started, on a clock whose rate is never adjusted.
-fn steady() -> Duration {
+fn monotonic_raw() -> Duration {
     #[cfg(target_os = "linux")]
     let clock = ClockId::MonotonicRaw;
     #[cfg(not(target_os = "linux"))]

@@ -13,12 +13,12 @@ pub(crate) const BUCKET_SECONDS: [f64; 16] = [
     15.0, 30.0,
 ];
 
-/// A sample is recent if it is one of so many newest ones, and at most this much older than the
-/// newest. So the last sample of an idle disk stays.
+/// A sample is recent if it is among the newest `RECENT_MAX`, and at most `RECENT_WINDOW` older
+/// than the newest one. So the last sample of an idle disk never expires.
 const RECENT_MAX: usize = 64;
-const RECENT_FOR: Duration = Duration::from_secs(2);
+const RECENT_WINDOW: Duration = Duration::from_secs(2);
 
-/// The shortest, the median and the longest of the recent samples.
+/// The minimum, median and maximum of the recent samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are explained above")]
 pub struct Spread {
@@ -31,6 +31,7 @@ pub struct Spread {
 #[derive(Debug)]
 pub(crate) struct Latencies {
     pub(crate) histogram: Histogram,
+    /// The end time and the latency of each recent sample, oldest first.
     recent: VecDeque<(Instant, Duration)>,
 }
 
@@ -45,24 +46,26 @@ impl Default for Latencies {
 
 impl Latencies {
     pub(crate) fn add(&mut self, began: Instant, ended: Instant) {
-        let length = ended.saturating_duration_since(began);
-        self.histogram.observe(length.as_secs_f64());
+        let latency = ended.saturating_duration_since(began);
+        self.histogram.observe(latency.as_secs_f64());
         while let Some((oldest, _)) = self.recent.front()
-            && (self.recent.len() >= RECENT_MAX || *oldest + RECENT_FOR < ended)
+            && (self.recent.len() >= RECENT_MAX || *oldest + RECENT_WINDOW < ended)
         {
             self.recent.pop_front();
         }
-        self.recent.push_back((ended, length));
+        self.recent.push_back((ended, latency));
     }
 
-    /// Whether the next sample would replace all others.
+    /// Whether the next sample would evict all others.
     pub(crate) fn is_outdated(&self, now: Instant) -> bool {
-        (self.recent.back()).is_some_and(|(newest, _)| *newest + RECENT_FOR < now)
+        self.recent
+            .back()
+            .is_some_and(|(newest, _)| *newest + RECENT_WINDOW < now)
     }
 
-    /// `None` without samples.
+    /// Summarizes the recent samples. Returns `None` if there are none.
     pub(crate) fn spread(&self) -> Option<Spread> {
-        let mut sorted: Vec<_> = self.recent.iter().map(|(_, length)| *length).collect();
+        let mut sorted: Vec<_> = self.recent.iter().map(|(_, latency)| *latency).collect();
         sorted.sort_unstable();
         Some(Spread {
             min: *sorted.first()?,
@@ -85,7 +88,7 @@ mod tests {
         let mut add = |began, ended| {
             latencies.add(start + ms(began), start + ms(ended));
             let Spread { min, median, max } = latencies.spread().unwrap();
-            [min, median, max].map(|length| length.as_millis())
+            [min, median, max].map(|latency| latency.as_millis())
         };
         assert_eq!(add(0, 500), [500; 3]);
         add(500, 501);

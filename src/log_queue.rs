@@ -1,4 +1,4 @@
-//! Writes log lines on a thread of its own, so that a node goes on if nobody reads its log.
+//! Writes log lines on a dedicated thread, so that a node does not block if nobody reads its log.
 //!
 //! Lines that cannot be queued or written are dropped and counted. `tracing-appender` has such a
 //! queue, too, but does not count failed writes, such as those to a full disk.
@@ -12,21 +12,21 @@ use prometheus_client::metrics::counter::Counter;
 
 const LINES_MAX: usize = 4_096;
 
-/// How long the end of the process waits for the last lines.
-const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+/// How long the process waits at exit for the queued lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of lines that this process has dropped.
 pub(crate) static DROPPED_LINES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
-/// The queue of one log. Each write is one line, and `None` ends the thread.
+/// The queue of one log. Each write is one line, and `None` stops the thread.
 #[derive(Debug)]
 pub(crate) struct LogQueue(SyncSender<Option<Vec<u8>>>);
 
-/// Dropping this writes the queued lines, and ends the log.
+/// Dropping this writes the queued lines, and stops the thread.
 #[derive(Debug)]
 pub(crate) struct Flush {
     lines: SyncSender<Option<Vec<u8>>>,
-    /// The thread has the sender.
+    /// Disconnects when the thread exits and drops the sender.
     ended: Receiver<()>,
 }
 
@@ -63,8 +63,8 @@ impl Write for &LogQueue {
 
 impl Drop for Flush {
     fn drop(&mut self) {
-        // If the queue is full, the wait ends with its time limit.
+        // If the queue is full, the thread is not told to stop, and the wait times out.
         let _ = self.lines.try_send(None);
-        let _ = self.ended.recv_timeout(FLUSH_WITHIN);
+        let _ = self.ended.recv_timeout(FLUSH_TIMEOUT);
     }
 }

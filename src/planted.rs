@@ -26,7 +26,8 @@ pub enum Plant {
     /// An idle leader writes no entries until a deadline is due. The next leader continues from an
     /// old time, so leases end late.
     IdleTimeLost,
-    /// A node without a majority keeps its waiting clients; see `consensus/requests/contact.rs`.
+    /// A node that cannot reach a quorum keeps its waiting clients; see
+    /// `consensus/requests/contact.rs`.
     KeepsClients,
     /// The response to a renewal does not list revoked leases.
     HiddenRevocations,
@@ -34,15 +35,15 @@ pub enum Plant {
     FoundAgain,
     /// A member that has lost its disk still counts as a voter.
     ForgetfulVoter,
-    /// A process that was replaced counts as its successor, when their address leads to it again.
+    /// A replaced node is mistaken for its replacement if it is reachable at their address again.
     TwinVotes,
     /// A new leader does not know that the old one has begun to replace a member.
     ForgetsRejoining,
-    /// The cluster takes back a node that an operator has removed.
+    /// The cluster readmits a node that an operator has removed.
     RemovedRejoins,
-    /// A leader keeps its support for as long as it answers pings.
+    /// Followers keep supporting a stalled leader for as long as it answers pings.
     TrustsPings,
-    /// A slow sync counts for as long as nothing else is written.
+    /// After a slow sync, the latency of an idle disk is not measured again.
     KeepsSlowSync,
 }
 

@@ -11,7 +11,7 @@ pub(crate) fn this_program() -> Command {
     #[cfg(not(target_os = "linux"))]
     let path = std::env::current_exe().expect("the program has a path");
     let mut program = Command::new(path);
-    // The first word of its command line, which `ps -f` shows.
+    // `argv[0]`, which `ps -f` shows.
     program.arg0("lockring");
     program
 }

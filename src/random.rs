@@ -1,8 +1,8 @@
-//! Random numbers, which a simulation can repeat.
+//! Random numbers, which are deterministic in a simulation.
 //!
-//! Ids, election timeouts and the random part of pauses use these functions. The numbers cannot be
-//! guessed, unless a simulation has set a seed for the thread. Then all numbers on this thread are
-//! derived from the seed, so that a run can be repeated exactly.
+//! Ids, election timeouts and jitter use these functions. The numbers are unpredictable, unless a
+//! simulation has set a seed for the thread. Then all numbers on this thread are derived from the
+//! seed, so that a run can be reproduced exactly.
 
 use std::cell::RefCell;
 
@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 thread_local! {
-    static SEQUENCE: RefCell<Option<StdRng>> = const { RefCell::new(None) };
+    static SEEDED_RNG: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
 /// A random number.
@@ -19,31 +19,31 @@ pub fn draw<T>() -> T
 where
     rand::distr::StandardUniform: rand::distr::Distribution<T>,
 {
-    SEQUENCE.with_borrow_mut(|sequence| match sequence {
+    SEEDED_RNG.with_borrow_mut(|rng| match rng {
         None => rand::random(),
-        Some(sequence) => sequence.random(),
+        Some(rng) => rng.random(),
     })
 }
 
 /// A random number in a range, including both bounds.
 #[must_use]
-pub fn between(least: u64, most: u64) -> u64 {
-    SEQUENCE.with_borrow_mut(|sequence| match sequence {
-        None => rand::rng().random_range(least..=most),
-        Some(sequence) => sequence.random_range(least..=most),
+pub fn between(min: u64, max: u64) -> u64 {
+    SEEDED_RNG.with_borrow_mut(|rng| match rng {
+        None => rand::rng().random_range(min..=max),
+        Some(rng) => rng.random_range(min..=max),
     })
 }
 
 /// Derives all further numbers on this thread from a seed. Only for simulations, because these
-/// numbers can be guessed.
-pub fn repeat_from(seed: u64) {
-    SEQUENCE.set(Some(StdRng::seed_from_u64(seed)));
+/// numbers are predictable.
+pub fn set_seed(seed: u64) {
+    SEEDED_RNG.set(Some(StdRng::seed_from_u64(seed)));
 }
 
 /// Whether this thread uses a seed, and thus belongs to a simulation.
 #[must_use]
-pub fn repeats() -> bool {
-    SEQUENCE.with_borrow(Option::is_some)
+pub fn is_seeded() -> bool {
+    SEEDED_RNG.with_borrow(Option::is_some)
 }
 
 #[cfg(test)]
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn same_seed_gives_the_same_sequence() {
         let drawn = |seed| {
-            repeat_from(seed);
+            set_seed(seed);
             let numbers: Vec<u64> = (0..5).map(|_| draw()).collect();
             (numbers, between(1, 1_000_000))
         };

@@ -1,8 +1,8 @@
 //! The steps of tasks that serve clients.
 //!
-//! A *step* is what a task does from being woken until it waits again. Meanwhile its thread serves
-//! no other task. Steps are measured in CPU time, so that a busy machine does not look like a long
-//! step.
+//! A *step* is one poll of a task: the work from its wake-up until it yields. Meanwhile its thread
+//! runs no other task. Steps are measured in CPU time, so that a busy machine does not look like a
+//! long step.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use prometheus_client::metrics::histogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Work that can be interrupted lets other tasks run after this time.
+/// Work that can be interrupted yields to other tasks after this time.
 pub(crate) const STEP: Duration = Duration::from_millis(1);
 
 /// The CPU time of the steps of this process that took longer than [`STEP`], in seconds.
@@ -22,7 +22,7 @@ pub(crate) static LONG_STEPS: LazyLock<Histogram> =
 
 thread_local! {
     /// When the CPU time of this thread was read last, and its value.
-    static READ: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+    static LAST_READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
 }
 
 /// The CPU time that this thread has used.
@@ -34,12 +34,12 @@ pub(crate) fn cpu_time() -> Duration {
 pub(crate) async fn measured<T>(task: impl Future<Output = T>) -> T {
     let mut task = pin!(task);
     poll_fn(|cx| {
-        // Reading the CPU time is a system call. So a value that is less than a step old stands for
-        // that at the beginning, and a step can seem up to that much longer than it was.
+        // Reading the CPU time is a system call. So a reading that is less than `STEP` old is
+        // reused as the start value, and a step can be overestimated by up to `STEP`.
         let begun = Instant::now();
-        let recent = READ.get().filter(|(at, _)| begun - *at < STEP);
+        let recent = LAST_READING.get().filter(|(at, _)| begun - *at < STEP);
         let (at, before) = recent.unwrap_or_else(|| (begun, cpu_time()));
-        READ.set(Some((at, before)));
+        LAST_READING.set(Some((at, before)));
         let polled = task.as_mut().poll(cx);
         if begun.elapsed() > STEP {
             LONG_STEPS.observe((cpu_time() - before).as_secs_f64());
@@ -50,19 +50,22 @@ pub(crate) async fn measured<T>(task: impl Future<Output = T>) -> T {
 }
 
 /// Divides the work of a task that serves all clients into steps. They are longer than those of a
-/// connection, because the task must keep up with all of them.
+/// connection, because the task must keep up with all connections.
 #[derive(Debug, Default)]
-pub(crate) struct Steps(Duration);
+pub(crate) struct Steps {
+    /// The time spent working since [`Self::run`] last yielded.
+    elapsed: Duration,
+}
 
 impl Steps {
-    /// Does a piece of work, and then lets other tasks run if a step is complete.
+    /// Does a piece of work, and then yields if the step has used up its time.
     pub(crate) async fn run<T>(&mut self, piece: impl FnOnce() -> T) -> T {
-        // In the simulation, this clock stands still meanwhile.
+        // In the simulation, this clock does not advance during the work.
         let begun = tokio::time::Instant::now();
         let output = piece();
-        self.0 += begun.elapsed();
-        if self.0 > 2 * STEP {
-            self.0 = Duration::ZERO;
+        self.elapsed += begun.elapsed();
+        if self.elapsed > 2 * STEP {
+            self.elapsed = Duration::ZERO;
             tokio::task::yield_now().await;
         }
         output

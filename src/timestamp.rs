@@ -16,20 +16,20 @@ pub(super) fn format(wall_ms: u64) -> String {
     in_utc(wall_ms).strftime("%F %T%.3fZ").to_string()
 }
 
-/// A time from now on, as in `for 19h59m, until 2026-11-24 20:54:11Z`.
+/// Formats a period that starts now, as in `for 19h59m, until 2026-11-24 20:54:11Z`.
 pub(super) fn lasting(ms: u64) -> String {
     let end = in_utc(now_ms().saturating_add(ms)).strftime("%F %TZ");
     format!("for {}, until {end}", duration::format(ms))
 }
 
-/// A time until now, as in `for 2m03s, since 2026-11-24 20:54:11Z`.
+/// Formats a period that ends now, as in `for 2m03s, since 2026-11-24 20:54:11Z`.
 pub(super) fn elapsed(ms: u64) -> String {
     let start = in_utc(now_ms().saturating_sub(ms)).strftime("%F %TZ");
     format!("for {}, since {start}", duration::format(ms))
 }
 
-/// Parses a timestamp, which may end after any part from the day on, or a duration before now.
-/// Without an offset, it is in UTC. Returns milliseconds since 1970.
+/// Parses a timestamp, in which the parts after the date are optional, or an age such as `2h`. A
+/// timestamp without an offset is in UTC. Returns milliseconds since 1970.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
     // As a duration, a time of day such as `20:54:11` would mean something else.
     if let Ok(ago) = duration::parse(text)

@@ -184,7 +184,9 @@ fn with_range(
     metric: Metric,
 ) -> Option<String> {
     let Summary { median, min, max } = results.summary(system, workload, metric)?;
-    let [median, min, max] = [median, min, max].map(|value| metric.format(value));
+    let median = metric.format(median);
+    let min = metric.format(min);
+    let max = metric.format(max);
     Some(if min == max {
         median
     } else {

@@ -243,7 +243,8 @@ async fn silence_leader<C: Cluster>(
     servers: &mut Servers,
     clients: usize,
 ) -> Result<Figures> {
-    let (tally, leader) = (Tally::new(&servers.pids)?, cluster.leader().await?);
+    let tally = Tally::new(&servers.pids)?;
+    let leader = cluster.leader().await?;
     let clients = (0..clients).map(async |nth| {
         loop {
             let connected = timeout(ATTEMPT_TIMEOUT, cluster.connect((leader + 1 + nth % 2) % 3));

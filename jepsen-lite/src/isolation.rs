@@ -126,7 +126,8 @@ pub async fn measure(plan: &Plan) -> anyhow::Result<Effect> {
     let session = serde_json::from_value(kept.expect(200)?["session"].take())?;
     let before = use_locks(urls.clone(), session, plan.time / 10).await?;
     ensure!(before.failure.is_none(), "{:?}", before.failure);
-    let (term_before, memory_before) = (term(&operator).await?, memory_kib(&cluster, "VmRSS:")?);
+    let term_before = term(&operator).await?;
+    let memory_before = memory_kib(&cluster, "VmRSS:")?;
 
     let attacking = plan.attack.start(&cluster, usize::MAX);
     let during = use_locks(urls, session, plan.time).await?;

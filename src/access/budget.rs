@@ -1,8 +1,11 @@
 //! What a connection may use of the threads and the memory of its node, whatever its protocol.
 //!
-//! All connections with one access token share an [`TokenBudget`]. Each connection runs in
-//! [`ConnectionBudget::run`], which gives it [time](super::slice) and settles its [memory](super::memory)
-//! after each step. A protocol has three duties:
+//! Budgets have three scopes. Each connection has a [`ConnectionBudget`], all connections with one
+//! access token share a [`TokenBudget`], and all connections of a node share a [`NodeBudget`].
+//!
+//! Each connection runs in [`ConnectionBudget::run`], which gives it [time](super::slice) and
+//! reports its [memory](super::memory) after each [step](crate::step), that is, after each poll of
+//! its task. A protocol has three duties:
 //!
 //! - It runs its requests through [`ConnectionBudget::request`], which keeps the steps short.
 //! - It keeps a [`Charge`] for each buffer whose size the client decides, and sets the [`Phase`].
@@ -22,13 +25,16 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::memory::{Holding, HoldingId, Holdings, Phase, SMALL_BYTES, TOKEN_BYTES_MAX};
+use super::memory::{
+    EvictionKey, LargeConnection, LargeConnections, Phase, SMALL_BYTES, TOKEN_BYTES_MAX,
+};
 use super::slice::{Queue, Scheduler, Slices};
 use crate::step::STEP;
 
-/// About what a request takes while it is in progress, apart from its own bytes.
+/// The estimated memory overhead of a request in progress.
 const REQUEST_BYTES: usize = 4 << 10;
-/// Large requests begin no work beyond this. The rest is for renewals and releases.
+/// If the requests in progress of a token take more memory, its large connections cannot begin
+/// further changes. The rest of the limit is reserved for renewals and releases.
 pub(super) const WORK_BYTES_MAX: usize = TOKEN_BYTES_MAX[Phase::Working as usize] / 4 * 3;
 
 /// What the connections of one access token share at a node.
@@ -37,15 +43,16 @@ pub(crate) struct TokenBudget {
     slices: Slices,
     /// Its bytes in flight, for each [`Phase`].
     pub(crate) bytes: [AtomicUsize; 3],
-    /// Its connections that were closed to make room.
-    pub(crate) closed: AtomicU64,
-    /// Locked during a computation in this [`Lane`].
+    /// Its connections that were evicted because of a memory limit.
+    pub(crate) evicted: AtomicU64,
+    /// One mutex for each [`Lane`], which is held during a computation.
     lanes: [Arc<tokio::sync::Mutex<()>>; 4],
     /// Requests that were refused because of a limit or a quota.
     pub(crate) refused: AtomicU64,
 }
 
-/// A token has one computation of each kind at a time, so that its renewals wait for no other.
+/// A queue for computations on separate threads. A token runs one computation at a time in each
+/// lane, so its renewals do not wait for its scripts or reads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Lane {
     HighPriority,
@@ -58,8 +65,8 @@ pub(crate) enum Lane {
 #[derive(Debug, Default)]
 pub(crate) struct NodeBudget {
     scheduler: Scheduler,
-    holdings: Mutex<Holdings>,
-    /// For connections that have not shown an access token.
+    large_connections: Mutex<LargeConnections>,
+    /// For connections that have not authenticated yet.
     anonymous: Arc<TokenBudget>,
 }
 
@@ -67,14 +74,15 @@ pub(crate) struct NodeBudget {
 #[derive(Debug)]
 pub(crate) struct ConnectionBudget {
     node: Arc<NodeBudget>,
-    account: Mutex<Arc<TokenBudget>>,
+    token_budget: Mutex<Arc<TokenBudget>>,
     /// Whether the connection sends a stream of events or messages.
     pub(crate) is_stream: AtomicBool,
     pub(crate) phase: Mutex<Phase>,
     step_begun: Mutex<Instant>,
     /// The sum of its charges.
     held: AtomicUsize,
-    holding: Mutex<Option<HoldingId>>,
+    /// Its key in [`LargeConnections`], if it was large after its last step.
+    eviction_key: Mutex<Option<EvictionKey>>,
     /// Cancelled when the connection must be closed, to make room for others.
     pub(crate) closing: CancellationToken,
 }
@@ -90,49 +98,54 @@ impl ConnectionBudget {
     pub(crate) fn new(node: &Arc<NodeBudget>) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
-            account: Mutex::new(Arc::clone(&node.anonymous)),
+            token_budget: Mutex::new(Arc::clone(&node.anonymous)),
             is_stream: AtomicBool::new(false),
             phase: Mutex::new(Phase::Receiving),
             step_begun: Mutex::new(Instant::now()),
             held: AtomicUsize::new(0),
-            holding: Mutex::new(None),
+            eviction_key: Mutex::new(None),
             closing: CancellationToken::new(),
         })
     }
 
-    /// A budget for a task that works for all connections with the same account.
+    /// A budget for a task that works for all connections with the same access token.
     pub(crate) fn for_task(&self) -> Arc<Self> {
         let budget = Self::new(&self.node);
-        budget.assign(&self.account());
+        budget.assign(&self.token_budget());
         budget
     }
 
-    /// From now on, the connection uses this account. Returns whether it had another one. Its step
-    /// then ends, so that it does not work on at the cost of that one.
-    pub(super) fn assign(&self, account: &Arc<TokenBudget>) -> bool {
-        let before = std::mem::replace(&mut *self.account.lock(), Arc::clone(account));
-        let is_new = !Arc::ptr_eq(&before, account);
-        is_new.then(|| *self.step_begun.lock() -= STEP).is_some()
+    /// Assigns the connection to the budget of a token. Returns `true` if that is a change. The
+    /// current step then counts as used up, because its time is charged to the previous token.
+    pub(super) fn assign(&self, token_budget: &Arc<TokenBudget>) -> bool {
+        let before = std::mem::replace(&mut *self.token_budget.lock(), Arc::clone(token_budget));
+        let is_new = !Arc::ptr_eq(&before, token_budget);
+        if is_new {
+            *self.step_begun.lock() -= STEP;
+        }
+        is_new
     }
 
-    /// Runs the task of the connection, but only while its account has time left.
+    /// Runs the task of the connection, but only while the time slice of its token lasts.
     pub(crate) async fn run<T>(&self, mut task: Pin<&mut impl Future<Output = T>>) -> T {
-        let mut ran = None;
+        let mut last_started = None;
         let mut queue = Queue::Short;
         loop {
-            let account = self.account();
+            let token_budget = self.token_budget();
             let scheduler = &self.node.scheduler;
-            let slices = &account.slices;
-            let is_known = !Arc::ptr_eq(&account, &self.node.anonymous);
-            let is_shared = scheduler.record(is_known.then_some(slices));
+            let slices = &token_budget.slices;
+            let is_authenticated = !Arc::ptr_eq(&token_budget, &self.node.anonymous);
+            let is_shared = scheduler.record(is_authenticated.then_some(slices));
             if self.is_stream.load(Relaxed) {
                 queue = Queue::Streams;
             }
             let now = slices.wait(is_shared, queue).await;
             *self.step_begun.lock() = now;
             let polled = poll!(&mut task);
-            queue = slices.charge_step(now, ran.replace(now).filter(|_| !is_shared));
-            self.settle();
+            let previous = if is_shared { None } else { last_started };
+            queue = slices.charge_step(now, previous);
+            last_started = Some(now);
+            self.report_memory();
             if let Poll::Ready(output) = polled {
                 return output;
             }
@@ -142,11 +155,11 @@ impl ConnectionBudget {
 
     /// Lets other tasks run if the connection has used up its step.
     pub(crate) fn poll_step(&self, cx: &mut Context<'_>) -> Poll<()> {
-        match self.step_begun.lock().elapsed() < STEP {
-            true => Poll::Ready(()),
-            // Other than a task that wakes itself, this also lets the runtime look at the sockets.
-            false => pin!(yield_now()).poll(cx),
+        if self.step_begun.lock().elapsed() < STEP {
+            return Poll::Ready(());
         }
+        // Unlike a task that wakes itself, `yield_now` also lets the runtime poll for I/O.
+        pin!(yield_now()).poll(cx)
     }
 
     /// As [`Self::poll_step`].
@@ -154,7 +167,7 @@ impl ConnectionBudget {
         poll_fn(|cx| self.poll_step(cx)).await;
     }
 
-    /// Runs a request. After each of its waits, it continues only in a step that has time left.
+    /// Runs a request. Whenever it is woken, it first yields if the current step is used up.
     pub(crate) async fn request<T>(self: &Arc<Self>, request: impl Future<Output = T>) -> T {
         let mut request = pin!(request);
         let _charge = self.charge(REQUEST_BYTES);
@@ -182,17 +195,20 @@ impl ConnectionBudget {
         done
     }
 
-    /// Runs a computation on a separate thread, after those of the account in the same lane.
+    /// Runs a computation on a separate thread, after the earlier ones of the token in the same
+    /// lane.
     pub(crate) async fn compute<T: Send + 'static>(
         &self,
         lane: Lane,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let account = self.account();
-        let turn = Arc::clone(&account.lanes[lane as usize]).lock_owned().await;
+        let token_budget = self.token_budget();
+        let guard = Arc::clone(&token_budget.lanes[lane as usize])
+            .lock_owned()
+            .await;
         let computed = spawn_blocking(move || {
-            // If the client disconnects, the computation continues, and still has its turn.
-            let _turn = turn;
+            // If the client disconnects, the computation continues, and keeps the lane locked.
+            let _guard = guard;
             work()
         });
         computed.await.expect("the computation does not panic")
@@ -208,21 +224,24 @@ impl ConnectionBudget {
     /// Whether the connection may begin work that is neither a renewal nor a release.
     pub(super) fn has_room(&self) -> bool {
         let held = self.held.load(Relaxed);
-        let working = || self.account().bytes[Phase::Working as usize].load(Relaxed);
+        let working = || self.token_budget().bytes[Phase::Working as usize].load(Relaxed);
         held <= SMALL_BYTES || held + working() <= WORK_BYTES_MAX
     }
 
-    /// Tells the node what the connection holds now.
-    fn settle(&self) {
-        let (bytes, mut id) = (self.held.load(Relaxed), self.holding.lock());
-        if bytes <= SMALL_BYTES && id.is_none() {
+    /// Reports the memory of the connection to the node, which may then evict connections.
+    fn report_memory(&self) {
+        let bytes = self.held.load(Relaxed);
+        let mut key = self.eviction_key.lock();
+        if bytes <= SMALL_BYTES && key.is_none() {
             return;
         }
-        let mut holdings = self.node.holdings.lock();
-        id.take().and_then(|id| holdings.remove(id));
+        let mut large_connections = self.node.large_connections.lock();
+        if let Some(old) = key.take() {
+            large_connections.remove(old);
+        }
         if bytes > SMALL_BYTES && !self.closing.is_cancelled() {
-            *id = Some(holdings.add(Holding {
-                account: self.account(),
+            *key = Some(large_connections.add(LargeConnection {
+                token_budget: self.token_budget(),
                 bytes,
                 phase: *self.phase.lock(),
                 closing: self.closing.clone(),
@@ -230,14 +249,14 @@ impl ConnectionBudget {
         }
     }
 
-    fn account(&self) -> Arc<TokenBudget> {
-        Arc::clone(&self.account.lock())
+    fn token_budget(&self) -> Arc<TokenBudget> {
+        Arc::clone(&self.token_budget.lock())
     }
 }
 
 impl Drop for ConnectionBudget {
     fn drop(&mut self) {
-        self.settle();
+        self.report_memory();
     }
 }
 
@@ -248,22 +267,25 @@ impl Charge {
 
     /// Keeps the charge as long as this data exists, which for a response is until it is sent.
     pub(crate) fn until_dropped(self, data: Bytes) -> Bytes {
-        struct Charged(
-            Bytes,
-            #[expect(dead_code, reason = "it is only dropped")] Charge,
-        );
+        struct Charged {
+            data: Bytes,
+            _charge: Charge,
+        }
         impl AsRef<[u8]> for Charged {
             fn as_ref(&self) -> &[u8] {
-                &self.0
+                &self.data
             }
         }
-        Bytes::from_owner(Charged(data, self))
+        Bytes::from_owner(Charged {
+            data,
+            _charge: self,
+        })
     }
 
     /// Changes the amount.
     pub(crate) fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
-        // The sum wraps around if the amount falls.
+        // If the amount falls, the wrapping addition subtracts the difference.
         self.budget
             .held
             .fetch_add(bytes.wrapping_sub(before), Relaxed);

@@ -1,8 +1,8 @@
 //! Commits the operations of a client, if its token may use the session.
 //!
 //! A session can only be used with the token that it was opened with, and counts towards that
-//! token's quotas. These are part of the command, because only the state machine knows what other
-//! requests at the same time use.
+//! token's quotas. The quotas are part of the command, because only the state machine knows what
+//! concurrent requests use.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ use crate::service::{
     Acquired, Answer, Freshness, Key, Proposer, RenewedSession, Service, ServiceError,
 };
 
-/// So many copies of an operation exist until it is committed, for retries and in the queue.
+/// The number of copies of an operation that exist until it is committed, for retries and in the
+/// queue.
 const COPIES: usize = 3;
 
 /// A client that was authenticated.
@@ -25,7 +26,7 @@ const COPIES: usize = 3;
 pub(crate) struct Caller {
     pub(crate) service: Service,
     pub(crate) tenant: Tenant,
-    /// That of its connection.
+    /// The budget of its connection.
     pub(crate) budget: Arc<ConnectionBudget>,
     /// Whether an acquire may wait for its lock before it responds.
     pub(crate) may_wait: bool,
@@ -40,7 +41,7 @@ impl Caller {
         take: impl FnOnce(Outcome) -> Result<T, Outcome>,
     ) -> Result<Answer<T>, AccessError> {
         let (proposer, _charge) = self.admit(&op).await?;
-        self.note(self.service.commit(&proposer, key, op, take).await)
+        self.count_if_over_quota(self.service.commit(&proposer, key, op, take).await)
     }
 
     /// As [`Service::acquire`], after checking that the client may do this.
@@ -51,7 +52,7 @@ impl Caller {
     ) -> Result<Answer<Acquired>, AccessError> {
         let (proposer, _charge) = self.admit(&Op::Acquire(acquire.clone())).await?;
         let acquired = self.service.acquire(proposer, key, acquire, self.may_wait);
-        self.note(acquired.await)
+        self.count_if_over_quota(acquired.await)
     }
 
     /// As [`Service::renew`], for the sessions that the client may use. The others get `None`.
@@ -66,27 +67,32 @@ impl Caller {
         let token_id = self.tenant.token_id().unwrap_or_default();
         Ok(self.service.renew(token_id, &own).await?.map(|renewed| {
             let mut renewed = renewed.into_iter();
-            let row = |is_own: bool| is_own.then(|| renewed.next()).flatten();
-            allowed.into_iter().map(row).collect()
+            let mut rows = Vec::with_capacity(allowed.len());
+            for is_own in allowed {
+                let row = if is_own { renewed.next() } else { None };
+                rows.push(row);
+            }
+            rows
         }))
     }
 
     /// Counts the refusal of an operation, if it exceeds a quota.
-    fn note<T>(&self, done: Result<T, ServiceError>) -> Result<T, AccessError> {
-        if let Err(ServiceError::Refused { refusal, .. }) = &done
+    fn count_if_over_quota<T>(&self, result: Result<T, ServiceError>) -> Result<T, AccessError> {
+        if let Err(ServiceError::Refused { refusal, .. }) = &result
             && matches!(refusal, Refusal::Limit { limit } if limit.is_quota())
         {
             self.tenant.count_refusal();
         }
-        Ok(done?)
+        Ok(result?)
     }
 
     /// Checks that the client may use this session.
     pub(crate) async fn check_session(&self, session: SessionId) -> Result<(), AccessError> {
-        match self.may_use(&[session]).await?[0] {
-            true => Ok(()),
-            false => Err(AccessError::ForeignSession(session)),
+        let allowed = self.may_use(&[session]).await?;
+        if !allowed[0] {
+            return Err(AccessError::ForeignSession(session));
         }
+        Ok(())
     }
 
     /// For each session, whether the client may use it.
@@ -112,13 +118,11 @@ impl Caller {
 
     /// Checks that the token has memory for work other than renewals and releases.
     pub(crate) fn check_room(&self) -> Result<(), AccessError> {
-        if self.budget.has_room() {
-            Ok(())
-        } else {
-            Err(self
-                .tenant
-                .over_quota("bytes_in_flight", WORK_BYTES_MAX as u32))
+        if !self.budget.has_room() {
+            let bytes_max = WORK_BYTES_MAX as u32;
+            return Err(self.tenant.over_quota("bytes_in_flight", bytes_max));
         }
+        Ok(())
     }
 
     /// Checks that the client may send this operation now.
@@ -130,7 +134,7 @@ impl Caller {
             tenant.count_request()?;
             self.check_room()?;
         }
-        self.check_rights(&rules).await?;
+        self.check_permissions(&rules).await?;
         let proposer = Proposer {
             token_id: tenant.token_id().unwrap_or_default(),
             quotas: tenant.quotas(),
@@ -140,7 +144,7 @@ impl Caller {
     }
 
     /// Checks that the client may send an operation with these rules.
-    async fn check_rights(&self, rules: &Rules<'_>) -> Result<(), AccessError> {
+    async fn check_permissions(&self, rules: &Rules<'_>) -> Result<(), AccessError> {
         let (permission, session) = match rules.sender {
             Sender::Session(session) => (Permission::Lock, Some(session)),
             Sender::NewSession(_) => (Permission::Lock, None),

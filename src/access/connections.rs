@@ -12,7 +12,7 @@ use super::budget::{ConnectionBudget, NodeBudget};
 use crate::config::Limits;
 
 /// For connections without an access token, the limit per address is divided by this.
-const UNKNOWN_SHARE: usize = 8;
+const ANONYMOUS_SHARE: usize = 8;
 
 /// How many connections may exceed the total limit while those that they replace are being closed.
 const REPLACED_MAX: usize = 64;
@@ -22,7 +22,7 @@ const REPLACED_MAX: usize = 64;
 pub(crate) struct Connections {
     pub(crate) limits: Limits,
     counts: Mutex<Counts>,
-    resources: Arc<NodeBudget>,
+    node_budget: Arc<NodeBudget>,
 }
 
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ struct Counts {
     /// The number of the newest connection.
     newest: u64,
     /// The addresses of clients that have not sent an access token yet, oldest connection first.
-    unknown: BTreeMap<u64, IpAddr>,
+    anonymous: BTreeMap<u64, IpAddr>,
 }
 
 /// The open connections from one address.
@@ -41,14 +41,14 @@ struct AddressCounts {
     open: usize,
     /// Those of clients that have not sent an access token yet, oldest first, with
     /// [`ConnectionBudget::closing`].
-    unknown: BTreeMap<u64, CancellationToken>,
+    anonymous: BTreeMap<u64, CancellationToken>,
 }
 
 impl Counts {
     /// Records that a connection is closed, or that its client has sent an access token.
-    fn forget_unknown(&mut self, number: u64) -> Option<CancellationToken> {
-        let address = self.unknown.remove(&number)?;
-        self.by_address.get_mut(&address)?.unknown.remove(&number)
+    fn forget_anonymous(&mut self, number: u64) -> Option<CancellationToken> {
+        let address = self.anonymous.remove(&number)?;
+        self.by_address.get_mut(&address)?.anonymous.remove(&number)
     }
 }
 
@@ -66,7 +66,7 @@ impl Connections {
         Self {
             limits,
             counts: Mutex::default(),
-            resources: Arc::default(),
+            node_budget: Arc::default(),
         }
     }
 
@@ -75,8 +75,7 @@ impl Connections {
         self.counts.lock().total
     }
 
-    /// Counts a connection, or returns the name of the limit that is reached. `is_known` is `true`
-    /// if the client needs no access token.
+    /// Counts a connection, or returns the name of the limit that is reached.
     ///
     /// If there are too many connections, in total or without an access token from one address, the
     /// new one replaces the oldest one without a token. Most clients send their token immediately,
@@ -84,7 +83,7 @@ impl Connections {
     pub(crate) fn admit(
         self: &Arc<Self>,
         from: IpAddr,
-        is_known: bool,
+        needs_no_token: bool,
     ) -> Result<Admitted, &'static str> {
         // A single machine can usually choose any address of its IPv6 subnet, so the whole subnet
         // counts as one address.
@@ -94,33 +93,39 @@ impl Connections {
         };
         let mut counts = self.counts.lock();
         let here = counts.by_address.get(&address);
-        let most = self.limits.connections_per_address_max;
-        if here.is_some_and(|here| here.open >= most) {
+        let per_address_max = self.limits.connections_per_address_max;
+        if here.is_some_and(|here| here.open >= per_address_max) {
             return Err("connections_per_address");
         }
         if counts.total >= self.limits.connections_max + REPLACED_MAX {
             return Err("connections");
         }
-        let unknown_here = here.map(|here| &here.unknown).filter(|_| !is_known);
-        let unknown_here = unknown_here.filter(|all| all.len() >= most.div_ceil(UNKNOWN_SHARE));
-        let oldest_here = unknown_here.and_then(|all| all.keys().next());
-        let replaced = match oldest_here {
-            None if counts.total < self.limits.connections_max => None,
-            None => Some(*counts.unknown.keys().next().ok_or("connections")?),
-            oldest => oldest.copied(),
+        let anonymous_max = per_address_max.div_ceil(ANONYMOUS_SHARE);
+        let oldest_here = match here {
+            Some(here) if !needs_no_token && here.anonymous.len() >= anonymous_max => {
+                here.anonymous.keys().next().copied()
+            }
+            _ => None,
         };
-        if let Some(closing) = replaced.and_then(|oldest| counts.forget_unknown(oldest)) {
+        let replaced = match oldest_here {
+            Some(oldest) => Some(oldest),
+            None if counts.total < self.limits.connections_max => None,
+            None => Some(*counts.anonymous.keys().next().ok_or("connections")?),
+        };
+        if let Some(oldest) = replaced
+            && let Some(closing) = counts.forget_anonymous(oldest)
+        {
             closing.cancel();
         }
         counts.total += 1;
         counts.newest += 1;
         let number = counts.newest;
-        let budget = ConnectionBudget::new(&self.resources);
+        let budget = ConnectionBudget::new(&self.node_budget);
         let here = counts.by_address.entry(address).or_default();
         here.open += 1;
-        if !is_known {
-            here.unknown.insert(number, budget.closing.clone());
-            counts.unknown.insert(number, address);
+        if !needs_no_token {
+            here.anonymous.insert(number, budget.closing.clone());
+            counts.anonymous.insert(number, address);
         }
         drop(counts);
         Ok(Admitted {
@@ -135,9 +140,10 @@ impl Connections {
 impl Admitted {
     /// Records that the client has sent an access token.
     pub(crate) fn identify(&self, tenant: &Tenant) {
-        // Each request calls this, but few change the account.
-        if self.budget.assign(tenant.account()) {
-            self.connections.counts.lock().forget_unknown(self.number);
+        // Each request calls this, so the mutex is only locked if the token has changed.
+        let has_changed = self.budget.assign(tenant.budget());
+        if has_changed {
+            self.connections.counts.lock().forget_anonymous(self.number);
         }
     }
 }
@@ -145,7 +151,7 @@ impl Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         let mut counts = self.connections.counts.lock();
-        counts.forget_unknown(self.number);
+        counts.forget_anonymous(self.number);
         counts.total -= 1;
         if let Some(here) = counts.by_address.get_mut(&self.address) {
             here.open -= 1;
@@ -171,7 +177,8 @@ mod tests {
     #[test]
     fn connections_are_counted_by_address_until_dropped() {
         let connections = with_limits(3, 2);
-        let [one, two] = ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse::<IpAddr>().unwrap());
+        let one: IpAddr = "10.0.0.1".parse().unwrap();
+        let two: IpAddr = "10.0.0.2".parse().unwrap();
         let mapped = "::ffff:10.0.0.1".parse().unwrap();
         let first = connections.admit(one, true).unwrap();
         let _second = connections.admit(mapped, true).unwrap();

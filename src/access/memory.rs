@@ -1,9 +1,9 @@
 //! Limits the bytes in flight: the memory for requests and for replies that are not sent yet.
 //!
 //! Nothing waits for memory, because then a client that reads no replies would block the renewals
-//! of others with its token. Instead, the node closes the connection that has been idle for the
+//! of others with its token. Instead, the node evicts the connection that has been idle for the
 //! longest time, much as Redis does with `maxmemory-clients`. Each [`Phase`] has its own limit, so
-//! that neither unread replies nor work displace a request that is just arriving.
+//! that neither unread replies nor requests in progress evict a request that is just arriving.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,13 +13,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::TokenBudget;
 
-/// What a connection can hold without being counted. The limit of connections bounds that.
+/// A connection that holds at most this much is not counted. The connection limit bounds the memory
+/// of such connections.
 pub(super) const SMALL_BYTES: usize = 16 << 10;
-/// The most that the other connections of a token hold in each phase, and those of a node in all.
+/// The limit for the large connections of a token together, for each [`Phase`].
 pub(super) const TOKEN_BYTES_MAX: [usize; 3] = [32 << 20, 64 << 20, 32 << 20];
+/// The limit for all large connections of a node together.
 const NODE_BYTES_MAX: usize = 256 << 20;
 
-/// What a connection waits for.
+/// What a connection is doing: receiving a request, working on it, or sending the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     Receiving,
@@ -29,76 +31,80 @@ pub(crate) enum Phase {
 
 /// A connection that holds more than [`SMALL_BYTES`].
 #[derive(Debug)]
-pub(super) struct Holding {
-    pub(super) account: Arc<TokenBudget>,
+pub(super) struct LargeConnection {
+    pub(super) token_budget: Arc<TokenBudget>,
     pub(super) phase: Phase,
     pub(super) bytes: usize,
     pub(super) closing: CancellationToken,
 }
 
-/// Orders the holdings by the address of their account, their phase, and their last activity.
-pub(super) type HoldingId = (usize, Phase, u64);
-
-/// The holdings of a node.
-#[derive(Debug, Default)]
-pub(super) struct Holdings {
-    rows: BTreeMap<HoldingId, Holding>,
-    bytes: usize,
-    newest: u64,
+/// Groups connections by token and phase. In a group, the least recently active one comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct EvictionKey {
+    /// The memory address of the [`TokenBudget`].
+    token: usize,
+    phase: Phase,
+    sequence: u64,
 }
 
-impl Holding {
-    /// The bytes of all connections with its account and in its phase.
+/// The large connections of a node. Each is removed and added again after each of its steps.
+#[derive(Debug, Default)]
+pub(super) struct LargeConnections {
+    rows: BTreeMap<EvictionKey, LargeConnection>,
+    bytes: usize,
+    last_sequence: u64,
+}
+
+impl LargeConnection {
+    /// The bytes of all large connections with the same token and phase.
     fn total(&self) -> &AtomicUsize {
-        &self.account.bytes[self.phase as usize]
+        &self.token_budget.bytes[self.phase as usize]
     }
 }
 
-impl Holdings {
-    /// Adds a holding, and closes connections if there is no room for it.
-    pub(super) fn add(&mut self, holding: Holding) -> HoldingId {
-        let mut total = holding.total().fetch_add(holding.bytes, Relaxed) + holding.bytes;
-        self.bytes += holding.bytes;
-        self.newest += 1;
-        let id = (
-            Arc::as_ptr(&holding.account).addr(),
-            holding.phase,
-            self.newest,
-        );
-        self.rows.insert(id, holding);
-        while total > TOKEN_BYTES_MAX[id.1 as usize] {
-            total -= self.close_oldest(id);
+impl LargeConnections {
+    /// Adds a connection, and then evicts connections until no limit is exceeded.
+    pub(super) fn add(&mut self, connection: LargeConnection) -> EvictionKey {
+        let mut total = connection.total().fetch_add(connection.bytes, Relaxed) + connection.bytes;
+        self.bytes += connection.bytes;
+        self.last_sequence += 1;
+        let key = EvictionKey {
+            token: Arc::as_ptr(&connection.token_budget).addr(),
+            phase: connection.phase,
+            sequence: self.last_sequence,
+        };
+        self.rows.insert(key, connection);
+        while total > TOKEN_BYTES_MAX[key.phase as usize] {
+            total -= self.evict_oldest(key);
         }
         while self.bytes > NODE_BYTES_MAX {
-            let largest = self
+            let (&in_largest_group, _) = self
                 .rows
                 .iter()
-                .max_by_key(|(_, it)| it.total().load(Relaxed));
-            self.close_oldest(*largest.expect("a connection holds the bytes").0);
+                .max_by_key(|(_, it)| it.total().load(Relaxed))
+                .expect("a connection holds the bytes");
+            self.evict_oldest(in_largest_group);
         }
-        id
+        key
     }
 
-    /// Removes a holding. `None` if its connection was closed to make room.
-    pub(super) fn remove(&mut self, id: HoldingId) -> Option<Holding> {
-        let holding = self.rows.remove(&id)?;
-        holding.total().fetch_sub(holding.bytes, Relaxed);
-        self.bytes -= holding.bytes;
-        Some(holding)
+    /// Removes a connection. `None` if it was evicted.
+    pub(super) fn remove(&mut self, key: EvictionKey) -> Option<LargeConnection> {
+        let connection = self.rows.remove(&key)?;
+        connection.total().fetch_sub(connection.bytes, Relaxed);
+        self.bytes -= connection.bytes;
+        Some(connection)
     }
 
-    /// Closes the longest idle connection with this account and phase. Returns what it has held.
-    fn close_oldest(&mut self, (account, phase, _): HoldingId) -> usize {
-        let oldest = self
-            .rows
-            .range((account, phase, 0)..)
-            .next()
-            .map(|(id, _)| *id);
+    /// Closes the least recently active connection in the group of this key. Returns its bytes.
+    fn evict_oldest(&mut self, key: EvictionKey) -> usize {
+        let group_start = EvictionKey { sequence: 0, ..key };
+        let oldest = self.rows.range(group_start..).next().map(|(key, _)| *key);
         let oldest = oldest
-            .and_then(|id| self.remove(id))
+            .and_then(|key| self.remove(key))
             .expect("a connection holds the bytes");
         oldest.closing.cancel();
-        oldest.account.closed.fetch_add(1, Relaxed);
+        oldest.token_budget.evicted.fetch_add(1, Relaxed);
         oldest.bytes
     }
 }

@@ -1,4 +1,4 @@
-//! Limits how often something happens: requests, and lines in the log about denied ones.
+//! Rate limits: for requests, and for log lines about denied requests.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -8,33 +8,44 @@ use tokio::time::Instant;
 /// The most denied requests that are logged in a second, so that they cannot fill the disk.
 const LOGGED_PER_SECOND: u32 = 100;
 
-/// A token bucket that holds a second's worth: how much of it was used, and when.
+/// A token bucket that allows a burst of up to one second's requests.
 #[derive(Debug, Default)]
-pub(super) struct Rate(Mutex<Option<(f64, Instant)>>);
+pub(super) struct RateLimiter {
+    /// How much of the capacity was used after the last successful call, and the time of that call.
+    last: Mutex<Option<(f64, Instant)>>,
+}
 
-impl Rate {
-    /// Counts one more. Returns `false` if that would exceed the rate.
+impl RateLimiter {
+    /// Takes one unit from the bucket. Returns `false` if that would exceed the rate.
     pub(super) fn take(&self, per_second: u32) -> bool {
-        let (mut last, now, most) = (self.0.lock(), Instant::now(), f64::from(per_second));
-        let used = last.map_or(0.0, |(used, at)| used - (now - at).as_secs_f64() * most);
+        let mut last = self.last.lock();
+        let now = Instant::now();
+        let rate = f64::from(per_second);
+        let used = last.map_or(0.0, |(used, at)| used - (now - at).as_secs_f64() * rate);
         let used = used.max(0.0) + 1.0;
-        (used <= most).then(|| *last = Some((used, now))).is_some()
+        if used > rate {
+            return false;
+        }
+        *last = Some((used, now));
+        true
     }
 }
 
 /// Counts denied requests, and those that were not logged.
 #[derive(Debug, Default)]
-pub(crate) struct Denied(Rate, AtomicU32);
+pub(crate) struct Denied {
+    logged: RateLimiter,
+    left_out: AtomicU32,
+}
 
 impl Denied {
     /// Counts a denied request. Returns `None` if it must not be logged, and otherwise how many
     /// requests directly before it were not logged.
     pub(crate) fn count(&self) -> Option<u32> {
-        let Self(rate, left_out) = self;
-        if rate.take(LOGGED_PER_SECOND) {
-            return Some(left_out.swap(0, Relaxed));
+        if self.logged.take(LOGGED_PER_SECOND) {
+            return Some(self.left_out.swap(0, Relaxed));
         }
-        left_out.fetch_add(1, Relaxed);
+        self.left_out.fetch_add(1, Relaxed);
         None
     }
 }

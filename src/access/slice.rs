@@ -1,4 +1,5 @@
-//! Divides the time of a node's threads between its clients.
+//! Divides the time of a node's threads between its clients. In this module, a *client* is all
+//! connections with one access token.
 //!
 //! The runtime runs ready tasks in turn, and each connection is a task. So a client with a hundred
 //! busy connections would run a hundred times before each step of another client's request, and
@@ -12,8 +13,8 @@
 //! during an attack, but ordinary clients that send batches would pay for them all the time.
 //!
 //! A client has three queues for its slice, which take turns. Event streams and connections with
-//! much work keep theirs full. If the others were in the same one, each step of a renewal would
-//! wait for all of these.
+//! long steps keep their queues full. With a single queue, each step of a renewal would wait for
+//! all of them.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -24,7 +25,9 @@ use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
+/// The length of a slice while several tokens use the node.
 const SHARED_SLICE: Duration = Duration::from_millis(1);
+/// The length of a slice while only one token uses the node.
 const ALONE_SLICE: Duration = Duration::from_millis(10);
 /// For how long a node counts as shared after it has switched from one token to another.
 const SHARED_FOR: Duration = Duration::from_secs(1);
@@ -37,7 +40,7 @@ pub(super) struct Slices {
     queues: [OnceLock<Semaphore>; 3],
 }
 
-/// Where a connection waits for time.
+/// Where a connection waits for the next slice.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Queue {
     Short,
@@ -61,25 +64,36 @@ impl Default for Slice {
     }
 }
 
-/// The address of the client that ran last on a node, and when it took over from another one.
+/// Detects whether several clients share the node.
 #[derive(Debug, Default)]
-pub(super) struct Scheduler(Mutex<(Option<usize>, Option<Instant>)>);
+pub(super) struct Scheduler(Mutex<LastClient>);
+
+/// The client that ran last.
+#[derive(Debug, Default)]
+struct LastClient {
+    /// The memory address of its [`Slices`].
+    id: Option<usize>,
+    /// When it took over from another client.
+    switched_at: Option<Instant>,
+}
 
 impl Scheduler {
     /// Records that a client uses the node. Returns whether the node is shared.
     pub(super) fn record(&self, client: Option<&Slices>) -> bool {
-        let (last, switched) = &mut *self.0.lock();
-        if let Some(client) = client.map(|client| std::ptr::from_ref(client).addr())
-            && last.replace(client).is_some_and(|last| last != client)
-        {
-            *switched = Some(Instant::now());
+        let mut last = self.0.lock();
+        if let Some(client) = client {
+            let id = std::ptr::from_ref(client).addr();
+            if last.id.is_some_and(|last_id| last_id != id) {
+                last.switched_at = Some(Instant::now());
+            }
+            last.id = Some(id);
         }
-        switched.is_some_and(|at| at.elapsed() < SHARED_FOR)
+        last.switched_at.is_some_and(|at| at.elapsed() < SHARED_FOR)
     }
 }
 
 impl Slices {
-    /// Waits until a connection may run. Returns the time.
+    /// Waits until a connection may run. Returns the current time.
     pub(super) async fn wait(&self, is_shared: bool, queue: Queue) -> Instant {
         let length = if is_shared { SHARED_SLICE } else { ALONE_SLICE };
         let queue = &self.queues[queue as usize];
@@ -107,14 +121,14 @@ impl Slices {
         }
     }
 
-    /// Counts the time since a connection has `started` to run. If it also ran `before` in this
-    /// slice, all other tasks have had their turn in between, so a new slice has begun. Returns
-    /// its queue for the next step.
-    pub(super) fn charge_step(&self, started: Instant, before: Option<Instant>) -> Queue {
+    /// Charges the time since `started` to the slice, and returns the queue for the connection's
+    /// next step. `previous` is the start of its previous step. If that was in the same slice, all
+    /// other tasks have run in between, so a new slice begins.
+    pub(super) fn charge_step(&self, started: Instant, previous: Option<Instant>) -> Queue {
         // A step takes longer only if the whole process was paused.
         let used = started.elapsed().min(ALONE_SLICE);
         let mut slice = self.current.lock();
-        if before.is_some_and(|before| before >= slice.begun) {
+        if previous.is_some_and(|previous| previous >= slice.begun) {
             slice.begun = started;
             slice.used = Duration::ZERO;
         }

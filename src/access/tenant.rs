@@ -7,7 +7,7 @@ use lockring_core::{Reason, TokenId, Usage, limits};
 
 use super::AccessError;
 use super::budget::TokenBudget;
-use super::rate::Rate;
+use super::rate::RateLimiter;
 use crate::config::{Pattern, Permission, Token};
 
 #[derive(Debug)]
@@ -15,8 +15,8 @@ struct Shared {
     token: Token,
     /// `None` if no tokens are configured.
     token_id: Option<TokenId>,
-    requests: Rate,
-    account: Arc<TokenBudget>,
+    requests: RateLimiter,
+    budget: Arc<TokenBudget>,
 }
 
 /// All clients with the same access token, or all clients if no tokens are configured.
@@ -56,8 +56,8 @@ impl Tenant {
         Self(Arc::new(Shared {
             token,
             token_id,
-            requests: Rate::default(),
-            account: Arc::default(),
+            requests: RateLimiter::default(),
+            budget: Arc::default(),
         }))
     }
 
@@ -65,7 +65,7 @@ impl Tenant {
         &self.0.token
     }
 
-    /// Whether both are the same.
+    /// Whether both are clones of the same tenant. A token that is changed gets a new tenant.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -91,11 +91,10 @@ impl Tenant {
         permission: Permission,
         on: AccessScope<'_>,
     ) -> Result<(), AccessError> {
-        if self.0.may(permission, on) {
-            Ok(())
-        } else {
-            Err(self.forbidden(permission, on))
+        if !self.0.may(permission, on) {
+            return Err(self.forbidden(permission, on));
         }
+        Ok(())
     }
 
     /// What the client may read among the locks with this prefix: patterns in the order of the
@@ -133,31 +132,32 @@ impl Tenant {
     /// Checks that the client may read all locks with this prefix.
     pub(crate) fn check_prefix(&self, prefix: &str) -> Result<(), AccessError> {
         let all = Pattern(format!("{prefix}*"));
-        if self.readable_locks(prefix) == [all.clone()] {
-            Ok(())
-        } else {
-            Err(self.forbidden(Permission::Read, AccessScope::Lock(&all.0)))
+        if self.readable_locks(prefix) != [all.clone()] {
+            return Err(self.forbidden(Permission::Read, AccessScope::Lock(&all.0)));
         }
+        Ok(())
     }
 
     /// Counts a request. Fails if the token has no requests left in this second.
     pub(crate) fn count_request(&self) -> Result<(), AccessError> {
         let rate = self.0.token.quotas.requests_per_second;
-        if rate == u32::MAX || self.0.requests.take(rate) {
-            Ok(())
-        } else {
-            Err(self.over_quota("requests_per_second", rate))
+        if rate == u32::MAX {
+            return Ok(());
         }
+        if !self.0.requests.take(rate) {
+            return Err(self.over_quota("requests_per_second", rate));
+        }
+        Ok(())
     }
 
     /// What its connections share at this node.
-    pub(crate) fn account(&self) -> &Arc<TokenBudget> {
-        &self.0.account
+    pub(crate) fn budget(&self) -> &Arc<TokenBudget> {
+        &self.0.budget
     }
 
     /// Counts a request that was refused because of a limit or a quota.
     pub(super) fn count_refusal(&self) {
-        self.0.account.refused.fetch_add(1, Ordering::Relaxed);
+        self.0.budget.refused.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn over_quota(&self, quota: &'static str, most: u32) -> AccessError {

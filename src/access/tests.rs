@@ -14,9 +14,9 @@ use super::budget::{Charge, ConnectionBudget, Lane, NodeBudget, TokenBudget};
 use super::slice::Slices;
 use crate::step::STEP;
 
-fn connect(node: &Arc<NodeBudget>, account: &Arc<TokenBudget>) -> Arc<ConnectionBudget> {
+fn connect(node: &Arc<NodeBudget>, token: &Arc<TokenBudget>) -> Arc<ConnectionBudget> {
     let budget = ConnectionBudget::new(node);
-    budget.assign(account);
+    budget.assign(token);
     budget
 }
 
@@ -24,13 +24,13 @@ fn connect(node: &Arc<NodeBudget>, account: &Arc<TokenBudget>) -> Arc<Connection
 /// That task is a connection of the same client if `is_request` is `true`.
 async fn steps_meanwhile(
     node: &Arc<NodeBudget>,
-    account: &Arc<TokenBudget>,
+    token: &Arc<TokenBudget>,
     is_request: bool,
 ) -> u64 {
     let steps = Arc::new(AtomicU64::new(0));
     let mut connections = JoinSet::new();
     for _ in 0..100 {
-        let budget = connect(node, account);
+        let budget = connect(node, token);
         let steps = Arc::clone(&steps);
         budget.is_stream.store(true, Relaxed);
         let work = async move {
@@ -42,7 +42,7 @@ async fn steps_meanwhile(
         };
         connections.spawn(async move { budget.run(pin!(work)).await });
     }
-    let budget = connect(node, account);
+    let budget = connect(node, token);
     let counted = Arc::clone(&steps);
     let work = async move {
         for _ in 0..5 {
@@ -63,7 +63,9 @@ async fn steps_meanwhile(
 
 #[tokio::test]
 async fn client_with_many_busy_connections_lets_other_tasks_run() {
-    let (node, first, second) = Default::default();
+    let node = Arc::default();
+    let first = Arc::default();
+    let second = Arc::default();
     let alone = steps_meanwhile(&node, &first, false).await;
     assert!(alone <= 70, "{alone}");
     let shared = steps_meanwhile(&node, &second, false).await;
@@ -85,15 +87,21 @@ async fn long_step_causes_no_pause_beside_another_token() {
     assert_eq!(slices.wait(true, queue).await, begun + STEP);
 }
 
-type Holder = (Arc<ConnectionBudget>, Charge);
+struct Connection {
+    budget: Arc<ConnectionBudget>,
+    _charge: Charge,
+}
 
-/// A connection that holds so many KiB.
-fn hold(node: &Arc<NodeBudget>, account: &Arc<TokenBudget>, phase: Phase, kib: usize) -> Holder {
-    let budget = connect(node, account);
+/// A connection that holds this many KiB.
+fn hold(node: &Arc<NodeBudget>, token: &Arc<TokenBudget>, phase: Phase, kib: usize) -> Connection {
+    let budget = connect(node, token);
     *budget.phase.lock() = phase;
     let charge = budget.charge(kib << 10);
     budget.run(pin!(async {})).now_or_never().unwrap();
-    (budget, charge)
+    Connection {
+        budget,
+        _charge: charge,
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,10 +110,13 @@ async fn full_token_loses_its_longest_idle_large_connection_in_the_same_phase() 
     let own = Arc::default();
     let foreign = hold(&node, &Arc::default(), Sending, 15_000);
     let arriving = hold(&node, &own, Receiving, 15_000);
-    let [small, busy, idle] = [16, 15_000, 15_000].map(|kib| hold(&node, &own, Sending, kib));
-    busy.0.run(pin!(async {})).await;
+    let small = hold(&node, &own, Sending, 16);
+    let busy = hold(&node, &own, Sending, 15_000);
+    let idle = hold(&node, &own, Sending, 15_000);
+    busy.budget.run(pin!(async {})).await;
     let new = hold(&node, &own, Sending, 15_000);
-    let closed = [foreign, arriving, small, busy, idle, new].map(|it| it.0.closing.is_cancelled());
+    let closed =
+        [foreign, arriving, small, busy, idle, new].map(|it| it.budget.closing.is_cancelled());
     assert_eq!(closed, [false, false, false, false, true, false]);
     assert!(own.bytes.iter().all(|bytes| bytes.load(Relaxed) == 0));
 }
@@ -115,7 +126,7 @@ async fn full_node_closes_connections_of_the_largest_token() {
     let node = Arc::default();
     let kib = [1_000, 60_000, 61_000, 60_000, 60_000, 60_000];
     let all = kib.map(|kib| hold(&node, &Arc::default(), Working, kib));
-    let closed = all.map(|it| it.0.closing.is_cancelled());
+    let closed = all.map(|it| it.budget.closing.is_cancelled());
     assert_eq!(closed, [false, false, true, false, false, false]);
 }
 
@@ -123,8 +134,10 @@ async fn full_node_closes_connections_of_the_largest_token() {
 async fn busy_token_can_begin_only_small_requests() {
     let node = Arc::default();
     let own = Arc::default();
-    let [_busy, small, large] = [50_000, 16, 100].map(|kib| hold(&node, &own, Working, kib));
-    assert!(small.0.has_room() && !large.0.has_room());
+    let _busy = hold(&node, &own, Working, 50_000);
+    let small = hold(&node, &own, Working, 16);
+    let large = hold(&node, &own, Working, 100);
+    assert!(small.budget.has_room() && !large.budget.has_room());
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Access tokens, each of which makes its clients a tenant.
+//! Authentication: finds the [`Tenant`] of an access token.
 //!
 //! A client sends a token, or a TLS certificate that stands for it. [`Tenant::check`] checks that
 //! the token has the permission for a lock or a ring, and [`super::caller`] checks sessions and
@@ -44,7 +44,8 @@ impl Tokens {
         self.tenants.is_empty()
     }
 
-    /// Keeps the tenants of unchanged tokens, so that their requests and streams still count.
+    /// Keeps the tenants of unchanged tokens, so that their rate limits, budgets and open streams
+    /// are not reset.
     pub(super) fn keep_unchanged(&mut self, old: &Self) {
         self.anyone = old.anyone.clone();
         for tenant in &mut self.tenants {
@@ -72,6 +73,7 @@ impl Tokens {
         if self.tenants.is_empty() {
             return Some(self.anyone.clone());
         }
+        // A client without a token now needs one.
         tenant.token_id()?;
         let has_same_token = |new: &&Tenant| {
             let new = new.token();

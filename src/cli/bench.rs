@@ -50,10 +50,10 @@ enum Workload {
     Read,
 }
 
-/// The sessions are not renewed. If the program is killed, they end this long after its last work.
-const TTL_RESERVE: Duration = Duration::from_secs(60);
-/// So many sessions are opened or closed at once. Each takes a commit.
-const AT_ONCE: usize = 64;
+/// The sessions are not renewed, so their TTL is the duration of the benchmark plus this margin.
+const TTL_MARGIN: Duration = Duration::from_secs(60);
+/// How many sessions are opened or closed concurrently. Each takes a commit.
+const SESSION_CONCURRENCY: usize = 64;
 
 impl Bench {
     pub(super) fn run(self) -> anyhow::Result<()> {
@@ -76,9 +76,11 @@ impl Bench {
         let _progress = print::progress(format_args!("measuring for {time:?}"));
         let open = async |_| {
             let connection = lockring_load::connect(&nodes, token.as_deref()).await?;
-            Direct::open(connection, time + TTL_RESERVE).await
+            Direct::open(connection, time + TTL_MARGIN).await
         };
-        let workers = stream::iter(0..self.workers).map(open).buffered(AT_ONCE);
+        let workers = stream::iter(0..self.workers)
+            .map(open)
+            .buffered(SESSION_CONCURRENCY);
         let workers: Vec<_> = workers.try_collect().await?;
         let sessions: Vec<_> = workers.iter().map(Direct::session).collect();
         let work = match self.workload {
@@ -90,7 +92,9 @@ impl Bench {
         let figures = lockring_load::measure(workers, work, &prefix, &self.pids, time).await;
         let client = self.options.client()?;
         let close = async |session| client.close_session(session).await.map(drop);
-        let closed = stream::iter(sessions).map(close).buffered(AT_ONCE);
+        let closed = stream::iter(sessions)
+            .map(close)
+            .buffered(SESSION_CONCURRENCY);
         let closed = closed.try_collect::<()>().await;
         closed.context("cannot close the sessions")?;
         figures

@@ -52,13 +52,15 @@ impl Cert {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = dir.join("ca.pem");
         let key_path = dir.join("ca.key");
-        let issuer = match (path.exists(), key_path.exists()) {
-            (true, true) => read_authority(&path, &key_path)?,
-            (false, false) => create_authority(&path, &key_path)?,
-            _ => {
-                let message = format!("{} has only one of ca.pem and ca.key", dir.display());
-                return Err(Exit::usage(message).into());
-            }
+        let has_authority = path.exists();
+        if has_authority != key_path.exists() {
+            let message = format!("{} has only one of ca.pem and ca.key", dir.display());
+            return Err(Exit::usage(message).into());
+        }
+        let issuer = if has_authority {
+            read_authority(&path, &key_path)?
+        } else {
+            create_authority(&path, &key_path)?
         };
         for node in &self.nodes {
             let names: Vec<String> = node.split(',').map(str::to_owned).collect();
@@ -124,7 +126,7 @@ fn read_authority(path: &Path, key_path: &Path) -> anyhow::Result<Issuer<'static
     Issuer::from_ca_cert_der(&certificate, key).with_context(|| unusable(path))
 }
 
-/// Replaces a file in one step, so that a node never reads an incomplete file. Other users cannot
+/// Replaces a file atomically, so that a node never reads an incomplete file. Other users cannot
 /// read the file.
 pub(super) fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
     let unfinished = path.with_added_extension("new");

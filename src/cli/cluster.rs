@@ -15,9 +15,10 @@ use super::{duration, print};
 const CHECKS_MAX: u32 = 2;
 /// Time between these checks. An election takes less than a second.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a change waits until a member answers. DNS caches keep a missing name for 30 s.
-const MEMBER_WITHIN: Duration = Duration::from_secs(60);
-/// Time limit of a transfer of leadership. It takes a few seconds on slow disks.
+/// How long a membership change waits until a member responds. DNS caches keep a negative result
+/// for 30 s.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of a leadership transfer. It takes a few seconds on slow disks.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Exit code if the cluster has no leader or no majority.
 const UNAVAILABLE: u8 = 5;
@@ -138,14 +139,15 @@ impl Cluster {
             Command::Add(add) => add.run().await,
             Command::Replace(replace) => replace.run().await,
             Command::Remove(Remove { id, options }) => {
-                require_majority(&any_report(&options, MEMBER_WITHIN).await?)?;
+                require_majority(&any_report(&options, MEMBER_TIMEOUT).await?)?;
                 let client = options.endpoints.client_for_long_calls()?;
                 print_cluster(&client.admin().remove_node(id).await?, options.json)
             }
             Command::Transfer(Transfer { to, options }) => {
-                // If an attempt is given up too early, the next one transfers leadership again.
-                let client =
-                    (options.endpoints).client_with_timeouts(TRANSFER_TIMEOUT, TRANSFER_TIMEOUT)?;
+                // If an attempt times out too early, the next one transfers leadership again.
+                let client = options
+                    .endpoints
+                    .client_with_timeouts(TRANSFER_TIMEOUT, TRANSFER_TIMEOUT)?;
                 let transferred = client.admin().transfer_leader(to).await?;
                 let text = format!("node {} is the leader", transferred.leader);
                 options.print(&transferred, |_| print::line(text))
@@ -192,7 +194,8 @@ async fn report_of(url: &str, options: &CallOptions) -> Option<wire::Cluster> {
 }
 
 /// The cluster as one of its members reports it. A node that waits to be added answers as well, but
-/// lists no nodes. That counts only if all endpoints say so: a member may be starting.
+/// lists no nodes. Such an empty report is returned only if all endpoints send one, because an
+/// endpoint that does not respond may be a member that is starting.
 async fn any_report(options: &CallOptions, within: Duration) -> anyhow::Result<wire::Cluster> {
     let report = options.client()?.admin().cluster().await?;
     let urls = &options.endpoints.urls;
@@ -246,10 +249,12 @@ fn print_cluster(cluster: &wire::Cluster, json: bool) -> anyhow::Result<()> {
             NodeRole::Learner => "learner",
             _ => "other",
         };
-        let state = match (node.reachable, node.unreachable_ms) {
-            (true, _) => "up".to_owned(),
-            (false, Some(ms)) => format!("down for {}", duration::format(ms)),
-            (false, None) => "no response".to_owned(),
+        let state = if node.reachable {
+            "up".to_owned()
+        } else if let Some(ms) = node.unreachable_ms {
+            format!("down for {}", duration::format(ms))
+        } else {
+            "no response".to_owned()
         };
         [
             node.id.to_string(),
@@ -305,8 +310,8 @@ fn unavailable(message: impl Into<String>) -> Exit {
     }
 }
 
-/// Reports at once that there is no majority. Without this check, a change of the members would
-/// fail only after its timeout.
+/// Reports at once that there is no majority. Without this check, a membership change would fail
+/// only after its timeout.
 fn require_majority(cluster: &wire::Cluster) -> Result<(), Exit> {
     if cluster.nodes.is_empty() {
         return Err(not_a_member());
@@ -349,7 +354,7 @@ async fn join(node: &AddNode, options: &CallOptions) -> anyhow::Result<()> {
 
 impl Add {
     async fn run(self) -> anyhow::Result<()> {
-        let cluster = any_report(&self.options, MEMBER_WITHIN).await?;
+        let cluster = any_report(&self.options, MEMBER_TIMEOUT).await?;
         require_majority(&cluster)?;
         if find(&cluster, self.id).is_some() {
             let message = format!(
@@ -370,7 +375,7 @@ impl Add {
 
 impl Replace {
     async fn run(self) -> anyhow::Result<()> {
-        let cluster = any_report(&self.options, MEMBER_WITHIN).await?;
+        let cluster = any_report(&self.options, MEMBER_TIMEOUT).await?;
         require_majority(&cluster)?;
         let Some(node) = find(&cluster, self.id) else {
             let message = format!(

@@ -51,7 +51,7 @@ pub(super) fn report(result: anyhow::Result<()>, endpoints: Option<&Endpoints>) 
         (None, None) => 1,
     };
     if exit.is_none_or(|exit| !exit.message.is_empty()) {
-        // The message of a call has its causes already.
+        // Stop at the client's `Error`, whose message already includes its causes.
         let last = error.chain().position(|cause| cause.is::<Error>());
         let causes = error.chain().take(last.map_or(usize::MAX, |last| last + 1));
         let causes: Vec<_> = causes.map(ToString::to_string).collect();
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn first_attempt_has_exit_code_5_only_if_the_cluster_is_unavailable() {
-        // Only a repetition can get this code.
+        // Only a retry can get this code.
         let is_possible = |code: &ErrorCode| *code != ErrorCode::LeaseEnded;
         for code in ErrorCode::ALL.iter().copied().filter(is_possible) {
             let error = Error::Refused {

@@ -30,8 +30,10 @@ pub(super) fn endpoints(mut matches: &ArgMatches) -> Option<Endpoints> {
     while let Some((_, subcommand)) = matches.subcommand() {
         matches = subcommand;
     }
-    let has_endpoints = matches.try_contains_id("urls").is_ok();
-    has_endpoints.then(|| Endpoints::from_arg_matches(matches).ok())?
+    if matches.try_contains_id("urls").is_err() {
+        return None;
+    }
+    Endpoints::from_arg_matches(matches).ok()
 }
 
 /// Finds out why a call to these endpoints failed, and says what to do. Returns `None` if the

@@ -94,7 +94,10 @@ impl List {
         });
         let titles = "LOCK  MODE  FENCE  OWNER  SESSION  HELD  EXPIRES IN  WAITING";
         print::table(titles, rows)?;
-        locks.iter().filter_map(closed).try_for_each(print::line)
+        for line in locks.iter().filter_map(closed) {
+            print::line(line)?;
+        }
+        Ok(())
     }
 
     async fn fetch(&self, client: &Client) -> anyhow::Result<Vec<wire::Lock>> {

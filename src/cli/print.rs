@@ -30,8 +30,8 @@ pub(super) fn message(text: impl Display) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Shows what a command does, and since when, if standard error is a terminal. Drop the result
-/// before you print.
+/// Shows a spinner with the elapsed time and a message, if standard error is a terminal. Drop the
+/// result before you print.
 pub(super) fn progress(doing: impl Display) -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {elapsed} {msg}").expect("it is valid");
     let progress = ProgressBar::new_spinner().with_style(style);
@@ -40,7 +40,7 @@ pub(super) fn progress(doing: impl Display) -> ProgressBar {
     progress
 }
 
-/// Shows on standard error why the client goes on waiting for a lock or a leader.
+/// Shows on standard error why the client is still waiting for a lock or a leader.
 pub(super) fn show_why_waiting() {
     let filter = "lockring_client::lock::acquire=warn,lockring_client::election=warn";
     let lines = tracing_subscriber::fmt().with_writer(std::io::stderr);
@@ -48,7 +48,8 @@ pub(super) fn show_why_waiting() {
     let _ = lines.with_env_filter(filter).try_init();
 }
 
-/// Replaces control characters. Text from another client could otherwise change the terminal.
+/// Replaces control characters. Text from another client could otherwise send escape sequences to
+/// the terminal.
 pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }
@@ -59,9 +60,10 @@ pub(super) fn table<const N: usize>(
     titles: &str,
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> anyhow::Result<()> {
-    let mut titles = titles.split("  ");
-    let titles = [(); N].map(|()| titles.next().unwrap_or_default().to_owned());
-    let rows: Vec<_> = std::iter::once(titles).chain(rows).collect();
+    let titles: Vec<&str> = titles.split("  ").collect();
+    let title = |column: usize| titles.get(column).copied().unwrap_or_default().to_owned();
+    let header: [String; N] = std::array::from_fn(title);
+    let rows: Vec<_> = std::iter::once(header).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [_; N] = std::array::from_fn(|column| width(column).unwrap_or_default());
     for row in &rows {

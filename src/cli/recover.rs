@@ -96,9 +96,8 @@ fn confirm(cluster: &str) -> anyhow::Result<()> {
     ));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
-    if answer.trim() == cluster {
-        Ok(())
-    } else {
-        Err(Exit::usage("nothing was changed").into())
+    if answer.trim() != cluster {
+        return Err(Exit::usage("nothing was changed").into());
     }
+    Ok(())
 }

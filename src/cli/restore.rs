@@ -63,10 +63,13 @@ impl Restore {
             let peer = self.peer.as_ref().unwrap_or(&member.peer);
             *member = Member::parse(id, api, peer).map_err(Exit::usage)?;
         }
-        // The data has session ids, which are as good as passwords.
+        // The data has session ids, which are credentials.
         umask(Mode::RWXG | Mode::RWXO);
-        let input = (self.backup == Path::new("-")).then(save_input);
-        let input = input.transpose()?;
+        let input = if self.backup == Path::new("-") {
+            Some(save_input()?)
+        } else {
+            None
+        };
         let backup = input.as_ref().map_or(&*self.backup, NamedTempFile::path);
         let options = RestoreOptions {
             keep_sessions: self.keep_sessions,
@@ -84,7 +87,7 @@ impl Restore {
     }
 }
 
-/// Copies standard input to a file, because a backup is not read from front to back.
+/// Copies standard input to a file, because reading a backup needs random access.
 fn save_input() -> anyhow::Result<NamedTempFile> {
     let mut file = NamedTempFile::new().context("cannot create a temporary file")?;
     io::copy(&mut io::stdin().lock(), &mut file).context("cannot copy the backup")?;

@@ -165,7 +165,10 @@ fn print_ring(ring: &wire::Ring) -> anyhow::Result<()> {
         "MEMBER  STATE  SLOTS  SHARE  WEIGHT  SESSION  ADDRESSES",
         rows,
     )?;
-    moves(&ring.table.moving).iter().try_for_each(print::line)
+    for line in moves(&ring.table.moving) {
+        print::line(line)?;
+    }
+    Ok(())
 }
 
 impl Lookup {

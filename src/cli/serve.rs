@@ -127,7 +127,7 @@ impl Serve {
         let _telemetry = server::start_logging(logging).map_err(Exit::usage)?;
         enable_planted_bug()?;
         let config = self.settings.resolve().map_err(Exit::usage)?;
-        // The data has session ids, which are as good as passwords.
+        // The data has session ids, which are credentials.
         umask(Mode::RWXG | Mode::RWXO);
         let shutdown = Shutdown::new(self.exit_with_parent);
         let reread = Arc::new(move || self.settings.resolve());

@@ -150,7 +150,8 @@ impl Id {
         let id = session.session;
         let owner = session.owner;
         let leases = session.leases_total;
-        let [ttl, expires] = [session.ttl_ms, session.expires_in_ms].map(duration::format_lifetime);
+        let ttl = duration::format_lifetime(session.ttl_ms);
+        let expires = duration::format_lifetime(session.expires_in_ms);
         print::line(format_args!(
             "session     {id}\nowner       {owner}\nttl         {ttl}\nexpires in  {expires}\n\
              leases      {leases}"

@@ -42,14 +42,12 @@ impl Top {
             return print::json(&top);
         }
         let rows = top.locks.iter().map(|row| {
-            let [waiters, grants, expiries] =
-                [row.waiters, row.grants, row.expiries].map(|count| count.to_string());
             [
                 row.lock.to_string(),
                 duration::format(row.waited_ms),
-                waiters,
-                grants,
-                expiries,
+                row.waiters.to_string(),
+                row.grants.to_string(),
+                row.expiries.to_string(),
             ]
         });
         print::table("LOCK  WAITED  WAITERS  GRANTS  EXPIRIES", rows)?;

@@ -47,7 +47,7 @@ impl Watch {
                     Err(error) => report_and_pause(&error).await,
                 }
             }
-            // Even a rejection can pass, for example while a token is replaced.
+            // Even a rejection can be temporary, for example while a token is replaced.
             match self.subscribe(&client, events.last_id()).await {
                 Ok(resumed) => events = resumed,
                 Err(error) => report_and_pause(&error).await,

@@ -37,7 +37,7 @@ pub struct ClusterConfig {
     pub ttl_ms_max: u64,
     /// The TTL of a session that does not ask for one.
     pub ttl_ms_default: u64,
-    /// The number of outcomes that the cluster remembers for repeated requests.
+    /// The number of outcomes that the cluster remembers to deduplicate retries.
     pub outcomes_max: u32,
     /// A follower starts an election if it receives nothing from the leader for up to twice this
     /// time. It may differ between the nodes.
@@ -47,7 +47,7 @@ pub struct ClusterConfig {
     pub auto_replace: bool,
 }
 
-/// A text that does not appear in logs.
+/// A string that does not appear in logs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -151,17 +151,20 @@ impl ClusterConfig {
     /// other settings, which an attacker may know or guess.
     #[must_use]
     pub fn peer_keys(&self) -> [[u8; 32]; 2] {
-        let previous = self.previous_secret.as_ref().or(self.secret.as_ref());
-        [self.secret.as_ref(), previous].map(|secret| {
-            let text = match secret {
-                Some(Secret(secret)) if !secret.is_empty() => format!("lockring secret\n{secret}"),
-                _ => self.settings(),
-            };
-            Sha256::digest(text.as_bytes()).into()
-        })
+        let current = self.secret.as_ref();
+        let previous = self.previous_secret.as_ref().or(current);
+        [self.peer_key(current), self.peer_key(previous)]
     }
 
-    /// Whether this node accepts only nodes that prove a secret.
+    fn peer_key(&self, secret: Option<&Secret>) -> [u8; 32] {
+        let text = match secret {
+            Some(Secret(secret)) if !secret.is_empty() => format!("lockring secret\n{secret}"),
+            _ => self.settings(),
+        };
+        Sha256::digest(text.as_bytes()).into()
+    }
+
+    /// Whether this node accepts only nodes that authenticate with a secret.
     #[must_use]
     pub fn requires_secret(&self) -> bool {
         let previous = self.previous_secret.as_ref();
@@ -183,7 +186,7 @@ impl ClusterConfig {
     }
 }
 
-/// Shorter secrets can be found by trying all.
+/// Shorter secrets can be found by brute force.
 const SECRET_CHARS_MIN: usize = 16;
 /// With a shorter time, a busy machine would look like a dead leader.
 const ELECTION_MS_MIN: u64 = 30;
@@ -228,7 +231,10 @@ pub(super) fn resolve(draft: &Draft) -> Result<ClusterConfig, ConfigError> {
     Ok(ClusterConfig {
         id: cluster_id(draft)?,
         secret: secret(draft)?,
-        previous_secret: (settings.previous_secret.as_ref()).map(|it| Secret(it.value.clone())),
+        previous_secret: settings
+            .previous_secret
+            .as_ref()
+            .map(|it| Secret(it.value.clone())),
         members: members(draft)?,
         ttl_ms_min,
         ttl_ms_max,
@@ -287,7 +293,8 @@ fn members(draft: &Draft) -> Result<Vec<Member>, ConfigError> {
     let ids: BTreeSet<_> = members.iter().map(|member| member.id).collect();
     let apis: BTreeSet<_> = members.iter().map(|member| &member.api).collect();
     let peers: BTreeSet<_> = members.iter().map(|member| &member.peer).collect();
-    if [ids.len(), apis.len(), peers.len()] != [members.len(); 3] {
+    let count = members.len();
+    if ids.len() != count || apis.len() != count || peers.len() != count {
         let message = "cluster.members must not contain an id or an address twice";
         return Err(invalid(message.to_owned()));
     }

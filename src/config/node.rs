@@ -373,7 +373,8 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
         (None, Some(path)) => match std::fs::read_to_string(path).as_deref().map(str::trim) {
             Ok("") => return invalid(format!("{} is empty", path.display())),
             Ok(text) => Some(Sha256::digest(text).into()),
-            // A node that restarts before a new token has arrived must still serve the others.
+            // A node that restarts before the file of a new token exists must still accept the
+            // other tokens.
             Err(error) if error.kind() == ErrorKind::NotFound && token.certificate.is_none() => {
                 None
             }
@@ -390,14 +391,14 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
             "token {name:?} needs `permissions` (read, lock, operate) or `rules`"
         ));
     }
-    let is_void =
+    let is_incomplete =
         |rule: &Rule| rule.allow.is_empty() || (rule.locks.is_none() && rule.rings.is_none());
-    if token.rules.iter().any(is_void) {
+    if token.rules.iter().any(is_incomplete) {
         return invalid(format!(
             "each rule of token {name:?} needs `allow`, and `locks` or `rings`"
         ));
     }
-    let usual = Quotas::default().usage;
+    let defaults = Quotas::default().usage;
     let stored_mib = token.stored_mib_max.map(u64::from);
     Ok(Token {
         sha256,
@@ -406,11 +407,11 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
         rules: token.rules,
         quotas: Quotas {
             usage: Usage {
-                sessions: token.sessions_max.unwrap_or(usual.sessions),
-                leases: token.leases_max.unwrap_or(usual.leases),
-                waits: token.waits_max.unwrap_or(usual.waits),
-                rings: token.rings_max.unwrap_or(usual.rings),
-                bytes: stored_mib.map_or(usual.bytes, |mib| mib << 20),
+                sessions: token.sessions_max.unwrap_or(defaults.sessions),
+                leases: token.leases_max.unwrap_or(defaults.leases),
+                waits: token.waits_max.unwrap_or(defaults.waits),
+                rings: token.rings_max.unwrap_or(defaults.rings),
+                bytes: stored_mib.map_or(defaults.bytes, |mib| mib << 20),
             },
             requests_per_second: token.requests_per_second_max.unwrap_or(u32::MAX),
         },

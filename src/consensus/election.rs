@@ -1,4 +1,4 @@
-//! Connects the state machine of `leadership` to this node: gives it events, and carries out its
+//! Connects the state machine of `leadership` to this node: gives it events, and executes its
 //! actions. Nothing is decided here.
 
 use std::future::pending;
@@ -14,31 +14,31 @@ use super::leadership::{Action, Event};
 use super::replica::ReplicaInner;
 use super::wire::{self, PreVote};
 
-/// How long a voter may take for its answer to a pre-vote.
-const ANSWER_WITHIN: Duration = Duration::from_millis(200);
+/// How long a voter may take to respond to a pre-vote, in addition to the round trip.
+const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long a voter may take to notice that the process of the leader has ended.
-const NOTICED_WITHIN: Duration = Duration::from_millis(60);
+const EXIT_NOTICED_WITHIN: Duration = Duration::from_millis(60);
 
 impl ReplicaInner {
     /// Runs until the replica stops.
     pub(super) async fn run_leadership(self: Arc<Self>) {
         let mut timer = interval(self.settings.tick());
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // All that can take time runs in `work`, so that nothing delays a tick.
         let mut role = self.role.clone();
+        // Everything that can take time runs in `work`, so that nothing delays a tick.
         let mut work = FuturesUnordered::new();
         loop {
             let leader = self.leadership.lock().leader();
-            let leader_ends = async {
+            let leader_exits = async {
                 match leader {
-                    Some(leader) => self.links.end_of(leader).await,
+                    Some(leader) => self.links.wait_for_exit(leader).await,
                     None => pending().await,
                 }
             };
             let event = tokio::select! {
                 biased;
-                () = leader_ends => Some(Event::Changed),
+                () = leader_exits => Some(Event::Changed),
                 Ok(()) = role.changed() => Some(Event::Changed),
                 Some(event) = work.next() => event,
                 _ = timer.tick() => {
@@ -46,17 +46,20 @@ impl ReplicaInner {
                     Some(Event::Tick)
                 }
             };
-            if let Some(action) = event.and_then(|event| self.decide(event)) {
-                work.push(self.carry_out(action).boxed());
+            if let Some(event) = event
+                && let Some(action) = self.decide(event)
+            {
+                work.push(self.execute(action).boxed());
             }
         }
     }
 
-    async fn carry_out(&self, action: Action) -> Option<Event> {
+    /// Returns the result as an event, if the state machine needs it.
+    async fn execute(&self, action: Action) -> Option<Event> {
         match action {
             Action::Ask { round, pre_vote } => {
-                let agrees = |id| self.agrees(id, pre_vote);
-                let has_majority = self.links.majority_says(agrees).await;
+                let agrees = |id| self.request_pre_vote(id, pre_vote);
+                let has_majority = self.links.majority_agrees(agrees).await;
                 return Some(Event::Answered {
                     round,
                     has_majority,
@@ -83,9 +86,10 @@ impl ReplicaInner {
                     to,
                     "transferring leadership to a node with a higher priority"
                 );
-                let error = self.transfer(Some(to)).await.err()?;
-                tracing::warn!(%error, "cannot transfer leadership");
-                return Some(Event::HandOverFailed(to));
+                if let Err(error) = self.transfer(Some(to)).await {
+                    tracing::warn!(%error, "cannot transfer leadership");
+                    return Some(Event::HandOverFailed(to));
+                }
             }
             // Only `answer_pre_vote` gets this.
             Action::Agree => {}
@@ -93,7 +97,8 @@ impl ReplicaInner {
         None
     }
 
-    async fn agrees(&self, voter: NodeId, own: PreVote) -> bool {
+    /// Returns whether the voter has granted the pre-vote.
+    async fn request_pre_vote(&self, voter: NodeId, pre_vote: PreVote) -> bool {
         let links = &self.links;
         let round_trip = links
             .health
@@ -102,21 +107,24 @@ impl ReplicaInner {
         let (Some(round_trip), Some(calls)) = (round_trip, links.control(voter)) else {
             return false;
         };
-        let within = ANSWER_WITHIN + round_trip.max;
-        let answer = calls.call(wire::PRE_VOTE, wire::encode(&own), within).await;
+        let within = PRE_VOTE_TIMEOUT + round_trip.max;
+        let answer = calls
+            .call(wire::PRE_VOTE, wire::encode(&pre_vote), within)
+            .await;
         answer.is_ok_and(|answer| wire::decode(&answer) == Ok(true))
     }
 
-    /// Whether this node agrees that another one becomes a candidate.
-    pub(super) async fn answer_pre_vote(&self, candidate: NodeId, asked: PreVote) -> bool {
-        let agrees = || self.decide(Event::Asked(candidate, asked)) == Some(Action::Agree);
+    /// Handles the pre-vote of another node, and returns whether this node grants it.
+    pub(super) async fn answer_pre_vote(&self, candidate: NodeId, request: PreVote) -> bool {
+        let agrees = || self.decide(Event::Asked(candidate, request)) == Some(Action::Agree);
         if agrees() {
             return true;
         }
         let Some(leader) = self.leadership.lock().leader() else {
             return false;
         };
-        let _ = timeout(NOTICED_WITHIN, self.links.end_of(leader)).await;
+        // The candidate may have noticed the exit of the leader a moment before this node.
+        let _ = timeout(EXIT_NOTICED_WITHIN, self.links.wait_for_exit(leader)).await;
         agrees()
     }
 }

@@ -11,8 +11,9 @@
 //!
 //! **Reads** do not use the log; see `barrier`.
 //!
-//! **Failures and time limits:** the nodes `ping` each other. From the answers, `health` knows who
-//! is up and how long to wait for anything, and `leadership` when to replace the leader.
+//! **Failures and timeouts:** the nodes `ping` each other. From the responses, `health` derives
+//! which nodes are up and how long timeouts must be, and `leadership` decides when to replace the
+//! leader.
 //!
 //! A file imports only from those before it in the list below, so read them in this order. The
 //! same holds within each folder.

@@ -1,4 +1,4 @@
-//! Starts the parts of a replica.
+//! Opens a replica, and starts its tasks.
 
 use std::io;
 use std::sync::Arc;
@@ -89,12 +89,9 @@ impl Replica {
         let files = options.snapshots.clone();
         let snapshots = offload(move || SnapshotStore::open(files)).await.flatten();
         let snapshots = Arc::new(snapshots.map_err(OpenError::Storage)?);
-        let cluster_incarnation =
-            stored_cluster_incarnation(&journal, &snapshots).map_err(OpenError::Storage)?;
-        if let Some(cluster_incarnation) = cluster_incarnation {
-            identity
-                .cluster_incarnation
-                .get_or_init(|| cluster_incarnation);
+        let stored = stored_cluster_incarnation(&journal, &snapshots);
+        if let Some(stored) = stored.map_err(OpenError::Storage)? {
+            identity.cluster_incarnation.get_or_init(|| stored);
         }
         let id = identity.id;
         let dialer = Dialer::new(Arc::clone(&options.transport), identity, options.limits);
@@ -114,8 +111,8 @@ impl Replica {
         replied.map_err(|error| OpenError::Raft(error.to_string()))?;
         links.set_raft(raft.clone());
         // Check this before other nodes can request a vote.
-        if let Some(refusal) = links.refusal_of_data().await {
-            return Err(OpenError::RefusedData(refusal));
+        if let Some(rejection) = links.rejection_of_data().await {
+            return Err(OpenError::RefusedData(rejection));
         }
         let (role_sender, role) = watch::channel(Role::default());
         let inner = Arc::new(ReplicaInner {
@@ -128,7 +125,7 @@ impl Replica {
             applied,
             links,
             batcher: Batcher::new(role.clone()),
-            windows: Mutex::default(),
+            forward_windows: Mutex::default(),
             role,
             join_status: watch::Sender::new(JoinStatus::Outside("starting".into())),
             stopped: watch::Sender::new(None),
@@ -182,7 +179,7 @@ async fn start(
         source,
     })?;
     let role = Arc::new(role);
-    let own = || Arc::clone(inner);
+    let shared = || Arc::clone(inner);
     let raft = inner.raft.clone();
     let bytes = inner.applied.bytes_since_snapshot.subscribe();
     let writer = Writer {
@@ -195,22 +192,22 @@ async fn start(
         links: Arc::clone(&inner.links),
     };
     let mut others = JoinSet::new();
-    others.spawn(own().watch_join_status());
-    others.spawn(own().watch_level());
-    others.spawn(own().confirm_reads());
-    others.spawn(own().check_contact(Arc::downgrade(&role)));
-    others.spawn(own().compare_states(states));
-    others.spawn(own().watch_disk());
+    others.spawn(shared().watch_join_status());
+    others.spawn(shared().watch_level());
+    others.spawn(shared().confirm_reads());
+    others.spawn(shared().check_contact(Arc::downgrade(&role)));
+    others.spawn(shared().compare_states(states));
+    others.spawn(shared().watch_disk());
     others.spawn(snapshot_when_needed(
         raft,
         bytes,
         inner.settings.snapshot_bytes,
     ));
-    others.spawn(own().trim_log());
-    let role = AbortOnDropHandle::new(tokio::spawn(own().watch_role(role)));
+    others.spawn(shared().trim_log());
+    let role = AbortOnDropHandle::new(tokio::spawn(shared().watch_role(role)));
     let writer = AbortOnDropHandle::new(tokio::spawn(writer.run()));
-    others.spawn(own().run_leadership());
-    others.spawn(own().repair_members());
+    others.spawn(shared().run_leadership());
+    others.spawn(shared().repair_members());
     Ok(Tasks {
         listener,
         role,

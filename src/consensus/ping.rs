@@ -1,12 +1,13 @@
-//! Pings all other members at each tick. Each answers how it is. The answers and the state of
-//! this node are the view of `leadership`.
+//! Pings all other members at each tick. Each responds with its status, a [`Pong`]. These responses
+//! and the state of this node form the [`View`] from which `leadership` decides.
 //!
 //! **Why not openraft's heartbeats?** A follower answers those only when its disk has caught up,
-//! and the next one waits for that answer. So they take a slow disk or a long link for a failure.
-//! A ping touches no disk and does not wait for earlier ones, so its rate is the same under all
-//! conditions.
+//! and the next one waits for that answer. So they mistake a slow disk or a long link for a
+//! failure. A ping touches no disk and does not wait for earlier ones, so its rate is the same
+//! under all conditions.
 //!
-//! Only answers count. A leader to which this node cannot connect is of no use to its clients.
+//! Only responses show that a member is up, and incoming pings do not. If this node cannot connect
+//! to the leader, it cannot serve its clients.
 
 use std::mem::discriminant;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,23 +25,27 @@ use super::replica::ReplicaInner;
 use super::wire::{self, Pong};
 use crate::{clock, random};
 
-/// A connection on which nothing arrives for this long, and for the election timeout, is replaced.
-const ANSWER_WITHIN: Duration = Duration::from_millis(700);
+/// A connection is replaced if nothing arrives for this long, plus `election_ms` and the link
+/// margin.
+const PING_TIMEOUT: Duration = Duration::from_millis(700);
 
 impl ReplicaInner {
     /// Begins the next tick, and returns its calls to the other members.
     pub(super) fn begin_tick(&self) -> Vec<BoxFuture<'_, Option<Event>>> {
         let membership = self.links.membership().unwrap_or_default();
         self.wal.resample_slow_sync();
-        (self.links.health).advance(&membership, self.wal.recent_syncs());
+        self.links
+            .health
+            .advance(&membership, self.wal.recent_syncs());
         let others = || {
             membership
                 .nodes()
                 .map(|(id, _)| *id)
                 .filter(|id| *id != self.id)
         };
-        let mut calls: Vec<_> = others().map(|id| self.measure(id).boxed()).collect();
-        // A heartbeat tells a member of the leader and of commits, or the leader of a later term.
+        let mut calls: Vec<_> = others().map(|id| self.probe(id).boxed()).collect();
+        // Send heartbeats only if they are needed: a member learns the leader and the commit index
+        // from them, or the leader learns of a later term.
         let own = self.pong();
         let differs = |other: Pong| other.term != own.term || other.applied_end < own.applied_end;
         if self.is_elected()
@@ -57,12 +62,16 @@ impl ReplicaInner {
         calls
     }
 
-    async fn measure(&self, id: NodeId) -> Option<Event> {
+    /// Pings a member, and records its response and the round trip.
+    async fn probe(&self, id: NodeId) -> Option<Event> {
         let sent = clock::instant();
         let mut answer = self.ping(id).await?;
-        // Commands have a connection of their own.
-        answer.leads &= self.links.failure(id, wire::WORK).is_none();
-        self.links.health.answered(id, answer, sent);
+        // Commands have a connection of their own. If that is down, this node cannot use the member
+        // as its leader.
+        if self.links.failure(id, wire::WORK).is_some() {
+            answer.claims_leadership = false;
+        }
+        self.links.health.record_pong(id, answer, sent);
         Some(Event::Heard(id, answer))
     }
 
@@ -70,18 +79,20 @@ impl ReplicaInner {
     pub(super) async fn ping(&self, id: NodeId) -> Option<Pong> {
         let calls = self.links.calls(id, &self.links.member(id)?, wire::CONTROL);
         let election = Duration::from_millis(self.settings.election_ms);
-        let within = ANSWER_WITHIN + election + self.links.health.link_margin();
+        let within = PING_TIMEOUT + election + self.links.health.link_margin();
         let answer = calls.call(wire::PING, wire::encode(&()), within).await;
         wire::decode(&answer.ok()?).ok()
     }
 
-    /// What this node says about itself.
+    /// The status that this node reports in response to a ping.
     pub(super) fn pong(&self) -> Pong {
         let term = self.stored_term();
         let has_majority = self.links.has_majority();
         Pong {
             term,
-            leads: has_majority && self.is_elected() && self.leadership.lock().leads(),
+            claims_leadership: has_majority
+                && self.is_elected()
+                && self.leadership.lock().is_leading(),
             log_end: self.journal.last().next_index(),
             applied_end: self.applied.progress.borrow().next_index,
             can_lead: self.is_current() && has_majority,
@@ -96,7 +107,8 @@ impl ReplicaInner {
         self.links.dialer.identity().position.lock().term
     }
 
-    /// Whether openraft takes this node for the leader, with or without a majority.
+    /// Whether this node has won the election of the newest term that it knows. It may not have
+    /// committed an entry yet, may have lost its majority, or may be transferring its leadership.
     pub(super) fn is_elected(&self) -> bool {
         let term = self.journal.term();
         let metrics = self.raft.server_metrics();
@@ -106,8 +118,8 @@ impl ReplicaInner {
         are_current && metrics.state == ServerState::Leader
     }
 
-    /// Whether this node may become a candidate. A voter may until its removal is committed,
-    /// because no other node may have that entry.
+    /// Whether this node may become a candidate. A voter may do so until its removal is committed,
+    /// because it may be the only node that has that entry.
     fn is_voter(&self) -> bool {
         let incarnation = self.links.dialer.identity().incarnation;
         let votes_in = |members: &Membership| {
@@ -156,7 +168,8 @@ impl ReplicaInner {
 
     /// Gives an event to the state machine of `leadership`.
     pub(super) fn decide(&self, event: Event) -> Option<Action> {
-        let (view, mut machine) = (self.view(), self.leadership.lock());
+        let view = self.view();
+        let mut machine = self.leadership.lock();
         let before = machine.state();
         let action = machine.step(event, &view);
         let View { id, tick, term, .. } = view;

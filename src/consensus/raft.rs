@@ -54,10 +54,10 @@ pub struct Member {
     /// The random number of its data directory. A node with another number has lost its data, and
     /// so does not know for which leaders it has voted.
     pub incarnation: u64,
-    /// The cluster. All members have the same: openraft stores only the nodes of a membership, and
-    /// this way the cluster incarnation is in every log and snapshot.
+    /// Identifies the cluster, and is equal for all members. It is stored here because an openraft
+    /// membership only has data for each node. This way, it is in every log and snapshot.
     pub cluster_incarnation: ClusterIncarnation,
-    /// The nodes that were removed only to be added again. All members have the same, too.
+    /// The nodes that were removed only to be added again. This is also equal for all members.
     pub rejoining: BTreeMap<NodeId, Addresses>,
 }
 
@@ -94,7 +94,7 @@ pub(super) fn cluster_incarnation(
 /// an attack: if a node accepted the highest possible term, no leader could be elected any more.
 const TERM_LEAP_MAX: u64 = 1 << 32;
 
-/// The voters that are up are no majority of all.
+/// The voters that are up are not a majority.
 pub(super) struct NoMajority {
     pub(super) up: usize,
     pub(super) all: usize,
@@ -197,8 +197,9 @@ impl<'de> Deserialize<'de> for EncodedEntry {
 /// Creates the configuration of openraft.
 ///
 /// Its timers cannot adapt, so `ping` and `leadership` do their work. But openraft also takes its
-/// time limits from them: for a heartbeat, for a vote, and for how long ago a majority may have
-/// replied to a leader that accepts a write. So they are longer than any sync that a node survives.
+/// timeouts from them: for a heartbeat, for a vote, and for how long ago a majority may have
+/// replied to a leader that accepts a write. So they are at least as long as the disk stall after
+/// which a node stops.
 pub(super) fn config(settings: &RaftSettings) -> openraft::Config {
     openraft::Config {
         cluster_name: "lockring".into(),

@@ -1,7 +1,7 @@
 //! The state of a replica, and what it reports.
 //!
-//! [`ReplicaInner`] is the state that all tasks of the replica share. Each of the files after this one
-//! adds one ability to it.
+//! [`ReplicaInner`] is the state that all tasks of the replica share. Each of the files after this
+//! one adds the methods for one topic to it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::log::applier::{AppliedState, Raft};
 use super::log::journal::Journal;
 use super::log::snapshot::SnapshotStore;
 use super::net::health::PeerState;
-use super::net::links::{Answer, Links};
+use super::net::links::{Links, RequestHandler};
 use super::raft::Member;
 use super::settings::RaftSettings;
 use super::status::{
@@ -55,9 +55,8 @@ pub(super) struct ReplicaInner {
     pub(super) applied: Arc<AppliedState>,
     pub(super) links: Arc<Links>,
     pub(super) batcher: Batcher,
-    /// How much more this node may forward to each leader for each access token, see `propose`.
-    /// Upkeep has a window of its own.
-    pub(super) windows: Mutex<BTreeMap<(NodeId, TokenId, bool), Arc<Semaphore>>>,
+    /// Flow control for the commands that this node forwards, see `propose`.
+    pub(super) forward_windows: Mutex<BTreeMap<WindowKey, Arc<Semaphore>>>,
     /// Its sender is dropped when openraft has stopped.
     pub(super) role: watch::Receiver<Role>,
     pub(super) join_status: watch::Sender<JoinStatus>,
@@ -79,6 +78,14 @@ pub(super) struct ReplicaInner {
     pub(super) leadership: Arc<Mutex<Leadership>>,
 }
 
+/// Forwarded commands with the same key share a flow control window.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WindowKey {
+    pub(super) leader: NodeId,
+    pub(super) token_id: TokenId,
+    pub(super) is_high_priority: bool,
+}
+
 impl std::fmt::Debug for Replica {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Replica of node {}", self.id())
@@ -86,10 +93,10 @@ impl std::fmt::Debug for Replica {
 }
 
 impl Replica {
-    /// Reads the state machine of this replica. `look` must be fast, because no entry can be
+    /// Reads the state machine of this replica. `read` must be fast, because no entry can be
     /// applied meanwhile.
-    pub fn view<R>(&self, look: impl FnOnce(&Machine) -> R) -> R {
-        look(&self.inner.applied.machine.read())
+    pub fn view<R>(&self, read: impl FnOnce(&Machine) -> R) -> R {
+        read(&self.inner.applied.machine.read())
     }
 
     /// Returns the revision of this replica and a checksum of its state, which is equal on all
@@ -103,12 +110,12 @@ impl Replica {
     /// The current cluster time. It is exact on the leader, and a lower bound on other nodes.
     pub fn now(&self) -> ClusterTime {
         let role = self.inner.role.borrow().clone();
-        let counted = if role.leads {
+        let leader_time = if role.is_ready_leader {
             self.inner.applied.clock.now(role.term)
         } else {
             None
         };
-        counted.unwrap_or_else(|| self.view(Machine::clock))
+        leader_time.unwrap_or_else(|| self.view(Machine::clock))
     }
 
     /// The id of this node.
@@ -118,13 +125,8 @@ impl Replica {
 
     /// The cluster that this node belongs to, if there is one.
     pub fn cluster_incarnation(&self) -> Option<ClusterIncarnation> {
-        self.inner
-            .links
-            .dialer
-            .identity()
-            .cluster_incarnation
-            .get()
-            .copied()
+        let identity = self.inner.links.dialer.identity();
+        identity.cluster_incarnation.get().copied()
     }
 
     /// The role of this node, and its changes.
@@ -157,10 +159,11 @@ impl Replica {
         let mut status = self.inner.status();
         if !self.inner.role.borrow().reaches_quorum {
             status.leader = None;
-            let roles = status.members.iter_mut().map(|member| &mut member.role);
-            roles
-                .filter(|role| **role == MemberRole::Leader)
-                .for_each(|role| *role = MemberRole::Voter);
+            for member in &mut status.members {
+                if member.role == MemberRole::Leader {
+                    member.role = MemberRole::Voter;
+                }
+            }
         }
         status
     }
@@ -174,18 +177,19 @@ impl Replica {
         reported.map_err(|error| error.to_string())
     }
 
-    /// Sets how this node answers [`Self::ask`]. Only the first call counts.
-    pub fn answer_with(&self, answer: Answer) {
-        let _ = self.inner.links.answer.set(answer);
+    /// Sets the handler for the requests that other nodes send with [`Self::ask`]. Only the first
+    /// call counts.
+    pub fn answer_with(&self, handler: RequestHandler) {
+        let _ = self.inner.links.request_handler.set(handler);
     }
 
-    /// Asks another member something that is not about consensus. `None` if there is no answer.
-    pub async fn ask(&self, id: NodeId, question: &[u8], within: Duration) -> Option<Vec<u8>> {
-        let answer = self.inner.links.ask(id, wire::OTHER, &question, within);
+    /// Sends a request of a higher layer to another member. `None` if there is no response.
+    pub async fn ask(&self, id: NodeId, request: &[u8], within: Duration) -> Option<Vec<u8>> {
+        let answer = self.inner.links.ask(id, wire::OTHER, &request, within);
         answer.await.ok()
     }
 
-    /// Whether this is the own node, or a member that answers its pings.
+    /// Whether `id` is this node, or a member that answers its pings.
     pub fn is_up(&self, id: NodeId) -> bool {
         self.inner.links.is_up(id)
     }
@@ -198,14 +202,13 @@ impl Replica {
         }
     }
 
-    /// Whether this node has lately confirmed that it has applied everything. Otherwise its event
-    /// streams give no sign of life, so that clients leave them.
+    /// Whether this node has recently confirmed that it has applied all committed entries.
+    /// Otherwise its event streams send no keep-alives, so that clients switch to another node.
     pub fn is_current(&self) -> bool {
         self.inner.is_current()
     }
 
-    /// What slow links and disks add to each time limit. The methods of a replica add it
-    /// themselves.
+    /// What slow links and disks add to each timeout. The methods of a replica add it themselves.
     pub fn timeout_margin(&self) -> Duration {
         self.inner.links.health.timeout_margin()
     }
@@ -223,8 +226,7 @@ impl Replica {
         let metrics = metrics.borrow_watched();
         ReplicaMetrics {
             term: role.term,
-            // Without a majority, openraft still reports a leader, but it cannot commit anything.
-            leads: role.leads && inner.links.has_majority(),
+            leads_majority: role.leads_majority(&inner.links),
             last_log_index: inner.wal.written_end().checked_sub(1),
             committed_index: metrics.local_committed.index(),
             applied_index: metrics.last_applied.index(),
@@ -256,7 +258,7 @@ impl Replica {
 }
 
 impl ReplicaInner {
-    /// The end of a time limit that begins now, with the timeout margin.
+    /// The deadline for a timeout that starts now, including the timeout margin.
     pub(super) fn deadline(&self, within: Duration) -> Instant {
         crate::clock::now() + within + self.links.health.timeout_margin()
     }
@@ -269,13 +271,16 @@ impl ReplicaInner {
 
     /// The report of this node.
     pub(super) fn report(&self) -> NodeReport {
-        let (links, leads) = (&self.links, self.role.borrow().leader == Some(self.id));
+        let links = &self.links;
+        let is_known_leader = self.role.borrow().leader == Some(self.id);
         let failure = |id| {
-            let of_calls = links
+            let call_failure = links
                 .failure(id, wire::CONTROL)
                 .or(links.failure(id, wire::WORK));
-            let of_log = links.stream_failures.lock().get(&id).cloned();
-            let why = of_calls.map(|(why, _)| why).or(of_log.filter(|_| leads))?;
+            let stream_failure = links.stream_failures.lock().get(&id).cloned();
+            // Only the leader needs log streams.
+            let stream_failure = stream_failure.filter(|_| is_known_leader);
+            let why = call_failure.map(|(why, _)| why).or(stream_failure)?;
             Some((id, why.to_string()))
         };
         let members = links.membership().unwrap_or_default();
@@ -300,10 +305,12 @@ impl ReplicaInner {
         let leader = metrics.current_leader;
         let entries = |index: Option<u64>| index.map_or(0, |index| index + 1);
         let member = |(id, member): (&NodeId, &Member)| {
-            let role = match (leader == Some(*id), voters.contains(id)) {
-                (true, _) => MemberRole::Leader,
-                (false, true) => MemberRole::Voter,
-                (false, false) => MemberRole::Learner,
+            let role = if leader == Some(*id) {
+                MemberRole::Leader
+            } else if voters.contains(id) {
+                MemberRole::Voter
+            } else {
+                MemberRole::Learner
             };
             let progress = metrics.replication.as_ref().and_then(|all| all.get(id));
             let matched = progress.map(|log_id| log_id.index());

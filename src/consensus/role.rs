@@ -12,24 +12,24 @@ use super::replica::ReplicaInner;
 use super::status::Role;
 use crate::clock;
 
-/// The pause between attempts to reach a leader. It doubles each time, and ends when there is a new
-/// leader.
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The backoff between attempts to reach a leader. It doubles each time, and is reset when there is
+/// a new leader.
+pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(2);
+const BACKOFF_MAX: Duration = Duration::from_millis(50);
 
-/// Waits for `pause` before the next attempt, and returns the pause for the next call. Ends early
-/// if there is a new leader or the deadline has passed.
+/// Waits for `backoff` before the next attempt, and returns the backoff for the next call. Ends
+/// early if there is a new leader or the deadline has passed.
 pub(super) async fn wait_for_new_leader(
     role: &mut watch::Receiver<Role>,
     known: &Role,
-    pause: Duration,
+    backoff: Duration,
     deadline: Instant,
 ) -> Duration {
-    let until = deadline.min(clock::now() + pause);
-    let appears = role.wait_for(|now| now.leader.is_some() && now != known);
-    match timeout_at(until, appears).await {
-        Ok(Ok(_)) => PAUSE_MIN,
-        Ok(Err(_)) | Err(_) => (pause * 2).min(PAUSE_MAX),
+    let until = deadline.min(clock::now() + backoff);
+    let new_leader = role.wait_for(|now| now.leader.is_some() && now != known);
+    match timeout_at(until, new_leader).await {
+        Ok(Ok(_)) => BACKOFF_MIN,
+        Ok(Err(_)) | Err(_) => (backoff * 2).min(BACKOFF_MAX),
     }
 }
 
@@ -39,20 +39,20 @@ impl ReplicaInner {
         let mut metrics = self.raft.server_metrics();
         // The first entry of each term starts cluster time.
         let mut anchored_term = self.applied.anchored_term.subscribe();
-        let mut broken = self.applied.broken.subscribe();
+        let mut panicked = self.applied.panicked.subscribe();
         loop {
-            let (term, leader, is_leader) = {
+            let (term, leader, state) = {
                 let now = metrics.borrow_and_update();
-                let is_leader = now.state == ServerState::Leader;
-                (now.vote.leader_id.term, now.current_leader, is_leader)
+                (now.vote.leader_id.term, now.current_leader, now.state)
             };
             let is_time_started = *anchored_term.borrow_and_update() == term;
-            let leads = is_leader && leader == Some(self.id) && is_time_started;
+            let is_ready_leader =
+                state == ServerState::Leader && leader == Some(self.id) && is_time_started;
             role.send_if_modified(|known| {
                 let role = Role {
                     term,
                     leader,
-                    leads,
+                    is_ready_leader,
                     reaches_quorum: known.reaches_quorum,
                 };
                 let differs = *known != role;
@@ -64,18 +64,18 @@ impl ReplicaInner {
                 biased;
                 changed = metrics.changed() => if changed.is_err() { break },
                 changed = anchored_term.changed() => if changed.is_err() { break },
-                _ = broken.changed() => break,
+                _ = panicked.changed() => break,
             }
         }
         let reason = match &self.raft.metrics().borrow_watched().running_state {
-            _ if *broken.borrow() => Some("applying an entry panicked".to_owned()),
+            _ if *panicked.borrow() => Some("applying an entry panicked".to_owned()),
             // When openraft stops, it sets an error, unless it has panicked.
             Ok(()) => Some("the Raft task panicked".to_owned()),
             Err(openraft::errors::Fatal::Stopped) => None,
             Err(fatal) => Some(fatal.to_string()),
         };
         role.send_modify(|role| {
-            role.leads = false;
+            role.is_ready_leader = false;
             role.leader = None;
             role.reaches_quorum = false;
         });

@@ -32,8 +32,8 @@ use crate::{random, trace};
 /// The longest time that a forwarded command waits until it is committed.
 const COMMIT_WITHIN: Duration = Duration::from_secs(10);
 
-/// How often a log stream that waits checks whether it can go on.
-const ROOM_CHECK: Duration = Duration::from_millis(5);
+/// How often a paused log stream checks whether it can resume.
+const RESUME_CHECK_EVERY: Duration = Duration::from_millis(5);
 
 impl ReplicaInner {
     /// Handles the log stream of a leader. Ends after the first reply that is not a success,
@@ -76,7 +76,7 @@ impl ReplicaInner {
 
 impl ReplicaInner {
     /// Commits a command that a follower has forwarded.
-    async fn commit_for(&self, from: ConnectedPeer, body: &[u8]) -> Result<Bytes, String> {
+    async fn commit_forwarded(&self, from: ConnectedPeer, body: &[u8]) -> Result<Bytes, String> {
         // The node waits until it has applied the command, so report commits to it at once.
         self.links.commit_interest(from.id).need_all();
         // The call is also dropped at the caller's deadline, which may be earlier.
@@ -120,8 +120,12 @@ impl ReplicaInner {
                 Ok(reply(self.raft.handle_transfer_leader(request).await))
             }
             wire::READ_POINT => {
-                let leads = self.role.borrow().leads;
-                let point = if leads { self.read_point().await } else { None };
+                let is_ready_leader = self.role.borrow().is_ready_leader;
+                let point = if is_ready_leader {
+                    self.read_point().await
+                } else {
+                    None
+                };
                 self.links.commit_interest(from.id).need_next();
                 Ok(wire::encode(&point))
             }
@@ -139,7 +143,7 @@ impl ReplicaInner {
             wire::REPORT => Ok(wire::encode(&self.report())),
             wire::MEMBERSHIP => Ok(wire::encode(&self.links.membership())),
             wire::CHECKSUM => Ok(wire::encode(&self.checksum_at(wire::decode(&body)?))),
-            wire::OTHER => self.answer(&body),
+            wire::OTHER => self.run_request_handler(&body),
             unknown => Err(format!("unknown kind of call: {unknown}")),
         }
     }
@@ -152,23 +156,23 @@ impl ReplicaInner {
             self.decide(Event::Election { candidate, term });
         }
         // openraft rejects candidates during its leader lease, unless the leader of this node has
-        // handed over. A majority has agreed already that the leader is lost, see `leadership`, so
-        // every election counts as such a transfer.
+        // transferred its leadership. A majority has agreed already that the leader is lost, see
+        // `leadership`, so every election counts as such a transfer.
         let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await;
         request.leadership_transfer_from = own_vote.ok();
         Ok(reply(self.raft.vote(request).await))
     }
 
-    /// Answers a question that is not about consensus.
-    fn answer(&self, body: &[u8]) -> Result<Bytes, String> {
-        let question: Vec<u8> = wire::decode(body)?;
-        let answer = self.links.answer.get();
-        let answer = answer.ok_or("this node answers no questions yet")?;
-        Ok(wire::encode(&answer(&question)))
+    /// Passes a request that is not about consensus to the handler of a higher layer.
+    fn run_request_handler(&self, body: &[u8]) -> Result<Bytes, String> {
+        let request: Vec<u8> = wire::decode(body)?;
+        let handler = self.links.request_handler.get();
+        let handler = handler.ok_or("this node answers no questions yet")?;
+        Ok(wire::encode(&handler(&request)))
     }
 }
 
-/// Drops the hint of a conflict, so the leader finds the last common entry by binary search.
+/// Drops the conflict hint, so the leader finds the last common entry by binary search.
 fn serializable(reply: AppendResult<Types>) -> StreamAppendResult<Types> {
     reply.map_err(Into::into)
 }
@@ -198,7 +202,7 @@ fn requests(
         };
         let term = request.vote.leader_id.term;
         while !wal.has_room() || leadership.lock().defers_entries(term) {
-            sleep(ROOM_CHECK).await;
+            sleep(RESUME_CHECK_EVERY).await;
         }
         Some((request, (receiver, wal, leadership)))
     })
@@ -225,7 +229,7 @@ impl PeerHandler for ReplicaInner {
         admission::check_cluster_incarnation(
             hello,
             self.links.dialer.identity(),
-            &self.links.claims,
+            &self.links.data_loss,
         )?;
         let is_valid = |member: &Member| certificate.is_for(&member.peer);
         let member = self.links.member(hello.from);
@@ -249,7 +253,7 @@ impl PeerHandler for ReplicaInner {
         admission::check_cluster_incarnation(
             hello,
             self.links.dialer.identity(),
-            &self.links.claims,
+            &self.links.data_loss,
         )?;
         let member = self.links.member(hello.from);
         admission::check(hello, member.as_ref())?;
@@ -262,8 +266,9 @@ impl PeerHandler for ReplicaInner {
 
     async fn call(&self, from: ConnectedPeer, kind: u8, body: Bytes) -> Result<Bytes, String> {
         match kind {
-            wire::PROPOSE => self.commit_for(from, &body).await,
-            // Boxed, because each forwarded command would allocate room for the largest of them.
+            wire::PROPOSE => self.commit_forwarded(from, &body).await,
+            // Boxed, because otherwise the future of each forwarded command would be as large as
+            // that of the largest other call.
             _ => Box::pin(self.other_call(from, kind, body)).await,
         }
     }

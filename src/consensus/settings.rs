@@ -18,7 +18,7 @@ pub struct RaftSettings {
     pub kept_entries: u64,
     /// If the log has more bytes than this, fewer entries before the snapshot are kept.
     pub kept_bytes: u64,
-    /// How many outcomes the cluster remembers for repeated requests.
+    /// How many outcomes the cluster remembers for retried requests.
     pub outcomes_max: u32,
     /// See [`lockring_core::Entry::stored_bytes_max`].
     pub stored_bytes_max: u64,
@@ -26,7 +26,7 @@ pub struct RaftSettings {
     pub compare_every_ms: u64,
     /// A node stops if its disk does not finish a write for this long, while others go on.
     pub stall_ms_max: u64,
-    /// Whether this node, while it leads, takes back members that have lost their data.
+    /// Whether this node, while it leads, automatically replaces members that have lost their data.
     pub auto_replace: bool,
 }
 
@@ -36,8 +36,8 @@ impl RaftSettings {
         Duration::from_millis(self.election_ms / 3)
     }
 
-    /// How long the read barriers of this node may fail before it sends its clients away. A shorter
-    /// limit would make them change their node at each election.
+    /// How long the read barriers of this node may fail before it sends its clients to other nodes.
+    /// A shorter limit would make them change their node at each election.
     pub(super) fn contact_limit(&self) -> Duration {
         Duration::from_millis(6 * self.election_ms).max(Duration::from_secs(2))
     }

@@ -10,17 +10,20 @@ use serde::{Deserialize, Serialize};
 use crate::latency::Spread;
 
 /// The role of this node in the cluster.
+///
+/// `docs/internals/time-limits.md` compares the checks for whether this node is the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
     /// The current term.
     pub term: u64,
     /// The leader of this term, if this node has heard of one.
     pub leader: Option<NodeId>,
-    /// Whether this node is the leader and has started cluster time in this term, so that it can
-    /// accept commands.
-    pub leads: bool,
-    /// Whether this node still learns what the cluster decides. If not, its clients have to
-    /// continue at another node: it answers them at once, and does not name `leader` to them.
+    /// Whether this node is the leader and has applied an entry of its term, which starts cluster
+    /// time. It may have lost its majority since.
+    pub is_ready_leader: bool,
+    /// Whether the periodic read barriers of this node succeed. If not, its clients have to
+    /// continue at another node: it fails their requests at once, and does not report `leader` to
+    /// them.
     pub reaches_quorum: bool,
 }
 
@@ -30,7 +33,7 @@ impl Default for Role {
         Self {
             term: 0,
             leader: None,
-            leads: false,
+            is_ready_leader: false,
             reaches_quorum: true,
         }
     }
@@ -40,6 +43,11 @@ impl Role {
     /// The leader that clients can use.
     pub fn usable_leader(&self) -> Option<NodeId> {
         self.leader.filter(|_| self.reaches_quorum)
+    }
+
+    /// Whether this node queues commands for its own log.
+    pub(super) const fn accepts_commands(&self) -> bool {
+        self.is_ready_leader && self.reaches_quorum
     }
 }
 
@@ -58,7 +66,7 @@ pub enum ProposeError {
     /// also mean that this replica did not catch up in time.
     #[error("no leader is ready, or this node lags behind")]
     Unready { leader: Option<NodeId> },
-    /// The command may have taken effect, or may do so later. Repeat it with the same request id.
+    /// The command may have taken effect, or may do so later. Retry it with the same request id.
     #[error("the outcome is unknown")]
     Indeterminate,
     /// This replica has failed or was shut down.
@@ -120,7 +128,7 @@ pub struct NodeReport {
     pub leader_priority: u8,
     /// The members to which it cannot open a connection that it needs, with the reasons.
     pub cannot_connect: Vec<(NodeId, String)>,
-    /// A leader that answers, but from which it gets no commits in time.
+    /// A leader that answers pings, but from which this node gets no commits in time.
     pub stuck_leader: Option<NodeId>,
 }
 
@@ -144,7 +152,8 @@ pub struct ClusterStatus {
 #[derive(Clone, Debug)]
 pub struct ReplicaMetrics {
     pub term: u64,
-    pub leads: bool,
+    /// Whether this node is a ready leader, and a majority of the voters is up.
+    pub leads_majority: bool,
     /// The newest entry on the disk of this node.
     pub last_log_index: Option<u64>,
     pub committed_index: Option<u64>,

@@ -1,4 +1,4 @@
-//! The tasks of a replica, and the thread that they can have.
+//! The tasks of a replica, and the dedicated thread on which they can run.
 
 use std::io;
 
@@ -22,7 +22,7 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    /// Ends the tasks, each after those that it serves, and closes the log.
+    /// Stops the background tasks, then openraft, and then the listener. Closes the log last.
     pub(super) async fn shutdown(self, raft: &Raft, wal: Wal) {
         drop(self.others);
         if let Err(error) = raft.shutdown().await {

@@ -40,7 +40,7 @@ pub(super) const PING: u8 = 11;
 pub(super) const INIT: u8 = 12;
 /// Asks a node whether it can become a member of a new cluster.
 pub(super) const IS_NEW: u8 = 13;
-/// Asks a node for something that is not about consensus.
+/// A request of a higher layer, which is opaque to this module.
 pub(super) const OTHER: u8 = 14;
 
 // Kinds of streams.
@@ -49,13 +49,14 @@ pub(super) const SNAPSHOT: u8 = 2;
 
 const VERSION: u8 = 5;
 
-/// The answer to a ping: what a node says about itself.
+/// The response to a ping: the status of the responding node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Pong {
     /// The term of the vote on its disk.
     pub(super) term: u64,
-    /// Whether it leads this term, reaches a majority, and is not transferring its leadership.
-    pub(super) leads: bool,
+    /// Whether it has won the election of this term, a majority answers its pings, and it is not
+    /// transferring its leadership.
+    pub(super) claims_leadership: bool,
     /// The index after the last entry in its log.
     pub(super) log_end: u64,
     /// The index after the last entry that it has applied.
@@ -65,10 +66,11 @@ pub(super) struct Pong {
     /// Whether its own pings of the caller are answered.
     pub(super) reaches_caller: bool,
     pub(super) priority: u8,
+    /// How long its recent disk syncs have taken.
     pub(super) sync: Spread,
 }
 
-/// A node wants to become a candidate.
+/// The request of a node that wants to become a candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PreVote {
     pub(super) last_log_id: Option<LogId>,

@@ -55,7 +55,7 @@ pub(super) async fn acquire(
             Acquirer::Session(session)
         }
         None => {
-            let session = new_session(&caller, (body.ttl_ms, body.no_expiry), body.owner)?;
+            let session = new_session(&caller, body.ttl_ms, body.no_expiry, body.owner)?;
             Acquirer::OneLease(session)
         }
     };

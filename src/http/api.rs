@@ -55,7 +55,7 @@ impl Deref for Api {
 #[derive(Debug, Default)]
 struct Leader {
     /// The term and the leader that the address belongs to.
-    of: Option<(u64, NodeId)>,
+    key: Option<(u64, NodeId)>,
     api: Option<HeaderValue>,
 }
 
@@ -90,8 +90,8 @@ impl Api {
             self.metrics.count_problem(code.as_str());
             response = problem;
         }
-        // Behind a load balancer, only a new connection leads to another node. The status is not
-        // enough to tell, because that of a batch is 200.
+        // Behind a load balancer, only a new connection leads to another node. The quorum is
+        // checked besides the status, because a batch has status 200 even if all its requests fail.
         let has_failed = response.status().is_server_error();
         let headers = response.headers_mut();
         if has_failed || !self.role.borrow().reaches_quorum {
@@ -108,33 +108,33 @@ impl Api {
         response
     }
 
-    /// The cluster, which never changes after this node has joined it.
+    /// The incarnation of the cluster. It never changes after this node has joined.
     fn cluster(&self) -> Option<&HeaderValue> {
-        let known = &self.cluster;
-        if known.get().is_none()
-            && let Some(cluster_incarnation) = self.service.cluster_incarnation()
+        let cached = &self.cluster;
+        if cached.get().is_none()
+            && let Some(incarnation) = self.service.cluster_incarnation()
         {
-            let name = HeaderValue::from_str(&cluster_incarnation).expect("it is made of digits");
-            return Some(known.get_or_init(|| name));
+            let name = HeaderValue::from_str(&incarnation).expect("it is made of digits");
+            return Some(cached.get_or_init(|| name));
         }
-        known.get()
+        cached.get()
     }
 
     /// API address of the leader.
     fn leader(&self) -> Option<HeaderValue> {
-        let of = {
+        let (term, leader) = {
             let role = self.role.borrow();
             (role.term, role.usable_leader()?)
         };
-        let known = self.leader.read();
-        if known.of == Some(of) && known.api.is_some() {
-            return known.api.clone();
+        let cached = self.leader.read();
+        if cached.key == Some((term, leader)) && cached.api.is_some() {
+            return cached.api.clone();
         }
-        drop(known);
-        let api = self.service.api_of(of.1)?;
+        drop(cached);
+        let api = self.service.api_of(leader)?;
         let api = HeaderValue::try_from(api).ok()?;
         *self.leader.write() = Leader {
-            of: Some(of),
+            key: Some((term, leader)),
             api: Some(api.clone()),
         };
         Some(api)

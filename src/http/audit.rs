@@ -13,14 +13,14 @@ use axum::http::StatusCode;
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::api::Api;
-use super::error::cut;
+use super::error::truncate;
 use super::operation::Operation;
 use super::peer::Peer;
 use crate::access::Tenant;
 use crate::config::Permission;
 
 /// What the router needs to know about a kind of request.
-pub(super) struct Served {
+pub(super) struct Endpoint {
     pub(super) api: Api,
     pub(super) operation: Operation,
     pub(super) has_query: bool,
@@ -31,7 +31,7 @@ pub(super) struct Served {
 /// it is also logged if the client disconnects before the response, because its command may still
 /// take effect.
 pub(super) struct Audited {
-    served: Arc<Served>,
+    endpoint: Arc<Endpoint>,
     /// A copy, because a reference would prevent the reuse of the connection's buffer.
     path: String,
     pub(super) peer: Option<Arc<Peer>>,
@@ -44,14 +44,14 @@ pub(super) struct Audited {
 }
 
 impl Audited {
-    pub(super) fn new(served: Arc<Served>, request: &Request) -> Self {
+    pub(super) fn new(endpoint: Arc<Endpoint>, request: &Request) -> Self {
         Self {
             path: request.uri().path().to_owned(),
             peer: request.extensions().get().cloned(),
-            permission: served.operation.permission,
+            permission: endpoint.operation.permission,
             tenant: None,
             status: None,
-            served,
+            endpoint,
         }
     }
 
@@ -74,7 +74,7 @@ fn without_secret(path: &str) -> Cow<'_, str> {
 impl Drop for Audited {
     fn drop(&mut self) {
         let path = without_secret(&self.path);
-        let call = &*self.served.operation.name;
+        let call = &*self.endpoint.operation.name;
         let path = &*path;
         let token = self.tenant.as_ref().and_then(Tenant::name);
         let token = token.unwrap_or_default();
@@ -82,9 +82,9 @@ impl Drop for Audited {
         let address = address.as_ref().map(tracing::field::display);
         let status = self.status.map(|status| status.as_u16());
         if matches!(status, Some(401 | 403)) {
-            let denied = &self.served.api.access.denied;
+            let denied = &self.endpoint.api.access.denied;
             // Without the limit, an attacker could fill the disk with long paths.
-            let path = cut(path);
+            let path = truncate(path);
             if let Some(left_out) = denied.count() {
                 tracing::info!(
                     target: "audit",

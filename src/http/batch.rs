@@ -38,11 +38,12 @@ const LARGE_BYTES: u64 = 64 * 1024;
 /// Maximum size of all large responses of a batch together.
 const LARGE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// About what a request of a batch takes before it runs, and its response afterwards, apart from
-/// their paths and bodies.
-const PART_BYTES: usize = 2048;
+/// The estimated memory for a request of a batch, or later for its response, without the path and
+/// the body.
+const OVERHEAD_BYTES: usize = 2048;
 
-/// Responses with more bytes together take more than a step to copy into that of the batch.
+/// If the responses have more bytes together, they are rendered on a separate thread, because that
+/// takes longer than a [step](crate::step).
 const RENDERED_BYTES_MAX: usize = 512 * 1024;
 
 /// Send several requests at once
@@ -83,13 +84,13 @@ pub(super) async fn batch(
     let mut requests = Vec::with_capacity(count);
     for (at, request) in body.requests.into_iter().enumerate() {
         let length = request.body.as_ref().map_or(0, |body| body.get().len());
-        let charge = budget.charge(PART_BYTES + request.path.len() + length);
+        let mut charge = budget.charge(OVERHEAD_BYTES + request.path.len() + length);
         let request = sender.request(at, request)?;
         let mut router = router.clone();
         requests.push(async move {
-            let (Ok(response), mut charge) = (router.call(request).await, charge);
-            let response = fit(response, large_bytes);
-            charge.set(PART_BYTES + response.body().size_hint().lower() as usize);
+            let Ok(response) = router.call(request).await;
+            let response = limit_size(response, large_bytes);
+            charge.set(OVERHEAD_BYTES + response.body().size_hint().lower() as usize);
             let (parts, body) = response.into_parts();
             let body = body.collect().await.unwrap_or_default().to_bytes();
             ((parts, body), charge)
@@ -151,11 +152,13 @@ impl Sender<'_> {
 
 /// Replaces a large response with an error if it does not fit into the batch. Small responses
 /// always fit, so that a client without a key does not lose the outcome of a change.
-fn fit(mut response: Response, large_bytes: &AtomicU64) -> Response {
+fn limit_size(mut response: Response, large_bytes: &AtomicU64) -> Response {
     let bytes = response.body().size_hint().lower();
-    if bytes > LARGE_BYTES
-        && large_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > LARGE_BYTES_MAX
-    {
+    if bytes <= LARGE_BYTES {
+        return response;
+    }
+    let total = large_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+    if total > LARGE_BYTES_MAX {
         let detail = "the responses of the batch are too large: retry this request alone";
         let problem = Problem::new(ErrorCode::Indeterminate, detail);
         *response.status_mut() = StatusCode::GATEWAY_TIMEOUT;

@@ -11,14 +11,15 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tokio::time::timeout;
 
-use super::error::{Failure, cut, too_large};
+use super::error::{Failure, too_large, truncate};
 use super::fields::Fields;
 use crate::access::{Charge, ConnectionBudget, Phase};
 
-/// A longer body can take more than a step to parse.
+/// A longer body can take more than a [step](crate::step) to parse, so it is parsed on a separate
+/// thread.
 pub(super) const LARGE_BYTES: usize = 32 * 1024;
 
-/// Reads a body, which counts for its connection until the charge is dropped.
+/// Reads a body. Its memory counts against the budget until the charge is dropped.
 pub(super) async fn read(
     mut body: Body,
     budget: &Arc<ConnectionBudget>,
@@ -68,7 +69,7 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
         let why = format!("the body is not JSON: {error}");
         Failure::new(ErrorCode::Malformed, why)
     };
-    let invalid = |bound| Failure::invalid("body", cut(&String::from_utf8_lossy(body)), bound);
+    let invalid = |bound| Failure::invalid("body", truncate(&String::from_utf8_lossy(body)), bound);
     if !is_object {
         serde_json::from_slice::<&RawValue>(body).map_err(malformed)?;
         return Err(invalid("a JSON object"));
@@ -90,8 +91,11 @@ pub(super) mod tests {
         match parsed.err() {
             Some(Failure::Rejected(error)) if error.problem.code == ErrorCode::Invalid => {
                 let problem = error.problem;
-                let [field, value, bound] = [problem.field, problem.value, problem.bound];
-                (field.unwrap(), value.unwrap(), bound.unwrap())
+                (
+                    problem.field.unwrap(),
+                    problem.value.unwrap(),
+                    problem.bound.unwrap(),
+                )
             }
             other => panic!("{other:?}"),
         }

@@ -34,7 +34,7 @@ pub(super) fn check(request: &Request, api: &Api) -> Result<(), Failure> {
     let host = text(headers, &HOST).or(request.uri().authority().map(|host| host.as_str()));
     if let Some(host) = host
         && api.access.tokens().is_empty()
-        && !is_own(host, api)
+        && !is_trusted_host(host, api)
     {
         let why = format!(
             "{host} is not a name of this cluster; use its address, or configure access tokens"
@@ -44,26 +44,24 @@ pub(super) fn check(request: &Request, api: &Api) -> Result<(), Failure> {
     if [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {
         return Ok(());
     }
-    let is_foreign = match (text(headers, &SITE), text(headers, &ORIGIN)) {
+    let is_cross_origin = match (text(headers, &SITE), text(headers, &ORIGIN)) {
         (Some(site), _) => !["same-origin", "none"].contains(&site),
         (None, Some(origin)) => origin.split_once("://").map(|(_, host)| host) != host,
         (None, None) => false,
     };
-    if is_foreign {
+    if is_cross_origin {
         let why = "a web page of another site must not change anything";
         return Err(Failure::new(ErrorCode::Forbidden, why));
     }
-    let essence = text(headers, &CONTENT_TYPE).and_then(|types| types.split(';').next());
-    match essence {
-        Some(essence)
-            if FORMS
-                .iter()
-                .any(|form| essence.trim().eq_ignore_ascii_case(form)) =>
-        {
-            Err(Failure::not_json())
-        }
-        _ => Ok(()),
+    let media_type = text(headers, &CONTENT_TYPE).and_then(|types| types.split(';').next());
+    if let Some(media_type) = media_type
+        && FORMS
+            .iter()
+            .any(|form| media_type.trim().eq_ignore_ascii_case(form))
+    {
+        return Err(Failure::not_json());
     }
+    Ok(())
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
@@ -72,7 +70,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
 
 /// Whether this host name is safe, because an attacker cannot own it: it is an IP address, has no
 /// dot, ends with `.localhost`, or belongs to a member of the cluster.
-fn is_own(host: &str, api: &Api) -> bool {
+fn is_trusted_host(host: &str, api: &Api) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,

@@ -40,7 +40,7 @@ pub(super) fn within<N: Copy + Into<u64>>(
     Err(Failure::invalid(field, wrong, bound))
 }
 
-/// Checks the length of a text. Returns an empty text if none is given.
+/// Checks the length of a string. Returns an empty string if none is given.
 pub(super) fn text(field: &str, text: Option<String>, bytes_max: usize) -> Result<String, Failure> {
     let text = text.unwrap_or_default();
     if text.len() <= bytes_max {

@@ -1,5 +1,7 @@
 //! Requests about the cluster.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderValue;
@@ -62,7 +64,7 @@ pub(super) async fn init_cluster(
 )]
 pub(super) async fn add_node(
     State(service): State<Service>,
-    // The key is validated, but not needed: this change can be repeated without one.
+    // The key is validated, but not needed: this change can be retried without one.
     _: RequestKey,
     Json(body): Json<wire::AddNode>,
 ) -> Result<Success, Failure> {
@@ -164,9 +166,11 @@ pub(super) async fn get_backup(State(service): State<Service>) -> Result<Success
 }
 
 fn latency(spread: Spread) -> wire::Latency {
-    let [median_us, max_us] = [spread.median, spread.max]
-        .map(|length| u64::try_from(length.as_micros()).unwrap_or(u64::MAX));
-    wire::Latency { median_us, max_us }
+    let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+    wire::Latency {
+        median_us: micros(spread.median),
+        max_us: micros(spread.max),
+    }
 }
 
 fn cluster(answer: Answer<ClusterView>) -> Success {
@@ -185,7 +189,7 @@ fn cluster(answer: Answer<ClusterView>) -> Success {
         unreachable_reason: node.unreachable_reason,
         unreachable_ms: node
             .unreachable_for
-            .map(|length| u64::try_from(length.as_millis()).unwrap_or(u64::MAX)),
+            .map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
         leader_priority: node.report.as_ref().map(|report| report.leader_priority),
         sync: node.report.as_ref().map(|report| latency(report.sync)),
         round_trip: node.round_trip.map(latency),

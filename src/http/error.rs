@@ -139,7 +139,7 @@ impl ErrorReply {
         self.set(|problem| problem.permission = needed)
     }
 
-    fn again_later(mut self) -> Self {
+    fn with_retry_after(mut self) -> Self {
         self.problem.retry_after_ms = Some(RETRY_AFTER_MS);
         self.with_header(RETRY_AFTER, RETRY_AFTER_MS.div_ceil(1000).to_string())
     }
@@ -180,7 +180,7 @@ fn of_service(error: ServiceError, service: &Service) -> ErrorReply {
         ServiceError::Unready { leader, why } => {
             let mut error = plain(ErrorCode::Unready, why);
             error.problem.leader = leader.and_then(|leader| service.api_of(leader));
-            error.again_later()
+            error.with_retry_after()
         }
         ServiceError::Indeterminate | ServiceError::IndeterminateChange { .. } => {
             plain(ErrorCode::Indeterminate, error.to_string())
@@ -224,13 +224,15 @@ fn refused(refusal: Refusal, now: ClusterTime) -> ErrorReply {
         }
         Refusal::ModeConflict { lock, mode } => {
             let detail = format!("the session already holds or waits for `{lock}` (mode: {mode})");
-            plain(ErrorCode::ModeConflict, detail).set(|p| p.mode = Some(mode))
+            plain(ErrorCode::ModeConflict, detail).set(|problem| problem.mode = Some(mode))
         }
         Refusal::Delayed { lock, until, cause } => {
             let ms = until.ms_since(now);
             let detail = format!("`{lock}` is closed {}: {cause}", timestamp::lasting(ms));
-            plain(ErrorCode::Delayed, detail)
-                .set(|p| (p.retry_after_ms, p.delay_cause) = (Some(ms), Some(cause)))
+            plain(ErrorCode::Delayed, detail).set(|problem| {
+                problem.retry_after_ms = Some(ms);
+                problem.delay_cause = Some(cause);
+            })
         }
         Refusal::SessionGone { session, cause } => {
             let detail = format!("session {} is gone: {cause}", session.short());
@@ -304,9 +306,8 @@ fn ring_refused(refusal: RingRefusal) -> ErrorReply {
                 session.short()
             ),
         ),
-        RingRefusal::NotTheMember => {
-            plain(ErrorCode::FenceStale, NOT_THE_MEMBER).set(|p| p.highest_fence = Some(None))
-        }
+        RingRefusal::NotTheMember => plain(ErrorCode::FenceStale, NOT_THE_MEMBER)
+            .set(|problem| problem.highest_fence = Some(None)),
         RingRefusal::NoExpiry => {
             let bound = "a session that expires, so that others can take over its slots";
             must_be("session", "one without an expiry", bound.to_owned())
@@ -317,13 +318,13 @@ fn ring_refused(refusal: RingRefusal) -> ErrorReply {
 fn limit(bound: &str, detail: String) -> ErrorReply {
     let bound = bound.to_owned();
     let error = plain(ErrorCode::Limit, detail).set(|problem| problem.limit = Some(bound));
-    error.again_later()
+    error.with_retry_after()
 }
 
 fn must_be(field: &str, value: &str, bound: String) -> ErrorReply {
     let got = match value {
         "" => "an empty value",
-        _ => cut(value),
+        _ => truncate(value),
     };
     let detail = format!("`{field}` must be {bound}, got {got}");
     invalid(field, value, bound, detail)
@@ -336,8 +337,8 @@ pub(super) fn invalid(
     detail: String,
 ) -> ErrorReply {
     plain(ErrorCode::Invalid, detail).set(|problem| {
-        problem.field = Some(cut(field).to_owned());
-        problem.value = Some(cut(value).to_owned());
+        problem.field = Some(truncate(field).to_owned());
+        problem.value = Some(truncate(value).to_owned());
         problem.bound = Some(bound.into());
     })
 }
@@ -369,6 +370,6 @@ pub(super) fn bug(what: &str) -> ErrorReply {
     plain(ErrorCode::Bug, detail).set(|problem| problem.log_id = Some(log_id))
 }
 
-pub(super) fn cut(value: &str) -> &str {
+pub(super) fn truncate(value: &str) -> &str {
     &value[..value.floor_char_boundary(VALUE_BYTES_MAX)]
 }

@@ -48,13 +48,13 @@ pub fn public_view(event: &Event) -> Option<wire::Event> {
             view.code = refusal.as_ref().map(code_of);
             session
         }
-        what => of_lease(&mut view, what)?,
+        what => describe_lease_event(&mut view, what)?,
     };
     view.session = Some(session.short());
     Some(view)
 }
 
-/// Whether an event names an owner that matches this [`Pattern`], if there is one.
+/// Whether an event names an owner that matches this [`Pattern`]. `true` without a pattern.
 pub(super) fn has_owner(event: &wire::Event, pattern: Option<&str>) -> bool {
     pattern.is_none_or(|pattern| {
         let owner = event.owner.as_ref();
@@ -63,7 +63,7 @@ pub(super) fn has_owner(event: &wire::Event, pattern: Option<&str>) -> bool {
 }
 
 /// Describes an event of a lease, and returns its session.
-fn of_lease<'a>(view: &mut wire::Event, what: &'a What) -> Option<&'a SessionId> {
+fn describe_lease_event<'a>(view: &mut wire::Event, what: &'a What) -> Option<&'a SessionId> {
     Some(match what {
         What::Granted {
             lock, grant, owner, ..

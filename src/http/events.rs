@@ -2,9 +2,9 @@
 //!
 //! A stream is produced while it is read. hyper asks for more when the connection has taken the
 //! data, so nothing accumulates for a slow client, and a client that reads nothing is disconnected
-//! (see `listen.rs`). Idle streams send a comment every second, so that both sides notice a
-//! broken connection, and clients also a paused node. There is none while the node may have missed
-//! an event.
+//! (see `listen.rs`). Idle streams send a comment every second, so that both sides notice a broken
+//! connection, and clients also a paused node. A node that may lag behind sends no such comments,
+//! so that its clients move to another node.
 
 use std::convert::Infallible;
 use std::fmt::{Display, Write};
@@ -25,7 +25,7 @@ use super::api::Api;
 use super::error::Failure;
 use super::error_sets;
 use super::event_views::{has_owner, owner_view, public_view};
-use super::extract::{LastEventId, Path, Query, fresh, rows};
+use super::extract::{LastEventId, Path, Query, freshness, rows};
 use super::success::{REVISION, Success};
 use crate::access::{self, Caller, Lane, Tenant};
 use crate::config::Permission;
@@ -83,11 +83,11 @@ async fn read_history(
     lock: Option<LockName>,
     query: wire::HistoryQuery,
 ) -> Result<Success, Failure> {
-    let fresh = fresh(query.consistency, query.min_revision);
+    let freshness = freshness(query.consistency, query.min_revision);
     let readable = caller
         .tenant
         .readable_locks(query.prefix.as_deref().unwrap_or_default());
-    let history = caller.service.history(fresh).await?;
+    let history = caller.service.history(freshness).await?;
     let read = move || {
         let page = history.body.page(lock.as_ref(), query.after.unwrap_or(0))?;
         let times = query.since_ms.unwrap_or(0)..query.until_ms.unwrap_or(u64::MAX);
@@ -100,7 +100,7 @@ async fn read_history(
         let mut next = page.next();
         for event in found {
             let last = events.last().map(|last| last.revision);
-            // The next page can only begin after a revision.
+            // The next page can only begin after a complete revision.
             if events.len() >= rows(query.limit) && last != Some(event.revision) {
                 next = last;
                 break;

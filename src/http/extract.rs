@@ -71,14 +71,14 @@ pub(super) struct LastEventId(pub(super) Option<String>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionRef {
     Id(SessionId),
-    Digits(u32),
+    Prefix(u32),
 }
 
 impl SessionRef {
     pub(super) fn parse(text: &str) -> Result<Self, Invalid> {
         let lower = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
         match u32::from_str_radix(text, 16) {
-            Ok(first) if text.len() == 8 && text.bytes().all(lower) => Ok(Self::Digits(first)),
+            Ok(first) if text.len() == 8 && text.bytes().all(lower) => Ok(Self::Prefix(first)),
             _ => SessionId::parse(text).map(Self::Id),
         }
     }
@@ -135,8 +135,8 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<Api> for Json<T> {
         }
         let content_type = parts.headers.get(header::CONTENT_TYPE);
         let content_type = content_type.and_then(|value| value.to_str().ok());
-        let essence = content_type.and_then(|value| value.split(';').next());
-        if !essence.is_some_and(|json| json.trim().eq_ignore_ascii_case("application/json")) {
+        let media_type = content_type.and_then(|value| value.split(';').next());
+        if !media_type.is_some_and(|json| json.trim().eq_ignore_ascii_case("application/json")) {
             return Err(Failure::not_json());
         }
         let lane = match parts.uri.path() {
@@ -218,9 +218,9 @@ fn decode(raw: &str) -> Option<Cow<'_, str>> {
             bytes.push(byte);
             continue;
         }
-        let digits = [rest.next()?, rest.next()?];
-        let [high, low] = digits.map(|digit| char::from(digit).to_digit(16));
-        bytes.push(u8::try_from(high? * 16 + low?).expect("two hexadecimal digits are a byte"));
+        let high = char::from(rest.next()?).to_digit(16)?;
+        let low = char::from(rest.next()?).to_digit(16)?;
+        bytes.push(u8::try_from(high * 16 + low).expect("two hexadecimal digits are a byte"));
     }
     String::from_utf8(bytes).ok().map(Cow::Owned)
 }
@@ -241,7 +241,7 @@ pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Failure> {
 
 /// How recent a read must be.
 #[deny(clippy::wildcard_enum_match_arm)]
-pub(super) fn fresh(consistency: Option<Consistency>, min_revision: Option<u64>) -> Freshness {
+pub(super) fn freshness(consistency: Option<Consistency>, min_revision: Option<u64>) -> Freshness {
     Freshness {
         consistency: match consistency.unwrap_or_default() {
             Consistency::Linearizable => service::Consistency::Linearizable,

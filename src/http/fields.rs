@@ -1,9 +1,9 @@
 //! Reads the fields of a body or a query, and finds out which one is wrong and what it must be.
 //!
-//! The errors of serde are only text. [`Wrong`] has the same facts as data.
+//! The errors of serde are only strings. [`FieldError`] has the same facts as data.
 //!
-//! A value stays text until the type of the request asks for it. A tree of all values would take
-//! many times as long to build as the body takes to read, and a client chooses the body.
+//! A value stays unparsed until the type of the request asks for it. A tree of all values would
+//! take many times as long to build as the body takes to read, and a client chooses the body.
 
 use std::fmt::{self, Display};
 
@@ -16,10 +16,10 @@ use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::error::{Failure, cut, invalid};
+use super::error::{Failure, invalid, truncate};
 
-/// No valid list or object of a request has more parts. The longest has a range for each slot.
-const PARTS_MAX: usize = lockring_core::SLOTS;
+/// No valid list or object of a request has more entries. The longest has a range for each slot.
+const ENTRIES_MAX: usize = lockring_core::SLOTS;
 
 /// The fields of a JSON object or the parameters of a query, or the elements of a list, in the
 /// order in which they were sent.
@@ -33,7 +33,7 @@ pub(super) enum Name {
     Element(usize),
 }
 
-/// Keeps one part more than [`PARTS_MAX`], and skips the rest.
+/// Keeps one entry more than [`ENTRIES_MAX`], and skips the rest.
 impl<'de> Deserialize<'de> for Fields<'de> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Collect;
@@ -45,25 +45,25 @@ impl<'de> Deserialize<'de> for Fields<'de> {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut parts = Vec::new();
-                while parts.len() <= PARTS_MAX {
+                let mut entries = Vec::new();
+                while entries.len() <= ENTRIES_MAX {
                     match map.next_entry()? {
-                        Some((name, value)) => parts.push((Name::Field(name), value)),
-                        None => return Ok(Fields(parts)),
+                        Some((name, value)) => entries.push((Name::Field(name), value)),
+                        None => return Ok(Fields(entries)),
                     }
                 }
-                IgnoredAny.visit_map(map).map(|_| Fields(parts))
+                IgnoredAny.visit_map(map).map(|_| Fields(entries))
             }
 
             fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
-                let mut parts = Vec::new();
-                while parts.len() <= PARTS_MAX {
+                let mut entries = Vec::new();
+                while entries.len() <= ENTRIES_MAX {
                     match list.next_element()? {
-                        Some(value) => parts.push((Name::Element(parts.len()), value)),
-                        None => return Ok(Fields(parts)),
+                        Some(value) => entries.push((Name::Element(entries.len()), value)),
+                        None => return Ok(Fields(entries)),
                     }
                 }
-                IgnoredAny.visit_seq(list).map(|_| Fields(parts))
+                IgnoredAny.visit_seq(list).map(|_| Fields(entries))
             }
         }
         from.deserialize_any(Collect)
@@ -71,27 +71,27 @@ impl<'de> Deserialize<'de> for Fields<'de> {
 }
 
 impl Fields<'_> {
-    /// Reads the fields as `T`. In a query, numbers and booleans are text.
+    /// Reads the fields as `T`. In a query, numbers and booleans are strings.
     pub(super) fn read<T: DeserializeOwned>(&self, is_query: bool) -> Result<T, Failure> {
-        let read = T::deserialize(MapAccessDeserializer::new(Parts::new(self, is_query)));
-        read.map_err(|wrong| self.failure(wrong))
+        let read = T::deserialize(MapAccessDeserializer::new(Entries::new(self, is_query)));
+        read.map_err(|error| self.failure(error))
     }
 
-    fn failure(&self, Wrong { field, value, what }: Wrong) -> Failure {
-        match what {
-            What::Missing => Failure::missing(&field),
-            What::Repeated => {
+    fn failure(&self, FieldError { field, value, kind }: FieldError) -> Failure {
+        match kind {
+            ErrorKind::Missing => Failure::missing(&field),
+            ErrorKind::Repeated => {
                 let mut fields = self.0.iter();
                 let first = fields.find(|(name, _)| name.to_string() == field);
                 let value = first.map(|(_, value)| shown(value)).unwrap_or_default();
                 Failure::invalid(&field, value, "given once")
             }
-            What::Unknown(known) => {
-                let detail = format!("unknown field `{}`", cut(&field));
+            ErrorKind::Unknown(known) => {
+                let detail = format!("unknown field `{}`", truncate(&field));
                 invalid(&field, &value, one_of(known), detail).into()
             }
             // An invalid element of a list is reported with the name of the list.
-            What::MustBe(bound) => {
+            ErrorKind::MustBe(bound) => {
                 let list = field
                     .strip_suffix(']')
                     .and_then(|field| field.rsplit_once('['));
@@ -110,22 +110,22 @@ impl Display for Name {
     }
 }
 
-/// A value in an error: text without its quotes, and everything else as it was sent.
+/// A value in an error: a string without its quotes, and everything else as it was sent.
 fn shown(value: &RawValue) -> String {
-    serde_json::from_str(value.get()).unwrap_or_else(|_| cut(value.get()).to_owned())
+    serde_json::from_str(value.get()).unwrap_or_else(|_| truncate(value.get()).to_owned())
 }
 
 /// An error about a field, which is named with its path, such as `locks[0].lock`.
 #[derive(Debug)]
-struct Wrong {
+struct FieldError {
     field: String,
     /// Empty if the field is missing or repeated.
     value: String,
-    what: What,
+    kind: ErrorKind,
 }
 
 #[derive(Debug)]
-enum What {
+enum ErrorKind {
     Missing,
     Repeated,
     /// These fields are known.
@@ -133,11 +133,11 @@ enum What {
     MustBe(String),
 }
 
-impl Wrong {
-    fn new(field: &str, what: What) -> Self {
+impl FieldError {
+    fn new(field: &str, kind: ErrorKind) -> Self {
         let field = field.to_owned();
         let value = String::new();
-        Self { field, value, what }
+        Self { field, value, kind }
     }
 
     /// The same error, seen from the object or list that contains the value.
@@ -155,20 +155,20 @@ impl Wrong {
     }
 }
 
-impl Display for Wrong {
+impl Display for FieldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self:?}")
     }
 }
 
-impl std::error::Error for Wrong {}
+impl std::error::Error for FieldError {}
 
-impl Error for Wrong {
+impl Error for FieldError {
     /// The types of `lockring_core` report what a value must be.
     fn custom<T: Display>(error: T) -> Self {
         let error = error.to_string();
         let bound = error.strip_prefix("must be ").unwrap_or(&error);
-        Self::new("", What::MustBe(bound.to_owned()))
+        Self::new("", ErrorKind::MustBe(bound.to_owned()))
     }
 
     fn invalid_type(_: Unexpected<'_>, expected: &dyn Expected) -> Self {
@@ -191,15 +191,15 @@ impl Error for Wrong {
     }
 
     fn unknown_field(field: &str, expected: &'static [&'static str]) -> Self {
-        Self::new(field, What::Unknown(expected))
+        Self::new(field, ErrorKind::Unknown(expected))
     }
 
     fn missing_field(field: &'static str) -> Self {
-        Self::new(field, What::Missing)
+        Self::new(field, ErrorKind::Missing)
     }
 
     fn duplicate_field(field: &'static str) -> Self {
-        Self::new(field, What::Repeated)
+        Self::new(field, ErrorKind::Repeated)
     }
 }
 
@@ -212,58 +212,63 @@ fn one_of(names: &[&str]) -> String {
 
 /// The fields of an object or the elements of a list, with their names.
 ///
-/// It adds the name of a part to the errors about it. The part itself cannot do that, because some
-/// types check their value only after they have read it.
-struct Parts<'a> {
+/// It adds the name of an entry to the errors about it. The entry itself cannot do that, because
+/// some types check their value only after they have read it.
+struct Entries<'a> {
     rest: &'a [(Name, &'a RawValue)],
     is_query: bool,
 }
 
-impl<'a> Parts<'a> {
+impl<'a> Entries<'a> {
     fn new(fields: &'a Fields<'a>, is_query: bool) -> Self {
         let rest = &fields.0;
         Self { rest, is_query }
     }
 
-    fn read<'de, T: DeserializeSeed<'de>>(&mut self, part: T) -> Result<T::Value, Wrong> {
+    fn read<'de, T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, FieldError> {
         let (name, value) = self.rest.split_off_first().expect("a part is left");
         let is_query = self.is_query;
-        let read = part.deserialize(Field { value, is_query });
-        read.map_err(|wrong| wrong.inside(name, value))
+        let read = seed.deserialize(Field { value, is_query });
+        read.map_err(|error| error.inside(name, value))
     }
 }
 
-impl<'de> MapAccess<'de> for Parts<'_> {
-    type Error = Wrong;
+impl<'de> MapAccess<'de> for Entries<'_> {
+    type Error = FieldError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
         &mut self,
         key: K,
-    ) -> Result<Option<K::Value>, Wrong> {
+    ) -> Result<Option<K::Value>, FieldError> {
         let Some((name, value)) = self.rest.first() else {
             return Ok(None);
         };
         let key = key.deserialize(name.to_string().into_deserializer());
-        key.map(Some).map_err(|wrong| Wrong {
+        key.map(Some).map_err(|error| FieldError {
             value: shown(value),
-            ..wrong
+            ..error
         })
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, value: V) -> Result<V::Value, Wrong> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(
+        &mut self,
+        value: V,
+    ) -> Result<V::Value, FieldError> {
         self.read(value)
     }
 }
 
-impl<'de> SeqAccess<'de> for Parts<'_> {
-    type Error = Wrong;
+impl<'de> SeqAccess<'de> for Entries<'_> {
+    type Error = FieldError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
         &mut self,
         element: T,
-    ) -> Result<Option<T::Value>, Wrong> {
-        let exists = !self.rest.is_empty();
-        exists.then(|| self.read(element)).transpose()
+    ) -> Result<Option<T::Value>, FieldError> {
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
+        self.read(element).map(Some)
     }
 }
 
@@ -274,20 +279,19 @@ struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// The value is JSON, but a text can have an escape that is no character.
-    fn parse<T: Deserialize<'a>>(&self) -> Result<T, Wrong> {
-        serde_json::from_str(self.value.get()).map_err(|_| Wrong::custom("valid JSON"))
+    /// Can fail although the syntax was checked: a string can contain an unpaired surrogate.
+    fn parse<T: Deserialize<'a>>(&self) -> Result<T, FieldError> {
+        serde_json::from_str(self.value.get()).map_err(|_| FieldError::custom("valid JSON"))
     }
 
-    fn parts(&self) -> Result<Fields<'a>, Wrong> {
-        let parts: Fields<'a> = self.parse()?;
-        if parts.0.len() <= PARTS_MAX {
-            Ok(parts)
-        } else {
-            Err(Wrong::custom(format!(
-                "no longer than {PARTS_MAX} elements"
-            )))
+    fn entries(&self) -> Result<Fields<'a>, FieldError> {
+        let entries: Fields<'a> = self.parse()?;
+        if entries.0.len() > ENTRIES_MAX {
+            return Err(FieldError::custom(format!(
+                "no longer than {ENTRIES_MAX} elements"
+            )));
         }
+        Ok(entries)
     }
 
     fn text(&self) -> Option<String> {
@@ -295,20 +299,23 @@ impl<'a> Field<'a> {
     }
 }
 
-/// The numbers and booleans of a query are text.
+/// The numbers and booleans of a query are strings.
 macro_rules! from_text {
     ($($name:ident $visit:ident)+) => {$(
-        fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
-            match self.is_query.then(|| self.text()?.parse().ok()).flatten() {
-                Some(value) => visitor.$visit(value),
-                None => self.deserialize_any(visitor),
+        fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, FieldError> {
+            if self.is_query
+                && let Some(text) = self.text()
+                && let Ok(value) = text.parse()
+            {
+                return visitor.$visit(value);
             }
+            self.deserialize_any(visitor)
         }
     )+};
 }
 
 impl<'de> Deserializer<'de> for Field<'_> {
-    type Error = Wrong;
+    type Error = FieldError;
 
     forward_to_deserialize_any! {
         i8 i16 i32 i64 i128 u128 f32 f64 char str string bytes byte_buf unit unit_struct seq
@@ -323,10 +330,10 @@ impl<'de> Deserializer<'de> for Field<'_> {
         deserialize_u64 visit_u64
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, FieldError> {
         match self.value.get().as_bytes().first() {
-            Some(b'[') => visitor.visit_seq(Parts::new(&self.parts()?, self.is_query)),
-            Some(b'{') => visitor.visit_map(Parts::new(&self.parts()?, self.is_query)),
+            Some(b'[') => visitor.visit_seq(Entries::new(&self.entries()?, self.is_query)),
+            Some(b'{') => visitor.visit_map(Entries::new(&self.entries()?, self.is_query)),
             Some(b'-' | b'0'..=b'9') => match self.parse() {
                 Ok(number) => visitor.visit_u64(number),
                 Err(_) => visitor.visit_f64(self.parse().unwrap_or(f64::NAN)),
@@ -337,7 +344,7 @@ impl<'de> Deserializer<'de> for Field<'_> {
         }
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, FieldError> {
         match self.value.get() {
             "null" => visitor.visit_none(),
             _ => visitor.visit_some(self),
@@ -348,12 +355,12 @@ impl<'de> Deserializer<'de> for Field<'_> {
         self,
         name: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Wrong> {
+    ) -> Result<V::Value, FieldError> {
         // Only serde_json itself can create a `RawValue`. Every value is valid as one, and only
         // errors are of interest here, so null takes its place.
         if name.starts_with("$serde_json") {
             let read = Value::Null.deserialize_newtype_struct(name, visitor);
-            read.map_err(Wrong::custom)
+            read.map_err(FieldError::custom)
         } else {
             visitor.visit_newtype_struct(self)
         }
@@ -364,7 +371,7 @@ impl<'de> Deserializer<'de> for Field<'_> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Wrong> {
+    ) -> Result<V::Value, FieldError> {
         visitor.visit_enum(StrDeserializer::new(&self.text().unwrap_or_default()))
     }
 }

@@ -50,8 +50,8 @@ use crate::network::{Certificate, TlsSettings};
 /// in the path, because it is percent-encoded.
 const HEAD_BYTES_MAX: usize = 32 * 1024;
 
-/// Shorter pieces of a response are not counted.
-const PIECE_BYTES: usize = 1024;
+/// Frames of a response up to this size are not charged to the budget.
+const SMALL_FRAME_BYTES: usize = 1024;
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
@@ -103,7 +103,7 @@ impl Server {
         address: IpAddr,
         admitted: Admitted,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        set_up(&stream);
+        set_socket_options(&stream);
         let peer = |certificate| {
             Arc::new(Peer {
                 address,
@@ -125,11 +125,11 @@ impl Server {
 }
 
 /// Sets the options of a connection. It also works without them, so errors are ignored.
-fn set_up(stream: &TcpStream) {
+fn set_socket_options(stream: &TcpStream) {
     // Otherwise, the operating system may delay a short response to fill a packet.
     let _ = stream.set_nodelay(true);
-    // Otherwise, Linux sends the data again for about 15 minutes. Until then, the event streams of
-    // a machine that has failed would count towards the limits.
+    // Otherwise, Linux retransmits for about 15 minutes. Until then, the event streams of a machine
+    // that has failed would count towards the limits.
     #[cfg(target_os = "linux")]
     let _ = rustix::net::sockopt::set_tcp_user_timeout(stream, UNRESPONSIVE_MS);
 }
@@ -150,14 +150,14 @@ where
             let is_stream = content_type.is_some_and(|text| text == wire::EVENT_STREAM);
             budget.is_stream.store(is_stream, Ordering::Relaxed);
             *budget.phase.lock() = Phase::Sending;
-            Ok::<_, Infallible>(response.map(|body| Counted { body, budget }))
+            Ok::<_, Infallible>(response.map(|body| ChargedBody { body, budget }))
         }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(server.timeouts.head)
         .max_buf_size(HEAD_BYTES_MAX)
-        // Otherwise hyper could copy the data of `Counted`, and drop it before it is sent.
+        // Otherwise hyper could copy the data of `ChargedBody`, and drop it before it is sent.
         .writev(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
@@ -168,13 +168,13 @@ where
     connection.await
 }
 
-/// The body of a response. Its data counts for the connection until it is sent.
-struct Counted {
+/// The body of a response. Its data is charged to the connection until it is sent.
+struct ChargedBody {
     body: axum::body::Body,
     budget: Arc<ConnectionBudget>,
 }
 
-impl Body for Counted {
+impl Body for ChargedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -182,13 +182,13 @@ impl Body for Counted {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        // A stream produces its data now.
+        // A stream renders its data when it is polled, so yield first if the step is used up.
         if self.body.size_hint().exact().is_none() {
             ready!(self.budget.poll_step(cx));
         }
         let count = |budget: &Arc<ConnectionBudget>, data: Bytes| match data.len() {
-            // hyper takes only a few pieces before it has sent them.
-            ..=PIECE_BYTES => data,
+            // hyper buffers only a few frames, so small ones cannot add up.
+            ..=SMALL_FRAME_BYTES => data,
             length => budget.charge(length).until_dropped(data),
         };
         let frame = Pin::new(&mut self.body).poll_frame(cx);
@@ -215,7 +215,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stream = TcpStream::connect(address).await.unwrap();
-        set_up(&stream);
+        set_socket_options(&stream);
         assert_eq!(sockopt::tcp_user_timeout(&stream).unwrap(), 30_000);
     }
 }

@@ -8,7 +8,7 @@ use lockring_core::{LockName, LockView};
 
 use super::error::Failure;
 use super::error_sets;
-use super::extract::{Path, Query, fresh, rows};
+use super::extract::{Path, Query, freshness, rows};
 use super::success::Success;
 use super::views::lock_view;
 use crate::access::{Caller, Lane};
@@ -30,9 +30,9 @@ pub(super) async fn get_lock(
     Path(lock): Path<LockName>,
     Query(query): Query<wire::ReadQuery>,
 ) -> Result<Success, Failure> {
-    let fresh = fresh(query.consistency, query.min_revision);
-    let look = service.read(fresh, |machine, now| (machine.lock(&lock), now));
-    Ok(Success::answer(look.await?, |(view, now), _| {
+    let freshness = freshness(query.consistency, query.min_revision);
+    let read = service.read(freshness, |machine, now| (machine.lock(&lock), now));
+    Ok(Success::answer(read.await?, |(view, now), _| {
         lock_view(view.unwrap_or_else(|| LockView::free(lock)), now)
     }))
 }
@@ -53,9 +53,9 @@ pub(super) async fn list_locks(
 ) -> Result<Success, Failure> {
     let rows = rows(query.limit);
     let prefix = query.prefix.unwrap_or_default();
-    let fresh = fresh(query.consistency, query.min_revision);
+    let freshness = freshness(query.consistency, query.min_revision);
     let readable = caller.tenant.readable_locks(&prefix);
-    let now = caller.service.read(fresh, |_, now| now).await?.body;
+    let now = caller.service.read(freshness, |_, now| now).await?.body;
     let service = caller.service;
     let after = query.after;
     let list = move || {
@@ -110,7 +110,7 @@ pub(super) async fn top_locks(
         .readable_locks(&query.prefix.unwrap_or_default());
     let service = caller.service;
     let now = service
-        .read(fresh(query.consistency, None), |_, now| now)
+        .read(freshness(query.consistency, None), |_, now| now)
         .await?;
     let list = move || {
         let recent = service.recent_activity(now.body);
@@ -158,13 +158,13 @@ pub(super) async fn check_fence(
     Path(lock): Path<LockName>,
     Query(query): Query<wire::CheckQuery>,
 ) -> Result<Success, Failure> {
-    let fresh = fresh(query.consistency, query.min_revision);
-    let look = service.read(fresh, |machine, _| wire::Check {
+    let freshness = freshness(query.consistency, query.min_revision);
+    let read = service.read(freshness, |machine, _| wire::Check {
         // `is_in_force` knows all holders. The view lists only the first ones.
         current: machine.is_in_force(&lock, query.fence),
         highest_fence: machine.lock(&lock).and_then(|view| view.highest_fence),
     });
-    Ok(Success::answer(look.await?, |check, _| check))
+    Ok(Success::answer(read.await?, |check, _| check))
 }
 
 #[cfg(test)]

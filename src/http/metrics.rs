@@ -150,9 +150,9 @@ fn resident_memory() -> Option<u64> {
 
 impl Collector for NodeCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let now = self.service.metrics();
-        let counts = &now.counts;
-        let replica = &now.replica;
+        let node = self.service.metrics();
+        let counts = &node.counts;
+        let replica = &node.replica;
         gauges! { to,
             sessions: "Live sessions", counts.sessions as u64;
             locks: "Locks that are held, waited for, or delayed", counts.locks as u64;
@@ -165,12 +165,13 @@ impl Collector for NodeCollector {
             stored_bytes: "Estimated memory for all sessions, locks and rings", counts.stored_bytes;
             stored_limit_bytes: "Its limit, at which acquires are refused while this node leads",
                 self.access.connections.limits.stored_bytes_max;
-            disk_free_bytes: "Free space on the disk of the data directory", now.disk_free;
+            disk_free_bytes: "Free space on the disk of the data directory", node.disk_free;
             resident_memory_bytes: "Memory that the process uses", resident_memory();
-            parked_calls: "Requests waiting for a lock at this node", now.parked as u64;
+            parked_calls: "Requests waiting for a lock at this node", node.parked as u64;
             connections: "Open client connections", self.access.connections.count() as u64;
             term: "Current Raft term", replica.term;
-            leader: "1 if this node is the leader and reaches a majority", u64::from(replica.leads);
+            leader: "1 if this node is the leader and reaches a majority",
+                u64::from(replica.leads_majority);
             revision: "Revision of the newest command applied", replica.revision;
             last_log_index: "Newest log entry on disk", replica.last_log_index;
             committed_index: "Newest log entry known to be committed", replica.committed_index;
@@ -184,9 +185,9 @@ impl Collector for NodeCollector {
             disk_stalled_seconds: "Time for which the disk has not finished a write to the log",
                 replica.disk_stalled.as_secs();
             history_up: "1 if the event history works; after an error, it starts again by itself",
-                now.is_history_up.map(u64::from);
+                node.is_history_up.map(u64::from);
         }
-        let proposals = ConstCounter::new(now.proposals);
+        let proposals = ConstCounter::new(node.proposals);
         let proposed = to.encode_descriptor(
             "lockring_proposals",
             "Commands proposed for clients of this node",
@@ -194,20 +195,22 @@ impl Collector for NodeCollector {
             proposals.metric_type(),
         )?;
         proposals.encode(proposed)?;
-        encode_latencies(&now, &mut to)?;
+        encode_latencies(&node, &mut to)?;
         self.encode_tokens(&mut to)
     }
 }
 
-fn encode_latencies(now: &NodeMetrics, to: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+fn encode_latencies(node: &NodeMetrics, to: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
     let name = "lockring_disk_sync_seconds";
     let kind = MetricType::Histogram;
     let help = "Time to write a batch to the log and to sync it";
-    (now.replica.syncs).encode(to.encode_descriptor(name, help, None, kind)?)?;
+    (node.replica.syncs).encode(to.encode_descriptor(name, help, None, kind)?)?;
     let name = "lockring_peer_round_trip_seconds";
     let mut family = to.encode_descriptor(name, "Round trip to another node", None, kind)?;
-    let mut peers = now.replica.round_trips.iter();
-    peers.try_for_each(|(peer, trips)| trips.encode(family.encode_family(&[("peer", *peer)])?))
+    for (peer, trips) in &node.replica.round_trips {
+        trips.encode(family.encode_family(&[("peer", *peer)])?)?;
+    }
+    Ok(())
 }
 
 impl NodeCollector {
@@ -235,7 +238,7 @@ impl NodeCollector {
                 })
         };
         let sum = |all: &[&Tenant], read: fn(&TokenBudget) -> u64| {
-            Some(all.iter().map(|tenant| read(tenant.account())).sum())
+            Some(all.iter().map(|tenant| read(tenant.budget())).sum())
         };
         encode(
             "lockring_token_stored_bytes",
@@ -257,8 +260,8 @@ impl NodeCollector {
             "Memory for requests and unsent replies, on connections that hold over 16 KiB",
             MetricType::Gauge,
             &|all| {
-                sum(all, |account| {
-                    account.bytes.iter().map(|it| it.load(Relaxed) as u64).sum()
+                sum(all, |budget| {
+                    budget.bytes.iter().map(|it| it.load(Relaxed) as u64).sum()
                 })
             },
         )?;
@@ -266,13 +269,13 @@ impl NodeCollector {
             "lockring_token_closed_connections",
             "Connections that were closed because there were too many bytes in flight",
             MetricType::Counter,
-            &|all| sum(all, |account| account.closed.load(Relaxed)),
+            &|all| sum(all, |budget| budget.evicted.load(Relaxed)),
         )?;
         encode(
             "lockring_token_refusals",
             "Requests that were refused because of a limit or a quota of the token",
             MetricType::Counter,
-            &|all| sum(all, |account| account.refused.load(Relaxed)),
+            &|all| sum(all, |budget| budget.refused.load(Relaxed)),
         )
     }
 }

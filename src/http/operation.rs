@@ -14,7 +14,7 @@ pub(super) struct Operation {
     pub(super) permission: Option<Permission>,
     pub(super) scope: Scope,
     /// Whether a batch can contain the request: its response must be short and come at once.
-    pub(super) is_in_batch: bool,
+    pub(super) is_batchable: bool,
     /// Its name in the metrics and in the OpenAPI document.
     pub(super) name: String,
     pub(super) path: String,
@@ -47,7 +47,7 @@ impl Operation {
     pub(super) fn new(
         permission: Option<Permission>,
         scope: Scope,
-        is_in_batch: bool,
+        is_batchable: bool,
         (schemas, paths, handler): UtoipaMethodRouter<Api>,
     ) -> Self {
         let path = paths.paths.into_iter().next();
@@ -61,7 +61,7 @@ impl Operation {
         Self {
             permission,
             scope,
-            is_in_batch,
+            is_batchable,
             name: name.unwrap_or_default().to_owned(),
             path,
             method: method.clone(),

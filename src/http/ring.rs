@@ -12,7 +12,7 @@ use super::check::list;
 use super::error::Failure;
 use super::error_sets;
 use super::events::{event_stream, write_event};
-use super::extract::{Json, LastEventId, Path, Query, RequestKey, fresh};
+use super::extract::{Json, LastEventId, Path, Query, RequestKey, freshness};
 use super::success::{JSON, REVISION, Success, to_json};
 use crate::access::{AccessScope, Caller, ConnectionBudget, Lane};
 use crate::config::Permission;
@@ -32,8 +32,8 @@ pub(super) async fn list_rings(
     caller: Caller,
     Query(query): Query<wire::ReadQuery>,
 ) -> Result<Success, Failure> {
-    let fresh = fresh(query.consistency, query.min_revision);
-    let rings = caller.service.read(fresh, |machine, _| machine.rings());
+    let freshness = freshness(query.consistency, query.min_revision);
+    let rings = caller.service.read(freshness, |machine, _| machine.rings());
     let readable = |(ring, _): &(RingName, u64)| {
         let ring = AccessScope::Ring(ring.as_str());
         caller.tenant.check(Permission::Read, ring).is_ok()
@@ -61,8 +61,8 @@ pub(super) async fn get_ring(
     Path(ring): Path<RingName>,
     Query(query): Query<wire::ReadQuery>,
 ) -> Result<Success, Failure> {
-    let fresh = fresh(query.consistency, query.min_revision);
-    let answer = caller.service.ring(&ring, fresh).await?;
+    let freshness = freshness(query.consistency, query.min_revision);
+    let answer = caller.service.ring(&ring, freshness).await?;
     let body = render(&caller.budget, answer.body, |view| {
         to_json(&body(view, None, None))
     });
@@ -81,8 +81,8 @@ pub(super) async fn look_up(
     Path(ring): Path<RingName>,
     Query(query): Query<wire::LookupQuery>,
 ) -> Result<Success, Failure> {
-    let fresh = fresh(query.consistency, query.min_revision);
-    let answer = service.ring(&ring, fresh).await?;
+    let freshness = freshness(query.consistency, query.min_revision);
+    let answer = service.ring(&ring, freshness).await?;
     let slot = slot_of(query.key.as_bytes());
     let table = &answer.body.table;
     let lookup = wire::Lookup {
@@ -121,10 +121,13 @@ pub(super) async fn watch_ring(
     let watching = (answer.body, caller.budget, None, None::<Arc<RingView>>);
     let events = stream::unfold(watching, |(mut watch, budget, since, sent)| async move {
         let view = watch.next().await?;
-        // Only the views of rings with members are shared, so only these are cheap to keep.
         let epoch = view.epoch;
-        let kept = Some(Arc::clone(&view));
-        let kept = kept.filter(|view| !view.members.is_empty());
+        // Only the views of rings with members are shared, so only these are cheap to keep.
+        let kept = if view.members.is_empty() {
+            None
+        } else {
+            Some(Arc::clone(&view))
+        };
         let text = render(&budget, view, move |view| {
             let kind = if since.is_some() { "change" } else { "table" };
             let mut text = String::new();
@@ -133,15 +136,16 @@ pub(super) async fn watch_ring(
             text
         });
         let text = text.await.into();
-        // A client that does not read keeps its view, also when no other one needs it any more.
+        // A client that stops reading keeps an old view alive, so it is charged for the view.
         let text = budget.charge(VIEW_BYTES).until_dropped(text);
         Some((text, (watch, budget, Some(epoch), kept)))
     });
     Ok(event_stream(&api, caller.tenant, answer.revision, events))
 }
 
-/// Renders a ring on a separate thread, because that can take megabytes. A ring without members is
-/// short, and its view would take uncounted memory while it waits.
+/// Renders a ring on a separate thread, because the result can have megabytes. A ring without
+/// members is rendered at once: the result is short, and its view, which is not shared, would take
+/// uncharged memory while it waits for the thread.
 async fn render<T: Send + 'static>(
     budget: &ConnectionBudget,
     view: Arc<RingView>,

@@ -18,8 +18,8 @@ use tower::{Service as _, layer::layer_fn, service_fn};
 use tracing::Instrument;
 
 use super::api::Api;
-use super::audit::{Audited, Served};
-use super::error::{Failure, bug, cut, plain, unauthenticated};
+use super::audit::{Audited, Endpoint};
+use super::error::{Failure, bug, plain, truncate, unauthenticated};
 use super::extract::{Nothing, SessionRef, query, segment};
 use super::operation::{Operation, Scope};
 use super::peer::Peer;
@@ -36,7 +36,7 @@ impl Api {
             in_batch: true,
             ..self.clone()
         };
-        let batched = operations().into_iter().filter(|one| one.is_in_batch);
+        let batched = operations().into_iter().filter(|one| one.is_batchable);
         let batched = in_batch.route(batched, Router::new());
         self.route(operations(), batched)
     }
@@ -52,15 +52,15 @@ impl Api {
             };
             let (allow, handlers) = paths.entry(operation.path.clone()).or_default();
             *allow += &format!("{}, ", operation.method.to_ascii_uppercase());
-            let served = Arc::new(Served {
+            let endpoint = Arc::new(Endpoint {
                 has_query: operation.has_parameters_in("query"),
                 latency: self.metrics.latency(&operation.name),
                 api: self.clone(),
                 operation,
             });
             let handler = handler.route_layer(layer_fn(move |mut handler: Route| {
-                let served = Arc::clone(&served);
-                service_fn(move |request| serve(Arc::clone(&served), &mut handler, request))
+                let endpoint = Arc::clone(&endpoint);
+                service_fn(move |request| serve(Arc::clone(&endpoint), &mut handler, request))
             }));
             *handlers = std::mem::take(handlers).merge(handler);
         }
@@ -80,7 +80,7 @@ impl Api {
             router = router.route(&path, handlers.fallback(other));
         }
         let no_route = |State(api): State<Api>, uri: Uri| async move {
-            let path = cut(uri.path());
+            let path = truncate(uri.path());
             let detail = if api.in_batch {
                 format!("a batch cannot have requests to {path}")
             } else {
@@ -102,7 +102,10 @@ fn other_method(method: &Method, allow: String) -> Response {
         let allow = HeaderValue::try_from(allow).expect("methods are visible characters");
         return (StatusCode::NO_CONTENT, [(ALLOW, allow)]).into_response();
     }
-    let detail = format!("the path supports {allow}, not {}", cut(method.as_str()));
+    let detail = format!(
+        "the path supports {allow}, not {}",
+        truncate(method.as_str())
+    );
     let error = plain(ErrorCode::MethodNotAllowed, detail).with_header(ALLOW, allow);
     Failure::from(error).into_response()
 }
@@ -112,26 +115,32 @@ fn other_method(method: &Method, allow: String) -> Response {
 /// This is a plain service instead of a middleware of axum, which would copy the handler for each
 /// request.
 fn serve(
-    served: Arc<Served>,
+    endpoint: Arc<Endpoint>,
     handler: &mut Route,
     mut request: Request,
 ) -> impl Future<Output = Result<Response, Infallible>> + Send + use<> {
     let begun = Instant::now();
-    let mut audited = Audited::new(Arc::clone(&served), &request);
-    let admitted = served.admit(&request, &mut audited);
-    let span = tracing::trace_span!(target: "trace", "request", call = served.operation.name);
+    let mut audited = Audited::new(Arc::clone(&endpoint), &request);
+    let admitted = endpoint.admit(&request, &mut audited);
+    let span = tracing::trace_span!(target: "trace", "request", call = endpoint.operation.name);
     let context = request.headers().get(trace::TRACEPARENT);
     trace::continue_from(&span, context.and_then(|context| context.to_str().ok()));
-    let handled = admitted.map(|()| {
-        if let Some(tenant) = audited.tenant.clone() {
-            request.extensions_mut().insert(tenant);
+    let handled = match admitted {
+        Ok(()) => {
+            if let Some(tenant) = audited.tenant.clone() {
+                request.extensions_mut().insert(tenant);
+            }
+            // A panic becomes an error response, except in builds where it ends the process.
+            Ok(AssertUnwindSafe(handler.call(request).instrument(span)).catch_unwind())
         }
-        // A panic becomes an error response, except in builds where it ends the process.
-        AssertUnwindSafe(handler.call(request).instrument(span)).catch_unwind()
-    });
+        Err(failure) => Err(failure),
+    };
     async move {
-        // A batch begins its requests in their order, and has checked this.
-        if let Some(peer) = audited.peer.as_ref().filter(|_| !served.api.in_batch) {
+        // Yield if the step is used up. A batch does that itself before each of its requests:
+        // yielding here could change their order.
+        if !endpoint.api.in_batch
+            && let Some(peer) = &audited.peer
+        {
             peer.admitted.budget.step().await;
         }
         let response = match handled {
@@ -142,19 +151,19 @@ fn serve(
             })?,
             Err(failure) => failure.into_response(),
         };
-        let mut response = served.api.respond(response);
+        let mut response = endpoint.api.respond(response);
         audited.end(response.status());
         if response.status() == StatusCode::UNAUTHORIZED {
             // Connections are limited, and this one may be an attacker's.
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(CONNECTION, close);
         }
-        served.latency.observe(begun.elapsed().as_secs_f64());
+        endpoint.latency.observe(begun.elapsed().as_secs_f64());
         Ok(response)
     }
 }
 
-impl Served {
+impl Endpoint {
     /// Checks the origin of the request, its token, the permission and the rate of reads. Also
     /// rejects query parameters if the API defines none for this request.
     fn admit(&self, request: &Request, audited: &mut Audited) -> Result<(), Failure> {
@@ -163,7 +172,7 @@ impl Served {
             browser::check(request, &self.api)?;
             if scope == Scope::Session {
                 let id = segment(request.uri(), "id", 3).unwrap_or_default();
-                if let Ok(SessionRef::Digits(_)) = SessionRef::parse(&id) {
+                if let Ok(SessionRef::Prefix(_)) = SessionRef::parse(&id) {
                     permission = Permission::Operate;
                     scope = Scope::Everything;
                     audited.permission = Some(permission);
@@ -187,7 +196,7 @@ impl Served {
                 Scope::Lock => tenant.check(permission, AccessScope::Lock(&name("name")?)),
                 Scope::Ring => tenant.check(permission, AccessScope::Ring(&name("ring")?)),
             }?;
-            // `Caller` counts the changes, because it knows which ones must not be refused.
+            // `Caller` applies the rate limit to writes, because it knows which ones are exempt.
             if request.method().is_safe() {
                 tenant.count_request()?;
             }

@@ -1,7 +1,7 @@
 //! The list of all requests that the API supports, and who may send them.
 //!
-//! The router and the OpenAPI document are built from this list. The comment of a handler is the
-//! documentation of its request, and an attribute has the method and the path.
+//! The router and the OpenAPI document are built from this list. The doc comment of a handler is
+//! the documentation of its request, and an attribute has the method and the path.
 
 use std::sync::LazyLock;
 
@@ -81,8 +81,8 @@ pub(super) fn operations() -> Vec<Operation> {
     ];
     let operations = operations.into_iter();
     operations
-        .map(|(permission, scope, is_in_batch, route)| {
-            Operation::new(permission, scope, is_in_batch, route)
+        .map(|(permission, scope, is_batchable, route)| {
+            Operation::new(permission, scope, is_batchable, route)
         })
         .collect()
 }

@@ -11,7 +11,7 @@ use lockring_core::{
 use super::check::within;
 use super::error::Failure;
 use super::error_sets;
-use super::extract::{Json, Nothing, Path, Query, RequestKey, SessionRef, fresh, rows};
+use super::extract::{Json, Nothing, Path, Query, RequestKey, SessionRef, freshness, rows};
 use super::success::Success;
 use crate::access::{AccessError, Caller};
 use crate::service::{RenewedSession, Service, new_session_id, outcome, session_page};
@@ -37,7 +37,7 @@ pub(super) async fn open_session(
     let delay_ms = within("lock_delay_ms", body.lock_delay_ms, 0..=delay_max)?;
     let op = Op::Open(NewSession {
         lock_delay_ms: delay_ms.unwrap_or(0),
-        ..new_session(&caller, (body.ttl_ms, body.no_expiry), body.owner)?
+        ..new_session(&caller, body.ttl_ms, body.no_expiry, body.owner)?
     });
     let take = outcome!(Outcome::Opened { session, ttl, expires_at } => (session, ttl, expires_at));
     let answer = caller.commit(key, op, take).await?;
@@ -55,7 +55,8 @@ pub(super) async fn open_session(
 /// A session without a lock delay.
 pub(super) fn new_session(
     caller: &Caller,
-    (ttl_ms, no_expiry): (Option<u64>, Option<bool>),
+    ttl_ms: Option<u64>,
+    no_expiry: Option<bool>,
     owner: Option<Owner>,
 ) -> Result<NewSession, Failure> {
     Ok(NewSession {
@@ -80,7 +81,7 @@ pub(super) fn new_session(
 )]
 pub(super) async fn renew_session(
     caller: Caller,
-    // The key is validated, but not needed: a renewal can be repeated without one.
+    // The key is validated, but not needed: a renewal can be retried without one.
     _: RequestKey,
     Path(session): Path<SessionId>,
     _: Json<Nothing>,
@@ -189,8 +190,8 @@ pub(super) async fn get_session(
     Query(query): Query<wire::ReadQuery>,
 ) -> Result<Success, Failure> {
     caller.check_session(session).await?;
-    let fresh = fresh(query.consistency, query.min_revision);
-    let read = caller.service.read(fresh, |machine, now| {
+    let freshness = freshness(query.consistency, query.min_revision);
+    let read = caller.service.read(freshness, |machine, now| {
         let view = machine.session(session).map(|view| (view, now));
         view.map_err(|cause| Refusal::SessionGone { session, cause })
     });
@@ -227,7 +228,7 @@ pub(super) async fn list_sessions(
     let owner = query.owner.as_deref();
     let rows = rows(query.limit);
     let after = query.after.map(|cursor| match SessionRef::parse(&cursor) {
-        Ok(SessionRef::Digits(first)) => Ok(first),
+        Ok(SessionRef::Prefix(first)) => Ok(first),
         _ => Err(Failure::invalid(
             "after",
             cursor,
@@ -235,8 +236,8 @@ pub(super) async fn list_sessions(
         )),
     });
     let after = after.transpose()?;
-    let fresh = fresh(query.consistency, query.min_revision);
-    let read = service.read(fresh, |machine, now| {
+    let freshness = freshness(query.consistency, query.min_revision);
+    let read = service.read(freshness, |machine, now| {
         (session_page(machine, owner, after, rows), now)
     });
     Ok(Success::answer(read.await?, |((views, next), now), _| {
@@ -280,12 +281,14 @@ pub(super) async fn close_session(
     Query(query): Query<wire::EndQuery>,
     _: Json<Nothing>,
 ) -> Result<Success, Failure> {
-    let (cause, flag) = match (query.died, query.expired) {
-        (true, _) => (CloseCause::Died, Some("died")),
-        (false, true) => (CloseCause::GaveUp, Some("expired")),
-        (false, false) => (CloseCause::Done, None),
+    let (cause, flag) = if query.died {
+        (CloseCause::Died, Some("died"))
+    } else if query.expired {
+        (CloseCause::GaveUp, Some("expired"))
+    } else {
+        (CloseCause::Done, None)
     };
-    if let (SessionRef::Digits(_), Some(flag)) = (&session, flag) {
+    if let (SessionRef::Prefix(_), Some(flag)) = (&session, flag) {
         let bound = "omitted, unless `id` is complete";
         return Err(Failure::invalid(flag, "true", bound));
     }
@@ -295,9 +298,9 @@ pub(super) async fn close_session(
             let bound = "omitted, unless `id` has only the first 8 digits";
             return Err(Failure::invalid("reason", reason.as_str(), bound));
         }
-        (SessionRef::Digits(_), None) => return Err(Failure::missing("reason")),
-        (SessionRef::Digits(first), Some(reason)) => {
-            let session = caller.service.session_with(first).await?;
+        (SessionRef::Prefix(_), None) => return Err(Failure::missing("reason")),
+        (SessionRef::Prefix(first), Some(reason)) => {
+            let session = caller.service.session_with_prefix(first).await?;
             let reason = caller.tenant.recorded_reason(reason);
             Op::EndSession(EndSession { session, reason })
         }

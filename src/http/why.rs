@@ -1,8 +1,8 @@
 //! Explains in sentences how a lease has ended, for the command line and the dashboard.
 //!
-//! The event of the end has the cause, the last renewal and the outages of the cluster. They are
-//! the same on every node. The grant, a revocation and the next holder are other events, which the
-//! history of this node may lack. The explanation then says so.
+//! The event that ends a lease has the cause, the last renewal and the outages of the cluster. They
+//! are the same on every node. The grant, a revocation and the next holder are other events, which
+//! the history of this node may lack. The explanation then says so.
 //!
 //! The recorded cause is not always the reason. A holder that is revoked, or that cannot renew its
 //! session, stops by itself. It then releases the lock, or lets its session expire early.
@@ -20,7 +20,7 @@ use lockring_core::{
 use super::error::Failure;
 use super::error_sets;
 use super::event_views::{has_owner, public_view};
-use super::extract::{Path, Query, fresh};
+use super::extract::{Path, Query, freshness};
 use super::success::Success;
 use crate::access::{Caller, Lane};
 use crate::service::{DELETED_BY, Gap};
@@ -41,13 +41,15 @@ pub(super) async fn explain_loss(
 ) -> Result<Success, Failure> {
     let service = &caller.service;
     let look = |machine: &Machine, time| Some((machine.lock(&lock)?, time));
-    let now = service.read(fresh(query.consistency, None), look).await?;
-    let as_fresh = fresh(Some(Consistency::Stale), Some(now.revision));
+    let now = service
+        .read(freshness(query.consistency, None), look)
+        .await?;
+    let as_fresh = freshness(Some(Consistency::Stale), Some(now.revision));
     let history = service.history(as_fresh).await?;
     let explain = move || {
         let mut search = Search::default();
         let mut after = Some(0);
-        // The history is limited, and newer events are left out. So this ends.
+        // The loop terminates, because it ignores the events after `now.revision`.
         while let Some(revision) = after.filter(|after| *after < now.revision) {
             let page = history.body.page(Some(&lock), revision)?;
             after = page.next();
@@ -66,19 +68,19 @@ pub(super) async fn explain_loss(
 #[derive(Debug, Default)]
 struct Search {
     /// The leases that have not ended yet.
-    held: HashMap<Fence, Earlier>,
+    held: HashMap<Fence, EarlierEvents>,
     found: Option<Lease>,
     gaps: Vec<Gap>,
 }
 
 /// What the events before the end of a lease say about it.
 #[derive(Debug, Default)]
-struct Earlier {
-    /// The revision and the wall clock of the grant.
+struct EarlierEvents {
+    /// The revision and the wall-clock time of the grant.
     grant: Option<(u64, u64)>,
     /// The end of its maximum hold time.
     hold_until: Option<ClusterTime>,
-    /// The wall clock and the reason of its first revocation.
+    /// The wall-clock time and the reason of its first revocation.
     revocation: Option<(u64, Reason)>,
 }
 
@@ -87,7 +89,7 @@ struct Earlier {
 struct Lease {
     end: wire::Event,
     times: LeaseTimes,
-    earlier: Earlier,
+    earlier: EarlierEvents,
     /// The first grant after its end.
     next: Option<wire::Event>,
 }
@@ -153,7 +155,8 @@ impl Search {
             match now.and_then(|(lock, _)| Some((lock.holders.first()?, lock.holders_total))) {
                 None => "The lock is not held now.".to_owned(),
                 Some((holder, 1)) => {
-                    let holder = who(Some(&holder.owner), Some(&holder.session.short()));
+                    let holder =
+                        describe_holder(Some(&holder.owner), Some(&holder.session.short()));
                     format!("Now {holder} holds the lock.")
                 }
                 Some((_, holders)) => format!("Now {holders} sessions hold the lock."),
@@ -188,7 +191,7 @@ impl Search {
 impl Lease {
     /// Whether it was taken from its holder, or its holder had a reason to give it up.
     fn is_lost(&self) -> bool {
-        !self.is_released() || self.earlier.revocation.is_some() || self.is_near_limit()
+        !self.is_released() || self.earlier.revocation.is_some() || self.is_near_max_hold()
     }
 
     fn is_released(&self) -> bool {
@@ -212,7 +215,7 @@ impl Lease {
     }
 
     /// Whether its holder has ended it in the last tenth of its maximum hold time.
-    fn is_near_limit(&self) -> bool {
+    fn is_near_max_hold(&self) -> bool {
         let is_near = |until: ClusterTime| {
             self.ms_since(self.times.since) >= until.ms_since(self.times.since) / 10 * 9
         };
@@ -231,7 +234,7 @@ impl Lease {
                 timestamp::format(*wall_ms)
             )
         });
-        let ending = [Some(self.ending()), revocation, self.background()];
+        let ending = [Some(self.ending()), revocation, self.likely_reason()];
         let before = [Some(self.beginning()), Some(self.renewal()), self.leader()];
         ending.into_iter().chain(before).flatten()
     }
@@ -239,7 +242,7 @@ impl Lease {
     fn ending(&self) -> String {
         let end = &self.end;
         let is_at_limit = self.earlier.hold_until.is_some_and(|it| it.0 <= end.at_ms);
-        // A revocation does not postpone that limit.
+        // A revocation does not extend the maximum hold time.
         let (cause, reason) = match end.cause.unwrap_or(Cause::Other) {
             Cause::Revoked if is_at_limit => (Cause::MaxHold, None),
             cause => (cause, end.reason.as_ref()),
@@ -266,13 +269,13 @@ impl Lease {
             _ => unreachable!("clippy checks that all variants are listed"),
         };
         let time = timestamp::format(end.wall_ms);
-        let holder = who(end.owner.as_ref(), end.session.as_ref());
+        let holder = describe_holder(end.owner.as_ref(), end.session.as_ref());
         let reason = reason.map(|reason| format!(" (\"{reason}\")"));
         format!("At {time}, {holder} {what}{}.", reason.unwrap_or_default())
     }
 
     /// What may be behind the recorded cause.
-    fn background(&self) -> Option<String> {
+    fn likely_reason(&self) -> Option<String> {
         let ttl_ms = self.times.ttl.ms();
         let is_overdue = self.ms_since(self.times.renewed) > ttl_ms / 3 * 2;
         let is_revoked = self.earlier.revocation.is_some();
@@ -286,7 +289,7 @@ impl Lease {
                 "This followed an outage of the cluster, in which it could not renew its session. \
                  The cluster cannot know whether it gave up for that reason or had failed, too."
             }
-            _ if self.is_near_limit() => "Its maximum hold time was almost over.",
+            _ if self.is_near_max_hold() => "Its maximum hold time was almost over.",
             Cause::GaveUp if !is_overdue => {
                 "Its renewals did arrive, so their answers were too late, unless it had lost \
                  another lock. Look for slow disks of the nodes, and at the network."
@@ -379,7 +382,7 @@ impl Lease {
         let Some(next) = &self.next else {
             return Some("The lock was not acquired again.".to_owned());
         };
-        let holder = who(next.owner.as_ref(), next.session.as_ref());
+        let holder = describe_holder(next.owner.as_ref(), next.session.as_ref());
         let time = timestamp::format(next.wall_ms);
         Some(format!(
             "Next, {holder} acquired the lock at {time}, with fence {}.",
@@ -388,7 +391,7 @@ impl Lease {
     }
 }
 
-fn who(owner: Option<&Owner>, session: Option<&String>) -> String {
+fn describe_holder(owner: Option<&Owner>, session: Option<&String>) -> String {
     let session = format!("session {}", session.map_or("", String::as_str));
     match owner.filter(|owner| !owner.as_str().is_empty()) {
         Some(owner) => format!("{owner} ({session})"),

@@ -3,7 +3,7 @@
 //! The task of the connection polls the handlers itself, so there is no task for each call, and
 //! replies that finish together are written together. Calls start in the order of their arrival,
 //! and finish in any order. If too many calls are in progress, or if the peer does not read its
-//! replies, no more requests are read, and the peer has to wait.
+//! replies, no more requests are read, and the peer has to wait (backpressure).
 
 use std::future::poll_fn;
 use std::io;
@@ -41,7 +41,7 @@ pub trait PeerHandler: Send + Sync + 'static {
         certificate: &Certificate,
     ) -> impl Future<Output = Result<(), Rejection>> + Send;
 
-    /// The positions that other nodes have confirmed. It is called before each handshake.
+    /// The log positions that other nodes have acknowledged. It is called before each handshake.
     fn confirmed(&self) -> Confirmed;
 
     /// Decides whether a node may connect, by the membership, its incarnation and its position.
@@ -65,9 +65,9 @@ pub trait PeerHandler: Send + Sync + 'static {
 const KIND_REPLY: u8 = 0;
 /// The body is an error message.
 const KIND_FAILURE: u8 = 1;
-/// The handler did not finish in time. The caller has given up, but learns that this node is
+/// The handler did not finish in time. The caller has timed out, but learns that this node is
 /// running.
-const KIND_LATE: u8 = 2;
+const KIND_TIMED_OUT: u8 = 2;
 
 /// Decodes a reply for the caller.
 pub(super) fn decode_reply(frame: Frame) -> Result<Bytes, CallError> {
@@ -76,19 +76,18 @@ pub(super) fn decode_reply(frame: Frame) -> Result<Bytes, CallError> {
         KIND_FAILURE => Err(CallError::Remote(
             String::from_utf8_lossy(&frame.body).into_owned(),
         )),
-        KIND_LATE => Err(CallError::TimedOut),
+        KIND_TIMED_OUT => Err(CallError::TimedOut),
         kind => Err(CallError::Remote(format!("unknown kind of reply: {kind}"))),
     }
 }
 
 fn encode_reply(id: u32, result: Result<Bytes, String>, body_bytes_max: usize) -> Frame {
-    let result = result.and_then(|body| match body.len() {
-        bytes if bytes > body_bytes_max => Err(format!(
-            "a reply must have at most {body_bytes_max} bytes, got {bytes}"
-        )),
-        _ => Ok(body),
-    });
     let (kind, body) = match result {
+        Ok(body) if body.len() > body_bytes_max => {
+            let bytes = body.len();
+            let why = format!("a reply must have at most {body_bytes_max} bytes, got {bytes}");
+            (KIND_FAILURE, Bytes::from(why))
+        }
         Ok(body) => (KIND_REPLY, body),
         Err(why) => (KIND_FAILURE, Bytes::from(why)),
     };
@@ -116,7 +115,7 @@ pub(super) async fn serve<S: PeerHandler>(
         match timeout(within, handler.call(caller, frame.kind, frame.body)).await {
             Ok(result) => encode_reply(frame.id, result, limits.body_bytes_max),
             Err(_) => Frame {
-                kind: KIND_LATE,
+                kind: KIND_TIMED_OUT,
                 id: frame.id,
                 ..Frame::default()
             },
@@ -139,7 +138,7 @@ pub(super) async fn serve<S: PeerHandler>(
 struct Connection<F> {
     stream: FrameStream,
     calls: FuturesUnordered<F>,
-    /// Whether to read more requests. False after the node has begun to stop.
+    /// Whether to read more requests. False after the node has begun to shut down.
     accepts_requests: bool,
 }
 
@@ -152,7 +151,7 @@ impl<F: Future<Output = Frame>> Connection<F> {
     ) -> Poll<io::Result<()>> {
         loop {
             let read = self.poll_requests(cx, handle, in_flight_max)?;
-            if read == Requests::Ended {
+            if read == ReadStatus::Ended {
                 return Poll::Ready(Ok(()));
             }
             let mut answered = false;
@@ -166,7 +165,7 @@ impl<F: Future<Output = Frame>> Connection<F> {
             }
             // If the replies have made room, read more requests.
             let has_room = (answered || flushed) && self.calls.len() < in_flight_max;
-            if read != Requests::NoRoom || !has_room {
+            if read != ReadStatus::NoRoom || !has_room {
                 return Poll::Pending;
             }
         }
@@ -177,28 +176,28 @@ impl<F: Future<Output = Frame>> Connection<F> {
         cx: &mut Context<'_>,
         handle: &impl Fn(Frame) -> F,
         in_flight_max: usize,
-    ) -> io::Result<Requests> {
+    ) -> io::Result<ReadStatus> {
         while self.accepts_requests {
             if self.calls.len() >= in_flight_max || self.stream.sender.poll_room(cx)?.is_pending() {
-                return Ok(Requests::NoRoom);
+                return Ok(ReadStatus::NoRoom);
             }
             match self.stream.receiver.poll_receive(cx) {
                 Poll::Ready(Some(frame)) => self.calls.push(handle(frame?)),
-                Poll::Ready(None) => return Ok(Requests::Ended),
-                Poll::Pending => return Ok(Requests::Waiting),
+                Poll::Ready(None) => return Ok(ReadStatus::Ended),
+                Poll::Pending => return Ok(ReadStatus::Waiting),
             }
         }
-        Ok(Requests::Waiting)
+        Ok(ReadStatus::Waiting)
     }
 }
 
 /// Why reading requests has stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Requests {
+enum ReadStatus {
     /// There is no room for more calls or replies. New data does not wake the task.
     NoRoom,
-    /// No request has arrived, and new data wakes the task. Or the node stops, and reads no more
-    /// requests.
+    /// No request has arrived, and new data wakes the task. Or the node is shutting down, and reads
+    /// no more requests.
     Waiting,
     /// The peer has closed the connection.
     Ended,

@@ -6,10 +6,9 @@
 //!
 //! One task owns the connection. It moves queued calls into the write buffer and flushes once, so
 //! calls that are made together are written together, in their order. Replies are matched with
-//! their callers by id. When the connection ends, all calls in progress fail, and the task connects
-//! again after a pause. The pause doubles with each failure, and has a random part, so that the
-//! nodes of a cluster do not connect at the same time. Until the next handshake succeeds, new calls
-//! fail at once with the last error.
+//! their callers by id. When the connection ends, all calls in progress fail, and the task
+//! reconnects with exponential backoff. Jitter keeps the nodes of a cluster from reconnecting at
+//! the same time. Until the next handshake succeeds, new calls fail at once with the last error.
 //!
 //! **Detecting a dead peer:** if the peer's machine fails, or a firewall drops the connection, TCP
 //! does not report this for several seconds. But a running peer replies at the deadline of a call,
@@ -51,9 +50,9 @@ const MARGIN_TICKS: u64 = 5;
 /// dropped.
 #[derive(Clone, Debug)]
 pub struct Calls {
-    queue: mpsc::Sender<PendingCall>,
+    queue: mpsc::Sender<QueuedCall>,
     link: watch::Receiver<Link>,
-    hint: Arc<Notify>,
+    reconnect: Arc<Notify>,
     body_bytes_max: usize,
     _task: Arc<AbortOnDropHandle<()>>,
 }
@@ -74,7 +73,7 @@ pub enum Link {
 }
 
 #[derive(Debug)]
-struct PendingCall {
+struct QueuedCall {
     kind: u8,
     within: Duration,
     body: Bytes,
@@ -90,20 +89,20 @@ impl Dialer {
         let limits = *self.limits();
         let (queue, calls) = mpsc::channel(limits.queued_max);
         let (state, link) = watch::channel(Link::Opening);
-        let hint = Arc::new(Notify::new());
+        let reconnect = Arc::new(Notify::new());
         let connector = Connector {
             dialer: self.clone(),
             target,
             number,
             calls,
             state,
-            hint: hint.clone(),
+            reconnect: reconnect.clone(),
         };
         let task = Arc::new(AbortOnDropHandle::new(tokio::spawn(connector.run())));
         Calls {
             queue,
             link,
-            hint,
+            reconnect,
             body_bytes_max: limits.body_bytes_max,
             _task: task,
         }
@@ -118,8 +117,8 @@ impl Calls {
         self.call_holding(kind, body, within, None).await
     }
 
-    /// As [`Self::call`]. The permit is kept for as long as the call is in progress on the
-    /// connection, also if this future is dropped.
+    /// As [`Self::call`]. The permit is held for as long as the call is in progress on the
+    /// connection, even if this future is dropped.
     pub async fn call_holding(
         &self,
         kind: u8,
@@ -136,7 +135,7 @@ impl Calls {
             return Err(why.clone());
         }
         let (reply, received) = oneshot::channel();
-        let call = PendingCall {
+        let call = QueuedCall {
             kind,
             within,
             body,
@@ -145,8 +144,8 @@ impl Calls {
         };
         let why = || "the task of this connection has stopped".into();
         let stopped = || CallError::Unreachable { why: why() };
-        // Not `send`, which yields when the budget that tokio gives to a task is spent: a later
-        // call could then overtake this one.
+        // `try_send` comes first because `send` yields when the task's cooperative scheduling
+        // budget in tokio is spent. A later call could then overtake this one.
         let unsent = match self.queue.try_send(call) {
             Ok(()) => None,
             Err(TrySendError::Full(call)) => Some(call),
@@ -181,7 +180,7 @@ impl Calls {
     /// Connects at once instead of waiting for the next attempt. Use this if there is a sign that
     /// the peer is back, such as a connection from it.
     pub fn hint_reachable(&self) {
-        self.hint.notify_one();
+        self.reconnect.notify_one();
     }
 }
 
@@ -190,14 +189,14 @@ struct Connector {
     dialer: Dialer,
     target: Target,
     number: u8,
-    calls: mpsc::Receiver<PendingCall>,
+    calls: mpsc::Receiver<QueuedCall>,
     state: watch::Sender<Link>,
-    hint: Arc<Notify>,
+    reconnect: Arc<Notify>,
 }
 
 impl Connector {
     async fn run(mut self) {
-        let mut pause_ms = self.dialer.limits().backoff_ms_min;
+        let mut backoff_ms = self.dialer.limits().backoff_ms_min;
         loop {
             let why = match self
                 .dialer
@@ -209,7 +208,7 @@ impl Connector {
                     let mut connection = Connection::new(stream, self.dialer.limits());
                     let ended = poll_fn(|cx| connection.poll(cx, &mut self.calls)).await;
                     if connection.frames_received > 0 {
-                        pause_ms = self.dialer.limits().backoff_ms_min;
+                        backoff_ms = self.dialer.limits().backoff_ms_min;
                     }
                     let Some(why) = connection.end(ended) else {
                         return;
@@ -229,49 +228,52 @@ impl Connector {
             };
             self.state.send_replace(down);
             if self
-                .fail_calls_during_pause(&why, jittered(pause_ms))
+                .fail_calls_during_backoff(&why, jittered(backoff_ms))
                 .await
                 .is_err()
             {
                 return;
             }
-            pause_ms = (pause_ms * 2).min(self.dialer.limits().backoff_ms_max);
+            backoff_ms = (backoff_ms * 2).min(self.dialer.limits().backoff_ms_max);
         }
     }
 
-    /// Waits for `pause`, or until [`Calls::hint_reachable`] is called. Fails the calls that were
+    /// Waits for `backoff`, or until [`Calls::hint_reachable`] is called. Fails the calls that were
     /// queued before the state changed to `Down`. Returns `Err` when all [`Calls`] are dropped.
-    async fn fail_calls_during_pause(
+    async fn fail_calls_during_backoff(
         &mut self,
         why: &CallError,
-        pause: Duration,
+        backoff: Duration,
     ) -> Result<(), ()> {
-        let pause = tokio::time::sleep(pause);
-        tokio::pin!(pause);
+        let backoff = tokio::time::sleep(backoff);
+        tokio::pin!(backoff);
         loop {
             tokio::select! {
                 biased;
-                () = &mut pause => return Ok(()),
-                () = self.hint.notified() => return Ok(()),
+                () = &mut backoff => return Ok(()),
+                () = self.reconnect.notified() => return Ok(()),
                 call = self.calls.recv() => {
-                    // The caller may have given up.
-                    let _ = call.ok_or(())?.reply.send(Err(why.clone()));
+                    let Some(call) = call else {
+                        return Err(());
+                    };
+                    // The caller may have timed out or been cancelled.
+                    let _ = call.reply.send(Err(why.clone()));
                 }
             }
         }
     }
 }
 
-/// A random duration between half the pause and the whole pause.
-fn jittered(pause_ms: u64) -> Duration {
-    Duration::from_millis(random::between(pause_ms / 2, pause_ms))
+/// A random duration between half the backoff and the whole backoff.
+fn jittered(backoff_ms: u64) -> Duration {
+    Duration::from_millis(random::between(backoff_ms / 2, backoff_ms))
 }
 
 /// One connection, after its handshake.
 struct Connection {
     stream: FrameStream,
     in_flight_max: usize,
-    unanswered: BTreeMap<u32, Unanswered>,
+    in_flight: BTreeMap<u32, InFlightCall>,
     next_id: u32,
     /// The number of received frames.
     frames_received: u64,
@@ -279,7 +281,7 @@ struct Connection {
     ticker: Interval,
 }
 
-struct Unanswered {
+struct InFlightCall {
     reply: oneshot::Sender<Result<Bytes, CallError>>,
     _permit: Option<OwnedSemaphorePermit>,
     /// The tick after which the call has timed out.
@@ -295,7 +297,7 @@ enum Ended {
     /// The peer closed it.
     Closed,
     /// A call has timed out, and nothing has arrived since it was sent.
-    Silent,
+    Unresponsive,
     Failed(io::Error),
 }
 
@@ -306,7 +308,7 @@ impl Connection {
         Self {
             stream,
             in_flight_max: limits.in_flight_max,
-            unanswered: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             next_id: 0,
             frames_received: 0,
             ticks: 0,
@@ -318,7 +320,7 @@ impl Connection {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        calls: &mut mpsc::Receiver<PendingCall>,
+        calls: &mut mpsc::Receiver<QueuedCall>,
     ) -> Poll<Ended> {
         if let Poll::Ready(ended) = self.poll_replies(cx) {
             return Poll::Ready(ended);
@@ -329,7 +331,7 @@ impl Connection {
         if let Poll::Ready(Err(why)) = self.stream.sender.poll_flush(cx) {
             return Poll::Ready(Ended::Failed(why));
         }
-        self.poll_silence(cx)
+        self.poll_timeouts(cx)
     }
 
     fn poll_replies(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
@@ -338,8 +340,8 @@ impl Connection {
                 Some(Ok(frame)) => {
                     self.frames_received += 1;
                     // A reply with an unknown id came too late.
-                    if let Some(unanswered) = self.unanswered.remove(&frame.id) {
-                        let _ = unanswered.reply.send(answer::decode_reply(frame));
+                    if let Some(call) = self.in_flight.remove(&frame.id) {
+                        let _ = call.reply.send(answer::decode_reply(frame));
                     }
                 }
                 Some(Err(why)) => return Poll::Ready(Ended::Failed(why)),
@@ -351,16 +353,16 @@ impl Connection {
     fn poll_calls(
         &mut self,
         cx: &mut Context<'_>,
-        calls: &mut mpsc::Receiver<PendingCall>,
+        calls: &mut mpsc::Receiver<QueuedCall>,
     ) -> Poll<Ended> {
-        while self.unanswered.len() < self.in_flight_max {
+        while self.in_flight.len() < self.in_flight_max {
             if let Err(why) = ready!(self.stream.sender.poll_room(cx)) {
                 return Poll::Ready(Ended::Failed(why));
             }
             let Some(call) = ready!(calls.poll_recv(cx)) else {
                 return Poll::Ready(Ended::Unused);
             };
-            // The caller has given up while the call was queued.
+            // The caller timed out or was cancelled while the call was queued.
             if call.reply.is_closed() {
                 continue;
             }
@@ -371,8 +373,8 @@ impl Connection {
         Poll::Pending
     }
 
-    fn start(&mut self, call: PendingCall) -> io::Result<()> {
-        while self.unanswered.contains_key(&self.next_id) {
+    fn start(&mut self, call: QueuedCall) -> io::Result<()> {
+        while self.in_flight.contains_key(&self.next_id) {
             self.next_id = self.next_id.wrapping_add(1);
         }
         let id = self.next_id;
@@ -381,13 +383,13 @@ impl Connection {
             .unwrap_or(u32::MAX)
             .max(1);
         let deadline = self.ticks + u64::from(within_ms).div_ceil(TICK_MS) + MARGIN_TICKS;
-        let unanswered = Unanswered {
+        let in_flight = InFlightCall {
             reply: call.reply,
             _permit: call.permit,
             deadline,
             frames_received: self.frames_received,
         };
-        self.unanswered.insert(id, unanswered);
+        self.in_flight.insert(id, in_flight);
         self.stream.sender.start(Frame {
             kind: call.kind,
             id,
@@ -397,22 +399,24 @@ impl Connection {
     }
 
     /// Removes calls that have timed out. Ready if nothing has arrived since one of them was sent.
-    fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
-        while !self.unanswered.is_empty() {
+    fn poll_timeouts(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
+        while !self.in_flight.is_empty() {
             ready!(self.ticker.poll_tick(cx));
             self.ticks += 1;
             let ticks = self.ticks;
             let frames_received = self.frames_received;
-            let mut silent = false;
-            self.unanswered.retain(|_, unanswered| {
-                let timed_out = ticks > unanswered.deadline;
-                silent |= timed_out && unanswered.frames_received == frames_received;
+            let mut is_unresponsive = false;
+            self.in_flight.retain(|_, call| {
+                let timed_out = ticks > call.deadline;
+                if timed_out && call.frames_received == frames_received {
+                    is_unresponsive = true;
+                }
                 !timed_out
             });
-            if silent {
-                return Poll::Ready(Ended::Silent);
+            if is_unresponsive {
+                return Poll::Ready(Ended::Unresponsive);
             }
-            if self.unanswered.is_empty() {
+            if self.in_flight.is_empty() {
                 // If there were too many calls, the queue was not polled, and a new call would not
                 // wake this task.
                 cx.waker().wake_by_ref();
@@ -426,13 +430,11 @@ impl Connection {
         let why = match ended {
             Ended::Unused => return None,
             Ended::Closed => "closed by the peer".to_owned(),
-            Ended::Silent => "the peer does not respond".to_owned(),
+            Ended::Unresponsive => "the peer does not respond".to_owned(),
             Ended::Failed(why) => why.to_string(),
         };
-        for unanswered in self.unanswered.into_values() {
-            let _ = unanswered
-                .reply
-                .send(Err(CallError::Lost { why: why.clone() }));
+        for call in self.in_flight.into_values() {
+            let _ = call.reply.send(Err(CallError::Lost { why: why.clone() }));
         }
         Some(CallError::Unreachable { why })
     }

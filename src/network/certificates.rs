@@ -65,9 +65,9 @@ fn check_signature(files: &TlsFiles, chain: &[CertificateDer<'_>]) -> Result<(),
     let verified = ParsedCertificate::try_from(&chain[0]).and_then(|leaf| {
         let algorithms = ring::default_provider().signature_verification_algorithms;
         let roots = roots(&files.ca).map_err(|why| rustls::Error::General(why.to_string()))?;
-        let others = &chain[1..];
+        let intermediates = &chain[1..];
         let now = UnixTime::now();
-        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, others, now, algorithms.all)
+        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, algorithms.all)
     });
     verified.map_err(|why| invalid(path, format!("no CA in {ca} has issued it: {why}")))
 }
@@ -82,8 +82,9 @@ pub fn check_authorities(path: &PathBuf) -> Result<(), TlsError> {
     let mut errors = Vec::new();
     for ca in &authorities {
         check_with(path, ca, check_authority)?;
-        let valid = check_with(path, ca, |ca| check_validity(path, ca));
-        errors.extend(valid.err());
+        if let Err(error) = check_with(path, ca, |ca| check_validity(path, ca)) {
+            errors.push(error);
+        }
     }
     if errors.len() == authorities.len() {
         return Err(errors.swap_remove(0));
@@ -125,11 +126,10 @@ fn check_validity(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), 
 }
 
 fn check_authority(certificate: &X509Certificate<'_>) -> Result<(), String> {
-    if certificate.is_ca() {
-        Ok(())
-    } else {
-        Err("it is not the certificate of a CA".to_owned())
+    if !certificate.is_ca() {
+        return Err("it is not the certificate of a CA".to_owned());
     }
+    Ok(())
 }
 
 fn check_purposes(certificate: &X509Certificate<'_>) -> Result<(), String> {
@@ -144,11 +144,11 @@ fn check_purposes(certificate: &X509Certificate<'_>) -> Result<(), String> {
     let Some(usage) = usage.map(|extension| extension.value) else {
         return Ok(());
     };
-    if usage.any || usage.server_auth && usage.client_auth {
-        Ok(())
-    } else {
-        Err("its extendedKeyUsage needs both serverAuth and clientAuth".to_owned())
+    let allows_both = usage.any || (usage.server_auth && usage.client_auth);
+    if !allows_both {
+        return Err("its extendedKeyUsage needs both serverAuth and clientAuth".to_owned());
     }
+    Ok(())
 }
 
 /// The names and addresses that a certificate is for.
@@ -244,8 +244,10 @@ mod tests {
 
     #[test]
     fn certificate_that_no_trusted_ca_has_issued_is_an_error() {
-        let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let [ours, theirs] = directories.each_ref().map(|it| create(it.path(), |_| {}));
+        let our_directory = tempfile::tempdir().unwrap();
+        let their_directory = tempfile::tempdir().unwrap();
+        let ours = create(our_directory.path(), |_| {});
+        let theirs = create(their_directory.path(), |_| {});
         let mixed = TlsFiles {
             ca: theirs.ca,
             ..ours

@@ -32,7 +32,7 @@ impl Dialer {
         }
     }
 
-    /// Refuses nodes that have lost data which they had confirmed.
+    /// Refuses nodes that have lost data which they had acknowledged.
     #[must_use]
     pub fn with_confirmations(mut self, confirmations: Arc<dyn Confirmations>) -> Self {
         self.confirmations = Some(confirmations);
@@ -61,15 +61,15 @@ impl Dialer {
         &self.limits
     }
 
-    /// Connects and does the handshake. The time limit applies to both together.
+    /// Connects and does the handshake. The timeout applies to both together.
     pub(super) async fn open(
         &self,
         target: &Target,
         purpose: Purpose,
     ) -> Result<(Welcome, FrameStream), CallError> {
         let opened = timeout(
-            self.limits.handshake_time(),
-            self.open_unbounded(target, purpose),
+            self.limits.handshake_timeout(),
+            self.open_without_timeout(target, purpose),
         )
         .await;
         opened.unwrap_or_else(|_| {
@@ -79,13 +79,13 @@ impl Dialer {
         })
     }
 
-    async fn open_unbounded(
+    async fn open_without_timeout(
         &self,
         target: &Target,
         purpose: Purpose,
     ) -> Result<(Welcome, FrameStream), CallError> {
-        // Read before connecting, because the node may confirm newer entries after it has sent its
-        // position.
+        // Read before connecting, because the node may acknowledge newer entries after it has sent
+        // its position.
         let confirmations = self.confirmations.as_ref();
         let confirmed = confirmations.map(|confirmations| confirmations.confirmed());
         let duplex = self.transport.connect(&target.address).await;
@@ -104,12 +104,12 @@ impl Dialer {
             let id = target.id;
             let found = welcome.incarnation;
             if expected != found {
-                let refusal = Rejection::WrongIncarnation {
+                let rejection = Rejection::WrongIncarnation {
                     id,
                     expected,
                     found,
                 };
-                return Err(CallError::Refused(refusal));
+                return Err(CallError::Refused(rejection));
             }
             if let Some(confirmed) = confirmed {
                 let checked = confirmed.check(id, welcome.position);

@@ -1,4 +1,4 @@
-//! The frames of which all connections consist.
+//! The wire format: each connection is a sequence of frames.
 //!
 //! ```text
 //! ┌──────────┬────────┬────────┬─────────────┬───────────────┐
@@ -26,7 +26,7 @@ pub struct PeerLimits {
     /// No more frames are buffered for writing when this many bytes are unwritten.
     pub unwritten_bytes_max: usize,
     /// Calls in progress on one connection, on each side. The commands that a follower forwards for
-    /// a few busy access tokens must not use them all.
+    /// a few busy access tokens must not exhaust this limit.
     pub in_flight_max: usize,
     /// Calls that are queued for one connection.
     pub queued_max: usize,
@@ -34,12 +34,13 @@ pub struct PeerLimits {
     pub connections_max: usize,
     /// Handshakes that a listener does at the same time.
     pub handshakes_max: usize,
-    /// The time limit for connecting and for the handshake, in milliseconds. A lookup of the host
+    /// The timeout for connecting and for the handshake, in milliseconds. A lookup of the host
     /// name may take longer: then a later attempt succeeds.
     pub handshake_ms_max: u64,
-    /// The first pause after a failed connection, in milliseconds. It doubles with each failure.
+    /// The initial backoff after a failed connection, in milliseconds. It doubles with each
+    /// failure.
     pub backoff_ms_min: u64,
-    /// The longest pause between two attempts, in milliseconds.
+    /// The maximum backoff between two attempts, in milliseconds.
     pub backoff_ms_max: u64,
     /// How long calls in progress may continue when a shutdown has begun, in milliseconds.
     pub shutdown_ms_max: u64,

@@ -16,7 +16,7 @@
 //! ```
 //! A proof has 32 bytes. It is an HMAC of the kind of the frame, the other side's nonce, and the
 //! bytes after the proofs. There is one for each of the sender's two keys, and one valid proof is
-//! enough. So the key can be replaced node by node.
+//! enough. So the key can be rotated node by node.
 //!
 //! The format is the version of the protocol. The frames of all future versions also begin with
 //! magic and format, so that nodes of different versions can report the difference.
@@ -75,7 +75,7 @@ pub struct Identity {
     /// The incarnation: a random number that identifies the data directory.
     pub incarnation: u64,
     /// The cluster that this node belongs to. It is set once: from the log, or when the first
-    /// cluster adds this node. Only a node without a log can have none.
+    /// cluster adds this node. It is always set on a node that has a log.
     pub cluster_incarnation: Arc<OnceLock<ClusterIncarnation>>,
     /// The current position of the vote and the log in the data directory.
     pub position: Arc<Mutex<Position>>,
@@ -85,7 +85,7 @@ pub struct Identity {
 /// secret and the same addresses, so these do not distinguish them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIncarnation {
-    /// A random number, drawn when the cluster is created. It stays the same if the cluster is
+    /// A random number, generated when the cluster is created. It stays the same if the cluster is
     /// recovered or restored.
     pub number: u64,
     /// When the cluster was created, or last recovered or restored, in milliseconds since 1970.
@@ -125,7 +125,7 @@ impl ClusterIncarnation {
 }
 
 /// The progress of a node's vote and log. Neither number is ever lower than what the node has
-/// confirmed to the leader of `term`, unless the node has lost data.
+/// acknowledged to the leader of `term`, unless the node has lost data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     /// The term of its vote.
@@ -141,7 +141,7 @@ pub enum Purpose {
     Handshake,
     /// Multiplexed calls. The number distinguishes connections that must not delay each other.
     Calls(u8),
-    /// Ordered frames. The number shows what they are for.
+    /// Ordered frames. The number identifies the kind of stream.
     Stream(u8),
 }
 
@@ -182,30 +182,29 @@ pub struct Welcome {
     pub level: u8,
 }
 
-/// The positions that other nodes have confirmed to this node while it led.
+/// The log positions that other nodes have acknowledged to this node while it was the leader.
 ///
 /// The log of the other node can grow during a handshake. So this node must read these positions
 /// before the handshake, and the other node must read its own position during it. Otherwise, the
 /// other node could seem to have lost its newest entries.
 #[derive(Clone, Debug, Default)]
 pub struct Confirmed {
-    /// The term in which this node led.
+    /// The term in which this node was the leader.
     pub term: u64,
     pub positions: BTreeMap<NodeId, Position>,
 }
 
 impl Confirmed {
-    /// Refuses a node that has lost data which it had confirmed to this node.
+    /// Refuses a node that has lost data which it had acknowledged to this node.
     pub fn check(&self, node: NodeId, position: Position) -> Result<(), Rejection> {
-        let has_less = self.positions.get(&node).is_some_and(|confirmed| {
+        let is_behind = self.positions.get(&node).is_some_and(|confirmed| {
             position.term < confirmed.term || position.log_end < confirmed.log_end
         });
         // If the node has seen a newer term, a newer leader may have replaced the end of its log.
-        if has_less && position.term <= self.term {
-            Err(Rejection::LostData(node))
-        } else {
-            Ok(())
+        if is_behind && position.term <= self.term {
+            return Err(Rejection::LostData(node));
         }
+        Ok(())
     }
 }
 
@@ -215,7 +214,7 @@ pub trait Confirmations: Send + Sync + std::fmt::Debug {
 }
 
 /// The dialer's side of the handshake. `hello` is called when the challenge has arrived: by then,
-/// the listener has read which position this node has confirmed.
+/// the listener has read which position this node has acknowledged.
 pub(super) async fn send_hello(
     duplex: Duplex,
     identity: &Identity,
@@ -224,7 +223,7 @@ pub(super) async fn send_hello(
 ) -> Result<(Welcome, FrameStream), CallError> {
     let mut stream = FrameStream::new(duplex, limits, HELLO_BYTES_MAX);
     let challenge = receive(&mut stream).await?;
-    let challenge = open(&challenge, KIND_CHALLENGE).map_err(CallError::Refused)?;
+    let challenge = strip_preamble(&challenge, KIND_CHALLENGE).map_err(CallError::Refused)?;
     let nonce: Nonce = random::draw::<u128>().to_be_bytes();
     let hello = hello();
     let frame = identity.prove(KIND_HELLO, &challenge, &(nonce, &hello));
@@ -271,14 +270,14 @@ pub(super) async fn read_hello(
 ) -> io::Result<(ReceivedHello, FrameStream)> {
     let mut stream = FrameStream::new(duplex, limits, HELLO_BYTES_MAX);
     let challenge: Nonce = random::draw::<u128>().to_be_bytes();
-    let body = begin(|body| body.put_slice(&challenge));
+    let body = with_preamble(|body| body.put_slice(&challenge));
     stream.send(Frame::new(KIND_CHALLENGE, body)).await?;
     let frame = stream.receive().await?;
     let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
     let verified = identity.verify::<(Nonce, Hello)>(&frame, KIND_HELLO, &challenge);
     let (hello, nonce) = match verified {
         Ok((nonce, hello)) => (identity.check(hello), Some(nonce)),
-        Err(refusal) => (Err(refusal), None),
+        Err(rejection) => (Err(rejection), None),
     };
     Ok((ReceivedHello { hello, nonce }, stream))
 }
@@ -294,7 +293,7 @@ pub(super) async fn reply(
 ) -> io::Result<()> {
     let frame = match received.nonce {
         Some(nonce) => identity.prove(KIND_REPLY, &nonce, reply),
-        None => Frame::new(KIND_REPLY, begin(|_| {})),
+        None => Frame::new(KIND_REPLY, with_preamble(|_| {})),
     };
     stream.send(frame).await?;
     stream.set_body_bytes_max(limits.body_bytes_max);
@@ -302,7 +301,7 @@ pub(super) async fn reply(
 }
 
 /// A body that begins with magic and format. `rest` appends the rest.
-fn begin(rest: impl FnOnce(&mut BytesMut)) -> Bytes {
+fn with_preamble(rest: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut body = BytesMut::with_capacity(256);
     body.put_slice(&MAGIC);
     body.put_u32(FORMAT);
@@ -310,22 +309,21 @@ fn begin(rest: impl FnOnce(&mut BytesMut)) -> Bytes {
     body.freeze()
 }
 
-/// Returns the content after magic and format.
-fn open(frame: &Frame, kind: u8) -> Result<Bytes, Rejection> {
+/// Checks the kind, the magic and the format, and returns the rest of the body.
+fn strip_preamble(frame: &Frame, kind: u8) -> Result<Bytes, Rejection> {
     let mut body = frame.body.clone();
     if frame.kind != kind || body.len() < MAGIC.len() + 4 || !body.starts_with(&MAGIC) {
         return Err(Rejection::WrongMagic);
     }
     body.advance(MAGIC.len());
     let found = body.get_u32();
-    if found == FORMAT {
-        Ok(body)
-    } else {
-        Err(Rejection::WrongFormat {
+    if found != FORMAT {
+        return Err(Rejection::WrongFormat {
             expected: FORMAT,
             found,
-        })
+        });
     }
+    Ok(body)
 }
 
 impl Identity {
@@ -359,7 +357,7 @@ impl Identity {
     fn prove(&self, kind: u8, nonce: &[u8], content: &impl Serialize) -> Frame {
         let content = postcard::to_allocvec(content);
         let content = content.expect("these types have no content that postcard cannot write");
-        let body = begin(|body| {
+        let body = with_preamble(|body| {
             for mac in self.macs(kind, nonce, &content) {
                 body.put_slice(&mac.finalize().into_bytes());
             }
@@ -375,7 +373,7 @@ impl Identity {
         kind: u8,
         nonce: &[u8],
     ) -> Result<T, Rejection> {
-        let mut content = open(frame, kind)?;
+        let mut content = strip_preamble(frame, kind)?;
         if content.len() < 2 * PROOF_BYTES {
             return Err(Rejection::Unauthenticated);
         }
@@ -428,7 +426,7 @@ impl Identity {
 }
 
 impl PeerLimits {
-    pub(super) fn handshake_time(&self) -> Duration {
+    pub(super) fn handshake_timeout(&self) -> Duration {
         Duration::from_millis(self.handshake_ms_max)
     }
 }

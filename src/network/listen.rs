@@ -24,9 +24,9 @@ use super::rejections::Rejections;
 use super::stream::FrameStream;
 use super::transport::{Acceptor, Incoming, Transport};
 
-/// The pause after a failed accept. The usual cause is that the process has no file descriptor
+/// The backoff after a failed accept. The usual cause is that the process has no file descriptor
 /// left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A listener, which runs until [`Listener::shutdown`] is called or it is dropped.
 #[derive(Debug)]
@@ -96,33 +96,39 @@ struct Shared<H> {
 
 /// The handshakes in progress, oldest first.
 ///
-/// If there are too many, the oldest is ended. A handshake takes only milliseconds, so nodes can
+/// If there are too many, the oldest is aborted. A handshake takes only milliseconds, so nodes can
 /// connect even if an attacker opens many connections and sends nothing.
 #[derive(Default)]
-struct Handshakes(Mutex<(u64, BTreeMap<u64, CancellationToken>)>);
+struct Handshakes(Mutex<HandshakesState>);
+
+#[derive(Default)]
+struct HandshakesState {
+    last_number: u64,
+    in_progress: BTreeMap<u64, CancellationToken>,
+}
 
 struct HandshakeGuard<'a> {
     handshakes: &'a Handshakes,
     number: u64,
-    /// Cancelled to end the handshake.
+    /// Cancelled to abort the handshake.
     token: CancellationToken,
 }
 
 impl Handshakes {
     fn begin(&self, in_progress_max: usize) -> HandshakeGuard<'_> {
         let token = CancellationToken::new();
-        let mut handshakes = self.0.lock();
-        let (last_number, in_progress) = &mut *handshakes;
-        *last_number += 1;
-        in_progress.insert(*last_number, token.clone());
-        if in_progress.len() > in_progress_max
-            && let Some((_, oldest)) = in_progress.pop_first()
+        let mut state = self.0.lock();
+        state.last_number += 1;
+        let number = state.last_number;
+        state.in_progress.insert(number, token.clone());
+        if state.in_progress.len() > in_progress_max
+            && let Some((_, oldest)) = state.in_progress.pop_first()
         {
             oldest.cancel();
         }
         HandshakeGuard {
             handshakes: self,
-            number: *last_number,
+            number,
             token,
         }
     }
@@ -130,7 +136,7 @@ impl Handshakes {
 
 impl Drop for HandshakeGuard<'_> {
     fn drop(&mut self) {
-        self.handshakes.0.lock().1.remove(&self.number);
+        self.handshakes.0.lock().in_progress.remove(&self.number);
     }
 }
 
@@ -140,12 +146,12 @@ async fn accept(mut acceptor: Box<dyn Acceptor>, shared: Arc<Shared<impl PeerHan
         tokio::select! {
             biased;
             () = shared.stop.cancelled() => break,
-            Some(ended) = connections.join_next() => report(ended),
+            Some(ended) = connections.join_next() => log_panic(ended),
             accepted = acceptor.accept() => match accepted {
                 Ok(incoming) => { connections.spawn(handle(incoming, shared.clone())); }
                 Err(why) => {
                     tracing::warn!(error = %why, "cannot accept peer connections, retrying");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             },
         }
@@ -153,7 +159,7 @@ async fn accept(mut acceptor: Box<dyn Acceptor>, shared: Arc<Shared<impl PeerHan
     drop(acceptor);
     let finish = async {
         while let Some(ended) = connections.join_next().await {
-            report(ended);
+            log_panic(ended);
         }
     };
     if timeout(Duration::from_millis(shared.limits.shutdown_ms_max), finish)
@@ -164,7 +170,7 @@ async fn accept(mut acceptor: Box<dyn Acceptor>, shared: Arc<Shared<impl PeerHan
     }
 }
 
-fn report(ended: Result<(), tokio::task::JoinError>) {
+fn log_panic(ended: Result<(), tokio::task::JoinError>) {
     if let Err(why) = ended
         && why.is_panic()
     {
@@ -179,13 +185,14 @@ async fn handle(incoming: Incoming, shared: Arc<Shared<impl PeerHandler>>) {
     let accepted = tokio::select! {
         biased;
         () = guard.token.cancelled() => Ok(Ok(Err(Rejection::TooManyConnections))),
-        done = timeout(shared.limits.handshake_time(), do_handshake(incoming, &shared)) => done,
+        done = timeout(shared.limits.handshake_timeout(), do_handshake(incoming, &shared)) => done,
     };
     drop(guard);
     match accepted {
         Ok(Ok(Ok(accepted))) => serve(accepted, &shared).await,
         Ok(Ok(Err(refusal))) => {
-            if shared.rejections.add(&from, &refusal) {
+            let should_log = shared.rejections.add(&from, &refusal);
+            if should_log {
                 tracing::warn!(from, %refusal, "rejected peer");
             }
         }

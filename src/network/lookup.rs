@@ -1,8 +1,9 @@
 //! Looks up the addresses of host names.
 //!
-//! A lookup can take longer than a handshake may: if a DNS server is down, most resolvers wait for
-//! 5 s before they try the next one. So a lookup continues when its caller has timed out, and the
-//! next attempt gets the result. Known addresses are used when a new lookup fails or is slow.
+//! A lookup can take longer than the handshake timeout: if a DNS server is down, most resolvers
+//! wait for 5 s before they try the next one. So a lookup continues when its caller has timed out,
+//! and the next attempt gets the result. Cached addresses are used when a new lookup fails or is
+//! slow.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,26 +19,26 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 /// How long to wait for a lookup if there are addresses from an earlier one.
-const REFRESH_WITHIN: Duration = Duration::from_millis(500);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Addresses = Result<Vec<SocketAddr>, Arc<io::Error>>;
 
 type Lookup = dyn Fn(String) -> BoxFuture<'static, Addresses> + Send + Sync;
 
-/// Looks up host names. Clones share the known addresses.
+/// Looks up host names. Clones share the cache.
 #[derive(Clone)]
 pub(super) struct Resolver {
     lookup: Arc<Lookup>,
-    /// The names of the other nodes, with their ports.
-    names: Arc<Mutex<BTreeMap<String, Name>>>,
+    /// The keys are the addresses of the other nodes, as `HOST:PORT`.
+    names: Arc<Mutex<BTreeMap<String, CacheEntry>>>,
 }
 
 #[derive(Default)]
-struct Name {
+struct CacheEntry {
     /// The current lookup. If its callers timed out, its result stays here for the next caller.
     lookup: Option<Shared<BoxFuture<'static, Addresses>>>,
     /// The result of the last successful lookup.
-    known: Vec<SocketAddr>,
+    cached: Vec<SocketAddr>,
 }
 
 impl fmt::Debug for Resolver {
@@ -68,19 +69,19 @@ impl Resolver {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
-        let (lookup, known) = {
+        let (lookup, cached) = {
             let mut names = self.names.lock();
             let entry = names.entry(name.to_owned()).or_default();
             let start = || (self.lookup)(name.to_owned()).shared();
             let lookup = entry.lookup.get_or_insert_with(start);
-            (lookup.clone(), entry.known.clone())
+            (lookup.clone(), entry.cached.clone())
         };
-        let found = if known.is_empty() {
+        let found = if cached.is_empty() {
             lookup.await
         } else {
-            match timeout(REFRESH_WITHIN, lookup).await {
+            match timeout(REFRESH_TIMEOUT, lookup).await {
                 Ok(found) => found,
-                Err(_) => return Ok(known),
+                Err(_) => return Ok(cached),
             }
         };
         let mut names = self.names.lock();
@@ -89,10 +90,10 @@ impl Resolver {
         entry.lookup.take_if(|lookup| lookup.peek().is_some());
         match found {
             Ok(found) => {
-                entry.known.clone_from(&found);
+                entry.cached.clone_from(&found);
                 Ok(found)
             }
-            Err(_) if !known.is_empty() => Ok(known),
+            Err(_) if !cached.is_empty() => Ok(cached),
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
         }
     }

@@ -15,10 +15,10 @@ use super::transport::{Acceptor, Duplex, Incoming, Transport};
 /// The buffer of one direction of a connection.
 pub(super) const PIPE_BYTES: usize = 64 << 10;
 
-/// The most connections that wait to be accepted.
+/// The maximum number of connections that wait to be accepted.
 const BACKLOG: usize = 64;
 
-/// A network in memory. Clones are the same network, and an address is any text.
+/// A network in memory. Clones are the same network, and an address is any string.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     listeners: Arc<Mutex<BTreeMap<String, mpsc::Sender<Duplex>>>>,

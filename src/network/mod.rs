@@ -1,4 +1,4 @@
-//! Connections between nodes: multiplexed calls, and streams of frames.
+//! Connections between nodes: multiplexed RPCs (*calls*), and streams of frames.
 //!
 //! [`Dialer`] connects to other nodes, and [`listen`] accepts their connections. A connection
 //! carries length-delimited frames. It begins with a handshake, in which both nodes check that they

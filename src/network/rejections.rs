@@ -1,6 +1,6 @@
 //! Limits how many rejections of peers are logged.
 //!
-//! A rejected node connects again several times per second, until an operator changes something.
+//! A rejected node reconnects several times per second, until an operator changes something.
 
 use std::time::{Duration, Instant};
 
@@ -9,30 +9,41 @@ use parking_lot::Mutex;
 use super::error::Rejection;
 use crate::clock;
 
-/// How long the same rejection is not logged again.
-const PAUSE: Duration = Duration::from_secs(60);
+/// How long duplicates of a logged rejection are suppressed.
+const WINDOW: Duration = Duration::from_secs(60);
 
-/// The most rejections that are logged per minute. An attacker must not be able to fill the disk.
+/// The maximum number of rejections logged per minute, so that an attacker cannot fill the disk.
 const LOGGED_MAX: usize = 100;
 
-/// The rejections that were logged in the last minute: the host, the reason and the time.
+/// The rejections that were logged in the last minute.
 #[derive(Debug, Default)]
-pub(super) struct Rejections(Mutex<Vec<(String, Rejection, Instant)>>);
+pub(super) struct Rejections(Mutex<Vec<Logged>>);
+
+#[derive(Debug)]
+struct Logged {
+    host: String,
+    rejection: Rejection,
+    at: Instant,
+}
 
 impl Rejections {
     /// Adds the rejection of a peer that has connected from this address. Returns whether it must
     /// be logged.
-    pub(super) fn add(&self, from: &str, refusal: &Rejection) -> bool {
-        // Each connection has another port.
+    pub(super) fn add(&self, from: &str, rejection: &Rejection) -> bool {
+        // Each connection has a different source port.
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
         let now = clock::instant();
         let mut logged = self.0.lock();
-        logged.retain(|(.., at)| now.saturating_duration_since(*at) < PAUSE);
-        let mut known = logged.iter();
-        if logged.len() >= LOGGED_MAX || known.any(|(by, why, _)| by == host && why == refusal) {
+        logged.retain(|entry| now.saturating_duration_since(entry.at) < WINDOW);
+        let is_duplicate = |entry: &Logged| entry.host == host && entry.rejection == *rejection;
+        if logged.len() >= LOGGED_MAX || logged.iter().any(is_duplicate) {
             return false;
         }
-        logged.push((host.to_owned(), refusal.clone(), now));
+        logged.push(Logged {
+            host: host.to_owned(),
+            rejection: rejection.clone(),
+            at: now,
+        });
         true
     }
 }
@@ -44,13 +55,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn same_rejection_is_logged_once_per_minute() {
         let rejections = Rejections::default();
-        let refusal = Rejection::NotAMember(3);
-        assert!(rejections.add("10.0.0.3:50001", &refusal));
-        assert!(!rejections.add("10.0.0.3:50002", &refusal));
-        assert!(rejections.add("10.0.0.4:50001", &refusal));
+        let rejection = Rejection::NotAMember(3);
+        assert!(rejections.add("10.0.0.3:50001", &rejection));
+        assert!(!rejections.add("10.0.0.3:50002", &rejection));
+        assert!(rejections.add("10.0.0.4:50001", &rejection));
         assert!(rejections.add("10.0.0.3:50003", &Rejection::LostData(3)));
-        tokio::time::advance(PAUSE).await;
-        assert!(rejections.add("10.0.0.3:50004", &refusal));
+        tokio::time::advance(WINDOW).await;
+        assert!(rejections.add("10.0.0.3:50004", &rejection));
     }
 
     #[tokio::test(start_paused = true)]

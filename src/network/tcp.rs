@@ -21,11 +21,11 @@ const UNRESPONSIVE_MS: u32 = 10_000;
 #[derive(Clone, Debug, Default)]
 pub struct Tcp {
     pub(super) resolver: Resolver,
-    /// Without TLS, use it only in a trusted network.
+    /// `None` is safe only in a trusted network.
     tls: Option<TlsSettings>,
-    /// Replaces some addresses when connecting. The membership has one address for each node, which
-    /// is the same for all nodes. This node may have to use another one, for example a tunnel or
-    /// the proxy of a fault-injection tool.
+    /// Overrides some addresses when connecting. The membership has one address for each node,
+    /// which is the same for all nodes. This node may have to use another one, for example a tunnel
+    /// or the proxy of a fault-injection tool.
     dial: BTreeMap<String, String>,
 }
 
@@ -68,18 +68,18 @@ impl Transport for Tcp {
 
 /// Connects to all addresses at once, keeps the connection that is accepted first, and sets the
 /// options for small frames with low latency. If the addresses were tried one after the other, one
-/// that does not respond could use up the time limit.
+/// that does not respond could use up the timeout.
 async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     if addresses.is_empty() {
         return Err(io::Error::other("the name has no address"));
     }
     let attempts = addresses.iter().copied().map(TcpStream::connect);
     let (stream, _) = select_ok(attempts.map(Box::pin)).await?;
-    set_up(&stream)?;
+    set_socket_options(&stream)?;
     Ok(stream)
 }
 
-fn set_up(stream: &TcpStream) -> io::Result<()> {
+fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     // Keepalive does not check a connection while sent bytes are unacknowledged. Linux then uses
     // this limit; other systems rely on call timeouts.
@@ -119,7 +119,7 @@ impl Acceptor for TcpAcceptor {
             let (stream, from) = self.listener.accept().await?;
             let tls = self.tls.as_ref().map(TlsSettings::for_nodes);
             let open = async move {
-                set_up(&stream)?;
+                set_socket_options(&stream)?;
                 let Some(tls) = tls else {
                     return Ok(split(stream));
                 };

@@ -65,7 +65,7 @@ pub enum TlsError {
     Certificate { path: PathBuf, why: String },
     /// The TLS library rejects a certificate or the key, for example because they do not match.
     #[error("invalid TLS certificate or key: {0}")]
-    Unfit(String),
+    Invalid(String),
 }
 
 /// The certificates of this node and of the CAs, for connections with clients and other nodes. They
@@ -77,7 +77,7 @@ struct Loaded {
     certificate: Arc<CertifiedKey>,
     to_nodes: TlsConnector,
     for_nodes: TlsAcceptor,
-    from_clients: TlsAcceptor,
+    for_clients: TlsAcceptor,
 }
 
 impl fmt::Debug for Loaded {
@@ -125,7 +125,7 @@ impl TlsSettings {
     /// Accepts connections of clients, with the current certificates.
     #[must_use]
     pub fn for_clients(&self) -> TlsAcceptor {
-        self.0.load().from_clients.clone()
+        self.0.load().for_clients.clone()
     }
 }
 
@@ -134,14 +134,14 @@ impl Loaded {
         let provider = Arc::new(ring::default_provider());
         let chain = certificates(&files.certificate)?;
         let key = private_key(files)?;
-        let certificate = CertifiedKey::from_der(chain, key, &provider).map_err(unfit)?;
+        let certificate = CertifiedKey::from_der(chain, key, &provider).map_err(invalid)?;
         let certificate = Arc::new(certificate);
         let own = Arc::new(SingleCertAndKey::from(Arc::clone(&certificate)));
         let roots = Arc::new(roots(&files.ca)?);
 
         let to_nodes = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
-            .map_err(unfit)?
+            .map_err(invalid)?
             .with_root_certificates(Arc::clone(&roots))
             .with_client_cert_resolver(Arc::clone(&own) as _);
         let verifier = || {
@@ -150,24 +150,24 @@ impl Loaded {
         let server = || {
             ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_safe_default_protocol_versions()
-                .map_err(unfit)
+                .map_err(invalid)
         };
-        let required = verifier().build().map_err(unfit)?;
-        let from_nodes = server()?.with_client_cert_verifier(required);
-        let from_clients = match clients {
+        let required = verifier().build().map_err(invalid)?;
+        let for_nodes = server()?.with_client_cert_verifier(required);
+        let for_clients = match clients {
             ClientCertificates::Unused => server()?.with_no_client_auth(),
             ClientCertificates::Accepted => {
                 let optional = verifier().allow_unauthenticated().build();
-                server()?.with_client_cert_verifier(optional.map_err(unfit)?)
+                server()?.with_client_cert_verifier(optional.map_err(invalid)?)
             }
         };
         Ok(Self {
             certificate,
             to_nodes: TlsConnector::from(Arc::new(to_nodes)),
             for_nodes: TlsAcceptor::from(Arc::new(
-                from_nodes.with_cert_resolver(Arc::clone(&own) as _),
+                for_nodes.with_cert_resolver(Arc::clone(&own) as _),
             )),
-            from_clients: TlsAcceptor::from(Arc::new(from_clients.with_cert_resolver(own))),
+            for_clients: TlsAcceptor::from(Arc::new(for_clients.with_cert_resolver(own))),
         })
     }
 }
@@ -175,7 +175,7 @@ impl Loaded {
 pub(super) fn roots(ca: &PathBuf) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(ca)? {
-        roots.add(certificate).map_err(unfit)?;
+        roots.add(certificate).map_err(invalid)?;
     }
     Ok(roots)
 }
@@ -219,8 +219,8 @@ pub(super) fn explain(error: &io::Error) -> String {
     }
 }
 
-fn unfit(why: impl fmt::Display) -> TlsError {
-    TlsError::Unfit(why.to_string())
+fn invalid(why: impl fmt::Display) -> TlsError {
+    TlsError::Invalid(why.to_string())
 }
 
 /// The host in `HOST`, `HOST:PORT` or `[IPV6]:PORT`, for which a certificate must be valid.

@@ -1,4 +1,4 @@
-//! Sends a large source of bytes over a stream, and resumes after an interruption.
+//! Sends a large file, the *source*, over a stream, and resumes after an interruption.
 //!
 //! A snapshot can be gigabytes long, and the connection can end at any byte. So the receiver keeps
 //! what it has, and at the next offer of the same source it replies with the offset to continue
@@ -12,8 +12,9 @@
 //!   CHUNK   offset u64 │ crc32c u32 │ data  →     … until all bytes are sent
 //!                                  ←     ACCEPT   verdict             (or REFUSE   why)
 //! ```
-//! The caller defines `description`, which identifies the source. On the receiver, the caller also
-//! stores the partial copy and checks that it belongs to the same source.
+//! The caller defines `description`, which identifies the source, and `verdict`, the receiver's
+//! response. On the receiver, the caller also stores the partial copy and checks that it belongs to
+//! the same source.
 
 use std::io::{self, SeekFrom};
 use std::time::Duration;
@@ -94,8 +95,8 @@ pub async fn send(
     let mut body = BytesMut::with_capacity(8 + offer.description.len());
     body.put_u64(offer.bytes);
     body.put_slice(&offer.description);
-    put(stream, Frame::new(KIND_OFFER, body), timeouts.step).await?;
-    let mut resume = take(stream, KIND_RESUME, timeouts.step).await?;
+    send_frame(stream, Frame::new(KIND_OFFER, body), timeouts.step).await?;
+    let mut resume = receive_body(stream, KIND_RESUME, timeouts.step).await?;
     let mut offset = resume.try_get_u64().map_err(|_| TransferError::Short)?;
     if offset > offer.bytes {
         let bytes = offer.bytes;
@@ -114,16 +115,16 @@ pub async fn send(
         let chunk = read_chunk(source, offset, length)
             .await
             .map_err(TransferError::Source)?;
-        let sent = put(stream, Frame::new(KIND_CHUNK, chunk), timeouts.step).await;
+        let sent = send_frame(stream, Frame::new(KIND_CHUNK, chunk), timeouts.step).await;
         // The receiver may have replied already: it has accepted the complete source, or rejected
         // it. Its reason is then a better error than a failed write.
         if let Some(Ok(frame)) = stream.receiver.receive_ready() {
-            return open(frame, KIND_ACCEPT);
+            return expect_kind(frame, KIND_ACCEPT);
         }
         sent?;
         offset += length;
     }
-    take(stream, KIND_ACCEPT, timeouts.verdict).await
+    receive_body(stream, KIND_ACCEPT, timeouts.verdict).await
 }
 
 async fn read_chunk(
@@ -142,8 +143,11 @@ async fn read_chunk(
 }
 
 /// Receives the offer that begins a transfer.
-pub async fn offered(stream: &mut FrameStream, within: Duration) -> Result<Offer, TransferError> {
-    let mut body = take(stream, KIND_OFFER, within).await?;
+pub async fn receive_offer(
+    stream: &mut FrameStream,
+    within: Duration,
+) -> Result<Offer, TransferError> {
+    let mut body = receive_body(stream, KIND_OFFER, within).await?;
     let bytes = body.try_get_u64().map_err(|_| TransferError::Short)?;
     Ok(Offer {
         bytes,
@@ -162,7 +166,7 @@ pub async fn receive(
     within: Duration,
 ) -> Result<(), TransferError> {
     let resume = Bytes::copy_from_slice(&offset.to_be_bytes());
-    put(stream, Frame::new(KIND_RESUME, resume), within).await?;
+    send_frame(stream, Frame::new(KIND_RESUME, resume), within).await?;
     let received = receive_chunks(stream, offer, offset, copy, within).await;
     let flushed = copy.flush().await.map_err(TransferError::Copy);
     received.and(flushed)
@@ -176,7 +180,7 @@ async fn receive_chunks(
     within: Duration,
 ) -> Result<(), TransferError> {
     while offset < offer.bytes {
-        let mut chunk = take(stream, KIND_CHUNK, within).await?;
+        let mut chunk = receive_body(stream, KIND_CHUNK, within).await?;
         let found = chunk.try_get_u64().map_err(|_| TransferError::Short)?;
         let checksum = chunk.try_get_u32().map_err(|_| TransferError::Short)?;
         let expected = offset;
@@ -208,10 +212,10 @@ pub async fn conclude(
         Ok(verdict) => Frame::new(KIND_ACCEPT, verdict),
         Err(why) => Frame::new(KIND_REFUSE, why),
     };
-    put(stream, frame, within).await
+    send_frame(stream, frame, within).await
 }
 
-async fn put(
+async fn send_frame(
     stream: &mut FrameStream,
     frame: Frame,
     within: Duration,
@@ -222,7 +226,7 @@ async fn put(
     sent.map_err(TransferError::Connection)
 }
 
-async fn take(
+async fn receive_body(
     stream: &mut FrameStream,
     kind: u8,
     within: Duration,
@@ -230,15 +234,12 @@ async fn take(
     let frame = timeout(within, stream.receive())
         .await
         .map_err(|_| TransferError::TimedOut)?;
-    open(
-        frame
-            .map_err(TransferError::Connection)?
-            .ok_or(TransferError::Closed)?,
-        kind,
-    )
+    let frame = frame.map_err(TransferError::Connection)?;
+    let frame = frame.ok_or(TransferError::Closed)?;
+    expect_kind(frame, kind)
 }
 
-fn open(frame: Frame, expected: u8) -> Result<Bytes, TransferError> {
+fn expect_kind(frame: Frame, expected: u8) -> Result<Bytes, TransferError> {
     match frame.kind {
         found if found == expected => Ok(frame.body),
         KIND_REFUSE => {

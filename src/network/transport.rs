@@ -37,7 +37,7 @@ impl fmt::Debug for Duplex {
 
 /// A network. Addresses are written as in the configuration.
 pub trait Transport: fmt::Debug + Send + Sync + 'static {
-    /// Opens a connection. The caller limits the time.
+    /// Opens a connection. The caller applies a timeout.
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Duplex>>;
 
     /// Starts to listen. Port 0 selects a free port.

@@ -43,8 +43,8 @@ use crate::storage::{
 const POLL_WINDOW: Duration = Duration::from_secs(25);
 /// Maximum time for one part of the node to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time to finish open requests if the parent process has exited. It has started the other
-/// nodes, too, so they also stop, and without a majority, the requests cannot finish.
+/// Maximum time to finish open requests if the parent process has exited. The parent has started
+/// the other nodes, too, so they also stop, and without a majority, the requests cannot finish.
 const ORPHAN_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time between two measurements of the free disk space.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -195,8 +195,8 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until the node cannot continue, and returns the reason. If its data is wrong, also
-    /// records that the data directory must not be used again.
+    /// Waits until the node cannot continue, and returns the reason. If its data cannot be trusted,
+    /// also records that the data directory must not be used again.
     pub(super) async fn failed(&self) -> String {
         let mut poison = self.poison.clone();
         let disk = async move {
@@ -335,7 +335,8 @@ fn peer_identity(cluster: &ClusterConfig, identity: &IdentityFile) -> network::I
     }
 }
 
-/// No round trip is known before the first handshake, so its time limit depends on the setting.
+/// No round-trip time is known before the first handshake, so the handshake timeout grows with
+/// `election_ms`.
 fn peer_limits(cluster: &ClusterConfig) -> network::PeerLimits {
     let limits = network::PeerLimits::default();
     network::PeerLimits {

@@ -20,18 +20,20 @@ const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
 /// Logs each change of the leader.
 pub(super) async fn log_leaders(node: NodeId, mut role: watch::Receiver<Role>) {
-    let mut logged = (0, None);
+    let mut logged_term = 0;
+    let mut logged_leader = None;
     loop {
-        let now = {
+        let (term, leader) = {
             let role = role.borrow_and_update();
             (role.term, role.leader)
         };
-        if now != logged {
-            logged = now;
-            match now {
-                (term, Some(leader)) if leader == node => info!(term, "became leader"),
-                (term, Some(leader)) => info!(term, leader, "following leader"),
-                (term, None) => info!(term, "no leader"),
+        if term != logged_term || leader != logged_leader {
+            logged_term = term;
+            logged_leader = leader;
+            match leader {
+                Some(leader) if leader == node => info!(term, "became leader"),
+                Some(leader) => info!(term, leader, "following leader"),
+                None => info!(term, "no leader"),
             }
         }
         if role.changed().await.is_err() {

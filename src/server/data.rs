@@ -28,10 +28,10 @@ const IDENTITY: &str = "identity";
 const NEW_DATA: &str = "recovered";
 
 /// How long another node may take to accept a connection, and then to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How much the clocks of machines usually differ, at most.
-const CLOCKS_DIFFER_MS: u64 = 10_000;
+const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 
 /// What is in a backup or a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,12 +99,15 @@ impl Contents {
         if self.cluster_incarnation.number != newer.cluster_incarnation.number {
             return Some("it is a backup of another cluster".to_owned());
         }
-        let age = |contents: &Self| (contents.cluster_incarnation.generation, contents.revision);
-        (age(self) > age(newer)).then(|| {
-            let revision = self.revision;
-            let newer = newer.revision;
-            format!("it has revision {revision}, and the cluster only {newer}")
-        })
+        let version = |it: &Self| (it.cluster_incarnation.generation, it.revision);
+        if version(self) <= version(newer) {
+            return None;
+        }
+        let revision = self.revision;
+        let newer = newer.revision;
+        Some(format!(
+            "it has revision {revision}, and the cluster only {newer}"
+        ))
     }
 
     /// Reads a whole backup, and checks it.
@@ -161,7 +164,7 @@ pub fn restore(
             let reason = format!("restored from the backup of revision {}", contents.revision);
             let reason = Reason::parse(&reason).expect("it is a short text");
             let events = saved.end_sessions(&reason, cluster.outcomes_max);
-            record(dir, contents.revision, saved.machine.revision(), events)?;
+            record_history(dir, contents.revision, saved.machine.revision(), events)?;
         }
         let cluster_incarnation = if options.is_trial {
             // So that the nodes of the old cluster ignore this one.
@@ -187,9 +190,10 @@ pub fn restore(
 /// Checks that the clock is not behind the data. Otherwise a later restore could repeat fences.
 fn check_clock(saved: &Saved) -> Result<(), DataError> {
     let newest_ms = saved.wall_ms.max(saved.cluster_incarnation().generation);
-    // The numbers of a cluster begin with the second in which it was created.
+    // The first fence of a cluster is derived from the second in which it was created. So the clock
+    // must reach the next second.
     let behind_ms = ((newest_ms / 1000 + 1) * 1000).saturating_sub(clock::wall_ms());
-    if behind_ms <= CLOCKS_DIFFER_MS {
+    if behind_ms <= CLOCK_SKEW_MS_MAX {
         std::thread::sleep(Duration::from_millis(behind_ms));
         return Ok(());
     }
@@ -231,7 +235,7 @@ fn check_trial(new: &config::Member, saved: &Saved) -> Result<(), DataError> {
 
 /// Checks that no member is running. Two clusters with the same members would grant the same locks.
 /// Node `id`, which gets the new data, may also be running: on another machine, with its old data.
-/// A node that is frozen or cannot be reached is not found.
+/// A node that is frozen or cannot be reached is not detected.
 fn check_stopped<'a>(
     id: NodeId,
     members: impl Iterator<Item = (NodeId, &'a str)>,
@@ -259,14 +263,14 @@ fn check_stopped<'a>(
 /// Waits for an answer of a node at this address. An open connection is not enough, because a proxy
 /// can accept it although the node behind it is gone.
 fn probe(address: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&address, PROBE_TIMEOUT)?;
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     // Without TLS, a node sends the first message. With TLS, it rejects this byte with an alert.
     stream.write_all(&[0])?;
     stream.read_exact(&mut [0])
 }
 
-fn record(dir: &Path, after: u64, up_to: u64, events: Vec<Event>) -> io::Result<()> {
+fn record_history(dir: &Path, after: u64, up_to: u64, events: Vec<Event>) -> io::Result<()> {
     let history = History::open(&dir.join(HISTORY_DIR), Options::default())?;
     history.record(after, up_to, Arc::new(events));
     history.close();
@@ -287,7 +291,7 @@ pub struct Survivor {
     /// When its newest log entry was written, in milliseconds since 1970. `None` if no entry after
     /// the newest snapshot contains a time.
     pub newest_ms: Option<u64>,
-    /// The node's own row in the list of members. Its addresses can be changed.
+    /// The node's own entry in the list of members. Its addresses can be changed.
     pub member: Member,
     dir: PathBuf,
     saved: Saved,
@@ -424,7 +428,8 @@ mod tests {
         let moves: Vec<_> = moves.collect();
         for done in 0..=moves.len() {
             let dir = tempfile::tempdir().unwrap();
-            let (dir, new) = (dir.path(), dir.path().join(NEW_DATA));
+            let dir = dir.path();
+            let new = dir.join(NEW_DATA);
             write(dir, "old");
             write(&new, "new");
             let finished = |dir: &Path| finish_recovery(dir).unwrap();

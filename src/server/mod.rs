@@ -113,8 +113,9 @@ async fn run_node(
             Failed
         })?,
     };
-    // A configuration that the node has refused. Its certificate may not be valid yet.
-    let mut refused = None;
+    // A configuration that the node has refused. It is retried, because its certificate may not be
+    // valid yet.
+    let mut refused: Option<Config> = None;
     let (reason, mut signals) = loop {
         let config = tokio::select! {
             requested = &mut requested => break requested,
@@ -127,16 +128,24 @@ async fn run_node(
             _ = hangup.recv() => reread(),
             Some(config) = changes.recv() => config,
             () = sleep(reload::RETRY_EVERY), if refused.is_some() => {
-                refused.take_if(|config| node.reload(config).is_ok());
+                if let Some(config) = &refused {
+                    let reloaded = node.reload(config);
+                    if reloaded.is_ok() {
+                        refused = None;
+                    }
+                }
                 continue;
             }
         };
         let read = config.as_ref().map_err(ToString::to_string);
         let reloaded = read.and_then(|config| node.reload(config));
-        if let Err(error) = &reloaded {
-            error!(error, "cannot reload, nothing was changed");
+        match reloaded {
+            Ok(()) => refused = None,
+            Err(error) => {
+                error!(error, "cannot reload, nothing was changed");
+                refused = config.ok();
+            }
         }
-        refused = config.ok().filter(|_| reloaded.is_err());
     };
     info!(?reason, "shutting down");
     tokio::select! {

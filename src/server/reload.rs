@@ -1,8 +1,8 @@
 //! Notices that the access tokens, the certificates or the list of members have changed.
 //!
-//! It reads the files, because that works on every file system, and however they are replaced:
-//! Kubernetes swaps a link to their directory. A change counts when two readings in a row agree, so
-//! a file that is being written is not used.
+//! It polls the files, because that works on every file system, and however they are replaced:
+//! Kubernetes swaps a symlink to their directory. A change counts when two consecutive reads agree,
+//! so a file that is being written is not used.
 
 use std::fs;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::config::{Config, ConfigError, Member, Token};
 
 const READ_EVERY: Duration = Duration::from_secs(1);
-/// How often a node tries a configuration that it has refused.
+/// How often a node retries a configuration that it has refused.
 pub(super) const RETRY_EVERY: Duration = Duration::from_secs(5);
 
 /// Reads the configuration.

@@ -28,9 +28,12 @@ impl Shutdown {
     /// when the parent exits, even after a SIGKILL.
     #[must_use]
     pub fn new(with_parent: bool) -> Self {
-        Self {
-            parent_exited: with_parent.then(watch_stdin),
-        }
+        let parent_exited = if with_parent {
+            Some(watch_stdin())
+        } else {
+            None
+        };
+        Self { parent_exited }
     }
 
     /// Waits for a reason to shut down. Also returns the signals, to wait for a second one.

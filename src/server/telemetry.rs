@@ -1,6 +1,6 @@
 //! Logging: lines to standard error, the audit log to a file, and traces to a collector.
 //!
-//! None of them can stop a node: what they do not take in time is dropped.
+//! None of these outputs can block a node: if one is too slow, its lines or spans are dropped.
 
 use std::fs::File;
 use std::io;
@@ -40,12 +40,13 @@ pub struct Logging<'a> {
     pub otlp: Option<&'a str>,
 }
 
-/// Dropping this writes the last lines and traces, and ends both.
+/// Dropping this flushes the logs and the traces, and shuts them down.
 #[derive(Debug)]
 #[must_use]
 pub struct Telemetry {
     _traces: Option<Traces>,
-    _logs: (Option<Flush>, Flush),
+    _audit_log: Option<Flush>,
+    _log: Flush,
 }
 
 /// Starts logging. Keep the result until the process ends.
@@ -62,9 +63,9 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, String> {
     let traces = otlp.filter(|url| !url.is_empty()).map(traces::start);
     let traces_error = traces.as_ref().and_then(|it| it.as_ref().err().cloned());
     let (traces, tracer) = traces.and_then(Result::ok).unzip();
-    let trace_level = traces.as_ref().map_or("off", |_| "trace");
+    let trace_level = if traces.is_some() { "trace" } else { "off" };
     // A separate audit log gets all its lines, whatever the level of the other lines is.
-    let audit_level = audit.map_or("", |_| "audit=info,");
+    let audit_level = if audit.is_some() { "audit=info," } else { "" };
     // openraft and sled are off by default. openraft logs a page for each lost connection, and
     // lockring logs changes of leader and members itself. Errors of sled concern only the event
     // history, and lockring logs them, too. To see openraft's lines, use `info,openraft=info`.
@@ -95,13 +96,15 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, String> {
     });
     let logging = registry().with(filter).with(lines).with(audit).with(spans);
     logging.try_init().map_err(cannot_start)?;
-    // Platforms set the variables of OpenTelemetry for all programs, whatever these support.
+    // This is not fatal: platforms set the OpenTelemetry variables for all programs, also to values
+    // that a program does not support.
     if let Some(error) = traces_error {
         tracing::warn!(error, "cannot send traces");
     }
     Ok(Telemetry {
         _traces: traces,
-        _logs: (flush_audit, flush),
+        _audit_log: flush_audit,
+        _log: flush,
     })
 }
 

@@ -16,8 +16,8 @@ use ureq::Agent;
 use ureq::tls::{RootCerts, TlsConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the end of the process waits for the collector.
-const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+/// How long an exiting process waits for the collector.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The export of traces to a collector. Dropping it sends the remaining spans.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct Traces(SdkTracerProvider);
 impl Drop for Traces {
     fn drop(&mut self) {
         // An error makes no difference, because the process ends anyway.
-        let _ = self.0.shutdown_with_timeout(FLUSH_WITHIN);
+        let _ = self.0.shutdown_with_timeout(FLUSH_TIMEOUT);
     }
 }
 
@@ -76,7 +76,7 @@ impl HttpClient for Collector {
         Box::pin(async move {
             let response = self.agent.run(request.map(Vec::from));
             let was_failing = self.is_failing.swap(response.is_err(), Ordering::Relaxed);
-            if let (Err(error), false) = (&response, was_failing) {
+            if !was_failing && let Err(error) = &response {
                 tracing::warn!(%error, "cannot send traces");
             }
             let (head, mut body) = response?.into_parts();

@@ -11,10 +11,10 @@
 //! a lease that certainly comes from this call, unless the client has sent a key: then the client
 //! can ask for the outcome again.
 //!
-//! When this node stops or is out of touch, waiting clients get 202, too, with one exception: if a
-//! client has sent no key, and its wait is shorter than a request may take, the wait is ended. The
-//! call then fails with [`ServiceError::Unready`] if it certainly had no effect, and otherwise with
-//! [`ServiceError::Indeterminate`].
+//! When this node stops or cannot reach a quorum, waiting clients get 202, too, with one exception:
+//! if a client has sent no key, and its wait is shorter than a request may take, the wait is ended.
+//! The call then fails with [`ServiceError::Unready`] if it certainly had no effect, and otherwise
+//! with [`ServiceError::Indeterminate`].
 
 use std::future::Future;
 use std::pin::Pin;
@@ -42,7 +42,7 @@ const PROPOSALS_MAX: usize = 8;
 pub enum Acquired {
     /// The session has the lease.
     Granted(Grant),
-    /// The lock is still held. To continue to wait, the client repeats the request with the same
+    /// The lock is still held. To continue to wait, the client retries the request with the same
     /// key.
     Queued {
         /// The entry in the queue.
@@ -55,7 +55,7 @@ pub enum Acquired {
 impl Service {
     /// Commits an acquire, and waits for the lock as long as the operation requests. If that is
     /// longer than [`super::Settings::poll_window`], the call ends after the window with
-    /// [`Acquired::Queued`], and the client repeats it. Without `may_wait`, it returns
+    /// [`Acquired::Queued`], and the client retries it. Without `may_wait`, it returns
     /// [`Acquired::Queued`] as soon as the request is in the queue.
     ///
     /// Dropping the future means that the client has disconnected.
@@ -74,10 +74,14 @@ impl Service {
         } else {
             Duration::ZERO
         };
-        let keyed = matches!(key, Key::Client { .. });
+        let has_client_key = matches!(key, Key::Client { .. });
         let wait = Duration::from_millis(acquire.wait_ms);
         let exceeds_window = !wait.is_zero() && wait >= poll_window;
-        let new_key = (!keyed && exceeds_window).then(|| new_session_id().to_string());
+        let new_key = if !has_client_key && exceeds_window {
+            Some(new_session_id().to_string())
+        } else {
+            None
+        };
         let key = new_key.as_ref().map_or(key, |new| Key::Client {
             id: RequestId::of_key(new).expect("a key can consist of hexadecimal digits"),
             seen: None,
@@ -86,15 +90,15 @@ impl Service {
             service: self,
             request: self.request(key),
             acquire,
-            is_new: !keyed,
-            keyed,
+            is_new: !has_client_key,
+            has_client_key,
             new_key,
             proposer,
             stage: Stage::Done,
         };
         // Without any key, the client cannot continue to wait. Its wait is shorter than the window,
         // but the commit and a change of the leader take time, too.
-        let window = if keyed || exceeds_window {
+        let window = if has_client_key || exceeds_window {
             poll_window
         } else {
             poll_window + COMMIT_WITHIN + self.inner.replica.timeout_margin()
@@ -123,17 +127,17 @@ struct AcquireCall<'a> {
     /// See [`Service::propose`].
     is_new: bool,
     /// Whether the client sent a key.
-    keyed: bool,
-    /// The key for a client that sent none and may have to repeat the request.
+    has_client_key: bool,
+    /// The key for a client that sent none and may have to retry the request.
     new_key: Option<String>,
     proposer: Proposer,
     stage: Stage,
 }
 
-type Ended = Result<Answer<Acquired>, ServiceError>;
+type CallResult = Result<Answer<Acquired>, ServiceError>;
 
 /// Ends a call with the outcome of its command.
-fn granted(reply: Reply) -> Ended {
+fn granted(reply: Reply) -> CallResult {
     Answer::of(
         reply,
         outcome!(Outcome::Granted(grant) => Acquired::Granted(grant)),
@@ -141,30 +145,31 @@ fn granted(reply: Reply) -> Ended {
 }
 
 impl AcquireCall<'_> {
-    async fn run(mut self, window: Duration) -> Ended {
+    async fn run(mut self, window: Duration) -> CallResult {
         if self.acquire.wait_ms == 0 {
             return granted(self.propose().await?);
         }
         let service = self.service;
-        let latest = clock::instant() + window;
+        let deadline = clock::instant() + window;
         let (Acquirer::Session(session) | Acquirer::OneLease(NewSession { session, .. })) =
             self.acquire.by;
         // The waiter is registered first, because the grant can be applied before the proposal
         // returns.
         let waiters = &service.inner.waiters;
         let mut waiter = waiters.register(session, self.acquire.lock.clone());
-        for earlier in 0..PROPOSALS_MAX {
+        for attempt in 0..PROPOSALS_MAX {
             let proposed = self.propose().await;
-            let reply = match earlier {
-                0 => proposed?,
-                _ => after_wait(proposed)?,
+            let reply = if attempt == 0 {
+                proposed?
+            } else {
+                after_wait(proposed)?
             };
             let Outcome::Queued(wait) = reply.outcome else {
                 return granted(reply);
             };
             self.stage = Stage::Waiting(wait.clone());
             waiter.move_to(wait.session);
-            let ended = self.wait(&waiter, wait, reply.revision, latest);
+            let ended = self.wait(&waiter, wait, reply.revision, deadline);
             if let Some(ended) = ended.await {
                 self.stage = Stage::Done;
                 return ended;
@@ -195,21 +200,21 @@ impl AcquireCall<'_> {
         Ok(reply?)
     }
 
-    /// Waits until the call can be answered, or until `latest`. `None`: the wait has ended and this
-    /// call has missed the outcome, so the command must be proposed again.
+    /// Waits until the call can be answered, or until `deadline`. `None`: the wait has ended and
+    /// this call has missed the outcome, so the command must be proposed again.
     async fn wait(
         &mut self,
         waiter: &Waiter<'_>,
         mut wait: Queued,
         since: u64,
-        latest: Instant,
-    ) -> Option<Ended> {
+        deadline: Instant,
+    ) -> Option<CallResult> {
         let service = self.service;
         // A log entry ends the wait. Without a leader there is none, so the call needs a time limit
         // of its own.
         let end_of = |wait: &Queued| {
             let left = Duration::from_millis(wait.until.ms_since(service.now()));
-            latest.min(
+            deadline.min(
                 clock::instant() + left + COMMIT_WITHIN + service.inner.replica.timeout_margin(),
             )
         };
@@ -233,25 +238,25 @@ impl AcquireCall<'_> {
                     })
                 });
             }
-            match self.look(&wait) {
-                Ok(still) => {
+            match self.find_wait(&wait) {
+                Ok(current) => {
                     // Another call of the session can have made the wait longer.
-                    if still.until > wait.until {
-                        end = end_of(&still);
+                    if current.until > wait.until {
+                        end = end_of(&current);
                     }
-                    wait = still;
+                    wait = current;
                 }
                 Err(reply) => return reply.map(granted),
             }
             if service.sends_clients_away() || clock::instant() >= end {
-                return Some(self.postpone(wait).await);
+                return Some(self.end_while_queued(wait).await);
             }
         }
     }
 
     /// Finds the wait in the state. If it has ended, the error has the lease that it led to, or is
     /// `None` if the command must be proposed again to get the outcome.
-    fn look(&self, wait: &Queued) -> Result<Queued, Option<Reply>> {
+    fn find_wait(&self, wait: &Queued) -> Result<Queued, Option<Reply>> {
         let lock = &self.acquire.lock;
         self.service.view(|machine| {
             machine.wait(wait.session, lock).ok_or_else(|| {
@@ -266,8 +271,8 @@ impl AcquireCall<'_> {
     }
 
     /// Ends the call. With a key, the client can continue to wait; otherwise, the wait ends too.
-    async fn postpone(&mut self, wait: Queued) -> Ended {
-        if self.keyed || self.new_key.is_some() {
+    async fn end_while_queued(&mut self, wait: Queued) -> CallResult {
+        if self.has_client_key || self.new_key.is_some() {
             let key = self.new_key.clone();
             return Ok(Answer::new(
                 self.service.revision(),
@@ -277,8 +282,8 @@ impl AcquireCall<'_> {
         let undone = self.undo();
         // If this node is not stopping, the call has run out of time, usually because there is no
         // leader. Then the undo can take long, so the client gets its response before the undo
-        // ends. If the client then repeats the acquire in its session, the undo does not end the
-        // wait or the lease of the repeated call.
+        // ends. If the client then retries the acquire in its session, the undo does not end the
+        // wait or the lease of the retry.
         if self.service.inner.stopping.is_cancelled()
             && let Some(undone) = undone
             && undone.await.unwrap_or(false)
@@ -296,10 +301,14 @@ impl AcquireCall<'_> {
         }
         let service = self.service.clone();
         let acquire = self.acquire.clone();
-        let keyed = self.keyed;
+        let has_client_key = self.has_client_key;
         let inner = &self.service.inner;
         let proposer = self.proposer.clone();
-        let undo = async move { service.undo(&proposer, stage, acquire, keyed).await };
+        let undo = async move {
+            service
+                .undo(&proposer, stage, acquire, has_client_key)
+                .await
+        };
         Some(inner.tasks.spawn_on(undo, &inner.runtime))
     }
 }

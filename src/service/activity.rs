@@ -30,7 +30,7 @@ const BUCKET_SECONDS: [f64; 14] = [
 /// What has happened to a lock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
-    /// The sum of the lengths of its waits.
+    /// The sum of the durations of its waits.
     pub waited_ms: u64,
     /// Its current waits.
     pub waiters: u64,
@@ -54,9 +54,9 @@ pub struct RecentActivity {
 /// The counts of a node.
 #[derive(Debug)]
 pub struct Statistics {
-    /// The lengths of waits. A grant without a wait counts as 0.
+    /// The durations of waits. A grant without a wait counts as 0.
     pub waited: Histogram,
-    /// The lengths of leases.
+    /// The durations of leases.
     pub held: Histogram,
     /// When this node began to count.
     since: ClusterTime,
@@ -83,7 +83,9 @@ impl Service {
     pub fn recent_activity(&self, now: ClusterTime) -> RecentActivity {
         let mut recent = self.statistics().recent(now);
         let waits: Vec<_> = self.view(|machine| {
-            recent.is_complete &= machine.counts().waiters <= WAITS_READ_MAX;
+            if machine.counts().waiters > WAITS_READ_MAX {
+                recent.is_complete = false;
+            }
             let waits = machine.waits().take(WAITS_READ_MAX);
             waits.map(|(lock, since)| (lock.clone(), since)).collect()
         });
@@ -120,7 +122,9 @@ impl Statistics {
                     self.waited.observe(seconds(*waited_ms));
                     let activity = minute(&mut minutes, event.at).activity(lock);
                     activity.waited_ms += waited_ms;
-                    activity.grants += u64::from(matches!(event.what, What::Granted { .. }));
+                    if matches!(event.what, What::Granted { .. }) {
+                        activity.grants += 1;
+                    }
                 }
                 What::LeaseEnded {
                     lock, cause, times, ..
@@ -154,7 +158,9 @@ impl Statistics {
         // The tables are copied first, because new events wait for the mutex.
         let mut tables = Vec::new();
         for minute in self.minutes.lock().iter().filter(|it| it.number >= first) {
-            recent.is_complete &= !minute.is_incomplete;
+            if minute.is_incomplete {
+                recent.is_complete = false;
+            }
             tables.push(minute.locks.clone());
         }
         for (lock, counted) in tables.into_iter().flatten() {

@@ -26,7 +26,8 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// What keeps the nodes that have answered from working together, in sentences.
+    /// Describes the problems of the reachable nodes: broken links, a stuck leader, slow disks and
+    /// long round trips.
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
         let reports = self.nodes.iter();
@@ -80,9 +81,10 @@ pub struct NodeView {
 /// [`ClusterView`] waits this long, until the connection to the node is closed.
 const REPORT_WITHIN: Duration = Duration::from_millis(500);
 
-/// A sync that takes this long is an obstacle.
+/// A disk sync that takes this long is listed in [`ClusterView::obstacles`].
 const SYNC_REPORTED: Duration = Duration::from_secs(2);
-/// From this round trip on, barriers can time out with the default settings.
+/// A round trip that takes this long is listed, too: read barriers can then time out with the
+/// default settings.
 const ROUND_TRIP_REPORTED: Duration = Duration::from_millis(500);
 
 /// How long writing a snapshot may take.
@@ -122,12 +124,13 @@ impl Service {
         )
     }
 
-    /// Sets how this node answers [`Self::ask_others`].
+    /// Sets the handler for the RPCs that other nodes send with [`Self::ask_others`].
     pub fn answer_with(&self, answer: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
         self.inner.replica.answer_with(Box::new(answer));
     }
 
-    /// Asks all other nodes something. Returns the answers as they arrive.
+    /// Sends an RPC with these bytes to all other nodes. Returns the responses as they arrive, and
+    /// skips the nodes that fail or time out.
     pub fn ask_others(&self, question: &[u8]) -> impl Stream<Item = (NodeId, Vec<u8>)> {
         let replica = &self.inner.replica;
         let members = replica.status().members.into_iter().map(|member| member.id);
@@ -150,7 +153,7 @@ impl Service {
         self.inner.replica.down_for(id).is_some()
     }
 
-    /// Whether this is the own node, or a member that answers.
+    /// Whether `id` is this node, or a member that responds.
     pub fn is_up(&self, id: NodeId) -> bool {
         self.inner.replica.is_up(id)
     }
@@ -279,11 +282,11 @@ impl Service {
         })
     }
 
-    /// Identifies the cluster, if this node belongs to one. Clients compare the text.
+    /// Identifies the cluster, if this node belongs to one. Clients compare the string.
     #[must_use]
     pub fn cluster_incarnation(&self) -> Option<String> {
-        let cluster_incarnation = self.inner.replica.cluster_incarnation();
-        cluster_incarnation.map(|cluster_incarnation| cluster_incarnation.to_string())
+        let incarnation = self.inner.replica.cluster_incarnation()?;
+        Some(incarnation.to_string())
     }
 
     /// The API address of a node, if known.

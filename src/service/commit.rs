@@ -9,20 +9,21 @@ use lockring_core::{Command, Op, Outcome, Refusal, Reply, TokenId, Usage};
 use super::{Answer, COMMIT_WITHIN, Key, Service, ServiceError};
 use crate::consensus::ProposeError;
 
-/// What the client of an operation may use.
+/// The client on whose behalf an operation is proposed.
 #[derive(Clone, Debug, Default)]
 pub struct Proposer {
     /// The access token whose share of the log the operation uses.
     pub token_id: TokenId,
     /// See [`Command::quotas`].
     pub quotas: Option<Usage>,
-    /// Counts the memory of the request. If an operation goes on after its client has disconnected,
-    /// it keeps this until then.
+    /// Keeps the budget of the client's connection alive. So if an operation continues after its
+    /// client has disconnected, its memory still counts until it ends.
     pub budget: Option<Arc<dyn Debug + Send + Sync>>,
 }
 
 impl Service {
-    /// Commits an operation and returns its outcome. `take` is made with `outcome!`, or is `Ok`.
+    /// Commits an operation and returns its outcome. `take` extracts the expected variant of the
+    /// outcome: create it with `outcome!`, or pass `Ok` to accept all.
     ///
     /// # Errors
     /// [`ServiceError::Refused`] if the state machine refused the operation, and the rest of
@@ -48,7 +49,8 @@ impl Service {
     /// Proposes a command. `is_new` means that it has a random request id and was not proposed
     /// before. `request.seen` of such a command is this node's revision. If this node lags behind,
     /// the cluster can refuse the command, because a command with an old revision could be a
-    /// repetition. This node then proposes it again with the revision of the refusal.
+    /// duplicate whose outcome the cluster no longer has. This node then proposes it again with the
+    /// revision of the refusal.
     pub(super) async fn propose(
         &self,
         proposer: &Proposer,

@@ -13,22 +13,22 @@ impl Service {
     /// still exist.
     ///
     /// The undo must be a single command. If one command found the lease and another released it,
-    /// the client could repeat the acquire between them, get the same lease, and then lose it.
+    /// the client could retry the acquire between them, get the same lease, and then lose it.
     pub(super) async fn undo(
         &self,
         proposer: &Proposer,
         stage: Stage,
         acquire: Acquire,
-        keyed: bool,
+        has_client_key: bool,
     ) -> bool {
         let undo = match stage {
             Stage::Done => return true,
-            Stage::Waiting(wait) => abandon(acquire.lock, &wait, keyed),
+            Stage::Waiting(wait) => abandon(acquire.lock, &wait, has_client_key),
             Stage::Proposed(proposal) => match proposal.await.map(|reply| reply.outcome) {
-                Ok(Outcome::Queued(wait)) => abandon(acquire.lock, &wait, keyed),
+                Ok(Outcome::Queued(wait)) => abandon(acquire.lock, &wait, has_client_key),
                 Ok(Outcome::Granted(grant)) => match acquire.by {
                     // Only this lease is certainly new: the session was opened for it.
-                    Acquirer::OneLease(_) if !keyed => Op::Release(Release {
+                    Acquirer::OneLease(_) if !has_client_key => Op::Release(Release {
                         session: grant.session,
                         lock: acquire.lock,
                         fence: grant.fence,
@@ -57,12 +57,12 @@ impl Service {
 /// The operation that ends the wait of an acquire, or the lease that it led to. A client with a key
 /// keeps the lease, because it can ask for the outcome again. The session also keeps it if this
 /// call has joined the wait of another call, which may have returned the same lease.
-fn abandon(lock: LockName, wait: &Queued, keyed: bool) -> Op {
+fn abandon(lock: LockName, wait: &Queued, has_client_key: bool) -> Op {
     Op::Abandon(Abandon {
         session: wait.session,
         lock,
         attachment: wait.attachment,
         // Only the first call of a wait has the ticket as its attachment.
-        keeps_lease: keyed || wait.attachment != wait.ticket,
+        keeps_lease: has_client_key || wait.attachment != wait.ticket,
     })
 }

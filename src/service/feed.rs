@@ -30,7 +30,10 @@ pub(super) async fn run(service: Service, mut applied: Receiver<Arc<AppliedEvent
                 tracing::warn!(missed, "event feed lagged, waiting calls read the state");
                 notify_missed(&service);
             }
-            Err(RecvError::Closed) => return notify_missed(&service),
+            Err(RecvError::Closed) => {
+                notify_missed(&service);
+                return;
+            }
         }
     }
 }

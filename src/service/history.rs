@@ -10,22 +10,22 @@ use super::{Answer, Freshness, Service, ServiceError};
 use crate::storage::history::History;
 pub use crate::storage::history::{Gap, HistoryPage};
 
-/// Pages that are read at the same time for streams that resume. Many clients may do that at once,
-/// and the replica needs the same threads and the same disk.
+/// The most pages that are read at the same time for streams that resume. Many clients may do that
+/// at once, and the replica needs the same threads and the same disk.
 pub(super) const HISTORY_READS_MAX: usize = 2;
 
 /// See [`HistoryReader::page`].
 const PAGE_EVENTS: usize = 4096;
 
-/// The right to read one page.
-pub(super) struct HistoryTurn {
+/// A permit to read one page, see [`HISTORY_READS_MAX`].
+pub(super) struct HistoryPermit {
     history: Arc<History>,
     permit: OwnedSemaphorePermit,
 }
 
-impl HistoryTurn {
+impl HistoryPermit {
     /// Reads the page on a separate thread. If the client disconnects, the read continues, and
-    /// keeps its turn.
+    /// keeps its permit.
     pub(super) async fn read<T: Send + 'static>(
         self,
         read: impl FnOnce(&History) -> T + Send + 'static,
@@ -40,11 +40,11 @@ impl HistoryTurn {
 
 impl Service {
     /// Waits until the history can be read. `None` if this node keeps none.
-    pub(super) async fn history_turn(&self) -> Option<HistoryTurn> {
+    pub(super) async fn history_permit(&self) -> Option<HistoryPermit> {
         let history = self.inner.settings.history.clone()?;
         let permit = Arc::clone(&self.inner.history_reads).acquire_owned().await;
         let permit = permit.expect("the semaphore is never closed");
-        Some(HistoryTurn { history, permit })
+        Some(HistoryPermit { history, permit })
     }
 
     /// Waits until the history is as fresh as requested, and returns a reader for it.
@@ -56,7 +56,7 @@ impl Service {
         // This read can see an entry whose events are not recorded yet. They are recorded before
         // the revision counts as applied.
         let seen = self.read(fresh, |_, _| ()).await?;
-        self.reach(seen.revision).await?;
+        self.wait_applied(seen.revision).await?;
         match self.inner.settings.history.clone() {
             Some(history) => Ok(seen.map(|()| HistoryReader(history))),
             None => Err(ServiceError::unready("this node keeps no event history")),
@@ -69,8 +69,8 @@ impl Service {
 pub struct HistoryReader(Arc<History>);
 
 impl HistoryReader {
-    /// The next events after a revision: those of one lock, or all. A page is short enough that the
-    /// history can go on writing soon.
+    /// The next events after a revision: those of one lock, or all. A page is short enough that
+    /// reading it delays writes to the history only briefly.
     ///
     /// # Errors
     /// [`ServiceError::Unready`] if the history cannot be read.

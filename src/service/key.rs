@@ -1,4 +1,4 @@
-//! Idempotency keys, which make requests repeatable.
+//! Idempotency keys, which make it safe to retry requests.
 
 use lockring_core::{Request, RequestId};
 
@@ -8,7 +8,7 @@ use crate::random;
 /// The `Idempotency-Key` of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
-    /// The client has one, and can repeat the request with it.
+    /// The client has one, and can retry the request with it.
     Client {
         /// Derived from the key.
         id: RequestId,
@@ -20,8 +20,8 @@ pub enum Key {
 }
 
 impl Service {
-    /// Identifies a call, so that it can be repeated. A call without a key gets a random request
-    /// id, so that this node can repeat it if the leader fails.
+    /// Identifies a call, so that a retry is recognized as a duplicate. A call without a key gets a
+    /// random request id, so that this node can retry it if the leader fails.
     pub(super) fn request(&self, key: Key) -> Request {
         let (id, seen) = match key {
             Key::Client { id, seen } => (id, seen),

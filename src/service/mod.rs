@@ -1,9 +1,8 @@
 //! What a node does for its clients, independent of HTTP.
 //!
-//! A caller builds one [`Op`](lockring_core::Op) and commits it with [`Service::commit`], or looks
-//! at the state with [`Service::read`]. Both work on every node: a follower forwards the operation
-//! to the leader. Both have a time limit, so that no caller waits forever for a cluster without a
-//! leader.
+//! A caller builds one [`Op`](lockring_core::Op) and commits it with [`Service::commit`], or reads
+//! the state with [`Service::read`]. Both work on every node: a follower forwards the operation to
+//! the leader. Both have a timeout, so that no caller waits forever for a cluster without a leader.
 //!
 //! This module also waits for locks ([`acquire`]), commits renewals in batches ([`renewals`]), and
 //! streams events ([`watching`]).
@@ -57,7 +56,8 @@ pub use rings::RingWatch;
 pub use sessions::{RenewedSession, session_page};
 pub use watching::{Batch, EventId, Notice, SessionNotice, SessionWatch, Subject, Watch};
 
-/// The beginning of the reason of a lock that `DEL` has broken. The name of the client follows.
+/// The prefix of the reason that is recorded when the Redis command `DEL` breaks a lock. The name
+/// of the client follows.
 pub(crate) const DELETED_BY: &str = "deleted by the Redis client";
 
 use rings::Rings;
@@ -94,7 +94,7 @@ pub struct Settings {
     pub ttl_max: Ttl,
     /// The TTL of a session whose client requests none.
     pub ttl_default: Ttl,
-    /// How long a call may wait for a lock before the client has to repeat it.
+    /// How long a call may wait for a lock before the client has to retry it.
     pub poll_window: Duration,
     /// The history of events, if this node keeps one.
     pub history: Option<Arc<History>>,
@@ -160,7 +160,7 @@ pub enum Consistency {
     Stale,
 }
 
-/// Current numbers, for metrics.
+/// The current values of the metrics of a node.
 #[derive(Clone, Debug)]
 pub struct NodeMetrics {
     /// Sizes of the state.
@@ -217,8 +217,8 @@ impl Service {
         self.inner.stopping.cancel();
     }
 
-    /// Whether the clients of this node have to continue at another one: this node stops, or no
-    /// longer learns what the cluster decides.
+    /// Whether the clients of this node have to continue at another one: this node stops, or cannot
+    /// reach a quorum.
     pub fn sends_clients_away(&self) -> bool {
         let inner = &self.inner;
         inner.stopping.is_cancelled() || !inner.replica.role().borrow().reaches_quorum
@@ -281,7 +281,7 @@ impl Service {
         (settings.ttl_min.ms(), settings.ttl_max.ms())
     }
 
-    /// Looks at the state as this node has applied it.
+    /// Reads the state as this node has applied it.
     pub fn view<R>(&self, look: impl FnOnce(&Machine) -> R) -> R {
         self.inner.replica.view(look)
     }
@@ -298,12 +298,12 @@ impl Service {
         self.inner.replica.role()
     }
 
-    /// What this node applies from now on.
+    /// Subscribes to the events of the entries that this node applies from now on.
     pub fn subscribe(&self) -> broadcast::Receiver<Arc<AppliedEvents>> {
         self.inner.replica.subscribe()
     }
 
-    /// Whether this node has lately confirmed that it has applied everything.
+    /// Whether this node has recently confirmed that it has applied all committed entries.
     #[must_use]
     pub fn is_current(&self) -> bool {
         self.inner.replica.is_current()
@@ -315,7 +315,7 @@ impl Service {
         self.inner.replica.now()
     }
 
-    /// Current numbers.
+    /// The current values of the metrics.
     #[must_use]
     pub fn metrics(&self) -> NodeMetrics {
         let replica = &self.inner.replica;
@@ -357,7 +357,7 @@ impl Service {
 
     /// Waits until this node has applied a revision. A client may have requested a revision that
     /// does not exist yet. To show that, the error also has the newest revision of this node.
-    async fn reach(&self, revision: u64) -> Result<(), ServiceError> {
+    async fn wait_applied(&self, revision: u64) -> Result<(), ServiceError> {
         let waited = self.inner.replica.wait_applied(revision, READ_WITHIN).await;
         waited.map_err(|error| match error {
             ProposeError::Unready { leader } => {
@@ -372,7 +372,7 @@ impl Service {
         })
     }
 
-    /// Looks at the state and at the cluster time.
+    /// Reads the state and the cluster time, with the requested consistency.
     ///
     /// # Errors
     /// [`ServiceError::Unready`] if this node cannot provide the requested freshness.
@@ -387,7 +387,7 @@ impl Service {
             Consistency::Stale => replica.now(),
         };
         if let Some(revision) = fresh.min_revision {
-            self.reach(revision).await?;
+            self.wait_applied(revision).await?;
         }
         Ok(replica.view(|machine| {
             Answer::new(machine.revision(), look(machine, now.max(machine.clock())))

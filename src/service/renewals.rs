@@ -109,8 +109,8 @@ pub(super) async fn run(service: Service, mut pending: mpsc::Receiver<Pending>) 
             break;
         }
         let mut by_token = BTreeMap::<_, Vec<_>>::new();
-        for one in batch {
-            by_token.entry(one.token_id).or_default().push(one);
+        for request in batch {
+            by_token.entry(request.token_id).or_default().push(request);
         }
         for (token_id, batch) in by_token {
             commits.spawn(commit(service.clone(), token_id, batch));
@@ -123,12 +123,12 @@ pub(super) async fn run(service: Service, mut pending: mpsc::Receiver<Pending>) 
     commits.wait().await;
 }
 
-/// Collects the next batch until `go_at`, or until it is full. If there is no renewal until then,
+/// Collects the next batch until `due_at`, or until it is full. If there is no renewal until then,
 /// waits for one. The batch is empty only if the channel is closed.
-async fn gather(pending: &mut mpsc::Receiver<Pending>, go_at: Instant) -> Vec<Pending> {
+async fn gather(pending: &mut mpsc::Receiver<Pending>, due_at: Instant) -> Vec<Pending> {
     let mut batch = Vec::new();
     let mut sessions = 0;
-    let mut timer = std::pin::pin!(sleep_until(go_at));
+    let mut timer = std::pin::pin!(sleep_until(due_at));
     while sessions < BATCH_SESSIONS {
         tokio::select! {
             biased;
@@ -153,19 +153,19 @@ async fn gather(pending: &mut mpsc::Receiver<Pending>, go_at: Instant) -> Vec<Pe
 }
 
 async fn commit(service: Service, token_id: TokenId, batch: Vec<Pending>) {
-    let sessions = batch.iter().flat_map(|one| &one.sessions);
+    let sessions = batch.iter().flat_map(|request| &request.sessions);
     let sessions: Vec<_> = sessions.copied().collect();
     let renewed = service.renew_now(token_id, &sessions).await;
     let mut renewed = renewed.map(|answer| (answer.revision, answer.body.into_iter()));
-    for one in batch {
+    for request in batch {
         let answer = match &mut renewed {
             Ok((revision, rows)) => Ok(Answer::new(
                 *revision,
-                rows.take(one.sessions.len()).collect(),
+                rows.take(request.sessions.len()).collect(),
             )),
             Err(error) => Err(error.clone()),
         };
         // The caller may have disconnected.
-        let _ = one.answer.send(answer);
+        let _ = request.answer.send(answer);
     }
 }

@@ -48,7 +48,7 @@ impl Rings {
     /// The view of a state. It is computed once for each epoch. If several threads need it at the
     /// same time, one computes it and the others wait.
     fn view(&self, state: &RingState) -> Arc<RingView> {
-        // Anybody can ask for any name, so only rings that exist are kept.
+        // Anybody can ask for any name, so only the views of existing rings are cached.
         if !state.has_members() {
             return Arc::new(state.view());
         }

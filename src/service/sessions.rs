@@ -27,10 +27,10 @@ impl Service {
     /// Renews sessions for a client with this access token. Returns one result for each, in the
     /// same order.
     ///
-    /// A client that extends its countdown after a renewal must know which of its leases are
-    /// revoked. This node has applied the renewal, so its state has all revocations that came
-    /// before. A revoked lease that has ended since is missing, but then the countdown of its
-    /// holder has ended too, and this result comes too late to extend it: see
+    /// A client that extends its local lease deadline after a renewal must know which of its leases
+    /// are revoked. This node has applied the renewal, so its state has all revocations that came
+    /// before. A revoked lease that has ended since is missing, but then the local deadline of its
+    /// holder has passed too, and this result comes too late to extend it: see
     /// [`lockring_core::Op::Revoke`].
     ///
     /// # Errors
@@ -55,28 +55,28 @@ impl Service {
     /// The session whose id starts with these digits.
     ///
     /// A session that has already ended is found for as long as the cluster remembers it. So a
-    /// request that names a session by its digits can be repeated after the session has ended.
+    /// request that names a session by its digits can be retried after the session has ended.
     ///
     /// # Errors
     /// [`ServiceError::NotFound`] if there is none, [`ServiceError::Invalid`] if there are several
     /// live ones, and the rest of [`ServiceError`].
-    pub async fn session_with(&self, first: u32) -> Result<SessionId, ServiceError> {
-        let error = match self.live_session_with(first).await {
+    pub async fn session_with_prefix(&self, first: u32) -> Result<SessionId, ServiceError> {
+        let error = match self.live_session_with_prefix(first).await {
             Err(error @ ServiceError::NotFound { .. }) => error,
             found => return found,
         };
         let from = SessionId::from_bits(u128::from(first) << 96);
-        let look = |machine: &Machine, _| machine.ended_session(from, last_with(first));
+        let look = |machine: &Machine, _| machine.ended_session(from, last_with_prefix(first));
         let ended = self.read(Freshness::default(), look).await?;
         ended.body.ok_or(error)
     }
 
-    async fn live_session_with(&self, first: u32) -> Result<SessionId, ServiceError> {
-        let after = first.checked_sub(1).map(last_with);
+    async fn live_session_with_prefix(&self, first: u32) -> Result<SessionId, ServiceError> {
+        let after = first.checked_sub(1).map(last_with_prefix);
         let look = |machine: &Machine, _| machine.sessions(None, after, 2);
         let found = self.read(Freshness::default(), look).await?.body;
         let ids = found.iter().map(|view| view.session);
-        let mut found = ids.filter(|id| first_of(*id) == first);
+        let mut found = ids.filter(|id| prefix_of(*id) == first);
         match (found.next(), found.next()) {
             (Some(only), None) => Ok(only),
             (None, _) => Err(ServiceError::NotFound {
@@ -124,7 +124,7 @@ pub fn session_page(
     after: Option<u32>,
     rows: usize,
 ) -> (Vec<SessionView>, Option<u32>) {
-    let mut after = after.map(last_with);
+    let mut after = after.map(last_with_prefix);
     let mut page = Vec::new();
     loop {
         let mut more = machine.sessions(owner, after, rows + 1);
@@ -135,7 +135,7 @@ pub fn session_page(
         }
         if let Some(end) = page_end(&page, rows) {
             page.truncate(end);
-            let next = page.last().map(|row| first_of(row.session));
+            let next = page.last().map(|row| prefix_of(row.session));
             return (page, next);
         }
         // The page would separate sessions with the same first digits, so it gets more rows.
@@ -156,19 +156,19 @@ pub(super) fn session_gone(
 }
 
 /// The first 8 digits of an id.
-fn first_of(session: SessionId) -> u32 {
+fn prefix_of(session: SessionId) -> u32 {
     u32::try_from(session.to_bits() >> 96).expect("32 bits are left")
 }
 
 /// The highest id that starts with these digits.
-fn last_with(first: u32) -> SessionId {
+fn last_with_prefix(first: u32) -> SessionId {
     SessionId::from_bits((u128::from(first) << 96) | (u128::MAX >> 32))
 }
 
 /// Where a page of at least `rows` rows can end: between two ids with different first digits.
 fn page_end(sessions: &[SessionView], rows: usize) -> Option<usize> {
     (rows..sessions.len())
-        .find(|&at| first_of(sessions[at].session) != first_of(sessions[at - 1].session))
+        .find(|&at| prefix_of(sessions[at].session) != prefix_of(sessions[at - 1].session))
 }
 
 #[cfg(test)]
@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn last_with_is_the_highest_id_with_these_digits() {
-        let first = first_of(SessionId::from_bits(u128::MAX - 5));
-        assert_eq!(last_with(first), SessionId::from_bits(u128::MAX));
-        assert!(last_with(7) > SessionId::from_bits((7 << 96) + 9));
-        assert!(last_with(7) < SessionId::from_bits(8 << 96));
+        let first = prefix_of(SessionId::from_bits(u128::MAX - 5));
+        assert_eq!(last_with_prefix(first), SessionId::from_bits(u128::MAX));
+        assert!(last_with_prefix(7) > SessionId::from_bits((7 << 96) + 9));
+        assert!(last_with_prefix(7) < SessionId::from_bits(8 << 96));
     }
 }

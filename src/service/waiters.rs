@@ -4,7 +4,7 @@
 //! because the grant may be applied before the proposal returns. Notices of earlier waits of the
 //! same session are recognized by their revision.
 //!
-//! Notices only save time: a call that may have missed one looks at the state.
+//! Notices are an optimization: a call that may have missed one reads the state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use lockring_core::{LockName, Outcome, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Notices that are kept for a call. If there are more, it has to look at the state.
+/// Notices that are kept for a call. If there are more, it has to read the state.
 const NOTICES_MAX: usize = 8;
 
 /// The end of a wait.
@@ -42,9 +42,15 @@ pub(super) struct Waiter<'a> {
 
 #[derive(Debug, Default)]
 struct Inbox {
-    /// The notices, and whether some were missed.
-    notices: Mutex<(Vec<WaitEnd>, bool)>,
+    notices: Mutex<Notices>,
     changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Notices {
+    unread: Vec<WaitEnd>,
+    /// Whether the call may have missed a notice.
+    missed: bool,
 }
 
 impl Waiters {
@@ -81,15 +87,18 @@ impl Waiters {
     /// Tells all calls that they may have missed a notice.
     pub(super) fn notify_missed(&self) {
         let inboxes = self.0.lock();
-        inboxes.values().flatten().for_each(|inbox| inbox.put(None));
+        for inbox in inboxes.values().flatten() {
+            inbox.put(None);
+        }
     }
 }
 
 impl Inbox {
+    /// Adds a notice and wakes the call. `None` records that it may have missed one.
     fn put(&self, notice: Option<&WaitEnd>) {
-        let (notices, missed) = &mut *self.notices.lock();
+        let Notices { unread, missed } = &mut *self.notices.lock();
         match notice {
-            Some(notice) if notices.len() < NOTICES_MAX => notices.push(notice.clone()),
+            Some(notice) if unread.len() < NOTICES_MAX => unread.push(notice.clone()),
             _ => *missed = true,
         }
         self.changed.notify_one();
@@ -103,12 +112,13 @@ impl Waiter<'_> {
     pub(super) async fn notice(&self, since: u64) -> Option<WaitEnd> {
         loop {
             {
-                let (notices, missed) = &mut *self.inbox.notices.lock();
-                notices.retain(|notice| notice.revision > since);
-                if !notices.is_empty() {
-                    return Some(notices.remove(0));
+                let Notices { unread, missed } = &mut *self.inbox.notices.lock();
+                unread.retain(|notice| notice.revision > since);
+                if !unread.is_empty() {
+                    return Some(unread.remove(0));
                 }
-                if std::mem::take(missed) {
+                if *missed {
+                    *missed = false;
                     return None;
                 }
             }
@@ -116,13 +126,15 @@ impl Waiter<'_> {
         }
     }
 
-    /// Registers the call for another session. This is necessary if the call repeats an acquire
+    /// Registers the call for another session. This is necessary if the call retries an acquire
     /// that has opened a session: the outcome then names that session, not the new one. Earlier
     /// notices for that session were missed.
     pub(super) fn move_to(&mut self, session: SessionId) {
-        if self.key.0 != session {
+        let (registered, lock) = &self.key;
+        if *registered != session {
+            let key = (session, lock.clone());
             self.leave();
-            self.key.0 = session;
+            self.key = key;
             self.enter();
             self.inbox.put(None);
         }

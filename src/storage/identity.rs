@@ -5,9 +5,9 @@
 //! second leader or lose acknowledged commands, and two clients could hold the same lock. Raft
 //! cannot detect that, so the identity file has these fields:
 //!
-//! - `incarnation` is a random number that is drawn when the directory is created. The cluster's
-//!   membership contains it for each node. A node that lost its directory starts with a new one and
-//!   another incarnation, so the other nodes do not count its votes.
+//! - `incarnation` is a random number that is generated when the directory is created. The
+//!   cluster's membership contains it for each node. A node that lost its directory starts with a
+//!   new one and another incarnation, so the other nodes do not count its votes.
 //! - `log` records that there is a log. A directory that has lost its log is refused, and so is a
 //!   log without an identity file.
 //! - `origin` is computed from the inode number and the creation time of the identity file
@@ -43,7 +43,7 @@ pub struct IdentityFile {
     pub cluster: String,
     /// The id of the node.
     pub node: NodeId,
-    /// A random number, drawn when the directory was created.
+    /// A random number, generated when the directory was created.
     pub incarnation: u64,
     /// See [`disk::DiskFile::origin`].
     origin: u64,
@@ -267,11 +267,10 @@ impl IdentityFile {
         }
         let fields = lines.next().unwrap_or_default();
         let identity: Self = serde_json::from_str(fields).map_err(|_| "its fields are invalid")?;
-        if identity.encode() == text {
-            Ok(identity)
-        } else {
-            Err("its checksum is wrong")
+        if identity.encode() != text {
+            return Err("its checksum is wrong");
         }
+        Ok(identity)
     }
 }
 

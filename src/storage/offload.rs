@@ -1,4 +1,4 @@
-//! Runs blocking work on the threads that the runtime has for it.
+//! Runs blocking work on tokio's blocking thread pool.
 //!
 //! A simulation needs the same order of events in each run, so there the work runs on the caller's
 //! thread.
@@ -16,7 +16,7 @@ use crate::random;
 pub(crate) async fn offload<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    let is_simulation = random::repeats();
+    let is_simulation = random::is_seeded();
     if is_simulation {
         return Ok(work());
     }
@@ -40,7 +40,7 @@ mod tests {
 
     #[tokio::test]
     async fn simulation_runs_work_in_the_caller() {
-        random::repeat_from(1);
+        random::set_seed(1);
         let here = std::thread::current().id();
         assert_eq!(offload(|| std::thread::current().id()).await.unwrap(), here);
     }

@@ -40,7 +40,11 @@ impl DiskSpace {
             free: AtomicU64::new(0),
         };
         space.measure()?;
-        let released = space.is_low() && fs::remove_file(space.reserve_path()).is_ok();
+        let released = if space.is_low() {
+            fs::remove_file(space.reserve_path()).is_ok()
+        } else {
+            false
+        };
         space.measure()?;
         Ok((space, released))
     }
@@ -60,11 +64,11 @@ impl DiskSpace {
             return Ok(());
         }
         let file = File::create(&reserve)?;
-        let allocated = fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES);
-        if allocated.is_err() {
+        if let Err(error) = fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES) {
             fs::remove_file(&reserve)?;
+            return Err(error.into());
         }
-        Ok(allocated?)
+        Ok(())
     }
 
     fn measure(&self) -> io::Result<()> {

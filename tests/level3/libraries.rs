@@ -9,7 +9,8 @@ async fn page_has_what_works_with_all_libraries() {
     let head = "| library | version | what works | client |\n|---|---|---|---|\n";
     let (before, after) = page.split_once(head).expect("the page has the table");
     let (_, after) = after.split_once("\n\n").expect("text follows the table");
-    let (mut rows, nodes) = (String::new(), Nodes::apart(DELAY).await);
+    let mut rows = String::new();
+    let nodes = Nodes::apart(DELAY).await;
     let follower = nodes.cluster.others(nodes.cluster.leader().await.unwrap())[0];
     for library in &LIBRARIES {
         rows += &library.row(&nodes, Some(follower)).await;

@@ -154,7 +154,8 @@ impl Faults<'_> {
         let delay = random::ms(&mut self.rng, 1_000..=1_500);
         let excuses = || nodes.iter().map(|node| node.excuses()).sum::<usize>();
         settled(target).await?;
-        let (mut client, excused) = (Resp::connect(&nodes[2].address).await?, excuses());
+        let mut client = Resp::connect(&nodes[2].address).await?;
+        let excused = excuses();
         ensure!(
             client.request(&["FLUSHDB"]).await? == Reply::Text("OK".into()),
             "no FLUSHDB"

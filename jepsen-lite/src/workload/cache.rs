@@ -121,7 +121,8 @@ pub(super) const RULES: [Rule; 2] = [
 fn check_counters(history: &History, findings: &mut Findings) {
     for event in history.observed("counters") {
         let value = event.value.as_ref().unwrap_or(&Value::Null);
-        let [all, lost] = ["counters", "lost"].map(|it| value[it].as_u64().unwrap_or_default());
+        let all = value["counters"].as_u64().unwrap_or_default();
+        let lost = value["lost"].as_u64().unwrap_or_default();
         findings.checked += 1;
         if lost > if value["full"] == true { all / 10 } else { 0 } {
             findings.report_events(format!("{lost} of {all} counters began again"), [event]);

@@ -108,11 +108,12 @@ fn due(table: &TableParts, member: &str, released: &HashMap<u16, u64>) -> Due {
         ..Due::default()
     };
     for (slot, (is_owner, is_server, epoch)) in (0..).zip(slots) {
-        match (is_owner, is_server) {
-            (false, true) => due.releases.push((slot, epoch)),
-            (true, true) if released.get(&slot) != Some(&epoch) => due.serves.push(slot),
-            (true, _) => due.takes.push(slot),
-            (false, false) => {}
+        if is_owner && is_server && released.get(&slot) != Some(&epoch) {
+            due.serves.push(slot);
+        } else if is_owner {
+            due.takes.push(slot);
+        } else if is_server {
+            due.releases.push((slot, epoch));
         }
     }
     due

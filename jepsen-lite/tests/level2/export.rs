@@ -21,7 +21,8 @@ fn export_has_the_calls_of_the_history() {
     let output = run_until(run, |output| output.status.success());
     exits_with(&output, 0, "no violation found in");
 
-    let [history, export] = ["history.jsonl", "porcupine.json"].map(|name| dir.path().join(name));
+    let history = dir.path().join("history.jsonl");
+    let export = dir.path().join("porcupine.json");
     let exported = tool().arg("export").arg(&history).output().unwrap();
     fs::write(&export, &exported.stdout).unwrap();
     let mut read = isolated_command("python3");

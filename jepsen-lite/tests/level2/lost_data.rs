@@ -184,7 +184,8 @@ async fn writes_that_began_under_a_lock_are_not_accused() {
     let host = database.host(&["--ttl", "1h"]).await;
     // The statement waits for its row, and is committed after the release.
     let lease = host.acquire(LOCK, json!({})).await;
-    let (holder, other) = (database.holder(lease.fence).await, database.connect().await);
+    let holder = database.holder(lease.fence).await;
+    let other = database.connect().await;
     run(&other, "BEGIN; SELECT FROM invoices FOR UPDATE").await;
     tokio::join!(run(&holder, ADD), async {
         database

@@ -33,8 +33,9 @@ pub(super) struct Layout {
     pub(super) caches: Vec<CacheNode>,
     /// Where clients are accepted. Nodes talk to each other only on loopback.
     listen: Ipv4Addr,
-    /// Listeners at unused ports, which keep another `lockring dev` from choosing the same ones.
-    claims: Vec<TcpListener>,
+    /// A listener on the last, unused port of each node's range. It keeps another `lockring dev`
+    /// from choosing the same range.
+    reservations: Vec<TcpListener>,
 }
 
 /// The address of a node for Redis clients: two ports above the API.
@@ -109,7 +110,7 @@ impl Layout {
             members,
             caches,
             listen,
-            claims: Vec::new(),
+            reservations: Vec::new(),
         })
     }
 
@@ -121,22 +122,24 @@ impl Layout {
             let base_port = rand::random_range(1_000..3_000) * PORTS_PER_NODE;
             let mut layout = new(base_port)?;
             tries -= 1;
-            match layout.claim(base_port).and_then(|()| layout.check_ports()) {
+            let reserved = layout.reserve_ports(base_port);
+            match reserved.and_then(|()| layout.check_ports()) {
                 Err(_) if tries > 0 => {}
                 checked => return checked.map(|()| layout),
             }
         }
     }
 
-    fn claim(&mut self, base_port: u16) -> anyhow::Result<()> {
+    fn reserve_ports(&mut self, base_port: u16) -> anyhow::Result<()> {
         let last_ports = (base_port + PORTS_PER_NODE - 1..).step_by(PORTS_PER_NODE.into());
         for port in last_ports.take(self.members.len() + self.caches.len()) {
-            self.claims.push(TcpListener::bind(("127.0.0.1", port))?);
+            self.reservations
+                .push(TcpListener::bind(("127.0.0.1", port))?);
         }
         Ok(())
     }
 
-    /// The address to listen on for one that is announced.
+    /// The listen address for an announced address.
     fn listen_for(&self, address: &str) -> String {
         let port = address.rsplit(':').next().unwrap_or_default();
         format!("{}:{port}", self.listen)

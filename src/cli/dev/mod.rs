@@ -131,9 +131,10 @@ impl Dev {
             let mut shutdown = pin!(Shutdown::new(self.exit_with_parent).requested());
             // Another process can take a free port before a node listens on it. A cluster that
             // keeps its data has stored its addresses by then, but a temporary one can start again.
-            let mut retries = match (self.base_port, self.ephemeral) {
-                (0, true) => RETRIES_MAX,
-                _ => 0,
+            let mut retries = if self.base_port == 0 && self.ephemeral {
+                RETRIES_MAX
+            } else {
+                0
             };
             loop {
                 match self.run_cluster(shutdown.as_mut()).await {
@@ -145,9 +146,12 @@ impl Dev {
     }
 
     async fn run_cluster(&self, shutdown: impl Future) -> anyhow::Result<()> {
-        let create = || tempfile::Builder::new().prefix("lockring-dev-").tempdir();
         // Dropped after the nodes have exited, so that none of them writes to a deleted directory.
-        let temporary = self.ephemeral.then(create).transpose()?;
+        let temporary = if self.ephemeral {
+            Some(tempfile::Builder::new().prefix("lockring-dev-").tempdir()?)
+        } else {
+            None
+        };
         let data_dir = match &temporary {
             Some(temporary) => temporary.path(),
             None => &self.data_dir,

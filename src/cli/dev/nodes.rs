@@ -124,11 +124,11 @@ impl Nodes {
     /// Closes their pipes instead of sending SIGTERM. On a signal, the leader would try to transfer
     /// its leadership, and cache nodes their keys, to nodes that stop as well.
     pub(super) async fn stop(self) {
-        let close = |Node { process, stdin }| {
+        let mut processes = Vec::new();
+        for Node { process, stdin } in self.running.into_values() {
             drop(stdin);
-            process
-        };
-        let mut processes: Vec<Child> = self.running.into_values().map(close).collect();
+            processes.push(process);
+        }
         let ended = join_all(processes.iter_mut().map(Child::wait));
         if timeout(STOP_TIMEOUT, ended).await.is_ok() {
             return;

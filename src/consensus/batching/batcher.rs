@@ -35,17 +35,17 @@ use crate::consensus::settings::RaftSettings;
 use crate::consensus::status::Role;
 use crate::planted::{self, Plant};
 
-/// One entry is made durable while the next is being sent. If the processor is the limit, more
+/// One entry is made durable while the next is being sent. If the CPU is the bottleneck, more
 /// entries in flight would only be smaller.
 const ENTRIES_IN_FLIGHT: u32 = 2;
-/// The most further entries. With a message about its commit for each entry, they fill a log
-/// stream.
-const FURTHER_ENTRIES_MAX: u32 = 30;
-/// The least time between further entries. Each entry costs all nodes some work.
+/// How many more entries can be in flight on slow links or disks. Together with one commit message
+/// for each entry, they fill the pipeline of a log stream.
+const EXTRA_ENTRIES_MAX: u32 = 30;
+/// The minimum time between these extra entries. Each entry costs all nodes some work.
 const GAP_MIN: Duration = Duration::from_millis(4);
 
 /// How often the leader checks for due deadlines.
-const DUE_EVERY: Duration = Duration::from_millis(20);
+const DEADLINE_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Why an attempt to commit a command has returned no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,8 +82,11 @@ struct Queued<'a> {
 impl Queued<'_> {
     /// Returns `false` if it is too late, because the command is in an entry.
     fn withdraw(&mut self) -> bool {
-        let remove = |place| self.queue.commands.lock().remove(self.token_id, place);
-        self.place.take().and_then(remove).is_some()
+        let Some(place) = self.place.take() else {
+            return false;
+        };
+        let removed = self.queue.commands.lock().remove(self.token_id, place);
+        removed.is_some()
     }
 }
 
@@ -113,27 +116,24 @@ impl Batcher {
     ) -> Result<Reply, Failure> {
         let mut role = self.role.clone();
         let term = match &*role.borrow_and_update() {
-            role if role.leads && role.reaches_quorum => role.term,
+            role if role.accepts_commands() => role.term,
             _ => return Err(Failure::NoEffect),
         };
         let (caller, replied) = oneshot::channel();
         let queue = &*self.queue;
-        let place = Some(
-            queue
-                .commands
-                .lock()
-                .push(scheduling, (command, caller), now()),
-        );
+        let place = queue
+            .commands
+            .lock()
+            .push(scheduling, (command, caller), now());
         let mut queued = Queued {
             queue,
             token_id: scheduling.token_id,
-            place,
+            place: Some(place),
         };
         queue.arrived.notify_one();
         // openraft may not reply to the callers of a deposed leader until its log is corrected. A
-        // leader that is out of touch may have been deposed.
-        let deposed =
-            role.wait_for(|role| !role.leads || !role.reaches_quorum || role.term != term);
+        // leader that cannot reach a quorum may have been deposed.
+        let deposed = role.wait_for(|role| !role.accepts_commands() || role.term != term);
         tokio::select! {
             biased;
             replied = replied => if let Ok(result) = replied {
@@ -156,7 +156,7 @@ impl Batcher {
         if planted::is(Plant::IdleTimeLost) {
             return;
         }
-        // A renewal of no session changes nothing, but its entry has the time.
+        // An empty renewal is a no-op, but its entry is stamped with the time.
         let sessions = Vec::new();
         let command = Op::Renew(Renew { sessions }).into();
         let _ = self.commit(Scheduling::default(), command, deadline).await;
@@ -165,9 +165,9 @@ impl Batcher {
 
 /// How many entries can be in flight.
 ///
-/// While entries only wait for links and disks, further ones follow at regular gaps, so that a
-/// command need not wait for a round trip before it is even sent. If they take longer than that, a
-/// processor is the limit, and the window is full.
+/// While entries only wait for links and disks, extra ones follow at regular intervals, so that a
+/// command need not wait for a round trip before it is even sent. If entries take longer than links
+/// and disks explain, the CPU is the bottleneck, and the window is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Window {
     entries: u32,
@@ -175,16 +175,21 @@ struct Window {
 }
 
 impl Window {
-    fn new(flight: Duration) -> Self {
-        let gap = GAP_MIN.max(flight / FURTHER_ENTRIES_MAX);
-        let entries = ENTRIES_IN_FLIGHT + flight.div_duration_f64(gap) as u32;
+    fn new(flight_time: Duration) -> Self {
+        let gap = GAP_MIN.max(flight_time / EXTRA_ENTRIES_MAX);
+        let entries = ENTRIES_IN_FLIGHT + flight_time.div_duration_f64(gap) as u32;
         Self { entries, gap }
     }
 
     /// When the next entry can follow the `last` one. `None` if the window is full.
     fn opens_at(self, in_flight: usize, last: Instant) -> Option<Instant> {
-        let gap = self.gap * u32::from(in_flight >= ENTRIES_IN_FLIGHT as usize);
-        (in_flight < self.entries as usize).then(|| last + gap)
+        if in_flight >= self.entries as usize {
+            None
+        } else if in_flight >= ENTRIES_IN_FLIGHT as usize {
+            Some(last + self.gap)
+        } else {
+            Some(last)
+        }
     }
 }
 
@@ -206,7 +211,7 @@ impl Writer {
     /// Runs until the replica stops.
     pub(crate) async fn run(mut self) {
         let mut in_flight = FuturesUnordered::new();
-        let mut timer = interval(DUE_EVERY);
+        let mut timer = interval(DEADLINE_CHECK_EVERY);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut term = 0;
         let mut written_at = now();
@@ -220,8 +225,11 @@ impl Writer {
                 term = role.term;
             }
             // Without a majority, commands stay in the queue, and so are known to have no effect.
-            let window = (role.leads && self.links.has_majority())
-                .then(|| Window::new(self.links.health.flight()));
+            let window = if role.leads_majority(&self.links) {
+                Some(Window::new(self.links.health.flight_time()))
+            } else {
+                None
+            };
             let (opens_at, can_write) = loop {
                 let opens_at = window.and_then(|it| it.opens_at(in_flight.len(), written_at));
                 if opens_at.is_none_or(|at| now() < at) {
@@ -245,7 +253,7 @@ impl Writer {
                 () = sleep(CREDIT_EVERY), if needs_credit => {}
                 () = sleep_until(opens_at.unwrap_or(written_at)), if opens_at.is_some() => {}
                 changed = self.role.changed() => if changed.is_err() { return },
-                _ = timer.tick(), if role.leads => {
+                _ = timer.tick(), if role.is_ready_leader => {
                     // An entry in flight causes a check when it is applied.
                     self.check_deadlines = in_flight.is_empty();
                 }
@@ -341,7 +349,7 @@ mod tests {
         watch::Sender::new(Role {
             term: 1,
             leader: Some(1),
-            leads: true,
+            is_ready_leader: true,
             reaches_quorum: true,
         })
     }
@@ -351,12 +359,12 @@ mod tests {
         let mut now = ClusterTime(0);
         let mut applied = ClusterTime(0);
         let mut entries = 0;
-        let step_ms = u64::try_from(DUE_EVERY.as_millis()).unwrap();
+        let step_ms = u64::try_from(DEADLINE_CHECK_EVERY.as_millis()).unwrap();
         while now < deadline.min(ClusterTime(200_000_000)) {
             now = now.plus_ms(step_ms);
             if is_time_needed(now, applied, deadline) {
                 applied = now;
-                entries = entries + 1;
+                entries += 1;
             }
         }
         entries
@@ -391,7 +399,7 @@ mod tests {
         };
         // No writer takes the commands, as on a leader without a majority.
         assert_eq!(commit(now()).await, Err(Failure::NoEffect));
-        assert_eq!(commit(now() + DUE_EVERY).now_or_never(), None);
+        assert_eq!(commit(now() + DEADLINE_CHECK_EVERY).now_or_never(), None);
         assert!(batcher.queue.commands.lock().is_empty());
     }
 }

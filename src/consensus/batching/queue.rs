@@ -7,11 +7,12 @@
 //! command of another token would wait for these.
 //!
 //! Credit grows with time. So on a fast network entries are small, and on a slow one they are full:
-//! the round trip does not limit a token. A token that is alone needs no credit. Nor does a short
-//! queue of small commands, which is soon done: ordinary clients can use all that the others leave.
+//! the round trip does not limit a token. If only one token is active, it needs no credit. A short
+//! queue of small commands uses no credit either, because it drains quickly. So ordinary clients
+//! can use all the capacity that the others leave.
 //!
 //! The queue needs no limit. A command leaves it when its caller gives up, and until then it counts
-//! for the memory of its client.
+//! against the memory budget of its client.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -31,18 +32,18 @@ pub(crate) const CREDIT_EVERY: Duration = Duration::from_millis(2);
 /// and without the second one of 40 ms.
 const SMALL_COST: u32 = 4;
 const SHORT_QUEUE: usize = 256;
-/// So many bytes take about as long on the disks and in the network as an acquire.
+/// This many bytes take about as long on the disks and in the network as an acquire.
 const BYTES_PER_COST: usize = 256;
 /// For how long a token counts as active after its last command.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
-/// What decides the place of a command.
+/// The properties of a command that decide when it enters the log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Scheduling {
     pub(crate) token_id: TokenId,
     /// See [`lockring_core::Rules::is_high_priority`].
     pub(crate) is_high_priority: bool,
-    /// [`Machine::cost`], and more for many bytes.
+    /// [`Machine::cost`], plus one for every [`BYTES_PER_COST`] bytes.
     pub(crate) cost: u32,
 }
 
@@ -59,11 +60,11 @@ impl Scheduling {
     }
 }
 
-/// The order of the commands of one token: upkeep first, then by arrival.
+/// The order of the commands of one token: high priority first, then by arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Place {
     HighPriority(u64),
-    /// It costs more than a turn.
+    /// A high-priority command that costs more than [`QUANTUM`].
     LargeHighPriority(u64),
     Other(u64),
 }
@@ -75,10 +76,11 @@ pub(crate) struct FairQueue<T> {
     arrivals: u64,
 }
 
+/// The queue and the credit of one token.
 #[derive(Debug)]
 struct Share<T> {
     token_id: TokenId,
-    /// With their costs.
+    /// Each command with its cost.
     commands: BTreeMap<Place, (u32, T)>,
     /// Negative after a command that cost more than was left.
     credit: i64,
@@ -109,10 +111,12 @@ impl<T> FairQueue<T> {
             });
         }
         self.arrivals += 1;
-        let place = match scheduling.is_high_priority {
-            true if i64::from(scheduling.cost) <= QUANTUM => Place::HighPriority(self.arrivals),
-            true => Place::LargeHighPriority(self.arrivals),
-            false => Place::Other(self.arrivals),
+        let place = if !scheduling.is_high_priority {
+            Place::Other(self.arrivals)
+        } else if i64::from(scheduling.cost) <= QUANTUM {
+            Place::HighPriority(self.arrivals)
+        } else {
+            Place::LargeHighPriority(self.arrivals)
         };
         let share = self.share(scheduling.token_id).expect("it was just added");
         share.commands.insert(place, (scheduling.cost, command));
@@ -144,12 +148,12 @@ impl<T> FairQueue<T> {
         }
         let mut taken = Vec::new();
         let mut cost = 0;
-        let mut passed = 0;
-        while cost < ENTRY_COST.into() && passed < self.shares.len() {
+        let mut idle_turns = 0;
+        while cost < ENTRY_COST.into() && idle_turns < self.shares.len() {
             let used = self.shares[0].take_turn(&mut taken);
             self.shares.rotate_left(1);
             cost += used;
-            passed = if used == 0 { passed + 1 } else { 0 };
+            idle_turns = if used == 0 { idle_turns + 1 } else { 0 };
         }
         taken
     }
@@ -162,9 +166,9 @@ impl<T> FairQueue<T> {
 impl<T> Share<T> {
     /// Moves commands to an entry, and returns their cost.
     fn take_turn(&mut self, entry: &mut Vec<T>) -> i64 {
-        let most = self.credit.min(QUANTUM);
+        let cost_max = self.credit.min(QUANTUM);
         let mut used = 0;
-        while used < most
+        while used < cost_max
             && let Some((_, (cost, command))) = self.commands.pop_first()
         {
             used += i64::from(cost.max(1));
@@ -200,7 +204,9 @@ mod tests {
                 is_high_priority: false,
                 cost,
             };
-            (0..count).for_each(|_| _ = self.queue.push(scheduling, token, self.now));
+            for _ in 0..count {
+                self.queue.push(scheduling, token, self.now);
+            }
         }
 
         /// How many commands of `a` and of `b` are in an entry that is written after this time.
@@ -259,12 +265,13 @@ mod tests {
         leader.send("a", 1_000, 2_000);
         leader.send("b", 50_000, 1);
         let entries: Vec<_> = (0..1_000).map(|_| leader.entry_after(2)).collect();
-        let [a, b] = [0, 1].map(|nth| entries.iter().map(|entry| entry[nth]).sum::<usize>());
+        let a: usize = entries.iter().map(|entry| entry[0]).sum();
+        let b: usize = entries.iter().map(|entry| entry[1]).sum();
         assert!(b > 30_000 && (a * 2_000).abs_diff(b) <= 2_000, "{a} {b}");
     }
 
     #[test]
-    fn upkeep_goes_first_and_a_removed_command_is_not_taken() {
+    fn high_priority_goes_first_and_a_removed_command_is_not_taken() {
         let mut queue = FairQueue::new();
         let now = Instant::now();
         let token_id = TokenId::default();

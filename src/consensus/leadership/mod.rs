@@ -1,21 +1,24 @@
 //! Decides when this node asks for a pre-vote, agrees to one, becomes a candidate, gives up on a
-//! leader, or hands over. It is a pure state machine: an [`Event`] and a [`View`] go in, and an
-//! [`Action`] comes out. `election` connects it to the node, and `scripts/` shows it at work.
+//! leader, or transfers its leadership. It is a pure state machine: an [`Event`] and a [`View`] go
+//! in, and an [`Action`] comes out. `election` connects it to the node, and `scripts/` has an
+//! example of each rule.
 //!
 //! openraft has timers for elections, but they are fixed when it starts. Short ones give no leader
 //! on slow disks, because each election is replaced by the next before its votes are stored. Long
 //! ones make every failover slow. So `raft::config` turns them off, and these rules apply:
 //!
 //! 1. **The leader is lost** if it has been silent for [`SILENT_TICKS`], if its process has ended,
-//!    or if this node makes no `progress` through it. Each follower judges that by itself.
+//!    or if its commits do not reach this node in time (see `progress`). Each follower judges that
+//!    by itself.
 //! 2. **A majority must agree** before the term rises. This is Raft's pre-vote. A voter agrees if
 //!    it has lost the leader as well, its log is not ahead, and its disk works. Of two nodes that
 //!    ask at the same time, only the one with the higher [`Rank`] goes on, so that votes are rarely
 //!    split.
-//! 3. **An election gets the time that it needs**: the timeout margin, which also counts a sync that has not
-//!    finished yet. Meanwhile, those who know of it begin no other.
-//! 4. **Who has failed lets the others go first**, see [`delay`]. It is never barred, because it
-//!    may have the only complete log.
+//! 3. **The election timeout adapts.** It includes the timeout margin, which also counts a sync
+//!    that has not finished yet. Until it expires, the nodes that know of the election start no
+//!    other.
+//! 4. **Failed candidates and deposed leaders back off**, see [`backoff_ticks`]. Such a node is
+//!    never excluded, because it may have the only complete log.
 //!
 //! **Safety does not depend on these rules.** They only protect a leader from needless elections.
 //! Reads do not rely on that: the leader confirms each of them with a majority, see `barrier`.
@@ -44,9 +47,10 @@ use progress::Progress;
 /// begin at the same time.
 const VOTER_TICKS_EARLIER: u64 = 2;
 
-/// The unit of a [`delay`]: time for another node to ask, even if it has lost the leader later.
-const DELAY_TICKS: u64 = 4;
-/// For how long a failure causes delays.
+/// The unit of [`backoff_ticks`]: enough time for another node to start a pre-vote, even if it has
+/// lost the leader later.
+const BACKOFF_STEP_TICKS: u64 = 4;
+/// For how long the backoff applies after a node has lost an election or was deposed.
 const FAILURE_TICKS: u64 = 600;
 
 /// Each term that a candidate skips costs it a sync.
@@ -57,7 +61,7 @@ pub(crate) enum State {
     /// Has just started, and listens for a leader.
     #[default]
     Starting,
-    /// Supports a leader, of which it last heard at the tick `since`.
+    /// Follows a leader, from which it last heard at the tick `since`.
     Following {
         leader: NodeId,
         since: u64,
@@ -80,7 +84,8 @@ pub(crate) enum State {
         since: u64,
     },
     Leading,
-    /// Has begun to hand over. openraft accepts no more writes in this term, even if that fails.
+    /// Has begun to transfer its leadership. openraft accepts no more writes in this term, even if
+    /// that fails.
     Resigned,
 }
 
@@ -103,7 +108,7 @@ pub(crate) enum Event {
         candidate: NodeId,
         term: u64,
     },
-    /// This leader begins to hand over.
+    /// This leader begins to transfer its leadership.
     Resign,
     /// The node of an [`Action::HandOver`] has not taken over.
     HandOverFailed(NodeId),
@@ -111,11 +116,11 @@ pub(crate) enum Event {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Ask the voters, and report the result as [`Event::Answered`].
+    /// Send a pre-vote to the voters, and report the result as [`Event::Answered`].
     Ask { round: u64, pre_vote: PreVote },
-    /// Say yes to the node that has asked.
+    /// Grant the pre-vote of an [`Event::Asked`].
     Agree,
-    /// Begin an election, so many terms after the present one.
+    /// Start an election, and increase the term by this number.
     Campaign(u64),
     /// Tell the operator that this leader is stuck.
     GiveUp(NodeId),
@@ -127,53 +132,65 @@ pub(crate) enum Action {
 pub(crate) struct Leadership {
     state: State,
     /// The last tick with a leader or an election.
-    occupied_at: u64,
+    leaderless_since: u64,
     /// The nodes to which this one has yielded since then. Each gets one turn. Otherwise a node
     /// that never gets a majority could keep this one from asking.
     yielded_to: BTreeSet<NodeId>,
-    /// The number of its own pre-votes.
+    /// How many pre-votes this node has started.
     rounds: u64,
-    /// The earliest tick of the next one. The pauses are random, because each pre-vote of a node
-    /// with a higher rank ends that of this one.
+    /// The earliest tick of the next pre-vote. It has jitter, because each pre-vote of a node with
+    /// a higher rank cancels that of this node.
     retry_at: u64,
-    /// The last term in which it has led or tried to, and the last tick of that.
-    attempt: Option<(u64, u64)>,
+    last_attempt: Option<Attempt>,
     resigned_term: Option<u64>,
     progress: Progress,
     priorities: Priorities,
 }
 
+/// A term in which this node was a candidate or the leader.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    term: u64,
+    /// When it became a candidate, or its last tick as the leader.
+    tick: u64,
+}
+
 impl Leadership {
     pub(crate) fn step(&mut self, event: Event, view: &View) -> Option<Action> {
-        self.settle(view);
+        self.apply_view(view);
         let since = view.tick;
         match event {
             Event::Tick => return self.tick(view),
-            Event::Changed => return self.ask(view),
-            Event::Asked(candidate, asked) => return self.answer(candidate, asked, view),
+            Event::Changed => return self.start_pre_vote(view),
+            Event::Asked(candidate, request) => {
+                return self.answer_pre_vote(candidate, request, view);
+            }
             Event::Answered {
                 round,
                 has_majority,
             } if self.state == (State::Asking { round }) => {
                 self.state = State::Leaderless;
                 self.retry_at = view.tick + 1 + view.jitter;
-                return has_majority.then(|| self.campaign(view));
+                if !has_majority {
+                    return None;
+                }
+                return Some(self.campaign(view));
             }
-            Event::Heard(leader, pong) if self.supports(pong, view) => {
+            Event::Heard(leader, pong) if self.can_follow(pong, view) => {
                 self.state = State::Following { leader, since };
             }
             Event::Election { candidate, term } if term > view.term => {
                 self.await_election(candidate, term, view);
             }
             Event::Resign => self.resigned_term = Some(view.term),
-            Event::HandOverFailed(to) => self.priorities.set_back(to),
+            Event::HandOverFailed(to) => self.priorities.record_failure(to),
             Event::Answered { .. } | Event::Heard(..) | Event::Election { .. } => {}
         }
-        self.settle(view);
+        self.apply_view(view);
         None
     }
 
-    /// The other node that this one supports.
+    /// The leader that this node follows.
     pub(crate) const fn leader(&self) -> Option<NodeId> {
         match self.state {
             State::Following { leader, .. } => Some(leader),
@@ -181,9 +198,9 @@ impl Leadership {
         }
     }
 
-    /// The leader that answers, but on which this node has given up.
+    /// The leader that answers pings, but on which this node has given up.
     pub(crate) fn stuck_leader(&self, view: &View) -> Option<NodeId> {
-        let (leader, pong) = view.claim()?;
+        let (leader, pong) = view.claimed_leader()?;
         self.progress.is_stuck(pong.term, view).then_some(leader)
     }
 
@@ -197,31 +214,34 @@ impl Leadership {
         self.state
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    /// Whether this node was elected as of the last event, has not resigned, and does not await an
+    /// election for a later term.
+    pub(crate) fn is_leading(&self) -> bool {
         self.state == State::Leading
     }
 
     /// Makes the transitions that follow from the view alone.
-    fn settle(&mut self, view: &View) {
+    fn apply_view(&mut self, view: &View) {
         if matches!(
             self.state,
             State::Following { .. } | State::Electing { .. } | State::Leading
         ) {
-            self.occupied_at = view.tick;
+            self.leaderless_since = view.tick;
             self.yielded_to.clear();
         }
-        let waits = self.waits_at(view.tick, view);
+        let is_waiting = self.is_waiting_at(view.tick, view);
         self.state = match self.state {
-            State::Electing { term, .. } if waits && term > view.term => self.state,
+            State::Electing { term, .. } if is_waiting && term > view.term => self.state,
             _ if view.is_elected && self.resigned_term == Some(view.term) => State::Resigned,
             _ if view.is_elected => State::Leading,
-            state if waits => state,
+            state if is_waiting => state,
             _ => State::Leaderless,
         };
     }
 
-    /// Whether what the state waits for can still happen at this tick.
-    fn waits_at(&self, tick: u64, view: &View) -> bool {
+    /// Whether the current state still waits at this tick: it has not timed out, and the process of
+    /// its leader or candidate has not ended.
+    fn is_waiting_at(&self, tick: u64, view: &View) -> bool {
         let (node, since) = match self.state {
             State::Starting => return tick < SILENT_TICKS && !view.voters.is_empty(),
             State::Asking { .. } => return true,
@@ -235,35 +255,38 @@ impl Leadership {
         tick < since + SILENT_TICKS && !view.has_ended(node)
     }
 
-    /// Whether the node with this answer is a leader to follow.
-    fn supports(&self, pong: Pong, view: &View) -> bool {
+    /// Whether the sender of this pong is a leader to follow.
+    fn can_follow(&self, pong: Pong, view: &View) -> bool {
         let term_min = match self.state {
             State::Electing { term, .. } => term.max(view.term),
             _ => view.term,
         };
-        pong.leads && pong.term >= term_min && !self.progress.is_stuck(pong.term, view)
+        pong.claims_leadership && pong.term >= term_min && !self.progress.is_stuck(pong.term, view)
     }
 
     fn tick(&mut self, view: &View) -> Option<Action> {
         self.priorities.tick(view);
-        if self.leads() {
-            self.attempt = Some((view.term, view.tick));
+        if self.is_leading() {
+            self.last_attempt = Some(Attempt {
+                term: view.term,
+                tick: view.tick,
+            });
             return self.priorities.preferred(view).map(Action::HandOver);
         }
-        if let Some((leader, pong)) = view.claim() {
+        if let Some((leader, pong)) = view.claimed_leader() {
             self.progress.tick(leader, pong, view);
             if self.leader() == Some(leader) && self.progress.is_stuck(pong.term, view) {
                 self.state = State::Leaderless;
                 return Some(Action::GiveUp(leader));
             }
         }
-        self.ask(view)
+        self.start_pre_vote(view)
     }
 
-    fn ask(&mut self, view: &View) -> Option<Action> {
+    fn start_pre_vote(&mut self, view: &View) -> Option<Action> {
         let pre_vote = self.pre_vote(view);
         let can_win = view.is_voter && view.has_majority && view.can_vote_in_time();
-        let is_due = view.tick >= self.retry_at && !self.is_delayed(pre_vote, view);
+        let is_due = view.tick >= self.retry_at && !self.must_back_off(pre_vote, view);
         if self.state != State::Leaderless || !can_win || !is_due {
             return None;
         }
@@ -273,21 +296,27 @@ impl Leadership {
         Some(Action::Ask { round, pre_vote })
     }
 
-    fn answer(&mut self, candidate: NodeId, asked: PreVote, view: &View) -> Option<Action> {
+    fn answer_pre_vote(
+        &mut self,
+        candidate: NodeId,
+        request: PreVote,
+        view: &View,
+    ) -> Option<Action> {
         self.progress.note_pre_vote(view);
-        let objects = match self.state {
+        let rejects = match self.state {
             State::Following { .. } | State::Electing { .. } => {
-                self.waits_at(view.tick + VOTER_TICKS_EARLIER, view)
+                self.is_waiting_at(view.tick + VOTER_TICKS_EARLIER, view)
             }
             State::Leading => view.has_majority,
-            State::Asking { .. } => rank(view.id, self.pre_vote(view)) > rank(candidate, asked),
+            State::Asking { .. } => rank(view.id, self.pre_vote(view)) > rank(candidate, request),
             State::Starting | State::Leaderless | State::Yielding { .. } | State::Resigned => false,
         };
-        let would_vote = asked.last_log_id >= view.last_log_id && view.can_vote_in_time();
-        if objects || !would_vote || self.is_delayed(asked, view) {
+        let would_vote = request.last_log_id >= view.last_log_id && view.can_vote_in_time();
+        if rejects || !would_vote || self.must_back_off(request, view) {
             return None;
         }
-        if !view.is_elected && self.yielded_to.insert(candidate) {
+        if !view.is_elected && !self.yielded_to.contains(&candidate) {
+            self.yielded_to.insert(candidate);
             let since = view.tick;
             self.state = State::Yielding { candidate, since };
         } else if matches!(self.state, State::Asking { .. }) {
@@ -299,13 +328,16 @@ impl Leadership {
     fn campaign(&mut self, view: &View) -> Action {
         // openraft does not adopt the term of a candidate with a shorter log. So the node with the
         // longest log could lag behind, and always choose a term in which the others have voted.
-        let taken = view
+        let voter_terms = view
             .voters
             .iter()
             .filter_map(|id| Some(view.pong(*id)?.term));
-        let taken = taken.max().unwrap_or(0);
-        let term = taken.clamp(view.term, view.term + SKIPPED_TERMS_MAX) + 1;
-        self.attempt = Some((term, view.tick));
+        let highest = voter_terms.max().unwrap_or(0);
+        let term = highest.clamp(view.term, view.term + SKIPPED_TERMS_MAX) + 1;
+        self.last_attempt = Some(Attempt {
+            term,
+            tick: view.tick,
+        });
         self.await_election(view.id, term, view);
         Action::Campaign(term - view.term)
     }
@@ -320,36 +352,39 @@ impl Leadership {
     }
 
     fn pre_vote(&self, view: &View) -> PreVote {
-        // A leader cannot know why it was deposed: it may have committed all its entries.
-        let failure = self.attempt.filter(|(term, tick)| {
-            self.resigned_term != Some(*term) && view.tick < tick + FAILURE_TICKS
+        // Each recent attempt counts as a failure, unless this node has resigned. A leader cannot
+        // know why it was deposed: it may have committed all its entries.
+        let failure = self.last_attempt.filter(|attempt| {
+            self.resigned_term != Some(attempt.term) && view.tick < attempt.tick + FAILURE_TICKS
         });
         PreVote {
             last_log_id: view.last_log_id,
             priority: view.own.priority,
-            failed_term: failure.map(|(term, _)| term),
+            failed_term: failure.map(|attempt| attempt.term),
         }
     }
 
     /// The voters check this, too: the node that asks may have lost the leader long before them.
-    fn is_delayed(&self, asked: PreVote, view: &View) -> bool {
-        view.tick < self.occupied_at + delay(asked, view)
+    fn must_back_off(&self, request: PreVote, view: &View) -> bool {
+        view.tick < self.leaderless_since + backoff_ticks(request, view)
     }
 }
 
-/// For how many ticks a node has to let the others go first. The delay shrinks with each term after
-/// its failure. So if several voters have failed, they take turns.
-fn delay(asked: PreVote, view: &View) -> u64 {
-    let Some(failed_term) = asked.failed_term else {
+/// For how many ticks a node that has failed must wait, so that others can become candidates first.
+/// The backoff shrinks with each term after its failure. So if several voters have failed, they
+/// take turns.
+fn backoff_ticks(request: PreVote, view: &View) -> u64 {
+    let Some(failed_term) = request.failed_term else {
         return 0;
     };
     let terms_ago = view.term.saturating_sub(failed_term);
-    DELAY_TICKS * (view.voters.len() as u64).saturating_sub(terms_ago)
+    BACKOFF_STEP_TICKS * (view.voters.len() as u64).saturating_sub(terms_ago)
 }
 
-/// The end of the log, the priority, and a lower id.
+/// Breaks the tie between concurrent pre-votes: the more up-to-date log wins, then the higher
+/// priority, then the lower id.
 type Rank = (Option<LogId>, u8, Reverse<NodeId>);
 
-const fn rank(id: NodeId, asked: PreVote) -> Rank {
-    (asked.last_log_id, asked.priority, Reverse(id))
+const fn rank(id: NodeId, request: PreVote) -> Rank {
+    (request.last_log_id, request.priority, Reverse(id))
 }

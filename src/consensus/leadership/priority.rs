@@ -20,53 +20,65 @@ const WAIT_MAX: Duration = Duration::from_secs(640);
 struct Record {
     healthy_for: Duration,
     led_for: Duration,
-    setbacks: u32,
+    failures: u32,
 }
 
 impl Record {
-    fn pass(&mut self, tick: Duration, leads: bool, is_healthy: bool) {
+    fn tick(&mut self, elapsed: Duration, leads: bool, is_healthy: bool) {
         if !leads && !self.led_for.is_zero() {
-            self.set_back();
+            self.record_failure();
         }
-        self.led_for = (self.led_for + tick) * u32::from(leads);
-        self.healthy_for = (self.healthy_for + tick) * u32::from(is_healthy && !leads);
+        if leads {
+            self.led_for += elapsed;
+        } else {
+            self.led_for = Duration::ZERO;
+        }
+        if is_healthy && !leads {
+            self.healthy_for += elapsed;
+        } else {
+            self.healthy_for = Duration::ZERO;
+        }
         if self.led_for >= WAIT_MAX {
-            self.setbacks = 0;
+            self.failures = 0;
         }
     }
 
-    fn set_back(&mut self) {
-        self.setbacks += u32::from(self.wait() < WAIT_MAX);
+    fn record_failure(&mut self) {
+        if self.wait() < WAIT_MAX {
+            self.failures += 1;
+        }
         self.healthy_for = Duration::ZERO;
     }
 
     fn wait(&self) -> Duration {
-        WAIT_FIRST * (1 << self.setbacks)
+        WAIT_FIRST * (1 << self.failures)
     }
 }
 
 /// The records of the other voters.
 #[derive(Debug, Default)]
-pub(super) struct Priorities(BTreeMap<NodeId, Record>);
+pub(super) struct Priorities {
+    records: BTreeMap<NodeId, Record>,
+}
 
 impl Priorities {
     pub(super) fn tick(&mut self, view: &View) {
-        self.0.retain(|id, _| view.voters.contains(id));
+        self.records.retain(|id, _| view.voters.contains(id));
         for id in &view.voters {
-            let leads = view.pong(*id).is_some_and(|other| other.leads);
-            let record = self.0.entry(*id).or_default();
-            record.pass(view.tick_length, leads, view.is_fit(*id));
+            let leads = view.pong(*id).is_some_and(|other| other.claims_leadership);
+            let record = self.records.entry(*id).or_default();
+            record.tick(view.tick_length, leads, view.can_take_over(*id));
         }
     }
 
-    pub(super) fn set_back(&mut self, id: NodeId) {
-        self.0.entry(id).or_default().set_back();
+    pub(super) fn record_failure(&mut self, id: NodeId) {
+        self.records.entry(id).or_default().record_failure();
     }
 
     /// The voter that should lead instead of this node.
     pub(super) fn preferred(&self, view: &View) -> Option<NodeId> {
         let has_waited = |record: &Record| record.healthy_for >= record.wait();
-        let best = view.successor(|id| self.0.get(&id).is_some_and(has_waited))?;
+        let best = view.successor(|id| self.records.get(&id).is_some_and(has_waited))?;
         (view.pong(best)?.priority > view.own.priority).then_some(best)
     }
 }

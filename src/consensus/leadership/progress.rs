@@ -1,4 +1,5 @@
-//! Notices a leader that answers, but commits nothing, or is too far away to work through it.
+//! Detects a leader that answers pings, but commits nothing, or is so far away that the read
+//! barriers of this node time out.
 
 use std::time::Duration;
 
@@ -9,23 +10,24 @@ use crate::consensus::net::health::SILENT_TICKS;
 use crate::consensus::wire::Pong;
 use crate::planted::{self, Plant};
 
-/// For how long a leader may be of no use. A new one needs some of that for its first barrier.
+/// For how long a leader may be stalled or too far away. A new leader needs some of this time for
+/// its first read barrier.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 
-/// The progress of the newest leader, as far as it reaches this node.
+/// The progress of the newest leader, as this node sees it.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     term: u64,
     /// The index after the last entry that both nodes have applied.
     applied_end: u64,
-    /// A commit may have to wait for a snapshot, which a new leader would begin again.
+    /// A commit may have to wait for a snapshot, which a new leader would have to send again.
     snapshot_bytes: u64,
     /// For how many ticks entries have been pending, and nothing of the above has changed.
     stalled_ticks: u64,
-    /// For how many ticks this node has been out of touch since the leader became distant. A late
-    /// barrier does not reset this, because the next one fails again.
+    /// For how many ticks this node could not reach a quorum since the leader became distant. A
+    /// single successful read barrier does not reset this, because the next one fails again.
     distant_ticks: u64,
-    /// Whether another node has asked for a pre-vote since the leader is too far away.
+    /// Whether another node has asked for a pre-vote while the leader was too far away.
     is_challenged: bool,
 }
 
@@ -40,24 +42,27 @@ impl Progress {
             self.distant_ticks += 1;
         }
         let applied_end = leader.applied_end.min(view.own.applied_end);
-        let now = (leader.term, applied_end, view.snapshot_bytes);
-        let has_moved = now != (self.term, self.applied_end, self.snapshot_bytes);
-        (self.term, self.applied_end, self.snapshot_bytes) = now;
-        self.stalled_ticks = if has_moved || applied_end >= leader.log_end {
+        let has_advanced = leader.term != self.term
+            || applied_end != self.applied_end
+            || view.snapshot_bytes != self.snapshot_bytes;
+        self.term = leader.term;
+        self.applied_end = applied_end;
+        self.snapshot_bytes = view.snapshot_bytes;
+        self.stalled_ticks = if has_advanced || applied_end >= leader.log_end {
             0
         } else {
             self.stalled_ticks + 1
         };
     }
 
-    /// Whether the leader of this term has had its time.
+    /// Whether the leader of this term has been stalled or distant for too long.
     pub(super) fn is_stuck(&self, term: u64, view: &View) -> bool {
         let is_stalled = self.stalled_ticks >= ticks_max(view) + view.ticks_in(view.timeout_margin);
-        let is_useless = is_stalled || self.is_too_far(view);
-        self.term == term && is_useless && !planted::is(Plant::TrustsPings)
+        let is_unusable = is_stalled || self.is_too_far(view);
+        self.term == term && is_unusable && !planted::is(Plant::TrustsPings)
     }
 
-    /// Without the timeout margin, which grows with the distance of the leader.
+    /// The timeout margin does not apply here, because it grows with the distance of the leader.
     fn is_too_far(&self, view: &View) -> bool {
         self.distant_ticks >= ticks_max(view)
     }

@@ -25,17 +25,17 @@ fn last_log_id(log_end: u64) -> Option<LogId> {
     Some(LogId::new(leader, log_end.checked_sub(1)?))
 }
 
-/// The number of the word `name=NUMBER`.
+/// The value of the argument `name=NUMBER`.
 fn field(line: &str, name: &str) -> Option<u64> {
     let mut pairs = line.split(' ').filter_map(|word| word.split_once('='));
     Some(pairs.find(|(key, _)| *key == name)?.1.parse().unwrap())
 }
 
-/// What a node says about itself in this line.
+/// The status of a node that this line describes.
 fn pong(line: &str) -> Pong {
     Pong {
         term: field(line, "term").unwrap_or(1),
-        leads: line.contains("leads"),
+        claims_leadership: line.contains("leads"),
         log_end: field(line, "log").unwrap_or(0),
         applied_end: field(line, "applied").unwrap_or(0),
         can_lead: !line.contains("lags"),
@@ -59,11 +59,10 @@ impl Node {
             voters: vec![1, 3],
             ..View::default()
         };
-        let (machine, actions) = Default::default();
         Self {
-            machine,
+            machine: Leadership::default(),
             view,
-            actions,
+            actions: Vec::new(),
         }
     }
 
@@ -84,20 +83,28 @@ impl Node {
 
     fn run(&mut self, line: &str) {
         let mut words = line.split(' ');
-        let said = pong(line);
+        let status = pong(line);
         let view = &mut self.view;
         let command = words.next().unwrap();
         let number = words.next().and_then(|it| it.parse().ok()).unwrap_or(0);
         match command {
-            "ticks" => (0..number).for_each(|_| self.tick()),
-            "own" => {
-                view.own = said;
-                view.term = said.term;
-                view.is_elected = said.leads;
-                view.last_log_id = last_log_id(said.log_end);
+            "ticks" => {
+                for _ in 0..number {
+                    self.tick();
+                }
             }
-            "up" => drop(view.peers.insert(number, PeerState::Up(said))),
-            "silent" => drop(view.peers.insert(number, PeerState::Silent)),
+            "own" => {
+                view.own = status;
+                view.term = status.term;
+                view.is_elected = status.claims_leadership;
+                view.last_log_id = last_log_id(status.log_end);
+            }
+            "up" => {
+                view.peers.insert(number, PeerState::Up(status));
+            }
+            "silent" => {
+                view.peers.insert(number, PeerState::Silent);
+            }
             "ended" => {
                 let why = CallError::NotListening;
                 let since = clock::instant();
@@ -119,8 +126,8 @@ impl Node {
             "snapshot-bytes" => view.snapshot_bytes = number,
             "asked-by" => {
                 let asked = PreVote {
-                    last_log_id: last_log_id(said.log_end),
-                    priority: said.priority,
+                    last_log_id: last_log_id(status.log_end),
+                    priority: status.priority,
                     failed_term: field(line, "failed"),
                 };
                 self.step(Event::Asked(number, asked));
@@ -131,7 +138,7 @@ impl Node {
             }),
             "candidate" => self.step(Event::Election {
                 candidate: number,
-                term: said.term,
+                term: status.term,
             }),
             "resign" => self.step(Event::Resign),
             "not-taken-by" => self.step(Event::HandOverFailed(number)),

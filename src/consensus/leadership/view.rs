@@ -9,7 +9,8 @@ use crate::consensus::net::health::{PeerState, SILENT_TICKS};
 use crate::consensus::raft::LogId;
 use crate::consensus::wire::Pong;
 
-/// A disk is fit if its syncs take at most twice as long as those of this node, plus this.
+/// A voter can take over only if its syncs take at most twice as long as those of this node, plus
+/// this.
 const SYNC_MARGIN: Duration = Duration::from_millis(100);
 
 /// How many syncs of one node an election can take.
@@ -17,9 +18,10 @@ const ELECTION_SYNCS: u32 = 3;
 /// Limits by how much a single disk prolongs an election that fails.
 const SLOWEST_SYNC_MAX: Duration = Duration::from_secs(1);
 
-/// A follower stays in touch if two barriers, of two round trips each, fit into its limit.
+/// A follower keeps reaching a quorum if two read barriers, of two round trips each, fit into
+/// [`View::contact_limit`].
 const CONTACT_ROUND_TRIPS: u32 = 4;
-/// How many times nearer than a distant node a majority is.
+/// A round trip to a distant node takes at least this many times as long as one to a majority.
 const DISTANT_FACTOR: u32 = 3;
 
 /// What a node knows at one moment.
@@ -31,7 +33,7 @@ pub(crate) struct View {
     pub(crate) tick_length: Duration,
     /// A few random ticks. They separate nodes that would always act at the same time.
     pub(crate) jitter: u64,
-    /// What slow links and disks add to each time limit.
+    /// What slow links and disks add to each timeout.
     pub(crate) timeout_margin: Duration,
     /// The term of the newest vote, even if that is not on the disk yet.
     pub(crate) term: u64,
@@ -41,13 +43,13 @@ pub(crate) struct View {
     pub(crate) is_voter: bool,
     /// Whether the voters that are up are a majority.
     pub(crate) has_majority: bool,
-    /// Whether its read barriers succeed, and the time that they have; see `contact`.
+    /// Whether its read barriers succeed, and for how long they may fail; see `contact`.
     pub(crate) reaches_quorum: bool,
     pub(crate) contact_limit: Duration,
     pub(crate) last_log_id: Option<LogId>,
     /// How many bytes of snapshots it has received since its start.
     pub(crate) snapshot_bytes: u64,
-    /// What it says about itself.
+    /// The status that it reports in response to pings.
     pub(crate) own: Pong,
     /// The other members, and those of them that vote.
     pub(crate) peers: BTreeMap<NodeId, PeerState>,
@@ -63,15 +65,15 @@ impl View {
         length.div_duration_f64(self.tick_length) as u64
     }
 
-    /// The timeout margin of an election, in ticks. The fastest majority may have a node that does not vote,
-    /// such as a leader that is stuck. So it also covers the usual syncs of the slowest voter.
+    /// The timeout margin of an election, in ticks. The fastest majority may include a node that
+    /// does not vote, such as a leader that is stuck. So the margin also covers the usual syncs of
+    /// the slowest voter.
     pub(super) fn election_margin(&self) -> u64 {
         let voters = self.voters.iter().filter_map(|id| self.pong(*id));
-        let slowest = voters.fold(self.own.sync.median, |most, it| most.max(it.sync.median));
-        self.ticks_in(
-            self.timeout_margin
-                .max(slowest.min(SLOWEST_SYNC_MAX) * ELECTION_SYNCS),
-        )
+        let slowest_other = voters.map(|pong| pong.sync.median).max();
+        let slowest = self.own.sync.median.max(slowest_other.unwrap_or_default());
+        let syncs = slowest.min(SLOWEST_SYNC_MAX) * ELECTION_SYNCS;
+        self.ticks_in(self.timeout_margin.max(syncs))
     }
 
     /// Whether this node could store a vote before the election is over.
@@ -88,17 +90,18 @@ impl View {
         self.peers.get(&id).is_some_and(PeerState::has_ended)
     }
 
-    /// The other member that says that it leads, with what it says.
-    pub(super) fn claim(&self) -> Option<(NodeId, Pong)> {
+    /// The other member that claims leadership in the highest term, and its last pong. Terms before
+    /// that of this node do not count.
+    pub(super) fn claimed_leader(&self) -> Option<(NodeId, Pong)> {
         let others = self.peers.iter();
         let others = others.filter_map(|(id, peer)| Some((*id, peer.pong()?)));
         others
-            .filter(|(_, pong)| pong.leads && pong.term >= self.term)
+            .filter(|(_, pong)| pong.claims_leadership && pong.term >= self.term)
             .max_by_key(|(_, pong)| pong.term)
     }
 
-    /// Whether a voter is so far away that barriers through it can time out, although this node
-    /// reaches a majority much faster without it.
+    /// Whether a voter is so far away that read barriers through it can time out, although this
+    /// node reaches a majority much faster without it.
     pub(super) fn is_distant(&self, id: NodeId) -> bool {
         let Some(&round_trip) = self.round_trips.get(&id) else {
             return false;
@@ -112,13 +115,13 @@ impl View {
             .filter(|(other, _)| self.pong(**other).is_some())
             .filter(|(_, trip)| **trip * DISTANT_FACTOR <= round_trip)
             .count();
-        let own_vote = usize::from(self.is_voter);
+        let own_vote = if self.is_voter { 1 } else { 0 };
         2 * (nearer + own_vote) > self.voters.len() + own_vote
     }
 
     /// Whether another voter could take over from this node: it can lead, its disk is not much
     /// slower, and it is not distant.
-    pub(super) fn is_fit(&self, id: NodeId) -> bool {
+    pub(super) fn can_take_over(&self, id: NodeId) -> bool {
         let Some(other) = self.pong(id) else {
             return false;
         };
@@ -126,14 +129,14 @@ impl View {
         other.can_lead && other.sync.max <= sync_max && !self.is_distant(id)
     }
 
-    /// The next leader among the eligible voters that are not down: one that is fit, then the one
-    /// with the highest priority, and then the most up-to-date one.
+    /// The next leader among the eligible voters that are not down: preferably one that can take
+    /// over, then the one with the highest priority, and then the most up-to-date one.
     pub(crate) fn successor(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let others = self.peers.iter().filter(|(id, _)| self.voters.contains(id));
         let others = others.filter(|(id, peer)| !peer.is_down() && is_eligible(**id));
         others.map(|(id, _)| *id).max_by_key(|id| {
             let priority = self.pong(*id).map(|pong| pong.priority);
-            (self.is_fit(*id), priority, self.matched_ends.get(id))
+            (self.can_take_over(*id), priority, self.matched_ends.get(id))
         })
     }
 }

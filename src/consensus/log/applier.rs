@@ -66,7 +66,7 @@ pub(crate) struct AppliedState {
     /// Bytes of applied entries since the last snapshot.
     pub(crate) bytes_since_snapshot: watch::Sender<u64>,
     /// Whether applying an entry has panicked.
-    pub(crate) broken: watch::Sender<bool>,
+    pub(crate) panicked: watch::Sender<bool>,
     /// Takes the states that are to be compared with those of other replicas.
     pub(crate) states_to_compare: mpsc::Sender<Frozen>,
     /// How often the states are compared, in milliseconds of cluster time.
@@ -88,7 +88,7 @@ impl AppliedState {
             anchored_term: watch::Sender::new(0),
             clock: Arc::new(clock),
             bytes_since_snapshot: watch::Sender::new(0),
-            broken: watch::Sender::new(false),
+            panicked: watch::Sender::new(false),
             states_to_compare,
             compare_every_ms: settings.compare_every_ms,
         };
@@ -105,9 +105,9 @@ pub(crate) struct Applier {
     membership: Membership,
     history: Option<Arc<History>>,
     /// The last revision that was recorded in the history.
-    recorded: u64,
+    recorded_revision: u64,
     /// The interval of cluster time in which the state was last compared.
-    compared: u64,
+    compared_interval: u64,
 }
 
 impl Applier {
@@ -122,15 +122,15 @@ impl Applier {
             last_applied: None,
             membership: Membership::default(),
             history,
-            recorded: 0,
-            compared: 0,
+            recorded_revision: 0,
+            compared_interval: 0,
         }
     }
 
     fn record_history(&mut self, up_to: u64, events: Events) {
         if let Some(history) = &self.history {
-            history.record(self.recorded, up_to, events);
-            self.recorded = up_to;
+            history.record(self.recorded_revision, up_to, events);
+            self.recorded_revision = up_to;
         }
     }
 
@@ -146,8 +146,8 @@ impl Applier {
             // Replicas compare the checksums of their states at the same revision. An entry that
             // only advances the clock changes the state without a new revision, so the state after
             // it cannot be compared, and the next one is.
-            if interval != self.compared && revision != revision_before {
-                self.compared = interval;
+            if interval != self.compared_interval && revision != revision_before {
+                self.compared_interval = interval;
                 // If an earlier state still waits for its comparison, this one is skipped.
                 let _ = shared.states_to_compare.try_send(machine.freeze());
             }
@@ -187,12 +187,12 @@ impl Applier {
 
 /// Reports a panic of `apply` or `install_snapshot`. The panic ends openraft's task, which openraft
 /// would notice only with the next entry. Until then, the node would seem healthy.
-struct PanicWatch(Arc<AppliedState>);
+struct PanicGuard(Arc<AppliedState>);
 
-impl Drop for PanicWatch {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.broken.send_replace(true);
+            self.0.panicked.send_replace(true);
         }
     }
 }
@@ -209,7 +209,7 @@ impl RaftStateMachine<Types> for Applier {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let _watch = PanicWatch(Arc::clone(&self.applied));
+        let _guard = PanicGuard(Arc::clone(&self.applied));
         let mut bytes = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
             let mut replies = Vec::new();
@@ -239,9 +239,10 @@ impl RaftStateMachine<Types> for Applier {
     /// Returns `None` if the disk has too little space. openraft then tries again later. After a
     /// failed write, it would stop this node.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        match force || self.snapshots.has_space().await {
-            true => Some(self.get_snapshot_builder().await),
-            false => None,
+        if force || self.snapshots.has_space().await {
+            Some(self.get_snapshot_builder().await)
+        } else {
+            None
         }
     }
 
@@ -262,14 +263,14 @@ impl RaftStateMachine<Types> for Applier {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Snapshot) -> io::Result<()> {
-        let _watch = PanicWatch(Arc::clone(&self.applied));
+        let _guard = PanicGuard(Arc::clone(&self.applied));
         let machine = self.snapshots.install(meta.clone(), data).await?;
         let revision = machine.revision();
         *self.applied.machine.write() = machine;
         // This records no events, but tells the history that the next ones come after `revision`.
         // If the snapshot has skipped revisions, the history then notes a gap. It must do so now,
         // for clients that resume an event stream before the next event.
-        self.recorded = revision;
+        self.recorded_revision = revision;
         self.record_history(revision, Arc::new([]));
         self.membership = meta.last_membership.clone();
         if let Some(last) = meta.last_log_id {

@@ -52,7 +52,7 @@ pub(crate) struct Journal {
 #[derive(Debug, Default)]
 struct State {
     vote: Option<Vote>,
-    /// The term of the vote that was handed to the disk last.
+    /// The term of the last vote that was submitted to the log. It may not be durable yet.
     saving_term: u64,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -60,7 +60,7 @@ struct State {
     recent: Recent,
 }
 
-/// The newest entries in decoded form, without gaps.
+/// A cache of the newest entries in decoded form, without gaps.
 #[derive(Debug, Default)]
 struct Recent {
     entries: VecDeque<LogEntry>,
@@ -84,14 +84,17 @@ impl Recent {
     }
 
     fn pop_front(&mut self) {
-        self.bytes -= self.entries.pop_front().as_ref().map_or(0, memory);
+        if let Some(entry) = self.entries.pop_front() {
+            self.bytes -= memory(&entry);
+        }
     }
 
     fn truncate_from(&mut self, index: u64) {
         while let Some(entry) = self.entries.back()
             && entry.log_id.index >= index
         {
-            self.bytes -= self.entries.pop_back().as_ref().map_or(0, memory);
+            self.bytes -= memory(entry);
+            self.entries.pop_back();
         }
     }
 
@@ -159,12 +162,13 @@ impl Journal {
 
     /// Checks that no entry is missing between the newest snapshot and the log.
     pub(crate) fn check_continues(&self, snapshot: Option<LogId>) -> io::Result<()> {
-        match self.state.lock().purged <= snapshot {
-            true => Ok(()),
-            false => Err(io::Error::other(
+        let purged = self.state.lock().purged;
+        if purged > snapshot {
+            return Err(io::Error::other(
                 "the snapshot that the log continues is missing or corrupt",
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// The cluster that this log belongs to, if the log has its first entry. This is the one that
@@ -256,14 +260,18 @@ impl Journal {
     }
 }
 
+/// Takes the first entries that fit into `bytes_max`, but at least one.
 fn bounded(entries: impl Iterator<Item = LogEntry>, bytes_max: usize) -> Vec<LogEntry> {
     let mut bytes = 0_usize;
-    let mut fits = |entry: &LogEntry| {
-        let first = bytes == 0;
-        bytes = bytes.saturating_add(size(entry));
-        first || bytes <= bytes_max
-    };
-    entries.take_while(|entry| fits(entry)).collect()
+    let mut taken = Vec::new();
+    for entry in entries {
+        bytes = bytes.saturating_add(size(&entry));
+        if bytes > bytes_max && !taken.is_empty() {
+            break;
+        }
+        taken.push(entry);
+    }
+    taken
 }
 
 pub(crate) fn encode(content: &impl Serialize) -> Bytes {
@@ -287,14 +295,13 @@ fn encode_at(level: u8, content: &impl Serialize) -> Bytes {
 /// Checks that this version of lockring supports a feature level.
 pub(crate) fn check_level(level: u8) -> io::Result<()> {
     let newest = level::newest();
-    if level <= newest {
-        Ok(())
-    } else {
-        Err(io::Error::other(format!(
+    if level > newest {
+        return Err(io::Error::other(format!(
             "the cluster uses feature level {level}, and this version of lockring supports only \
              {newest}; install a newer version"
-        )))
+        )));
     }
+    Ok(())
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(record: &[u8]) -> io::Result<T> {

@@ -1,9 +1,9 @@
 //! Reads the state of a node that is not running, from a backup or a data directory, and writes it
 //! as the data of a new cluster.
 //!
-//! The result is a later generation of the same cluster, with one member (see [`ClusterIncarnation`]). Nodes
-//! with older data refuse to talk to it, and stop. The state skips fences and revisions, so that no
-//! number is used twice ([`Machine::skip_numbers`]).
+//! The result is a later generation of the same cluster, with one member (see
+//! [`ClusterIncarnation`]). Nodes with older data refuse to talk to it, and stop. The state skips
+//! fences and revisions, so that no number is used twice ([`Machine::skip_numbers`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -158,10 +158,8 @@ impl Saved {
         member.rejoining.clear();
         self.machine
             .skip_numbers(member.cluster_incarnation.generation);
-        let (term, index) = self
-            .last
-            .map_or((0, 0), |last| (last.leader_id.term, last.index));
-        let term = term + 1;
+        let term = self.last.map_or(0, |last| last.leader_id.term) + 1;
+        let index = self.last.map_or(0, |last| last.index);
         let leader = openraft::alias::LeaderIdOf::<crate::consensus::raft::Types>::new(term, id);
         let last = LogId::new(leader.to_committed(), index + 1);
 

@@ -53,14 +53,16 @@ impl ReplicaInner {
             sleep(TRIM_EVERY).await;
             let first = wal.first_within(kept_bytes);
             let is_long = wal.entries().start < first;
-            if is_long && self.raft.trigger().purge_log(first - 1).await.is_err() {
-                return;
+            if is_long {
+                let triggered = self.raft.trigger().purge_log(first - 1).await;
+                if triggered.is_err() {
+                    return;
+                }
             }
             let snapshot = self.raft.metrics().borrow_watched().snapshot;
             let covered = snapshot.map_or(0, |last| last.index + 1);
             let first_sendable = wal.first_within(slow_bytes).min(covered);
-            let links = &self.links;
-            links
+            self.links
                 .first_sendable
                 .store(first_sendable, Ordering::Relaxed);
         }

@@ -25,12 +25,12 @@ use crate::network::Rejection;
 use crate::storage::offload::offload;
 
 /// How many checksums are kept for replicas that request them later.
-const KEPT: usize = 8;
+const CHECKSUMS_KEPT: usize = 8;
 
 /// How many times to request a checksum from a replica that has not applied the revision yet, and
 /// the pause between the requests.
-const TRIES: u32 = 10;
-const PAUSE: Duration = Duration::from_secs(1);
+const ATTEMPTS: u32 = 10;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How often to ask the other members whether the cluster was recovered without this node. They may
 /// not have replied when this node started.
@@ -56,7 +56,7 @@ impl ReplicaInner {
                     {
                         let mut known = self.checksums.lock();
                         known.push_back((revision, own));
-                        if known.len() > KEPT {
+                        if known.len() > CHECKSUMS_KEPT {
                             known.pop_front();
                         }
                     }
@@ -64,10 +64,10 @@ impl ReplicaInner {
                 }
                 Ok(None) => return,
                 Err(_) => {
-                    if let Some(refusal @ Rejection::Recovered(_)) =
-                        self.links.refusal_of_data().await
+                    if let Some(rejection @ Rejection::Recovered(_)) =
+                        self.links.rejection_of_data().await
                     {
-                        self.fail(refusal.to_string(), true);
+                        self.fail(rejection.to_string(), true);
                     }
                 }
             }
@@ -81,7 +81,7 @@ impl ReplicaInner {
             .filter(|id| **id != self.id)
             .map(|id| (*id, None))
             .collect();
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS {
             let missing = others.iter_mut().filter(|(_, checksum)| checksum.is_none());
             let requests = missing.map(|(id, checksum)| async {
                 let asked = self
@@ -93,7 +93,7 @@ impl ReplicaInner {
             if others.values().all(Option::is_some) {
                 break;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
         let known = others
             .iter()

@@ -1,4 +1,4 @@
-//! Notices a disk that does not finish its writes.
+//! Detects a disk that does not finish its writes.
 //!
 //! An entry is committed when a majority has it on disk. The leader need not be part of this
 //! majority: if its disk hangs, the cluster goes on, but with one copy less than it seems to have.
@@ -28,30 +28,30 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 const WARN_AFTER: Duration = Duration::from_secs(2);
 
 impl ReplicaInner {
-    /// Runs until the replica or the disk stops. Adds up checks instead of reading a clock, because
+    /// Runs until the replica or the disk stops. Counts checks instead of reading a clock, because
     /// this process may have been paused.
     pub(crate) async fn watch_disk(self: Arc<Self>) {
-        let mut last = None;
-        let mut longest = Duration::ZERO;
+        let mut previous_batch = None;
+        let mut previous_stall = Duration::ZERO;
         loop {
             sleep(CHECK_EVERY).await;
             let unfinished = self.wal.unfinished_batch();
-            let length = if unfinished.is_some() && unfinished == last {
-                longest + CHECK_EVERY
+            let stall = if unfinished.is_some() && unfinished == previous_batch {
+                previous_stall + CHECK_EVERY
             } else {
                 Duration::ZERO
             };
-            last = unfinished;
-            let ms = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
+            previous_batch = unfinished;
+            let ms = u64::try_from(stall.as_millis()).unwrap_or(u64::MAX);
             self.stalled_ms.store(ms, Ordering::Relaxed);
-            if length >= WARN_AFTER && longest < WARN_AFTER {
+            if stall >= WARN_AFTER && previous_stall < WARN_AFTER {
                 tracing::warn!("the disk hangs: it has not finished a write to the log for 2 s");
             }
-            if length.is_zero() && longest >= WARN_AFTER {
-                let longest_ms = longest.as_millis();
+            if stall.is_zero() && previous_stall >= WARN_AFTER {
+                let longest_ms = previous_stall.as_millis();
                 tracing::info!(longest_ms, "the disk writes again");
             }
-            longest = length;
+            previous_stall = stall;
             let metrics = self.raft.metrics();
             let committed = metrics.borrow_watched().local_committed.next_index();
             if ms >= self.settings.stall_ms_max && committed > self.wal.written_end() {

@@ -6,16 +6,16 @@
 //!
 //! **Solution:** only `lockring cluster init` creates a cluster. One node first asks all members in
 //! the configuration, and changes nothing unless each of them answers that it has no data. The
-//! cluster may also have members that are not in the configuration. But they still call a member
-//! that has lost its disk. So each node first listens for longer than their pauses between two
-//! calls, and refuses if a cluster has called it (see `admission.rs`).
+//! cluster may also have members that are not in the configuration. But they keep connecting to a
+//! member that has lost its disk. So each node first listens for longer than their reconnect
+//! backoff, and refuses if a member of a cluster has connected to it (see `admission.rs`).
 //!
-//! **Calls at the same time** cannot block each other: a node passes them to the member with the
+//! **Concurrent requests** cannot block each other: a node forwards them to the member with the
 //! lowest id, which handles one after the other. Once the cluster exists, all of them succeed.
 //!
-//! The new cluster gets a [`ClusterIncarnation`]. Every entry that changes the members has it, and so do all
-//! logs, snapshots and backups. Nodes with different cluster incarnations refuse each other (see
-//! `admission.rs`).
+//! The new cluster gets a [`ClusterIncarnation`]. Every entry that changes the members has it, and
+//! so do all logs, snapshots and backups. Nodes with different cluster incarnations refuse each
+//! other (see `admission.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,12 +39,12 @@ use crate::planted::{self, Plant};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewCluster {
     pub founders: Vec<Founder>,
-    /// Whether the nodes were certainly never members of a cluster. Then they need not listen for
-    /// calls first.
+    /// Whether the nodes were certainly never members of a cluster. Then they need not first listen
+    /// for connections from an existing cluster.
     pub is_certainly_new: bool,
 }
 
-/// A member of a new cluster.
+/// An initial member of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founder {
     pub id: NodeId,
@@ -61,7 +61,8 @@ const INIT_WITHIN: Duration = Duration::from_secs(25);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a member may take to answer. This includes the time in which it listens for calls.
+/// How long a member may take to answer. This includes the time in which it listens for connections
+/// from an existing cluster.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 
 fn refused(why: impl Into<String>) -> MembershipError {
@@ -71,8 +72,8 @@ fn refused(why: impl Into<String>) -> MembershipError {
 impl Replica {
     /// Creates a cluster, unless this node belongs to one already.
     pub async fn init(&self, new: NewCluster) -> Result<(), MembershipError> {
-        let made = timeout(INIT_WITHIN, self.inner.init(new)).await;
-        made.unwrap_or_else(|_| {
+        let result = timeout(INIT_WITHIN, self.inner.init(new)).await;
+        result.unwrap_or_else(|_| {
             let why = format!("not complete after {} s", INIT_WITHIN.as_secs());
             Err(MembershipError::Indeterminate(why))
         })
@@ -109,11 +110,10 @@ impl ReplicaInner {
     ) -> Result<(), MembershipError> {
         self.create(new).await?;
         let member = self.links.member(from.id);
-        if member.is_some_and(|member| member.incarnation == from.incarnation) {
-            Ok(())
-        } else {
-            Err(refused(self.how_to_join(from.id)))
+        if member.is_none_or(|member| member.incarnation != from.incarnation) {
+            return Err(refused(self.how_to_join(from.id)));
         }
+        Ok(())
     }
 
     async fn create(&self, new: &NewCluster) -> Result<(), MembershipError> {
@@ -163,11 +163,10 @@ impl ReplicaInner {
             (founder.id, member)
         });
         let members: BTreeMap<NodeId, Member> = members.collect();
-        if *identity
+        let stored = *identity
             .cluster_incarnation
-            .get_or_init(|| cluster_incarnation)
-            != cluster_incarnation
-        {
+            .get_or_init(|| cluster_incarnation);
+        if stored != cluster_incarnation {
             return Err(refused("another cluster has just added this node"));
         }
         let candidate = self.id;
@@ -187,24 +186,24 @@ impl ReplicaInner {
     }
 
     /// Returns the incarnation of this node if it can become a member of a new cluster, and
-    /// otherwise the reason why not. `asking` is the node that wants to know.
+    /// otherwise the reason why not. `caller` is the node that creates the cluster.
     pub(crate) async fn check_new(
         &self,
-        asking: NodeId,
+        caller: NodeId,
         is_certainly_new: bool,
     ) -> Result<u64, String> {
         let identity = self.links.dialer.identity();
         if !is_certainly_new {
-            self.links.claims.listen().await;
+            self.links.data_loss.listen().await;
         }
         let id = identity.id;
         if identity.cluster_incarnation.get().is_some() {
-            return Err(self.how_to_join(asking));
+            return Err(self.how_to_join(caller));
         }
-        if let Some(by) = self.links.claims.newest()
+        if let Some(by) = self.links.data_loss.recent_caller()
             && !planted::is(Plant::FoundAgain)
         {
-            return Err(lost(id, by));
+            return Err(lost_data_message(id, by));
         }
         if *identity.position.lock() != Position::default() {
             return Err(format!(
@@ -227,12 +226,12 @@ impl ReplicaInner {
         )
     }
 
-    /// Asks a member. Repeats the question until the member can be reached.
+    /// Sends a request to a member. Retries for [`CONNECT_WITHIN`] while the member is unreachable.
     async fn ask<T: DeserializeOwned>(
         &self,
         founder: &Founder,
         kind: u8,
-        question: &impl Serialize,
+        request: &impl Serialize,
     ) -> Result<T, String> {
         let target = Target {
             id: founder.id,
@@ -242,9 +241,7 @@ impl ReplicaInner {
         let calls = self.links.dialer.calls(target, wire::WORK);
         let deadline = now() + CONNECT_WITHIN;
         let answer = loop {
-            let answer = calls
-                .call(kind, wire::encode(question), ANSWER_WITHIN)
-                .await;
+            let answer = calls.call(kind, wire::encode(request), ANSWER_WITHIN).await;
             match answer {
                 Err(CallError::Unreachable { .. } | CallError::NotListening)
                     if now() < deadline =>
@@ -260,8 +257,9 @@ impl ReplicaInner {
     }
 }
 
-/// Explains that a cluster still counts on the data that node `id` has lost.
-pub(crate) fn lost(id: NodeId, by: NodeId) -> String {
+/// Explains that a cluster still has node `id` as a member, although that node has lost its data.
+/// `by` is the member that has connected to it.
+pub(crate) fn lost_data_message(id: NodeId, by: NodeId) -> String {
     format!(
         "node {id} has no data, but is a member of the cluster of node {by}. With a majority and \
          `auto_replace`, the cluster takes it back by itself. Otherwise, run `lockring cluster \

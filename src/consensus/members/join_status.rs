@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::init::lost;
+use super::init::lost_data_message;
 use crate::consensus::replica::ReplicaInner;
 use crate::consensus::status::JoinStatus;
 
@@ -23,14 +23,14 @@ impl ReplicaInner {
     /// Updates the [`JoinStatus`]. Runs until the replica stops, because a member can be removed.
     pub(crate) async fn watch_join_status(self: Arc<Self>) {
         loop {
-            let by_membership = self.by_membership().await;
-            let pause = match by_membership {
+            let status = self.status_from_membership().await;
+            let pause = match status {
                 Some(_) => PAUSE,
                 None => PAUSE_WITHOUT_DATA,
             };
-            self.publish(by_membership.unwrap_or_else(|| self.without_data()));
-            if let Some(refusal) = self.links.refusal_as_outdated() {
-                self.fail(refusal.to_string(), true);
+            self.publish(status.unwrap_or_else(|| self.status_without_data()));
+            if let Some(rejection) = self.links.rejection_as_outdated() {
+                self.fail(rejection.to_string(), true);
                 return;
             }
             sleep(pause).await;
@@ -39,7 +39,8 @@ impl ReplicaInner {
 
     /// Determines the status from the membership, if there is one. Also asks the other members,
     /// because a removed node often does not receive the log entry that removes it.
-    async fn by_membership(&self) -> Option<JoinStatus> {
+    async fn status_from_membership(&self) -> Option<JoinStatus> {
+        // A node without data has an empty membership.
         self.links.membership()?.membership().nodes().next()?;
         let id = self.id;
         let incarnation = self.links.dialer.identity().incarnation;
@@ -55,10 +56,10 @@ impl ReplicaInner {
         })
     }
 
-    fn without_data(&self) -> JoinStatus {
+    fn status_without_data(&self) -> JoinStatus {
         let id = self.id;
-        JoinStatus::Outside(match self.links.claims.newest() {
-            Some(by) => lost(id, by),
+        JoinStatus::Outside(match self.links.data_loss.recent_caller() {
+            Some(by) => lost_data_message(id, by),
             None => format!(
                 "node {id} has no data. To create a new cluster, run `lockring cluster init`. To \
                  add the node to an existing one, run `lockring cluster add {id}`, or `replace` if \

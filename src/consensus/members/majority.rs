@@ -31,7 +31,7 @@ impl ReplicaInner {
              majority. Start the others again. If they are lost for good, see `lockring recover \
              --help`"
         );
-        // This call may repeat an earlier one, whose change is in the log.
+        // This call may be a retry of an earlier one, whose change is in the log.
         if self.is_committed() {
             Err(MembershipError::Refused(why))
         } else {

@@ -79,8 +79,8 @@ impl ReplicaInner {
         let leader = self.role.borrow().leader;
         let leader = leader.ok_or(MembershipError::Unready)?;
         if leader == self.id {
-            let made = timeout(CHANGE_WITHIN, self.change_as_leader(change)).await;
-            return made.unwrap_or_else(|_| {
+            let result = timeout(CHANGE_WITHIN, self.change_as_leader(change)).await;
+            return result.unwrap_or_else(|_| {
                 let why = format!("not complete after {} s", CHANGE_WITHIN.as_secs());
                 Err(MembershipError::Indeterminate(why))
             });
@@ -91,26 +91,26 @@ impl ReplicaInner {
             let _ = role.wait_for(|role| role.leader != Some(leader)).await;
             sleep_until(self.deadline(REPORT_WITHIN)).await;
         };
-        let made = tokio::select! {
-            made = self.links.ask(leader, wire::CHANGE, &change, CHANGE_WITHIN) => made,
+        let result = tokio::select! {
+            result = self.links.ask(leader, wire::CHANGE, &change, CHANGE_WITHIN) => result,
             () = deposed => {
                 let why = format!("node {leader} no longer leads, and does not reply");
                 return Err(MembershipError::Indeterminate(why));
             }
         };
-        let made: Result<NodeId, MembershipError> = made.map_err(|error| match error {
-            error if error.may_have_been_served() => {
-                MembershipError::Indeterminate(error.to_string())
+        match result {
+            Ok(outcome) => outcome,
+            Err(error) if error.may_have_been_served() => {
+                Err(MembershipError::Indeterminate(error.to_string()))
             }
-            _ => MembershipError::Unready,
-        })?;
-        made
+            Err(_) => Err(MembershipError::Unready),
+        }
     }
 
     /// Makes a change if this node is the leader. Returns the leader after the change.
     pub(crate) async fn change_as_leader(&self, change: Change) -> Result<NodeId, MembershipError> {
         let id = self.id;
-        if !self.role.borrow().leads {
+        if !self.role.borrow().is_ready_leader {
             return Err(MembershipError::Unready);
         }
         if !matches!(change, Change::Transfer { .. }) {
@@ -139,20 +139,20 @@ impl ReplicaInner {
         let _permit = self.change_permit.acquire().await;
         self.wait_committed().await?;
         // The change before may have deposed or removed this node.
-        if !self.role.borrow().leads || self.links.member(self.id).is_none() {
+        if !self.role.borrow().is_ready_leader || self.links.member(self.id).is_none() {
             return Err(MembershipError::Unready);
         }
         let before = self.links.membership();
         match step.await {
             Err(error) if self.links.membership() != before => Err(incomplete(error)),
-            made => made,
+            result => result,
         }
     }
 
     /// Enables new features while this node leads. Runs until the replica stops.
     pub(crate) async fn watch_level(self: Arc<Self>) {
         let mut role = self.role.clone();
-        while role.wait_for(|role| role.leads).await.is_ok() {
+        while role.wait_for(|role| role.is_ready_leader).await.is_ok() {
             sleep(LEVEL_CHECK_EVERY).await;
             self.raise_level().await;
         }
@@ -164,9 +164,11 @@ impl ReplicaInner {
         if level::newest() <= level {
             return;
         }
-        if let Some(common) = self.links.common_level().await
-            && self.applied.level.fetch_max(common, Ordering::Relaxed) < common
-        {
+        let Some(common) = self.links.common_level().await else {
+            return;
+        };
+        let previous = self.applied.level.fetch_max(common, Ordering::Relaxed);
+        if previous < common {
             tracing::info!(level = common, "all members support a newer feature level");
         }
     }
@@ -190,12 +192,12 @@ impl ReplicaInner {
             }
         };
         let welcome = welcome.map_err(|error| cannot_join(id, &peer, &error))?;
-        let enlist = async {
+        let add_learner = async {
             self.check_level(id, &welcome)?;
-            self.enlist(id, Addresses { api, peer }, welcome.incarnation)
+            self.add_learner(id, Addresses { api, peer }, welcome.incarnation)
                 .await
         };
-        self.exclusively(enlist).await?;
+        self.exclusively(add_learner).await?;
         self.promote_when_caught_up(id, &target.address).await
     }
 
@@ -247,7 +249,7 @@ impl ReplicaInner {
     }
 
     /// Makes a node a learner, unless it is a member with these addresses and this incarnation.
-    pub(crate) async fn enlist(
+    pub(crate) async fn add_learner(
         &self,
         id: NodeId,
         addresses: Addresses,
@@ -270,8 +272,8 @@ impl ReplicaInner {
                     node = id,
                     "removing a member to add it again, its data or address has changed"
                 );
-                let returns_at = Some(addresses).filter(|_| !planted::is(Plant::ForgetsRejoining));
-                self.drop_member(id, returns_at).await?;
+                let rejoins_at = Some(addresses).filter(|_| !planted::is(Plant::ForgetsRejoining));
+                self.drop_member(id, rejoins_at).await?;
             }
             None => {}
         }
@@ -297,15 +299,18 @@ impl ReplicaInner {
         rejoining
     }
 
-    /// Extends a change, so that its entry also says where node `id` is expected back, if at all.
+    /// Extends a change, so that its entry also updates [`Member::rejoining`]: it sets the
+    /// addresses of node `id`, or removes them if `rejoins_at` is `None`.
     fn with_rejoining(
         &self,
         change: ChangeMembers<NodeId, Member>,
         id: NodeId,
-        returns_at: Option<Addresses>,
+        rejoins_at: Option<Addresses>,
     ) -> ChangeMembers<NodeId, Member> {
         let mut rejoining = self.rejoining_without(id);
-        rejoining.extend(returns_at.map(|addresses| (id, addresses)));
+        if let Some(addresses) = rejoins_at {
+            rejoining.insert(id, addresses);
+        }
         let membership = self.links.membership().unwrap_or_default();
         let members = membership.nodes().map(|(id, member)| {
             let mut member = member.clone();
@@ -318,18 +323,16 @@ impl ReplicaInner {
     async fn drop_member(
         &self,
         id: NodeId,
-        returns_at: Option<Addresses>,
+        rejoins_at: Option<Addresses>,
     ) -> Result<(), MembershipError> {
         let is_voter = self.links.voters().contains(&id);
-        if is_voter {
-            self.check_majority_without(id).await?;
-        }
         let removal = if is_voter {
+            self.check_majority_without(id).await?;
             ChangeMembers::RemoveVoters(BTreeSet::from([id]))
         } else {
             ChangeMembers::RemoveNodes(BTreeSet::from([id]))
         };
-        let change = self.with_rejoining(removal, id, returns_at);
+        let change = self.with_rejoining(removal, id, rejoins_at);
         self.change_members(change).await
     }
 
@@ -339,8 +342,8 @@ impl ReplicaInner {
             return Err(MembershipError::NotFound(id));
         }
         let member = member.filter(|_| planted::is(Plant::RemovedRejoins));
-        let returns_at = member.map(|Member { api, peer, .. }| Addresses { api, peer });
-        self.drop_member(id, returns_at).await
+        let rejoins_at = member.map(|Member { api, peer, .. }| Addresses { api, peer });
+        self.drop_member(id, rejoins_at).await
     }
 
     /// Transfers leadership first, so that clients do not have to wait for an election. Then the
@@ -356,14 +359,14 @@ impl ReplicaInner {
         // The new leader may not accept changes at once.
         let deadline = self.deadline(TRANSFER_WITHIN);
         while now() < deadline {
-            let made = self
+            let result = self
                 .links
                 .ask(leader, wire::CHANGE, &removal, CHANGE_WITHIN)
                 .await;
-            let made: Result<NodeId, MembershipError> =
-                made.map_err(|error| MembershipError::Indeterminate(error.to_string()))?;
-            if made != Err(MembershipError::Unready) {
-                return made;
+            let result: Result<NodeId, MembershipError> =
+                result.map_err(|error| MembershipError::Indeterminate(error.to_string()))?;
+            if result != Err(MembershipError::Unready) {
+                return result;
             }
             sleep(CHECK_EVERY).await;
         }

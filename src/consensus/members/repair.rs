@@ -1,4 +1,4 @@
-//! Takes back members that return with an empty data directory, without an operator.
+//! Replaces members that return with an empty data directory, without an operator.
 //!
 //! The leader does what `lockring cluster replace` does, with the same checks, so nothing happens
 //! without a majority. The handshake has shown that the node has the secret of the cluster.
@@ -11,8 +11,8 @@
 //! 2. The empty node becomes a learner.
 //! 3. When it has caught up, it becomes a voter.
 //!
-//! A node with other data is left out. Otherwise, two processes with one id would replace each
-//! other whenever the address leads to the other one.
+//! A node whose new data directory is not empty is not added. Otherwise, two processes with one id
+//! would replace each other whenever the address leads to the other one.
 //!
 //! [`Member::rejoining`]: crate::consensus::raft::Member::rejoining
 
@@ -34,8 +34,11 @@ const PAUSE: Duration = Duration::from_millis(250);
 impl ReplicaInner {
     /// Runs until the replica stops.
     pub(crate) async fn repair_members(self: Arc<Self>) {
+        if !self.settings.auto_replace {
+            return;
+        }
         let mut role = self.role.clone();
-        while self.settings.auto_replace && role.wait_for(|role| role.leads).await.is_ok() {
+        while role.wait_for(|role| role.is_ready_leader).await.is_ok() {
             sleep(PAUSE).await;
             if let Err(error) = self.repair().await {
                 tracing::warn!(%error, "cannot take back a member yet");
@@ -83,7 +86,7 @@ impl ReplicaInner {
                 && let Some(_permit) = permit()
             {
                 audit(id, "the node has no data, adding it again as a learner");
-                return self.enlist(id, addresses, welcome.incarnation).await;
+                return self.add_learner(id, addresses, welcome.incarnation).await;
             }
         }
         Ok(())

@@ -11,19 +11,20 @@ use crate::consensus::leadership::Event;
 use crate::consensus::replica::ReplicaInner;
 use crate::consensus::status::{MemberStatus, MembershipError};
 
-/// The time limit for an entry before a planned change of the leader.
+/// The timeout for committing the current cluster time before a transfer.
 const COMMIT_TIME_WITHIN: Duration = Duration::from_millis(500);
 
-/// The time limit of a transfer of leadership.
+/// The timeout of a transfer of leadership.
 pub(crate) const TRANSFER_WITHIN: Duration = Duration::from_secs(3);
 
 impl ReplicaInner {
     pub(crate) async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let id = self.id;
-        // Also if no other node can lead. This one may be about to restart, and to lead again.
+        // Commit the time even if no other node can lead. This node may be about to restart, and to
+        // lead again.
         let deadline = self.deadline(COMMIT_TIME_WITHIN);
         self.batcher.commit_time(deadline).await;
-        let to = self.caught_up_leader(to).await?;
+        let to = self.wait_for_successor(to).await?;
         if to == id {
             return Ok(id);
         }
@@ -37,7 +38,7 @@ impl ReplicaInner {
             biased;
             moved = timeout(within, moved) => moved,
             // If all nodes are stopping, this one need not wait for the timeout.
-            () = self.links.end_of(to) => {
+            () = self.links.wait_for_exit(to) => {
                 let why = format!("node {to} has stopped");
                 return Err(MembershipError::Indeterminate(why));
             }
@@ -58,18 +59,18 @@ impl ReplicaInner {
 
     /// Waits until the next leader has stored what is committed now. Once a transfer has begun, the
     /// cluster has no leader until that node's disk has done so.
-    async fn caught_up_leader(&self, wanted: Option<NodeId>) -> Result<NodeId, MembershipError> {
+    async fn wait_for_successor(&self, wanted: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let applied_end = self.applied.progress.borrow().next_index;
         let deadline = self.deadline(TRANSFER_WITHIN);
         loop {
-            let to = self.possible_leader(wanted)?;
+            let to = self.choose_successor(wanted)?;
             let members = self.status().members;
             let has_all =
                 |it: &MemberStatus| it.id == to && it.matched >= applied_end.checked_sub(1);
             if to == self.id || members.iter().any(has_all) {
                 return Ok(to);
             }
-            if now() >= deadline || !self.role.borrow().leads {
+            if now() >= deadline || !self.role.borrow().is_ready_leader {
                 let why = format!("node {to} has not stored the newest entries");
                 return Err(MembershipError::Refused(why));
             }
@@ -77,21 +78,26 @@ impl ReplicaInner {
         }
     }
 
-    /// Checks that this node can lead, or chooses the next leader.
-    fn possible_leader(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
+    /// Checks that the node `to` can lead. If it is `None`, chooses the best other voter.
+    fn choose_successor(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let refused = |why: String| Err(MembershipError::Refused(why));
         let Some(to) = to else {
             let next = self.view().successor(|_| true);
-            return next.map_or_else(|| refused("no other voter can be reached".into()), Ok);
+            return match next {
+                Some(next) => Ok(next),
+                None => refused("no other voter can be reached".into()),
+            };
         };
         let is_voter = self.links.voters().contains(&to);
-        match self.links.member(to).map(|_| is_voter) {
-            Some(true) if self.links.peer(to).is_down() => {
-                refused(format!("node {to} cannot be reached"))
-            }
-            Some(true) => Ok(to),
-            Some(false) => refused(format!("node {to} is a learner, and only a voter can lead")),
-            None => Err(MembershipError::NotFound(to)),
+        if self.links.member(to).is_none() {
+            return Err(MembershipError::NotFound(to));
         }
+        if !is_voter {
+            return refused(format!("node {to} is a learner, and only a voter can lead"));
+        }
+        if self.links.peer(to).is_down() {
+            return refused(format!("node {to} cannot be reached"));
+        }
+        Ok(to)
     }
 }

@@ -17,10 +17,10 @@
 //! still have the old incarnation of a node that was replaced, and the newer entries can only
 //! arrive over such a connection.
 //!
-//! **Clusters** have a [cluster incarnation](crate::network::ClusterIncarnation), and nodes with different ones refuse
-//! each other. A node without a log has none. It belongs to the first cluster whose membership has
-//! its incarnation. That is only possible if an operator has created the cluster with this node, or
-//! has added it.
+//! **Clusters** have a [cluster incarnation](crate::network::ClusterIncarnation), and nodes with
+//! different ones refuse each other. A node without a log has none. It belongs to the first cluster
+//! whose membership has its incarnation. That is only possible if an operator has created the
+//! cluster with this node, or has added it.
 
 use std::time::{Duration, Instant};
 
@@ -33,17 +33,18 @@ use crate::consensus::raft::Member;
 use crate::consensus::wire;
 use crate::network::{Hello, Identity, Purpose, Rejection};
 
-/// How long a node listens for calls of a cluster before it can become a member of a new one. The
-/// members of a cluster try to connect at least every half a second.
-const LISTEN: Duration = Duration::from_secs(3);
+/// How long a node listens for connections from an existing cluster before it can become a member
+/// of a new one. The members of a cluster try to connect at least every half a second.
+const LISTEN_FOR: Duration = Duration::from_secs(3);
 
-/// The calls of clusters that count this node as a member, although it has no data.
-pub(crate) struct Claims {
+/// Detects that this node has lost its data: it has none, but other nodes connect to it as to a
+/// member of their cluster.
+pub(crate) struct DataLossDetector {
     started_at: Instant,
     newest: Mutex<Option<(Instant, NodeId)>>,
 }
 
-impl Claims {
+impl DataLossDetector {
     pub(crate) fn new() -> Self {
         Self {
             started_at: clock::instant(),
@@ -53,23 +54,26 @@ impl Claims {
 
     /// Waits until this node has listened for long enough since its start.
     pub(crate) async fn listen(&self) {
-        sleep_until(Deadline::from_std(self.started_at + LISTEN)).await;
+        sleep_until(Deadline::from_std(self.started_at + LISTEN_FOR)).await;
     }
 
-    /// Notes a call. It stays with one caller while that goes on calling, because each change of it
-    /// is logged.
-    fn note(&self, from: NodeId) {
-        let (now, mut newest) = (clock::instant(), self.newest.lock());
-        if newest.is_none_or(|(at, by)| by == from || now.saturating_duration_since(at) > LISTEN) {
+    /// Records such a connection. The recorded caller stays the same while it keeps connecting,
+    /// because each change of the caller is logged.
+    fn record(&self, from: NodeId) {
+        let now = clock::instant();
+        let mut newest = self.newest.lock();
+        if newest
+            .is_none_or(|(at, by)| by == from || now.saturating_duration_since(at) > LISTEN_FOR)
+        {
             *newest = Some((now, from));
         }
     }
 
-    /// The node that has called, if it did so in the last seconds.
-    pub(crate) fn newest(&self) -> Option<NodeId> {
+    /// The recorded caller, if it has connected in the last seconds.
+    pub(crate) fn recent_caller(&self) -> Option<NodeId> {
         let newest = *self.newest.lock();
         let (at, by) = newest?;
-        let is_recent = clock::instant().saturating_duration_since(at) < LISTEN * 3;
+        let is_recent = clock::instant().saturating_duration_since(at) < LISTEN_FOR * 3;
         is_recent.then_some(by)
     }
 }
@@ -78,30 +82,26 @@ impl Claims {
 pub(crate) fn check_cluster_incarnation(
     hello: &Hello,
     own: &Identity,
-    claims: &Claims,
+    detector: &DataLossDetector,
 ) -> Result<(), Rejection> {
     let Some(theirs) = hello.cluster_incarnation else {
         // It has no log, and asks whether there is a cluster.
         return Ok(());
     };
-    let cluster_incarnation = if hello.to_incarnation == Some(own.incarnation) {
+    let ours = if hello.to_incarnation == Some(own.incarnation) {
         Some(own.cluster_incarnation.get_or_init(|| theirs))
     } else {
         own.cluster_incarnation.get()
     };
-    match (cluster_incarnation, hello.to_incarnation) {
-        (Some(cluster_incarnation), _) if *cluster_incarnation == theirs => Ok(()),
-        (Some(cluster_incarnation), _) if cluster_incarnation.is_before(theirs) => {
-            Err(Rejection::Recovered(own.id))
-        }
-        (Some(cluster_incarnation), _) if theirs.is_before(*cluster_incarnation) => {
-            Err(Rejection::Recovered(hello.from))
-        }
+    match (ours, hello.to_incarnation) {
+        (Some(ours), _) if *ours == theirs => Ok(()),
+        (Some(ours), _) if ours.is_before(theirs) => Err(Rejection::Recovered(own.id)),
+        (Some(ours), _) if theirs.is_before(*ours) => Err(Rejection::Recovered(hello.from)),
         (Some(_), _) => Err(Rejection::OtherCluster),
         // The leader asks for the incarnation, to add this node.
         (None, None) => Ok(()),
         (None, Some(expected)) => {
-            claims.note(hello.from);
+            detector.record(hello.from);
             Err(Rejection::WrongIncarnation {
                 id: own.id,
                 expected,
@@ -149,13 +149,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_that_take_turns_are_reported_as_one() {
-        let claims = Claims::new();
-        claims.note(2);
-        claims.note(3);
-        assert_eq!(claims.newest(), Some(2));
-        tokio::time::sleep(LISTEN * 2).await;
-        claims.note(3);
-        assert_eq!(claims.newest(), Some(3));
+        let detector = DataLossDetector::new();
+        detector.record(2);
+        detector.record(3);
+        assert_eq!(detector.recent_caller(), Some(2));
+        tokio::time::sleep(LISTEN_FOR * 2).await;
+        detector.record(3);
+        assert_eq!(detector.recent_caller(), Some(3));
     }
 
     #[test]

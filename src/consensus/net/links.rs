@@ -15,11 +15,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::admission::Claims;
+use super::admission::DataLossDetector;
 use super::health::{Health, PeerState};
 use super::pace::CommitInterest;
 use crate::consensus::log::applier::Raft;
 use crate::consensus::raft::{Member, Membership, check_majority};
+use crate::consensus::status::Role;
 use crate::consensus::wire;
 use crate::network::{
     CallError, Calls, Confirmations, Confirmed, Dialer, Link, Position, Rejection, Target, Welcome,
@@ -74,18 +75,18 @@ pub(crate) struct Links {
     /// The connections, by member and number ([`wire::CONTROL`] or [`wire::WORK`]).
     open: Mutex<BTreeMap<(NodeId, u8), (Target, Calls)>>,
     commit_interest: Mutex<BTreeMap<NodeId, Arc<CommitInterest>>>,
-    pub(crate) claims: Claims,
+    pub(crate) data_loss: DataLossDetector,
     pub(crate) health: Health,
     /// Why the last attempt to open a log stream to a member has failed.
     pub(crate) stream_failures: Mutex<BTreeMap<NodeId, CallError>>,
     /// The first log entry that may be sent. A member that needs earlier ones gets a snapshot.
     pub(crate) first_sendable: AtomicU64,
     /// See [`Replica::answer_with`](crate::consensus::Replica::answer_with).
-    pub(crate) answer: OnceLock<Answer>,
+    pub(crate) request_handler: OnceLock<RequestHandler>,
 }
 
-/// Answers a question.
-pub(crate) type Answer = Box<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
+/// Handles a [`wire::OTHER`] request, and returns the response.
+pub(crate) type RequestHandler = Box<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
 
 impl std::fmt::Debug for Links {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -102,11 +103,11 @@ impl Links {
             members,
             open: Mutex::default(),
             commit_interest: Mutex::default(),
-            claims: Claims::new(),
+            data_loss: DataLossDetector::new(),
             health: Health::default(),
             stream_failures: Mutex::default(),
             first_sendable: AtomicU64::new(0),
-            answer: OnceLock::new(),
+            request_handler: OnceLock::new(),
         })
     }
 
@@ -122,21 +123,22 @@ impl Links {
 
     /// Asks the other members whether the data of this node can be used, and returns the reason if
     /// not. Members that do not reply in time are skipped.
-    pub(crate) async fn refusal_of_data(&self) -> Option<Rejection> {
+    pub(crate) async fn rejection_of_data(&self) -> Option<Rejection> {
         let results = self.handshake_with_all().await.into_iter();
-        let mut refusals = results.filter_map(|result| match result {
-            Err(CallError::Refused(refusal)) => Some(refusal),
+        let mut rejections = results.filter_map(|result| match result {
+            Err(CallError::Refused(rejection)) => Some(rejection),
             _ => None,
         });
         let id = self.id;
-        refusals.find(|refusal| match refusal {
+        rejections.find(|rejection| match rejection {
             Rejection::LostData(node) | Rejection::Recovered(node) => *node == id,
             _ => false,
         })
     }
 
-    /// The refusal of a member that belongs to a later generation of the cluster, if there is one.
-    pub(crate) fn refusal_as_outdated(&self) -> Option<Rejection> {
+    /// The rejection by a member that belongs to a later generation of the cluster, if there is
+    /// one.
+    pub(crate) fn rejection_as_outdated(&self) -> Option<Rejection> {
         let outdated = Rejection::Recovered(self.id);
         let is_outdated = |calls: &Calls| match &*calls.link().borrow() {
             Link::Down { why, .. } => *why == CallError::Refused(outdated.clone()),
@@ -149,9 +151,13 @@ impl Links {
 
     /// The newest feature level that all members support. `None` if a member does not reply.
     pub(crate) async fn common_level(&self) -> Option<u8> {
-        let results = self.handshake_with_all().await.into_iter();
-        let mut levels = results.map(|result| Some(result.ok()?.level));
-        levels.try_fold(level::newest(), |lowest, level| Some(lowest.min(level?)))
+        let results = self.handshake_with_all().await;
+        let mut lowest = level::newest();
+        for result in results {
+            let welcome = result.ok()?;
+            lowest = lowest.min(welcome.level);
+        }
+        Some(lowest)
     }
 
     /// Does a handshake with all other members.
@@ -179,19 +185,21 @@ impl Links {
         membership.is_some_and(|all| check_majority(&all, None, |id| self.is_up(id)).is_ok())
     }
 
-    /// Asks all other voters at once, until this node and those that say yes are a majority.
-    pub(crate) async fn majority_says<F>(&self, says: impl Fn(NodeId) -> F) -> bool
+    /// Asks all other voters concurrently. Returns `true` as soon as this node and those that agree
+    /// are a majority.
+    pub(crate) async fn majority_agrees<F>(&self, agrees: impl Fn(NodeId) -> F) -> bool
     where
         F: Future<Output = bool>,
     {
         let membership = self.membership().unwrap_or_default();
         let others = membership.voter_ids().filter(|id| *id != self.id);
-        let answers = others.map(|id| says(id).map(move |is_yes| is_yes.then_some(id)));
+        let answers = others.map(|id| agrees(id).map(move |is_yes| is_yes.then_some(id)));
         let mut answers: FuturesUnordered<_> = answers.collect();
-        let mut ayes = vec![self.id];
-        while check_majority(&membership, None, |id| ayes.contains(&id)).is_err() {
+        let mut agreed = vec![self.id];
+        while check_majority(&membership, None, |id| agreed.contains(&id)).is_err() {
             match answers.next().await {
-                Some(answer) => ayes.extend(answer),
+                Some(Some(id)) => agreed.push(id),
+                Some(None) => {}
                 None => return false,
             }
         }
@@ -208,7 +216,7 @@ impl Links {
     ///
     /// Otherwise it must not take part in an election. If it replaces a node that has lost its
     /// disk, it first gets a snapshot and older entries, in which its predecessor has the same id.
-    /// If that was the only voter then, this node would take itself for a majority.
+    /// If that was the only voter then, this node would consider itself a majority.
     pub(crate) fn is_member(&self) -> bool {
         let member = self.member(self.id);
         member.is_some_and(|member| member.incarnation == self.dialer.identity().incarnation)
@@ -242,8 +250,8 @@ impl Links {
 
     /// Reconnects to a node at once, because it has connected to this one.
     pub(crate) fn hint_reachable(&self, id: NodeId) {
-        for ((of, _), (_, calls)) in self.open.lock().iter() {
-            if *of == id {
+        for ((peer, _), (_, calls)) in self.open.lock().iter() {
+            if *peer == id {
                 calls.hint_reachable();
             }
         }
@@ -260,31 +268,31 @@ impl Links {
         Some(self.calls(id, &member, wire::WORK))
     }
 
-    /// Sends a question to a member, and waits for the answer for `within` and the timeout margin. `kind` is
-    /// one of those in [`wire`].
+    /// Sends a request to a member, and waits for the response for `within` plus the link margin.
+    /// `kind` is one of those in [`wire`].
     pub(crate) async fn ask<T: DeserializeOwned>(
         &self,
         id: NodeId,
         kind: u8,
-        question: &impl Serialize,
+        request: &impl Serialize,
         within: Duration,
     ) -> Result<T, CallError> {
         let within = within + self.health.link_margin();
-        self.ask_holding(id, kind, question, within, None).await
+        self.ask_holding(id, kind, request, within, None).await
     }
 
-    /// As [`Self::ask`], with [`Calls::call_holding`] and without the timeout margin.
+    /// As [`Self::ask`], with [`Calls::call_holding`] and without the link margin.
     pub(crate) async fn ask_holding<T: DeserializeOwned>(
         &self,
         id: NodeId,
         kind: u8,
-        question: &impl Serialize,
+        request: &impl Serialize,
         within: Duration,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<T, CallError> {
         let calls = self.work(id);
         let calls = calls.ok_or(CallError::Refused(Rejection::NotAMember(id)))?;
-        let body = wire::encode(question);
+        let body = wire::encode(request);
         let answer = calls.call_holding(kind, body, within, permit).await?;
         wire::decode(&answer).map_err(CallError::Remote)
     }
@@ -316,7 +324,7 @@ impl Links {
         newest.membership().get_node(&node).cloned()
     }
 
-    /// The connection for urgent calls to a member. If it is down, it is tried at once.
+    /// The connection for urgent calls to a member. If it is down, it reconnects at once.
     pub(crate) fn control(&self, id: NodeId) -> Option<Calls> {
         let calls = self.calls(id, &self.member(id)?, wire::CONTROL);
         if matches!(*calls.link().borrow(), Link::Down { .. }) {
@@ -326,7 +334,7 @@ impl Links {
     }
 
     /// Waits until the process of a member has ended.
-    pub(crate) async fn end_of(&self, id: NodeId) {
+    pub(crate) async fn wait_for_exit(&self, id: NodeId) {
         let ended = CallError::NotListening;
         let has_ended = |link: &Link| matches!(link, Link::Down { why, .. } if *why == ended);
         if let Some(calls) = self.control(id)
@@ -348,16 +356,16 @@ impl Links {
         }
     }
 
-    /// How another member is. Every question whether a node is alive is answered from this.
+    /// The state of another member. All checks of whether a node is alive use this.
     pub(crate) fn peer(&self, id: NodeId) -> PeerState {
-        match (self.failure(id, wire::CONTROL), self.health.answer(id)) {
+        match (self.failure(id, wire::CONTROL), self.health.recent_pong(id)) {
             (Some((why, since)), _) => PeerState::Down { why, since },
             (None, Some(pong)) => PeerState::Up(pong),
             (None, None) => PeerState::Silent,
         }
     }
 
-    /// Whether this is the own node, or a member that is [up](PeerState::Up).
+    /// Whether `id` is this node, or a member that is [up](PeerState::Up).
     pub(crate) fn is_up(&self, id: NodeId) -> bool {
         id == self.id || self.peer(id).pong().is_some()
     }
@@ -368,6 +376,14 @@ impl Links {
         membership.map_or_else(Vec::new, |membership| {
             membership.membership().voter_ids().collect()
         })
+    }
+}
+
+impl Role {
+    /// Whether this node is a ready leader, and a majority of the voters is up. Without a majority,
+    /// openraft still reports a leader, but that leader cannot commit anything.
+    pub(in crate::consensus) fn leads_majority(&self, links: &Links) -> bool {
+        self.is_ready_leader && links.has_majority()
     }
 }
 

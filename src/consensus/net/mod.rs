@@ -1,4 +1,4 @@
-//! The other members: how they are, and the connections to them.
+//! The other members: their health, and the connections to them.
 
 pub(super) mod health;
 pub(super) mod pace;

@@ -6,9 +6,9 @@
 //! contains the same information.
 //!
 //! **Solution:** after a log stream has sent entries, it asks openraft for more only when the log
-//! has grown, or after [`QUIET`]. It asks at once if clients of the other node are waiting for the
-//! commit: a node needs commits without delay for some time after it has forwarded a command, and
-//! for one commit after a linearizable read.
+//! has grown, or after [`DELAY_MAX`]. It asks at once if clients of the other node are waiting for
+//! the commit: a node needs commits without delay for some time after it has forwarded a command,
+//! and for one commit after a linearizable read.
 //!
 //! Entries, heartbeats and votes are never delayed, and every request of openraft is sent.
 
@@ -27,7 +27,7 @@ use crate::clock;
 use crate::consensus::raft::Types;
 
 /// The longest delay of a commit for a node without waiting clients.
-const QUIET: Duration = Duration::from_millis(20);
+const DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// How long a node needs commits without delay after it has forwarded a command. This is longer
 /// than a node keeps a waiting request open.
@@ -60,11 +60,12 @@ impl CommitInterest {
     /// Whether the node needs the next commit without delay. This ends the effect of
     /// [`Self::need_next`].
     fn take_need(&self) -> bool {
-        self.once.swap(false, Ordering::AcqRel)
-            || self
-                .until
-                .lock()
-                .is_some_and(|until| clock::instant() < until)
+        let needs_next = self.once.swap(false, Ordering::AcqRel);
+        if needs_next {
+            return true;
+        }
+        let until = self.until.lock();
+        until.is_some_and(|until| clock::instant() < until)
     }
 }
 
@@ -77,7 +78,7 @@ pub(crate) struct Pace {
     /// The index after the last entry that was sent.
     sent_end: u64,
     /// Until when to wait if nothing happens. `None` if there is no need to wait.
-    quiet_until: Option<Instant>,
+    delay_until: Option<Instant>,
 }
 
 impl Pace {
@@ -86,16 +87,16 @@ impl Pace {
             end,
             commit_interest,
             sent_end: 0,
-            quiet_until: None,
+            delay_until: None,
         }
     }
 
     /// Must be called for each request that is sent.
     pub(crate) fn sent(&mut self, request: &AppendEntriesRequest<Types>) {
-        self.quiet_until = match request.entries.last() {
+        self.delay_until = match request.entries.last() {
             Some(last) => {
                 self.sent_end = last.index() + 1;
-                Some(clock::instant() + QUIET)
+                Some(clock::instant() + DELAY_MAX)
             }
             None => None,
         };
@@ -103,14 +104,14 @@ impl Pace {
 
     /// Waits until openraft should be asked for more. Cancellation-safe.
     pub(crate) async fn ready(&mut self) {
-        while let Some(until) = self.quiet_until {
+        while let Some(until) = self.delay_until {
             if *self.end.borrow_and_update() > self.sent_end {
                 break;
             }
             if self.commit_interest.take_need() {
                 // `take_need` may return `true` only once, so remember it in case this future is
                 // dropped.
-                self.quiet_until = None;
+                self.delay_until = None;
                 // Let this node apply the entry and respond to its callers first, because that
                 // takes less time than sending a message.
                 yield_now().await;
@@ -123,7 +124,7 @@ impl Pace {
                 () = sleep_until(until.into()) => break,
             }
         }
-        self.quiet_until = None;
+        self.delay_until = None;
     }
 }
 

@@ -8,9 +8,9 @@
 //! in the same order. There is no task between openraft's replication and the socket. After any
 //! error, the stream is closed, because late replies could be mistaken for those to newer requests.
 //!
-//! **If a node is down**, only its connection for calls tries to reconnect, with growing pauses.
-//! The log stream waits until that connection is open, and then continues at once. This also
-//! prevents openraft from retrying in a busy loop.
+//! **If a node is down**, only its connection for calls tries to reconnect, with backoff. The log
+//! stream waits until that connection is open, and then continues at once. This also prevents
+//! openraft from retrying in a busy loop.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -50,7 +50,7 @@ const IN_FLIGHT_MAX: usize = 64;
 const DOWN_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// How long openraft waits before it opens a log stream again.
-const LOG_PAUSE: Duration = Duration::from_millis(25);
+const LOG_RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 /// How long openraft waits before it sends a snapshot again. Both nodes log each failure, and the
 /// cause may be a full disk.
@@ -89,22 +89,27 @@ pub(crate) struct Peer {
     /// `Sync`, which openraft requires.
     idle: Mutex<Option<FrameStream>>,
     log_end: watch::Receiver<u64>,
-    patience: Patience,
+    reply_timeout: ReplyTimeout,
 }
 
-/// How long to wait for a reply on the log stream, if it has grown, and until when that applies.
+/// The adaptive timeout for a reply on the log stream.
 #[derive(Debug, Default)]
-struct Patience(Option<(Duration, Instant)>);
+struct ReplyTimeout {
+    /// A value that replaces [`REPLY_TIMEOUT`], and until when it applies.
+    grown: Option<(Duration, Instant)>,
+}
 
-impl Patience {
+impl ReplyTimeout {
     fn length(&self) -> Duration {
-        let grown = self.0.filter(|(_, until)| clock::now() < *until);
-        grown.map_or(REPLY_TIMEOUT, |(length, _)| length)
+        match self.grown {
+            Some((length, until)) if clock::now() < until => length,
+            _ => REPLY_TIMEOUT,
+        }
     }
 
     fn grow(&mut self) {
         let length = REPLY_TIMEOUT_MAX.min(self.length() * 2);
-        self.0 = Some((length, clock::now() + GROWN_FOR));
+        self.grown = Some((length, clock::now() + GROWN_FOR));
     }
 }
 
@@ -117,7 +122,7 @@ impl Peers {
             control: self.links.calls(id, member, wire::CONTROL),
             idle: Mutex::new(None),
             log_end: self.log_end.clone(),
-            patience: Patience::default(),
+            reply_timeout: ReplyTimeout::default(),
         }
     }
 }
@@ -182,7 +187,7 @@ impl Peer {
             stream: Some(stream),
             in_flight: 0,
             reply_by: clock::now(),
-            patience: &mut self.patience,
+            reply_timeout: &mut self.reply_timeout,
             links: &self.links,
             to: self.target.id,
             idle: self.idle.get_mut(),
@@ -228,7 +233,7 @@ impl RaftNetworkV2<Types> for Peer {
     /// waits for the node. Heartbeats have no such pause.
     fn backoff(&self) -> Option<Backoff> {
         let pause = match self.lane {
-            Lane::Log => LOG_PAUSE,
+            Lane::Log => LOG_RETRY_PAUSE,
             Lane::Control => SNAPSHOT_RETRY_PAUSE,
         };
         Some(Backoff::new(std::iter::repeat(pause)))
@@ -292,7 +297,7 @@ struct Pipeline<'s, S> {
     in_flight: usize,
     /// The deadline of the next reply, if a request is in flight. After that, the stream is closed.
     reply_by: Instant,
-    patience: &'s mut Patience,
+    reply_timeout: &'s mut ReplyTimeout,
     links: &'s Links,
     to: NodeId,
     /// Receives the stream when all requests have replies.
@@ -307,26 +312,26 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
                 *self.idle = Some(stream);
                 return None;
             }
-            let more = self.in_flight < IN_FLIGHT_MAX;
+            let can_send = self.in_flight < IN_FLIGHT_MAX;
             let FrameStream { sender, receiver } = &mut stream;
             tokio::select! {
                 biased;
                 frame = receive(receiver, (self.in_flight > 0).then_some(self.reply_by)) => {
                     let is_late = self.in_flight > 0 && clock::now() >= self.reply_by;
                     if is_late && frame.is_err() && self.links.is_up(self.to) {
-                        self.patience.grow();
+                        self.reply_timeout.grow();
                     }
                     let appended = frame.and_then(|frame| decode_reply(&frame));
                     self.in_flight = self.in_flight.saturating_sub(1);
-                    self.reply_by = clock::now() + self.patience.length();
+                    self.reply_by = clock::now() + self.reply_timeout.length();
                     // After a rejection, the peer closes the stream and ignores later requests.
                     if matches!(appended, Ok(Ok(_))) {
                         self.stream = Some(stream);
                     }
                     return Some((appended, self));
                 }
-                Some(request) = next_of(&mut self.input, &mut self.pace),
-                    if more && self.input.is_some() =>
+                Some(request) = next_request(&mut self.input, &mut self.pace),
+                    if can_send && self.input.is_some() =>
                 {
                     let Some(request) = request else {
                         self.input = None;
@@ -344,7 +349,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
                         return Some((Err(unreachable(error)), self));
                     }
                     if self.in_flight == 0 {
-                        self.reply_by = clock::now() + self.patience.length();
+                        self.reply_by = clock::now() + self.reply_timeout.length();
                     }
                     self.in_flight += 1;
                 }
@@ -355,7 +360,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
 
 /// Returns the next request of openraft, after the delay that [`Pace`] may require. Returns
 /// `Some(None)` at the end of the input.
-async fn next_of<S: Stream + Unpin>(
+async fn next_request<S: Stream + Unpin>(
     input: &mut Option<S>,
     pace: &mut Pace,
 ) -> Option<Option<S::Item>> {
@@ -409,7 +414,7 @@ mod tests {
     async fn closed_after(
         requests: impl Stream<Item = AppendEntriesRequest<Types>> + Send + 'static,
         links: &Links,
-        patience: &mut Patience,
+        reply_timeout: &mut ReplyTimeout,
     ) -> Duration {
         let (near, _silent) = tokio::io::duplex(1 << 20);
         let limits = PeerLimits::default();
@@ -424,7 +429,7 @@ mod tests {
             )),
             in_flight: 0,
             reply_by: clock::now(),
-            patience,
+            reply_timeout,
             links,
             to: 2,
             idle: &mut None,
@@ -441,22 +446,22 @@ mod tests {
             sleep(REPLY_TIMEOUT / 2).await;
             Some((request(0..0), ()))
         });
-        let closed_after = closed_after(requests, &links(), &mut Patience::default()).await;
+        let closed_after = closed_after(requests, &links(), &mut ReplyTimeout::default()).await;
         assert!(closed_after < 2 * REPLY_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn member_that_is_alive_gets_more_time_for_a_while() {
         let links = links();
-        let mut patience = Patience::default();
+        let mut reply_timeout = ReplyTimeout::default();
         let mut waited = async || {
             let requests = stream::iter([request(0..1)]).chain(stream::pending());
-            let waited = closed_after(requests, &links, &mut patience).await;
+            let waited = closed_after(requests, &links, &mut reply_timeout).await;
             waited.as_secs()
         };
         assert_eq!([waited().await, waited().await], [3, 3]);
         let now = clock::instant();
-        links.health.answered(2, wire::Pong::default(), now);
+        links.health.record_pong(2, wire::Pong::default(), now);
         assert_eq!([waited().await, waited().await, waited().await], [3, 6, 12]);
         sleep(GROWN_FOR).await;
         assert_eq!(waited().await, 3);
@@ -466,10 +471,12 @@ mod tests {
     async fn stream_to_a_member_that_lags_too_far_is_closed_at_once() {
         for (first_sendable, is_at_once) in [(4, false), (5, true)] {
             let links = links();
-            let patience = &mut Patience::default();
-            (links.first_sendable).store(first_sendable, Ordering::Relaxed);
+            let reply_timeout = &mut ReplyTimeout::default();
+            links
+                .first_sendable
+                .store(first_sendable, Ordering::Relaxed);
             let requests = stream::iter([request(4..6)]).chain(stream::pending());
-            let waited = closed_after(requests, &links, patience).await;
+            let waited = closed_after(requests, &links, reply_timeout).await;
             assert_eq!(waited < REPLY_TIMEOUT, is_at_once);
         }
     }

@@ -23,10 +23,10 @@ use crate::network::{Dialer, FrameStream, Target};
 use crate::storage::offload::offload;
 use crate::storage::snapshots::{IncomingSnapshot, SnapshotName};
 
-/// The time limit for each message of a transfer, for example a chunk.
+/// The timeout for each message of a transfer, for example a chunk.
 const STEP_WITHIN: Duration = Duration::from_secs(10);
 
-/// The time limit for checking and installing the complete file.
+/// The timeout for checking and installing the complete file.
 const INSTALL_WITHIN: Duration = Duration::from_secs(120);
 
 /// The description of the offered snapshot.
@@ -89,7 +89,7 @@ pub(crate) async fn receive(
     store: &SnapshotStore,
     mut stream: FrameStream,
 ) -> Result<(), String> {
-    let offer = transfer::offered(&mut stream, STEP_WITHIN).await;
+    let offer = transfer::receive_offer(&mut stream, STEP_WITHIN).await;
     let offer = offer.map_err(text)?;
     let installed = install(raft, role, store, &mut stream, &offer).await;
     let verdict: Result<Bytes, String> = match &installed {

@@ -26,12 +26,12 @@ use tokio::time::{sleep_until, timeout, timeout_at};
 
 use crate::clock;
 use crate::consensus::replica::{Replica, ReplicaInner};
-use crate::consensus::role::{PAUSE_MIN, wait_for_new_leader};
+use crate::consensus::role::{BACKOFF_MIN, wait_for_new_leader};
 use crate::consensus::status::ProposeError;
 use crate::consensus::wire::{self, ReadPoint};
 use crate::planted::{self, Plant};
 
-/// The time limit of a round. After a failed round, the next may find another leader.
+/// The timeout of a round. After a failed round, the next may find another leader.
 const ROUND_WITHIN: Duration = Duration::from_millis(500);
 /// If a round takes longer than this, the next one does not wait for it.
 const ROUND_GAP: Duration = Duration::from_millis(5);
@@ -44,7 +44,7 @@ impl Replica {
         let inner = &self.inner;
         let deadline = clock::now() + within + inner.links.health.link_margin();
         let mut role = self.role();
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF_MIN;
         loop {
             let known = role.borrow_and_update().clone();
             if !known.reaches_quorum {
@@ -62,7 +62,7 @@ impl Replica {
             if clock::now() >= deadline {
                 return Err(inner.unready());
             }
-            pause = wait_for_new_leader(&mut role, &known, pause, deadline).await;
+            backoff = wait_for_new_leader(&mut role, &known, backoff, deadline).await;
         }
     }
 }
@@ -95,6 +95,7 @@ impl ReplicaInner {
         }
     }
 
+    /// Runs one round, and sends its result to these reads.
     async fn confirm(&self, reads: Vec<oneshot::Sender<Option<ReadPoint>>>) {
         if reads.is_empty() {
             return;
@@ -135,7 +136,7 @@ impl ReplicaInner {
         let linearizer = linearizer.await.ok()?;
         let read = linearizer.read_log_id();
         let term = read.committed_leader_id().term;
-        if !self.still_leads(term).await {
+        if !self.confirm_leadership(term).await {
             return None;
         }
         let now = clock.now(term)?;
@@ -145,8 +146,8 @@ impl ReplicaInner {
 
     /// Whether a majority has not voted in a later term than `term`. Then no leader of a later term
     /// had been elected when this was called.
-    async fn still_leads(&self, term: u64) -> bool {
+    async fn confirm_leadership(&self, term: u64) -> bool {
         let accepts = async |voter| self.ping(voter).await.is_some_and(|it| it.term <= term);
-        self.stored_term() <= term && self.links.majority_says(accepts).await
+        self.stored_term() <= term && self.links.majority_agrees(accepts).await
     }
 }

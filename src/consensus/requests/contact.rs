@@ -1,10 +1,10 @@
-//! Checks whether this node still learns what happens in the cluster, and sets [`Role::reaches_quorum`].
+//! Checks whether this node can still reach a quorum, and sets [`Role::reaches_quorum`].
 //!
-//! A leader that has lost its links to the other nodes remains the leader for openraft. It would
-//! keep from its clients what the cluster has decided in the meantime. So each node regularly asks
-//! for a read barrier. If none succeeds for a while, the node is out of touch: it answers the
-//! calls that wait, ends its streams, refuses new ones, and names no leader. Its clients can then
-//! continue at another node.
+//! A leader that has lost its links to the other nodes remains the leader for openraft. Its clients
+//! would not see what the cluster has committed in the meantime. So each node regularly runs a read
+//! barrier. If none succeeds for a while, the node assumes that it cannot reach a quorum: it fails
+//! pending requests, ends its streams, refuses new ones, and reports no leader. Its clients can
+//! then continue at another node.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -27,8 +27,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const CURRENT_FOR_MIN: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Waits until the others can count on this node, so that one of them may stop. The error says
-    /// why they cannot.
+    /// Waits until this node is a voter that the other voters can reach, so that one of them may
+    /// stop. The error says what is missing.
     ///
     /// That this node reaches them is not enough: after a restart, their DNS caches may still have
     /// its old address.
@@ -46,32 +46,36 @@ impl Replica {
 }
 
 impl ReplicaInner {
-    /// Checks that this is a voter which the leader reaches, and so does each possible next leader.
-    /// A voter that reaches no majority does not count, or it would make all others unready.
+    /// Checks that this node is a voter, and that the leader and each possible next leader reach
+    /// it. A voter that reaches no majority does not count, or it would make all others unready.
     fn check_reachable(&self) -> Result<(), String> {
-        let (id, role, voters) = (self.id, self.role.borrow().clone(), self.links.voters());
+        let id = self.id;
+        let role = self.role.borrow().clone();
+        let voters = self.links.voters();
         if !self.links.is_member() || !voters.contains(&id) {
             return Err(format!("node {id} is not a voter"));
         }
         let health = &self.links.health;
-        let misses_this_node = |other: &NodeId| {
-            let leads = role.leader == Some(*other);
+        let cannot_reach_this_node = |other: &NodeId| {
+            let is_known_leader = role.leader == Some(*other);
             match self.links.peer(*other).pong() {
-                Some(pong) => !pong.reaches_caller && (leads || pong.can_lead),
-                None => leads || health.tick() < SILENT_TICKS,
+                Some(pong) => !pong.reaches_caller && (is_known_leader || pong.can_lead),
+                None => is_known_leader || health.tick() < SILENT_TICKS,
             }
         };
         let mut others = voters.into_iter().filter(|other| *other != id);
-        match others.find(misses_this_node).filter(|_| !role.leads) {
-            None => Ok(()),
-            Some(other) => Err(format!(
+        if let Some(other) = others.find(cannot_reach_this_node)
+            && !role.is_ready_leader
+        {
+            return Err(format!(
                 "node {other} does not reach node {id} at its peer address"
-            )),
+            ));
         }
+        Ok(())
     }
 
-    /// Checks the contact until the replica stops. [`Self::watch_role`] owns `role`, and drops it
-    /// when openraft has stopped.
+    /// Runs the periodic read barriers until the replica stops. [`Self::watch_role`] owns `role`,
+    /// and drops it when openraft has stopped.
     pub(crate) async fn check_contact(self: Arc<Self>, role: Weak<watch::Sender<Role>>) {
         let election = Duration::from_millis(2 * self.settings.election_ms);
         let current_for = CURRENT_FOR_MIN.max(election);
@@ -79,51 +83,53 @@ impl ReplicaInner {
         let mut roles = self.role.clone();
         let mut next_at = clock::now();
         let mut failing_until = None;
+        let identity = self.links.dialer.identity();
         // While the cluster is being created, clients cannot miss an event, so calls may wait for
         // the first leader.
-        let mut is_in_cluster = self
-            .links
-            .dialer
-            .identity()
-            .cluster_incarnation
-            .get()
-            .is_some();
+        let mut is_in_cluster = identity.cluster_incarnation.get().is_some();
         while roles.has_changed().is_ok() {
             let asked_at = clock::now();
-            // A pause of this node counts, because its clients have been waiting for news. But
-            // afterwards, the node gets a chance to catch up.
+            // The time in which this process was paused counts towards the limit, because its
+            // clients have been waiting for events. But afterwards, the node gets a chance to catch
+            // up.
             let fails_at =
                 *failing_until.get_or_insert_with(|| (next_at + limit).max(asked_at + INTERVAL));
-            // A node that is out of touch has no clients to tell, so it can wait for a slow answer.
-            let ends_at = match roles.borrow().reaches_quorum {
-                true => fails_at.max(asked_at + INTERVAL),
-                false => self.deadline(limit),
+            // A node that cannot reach a quorum has already sent its clients elsewhere, so it can
+            // wait for a slow answer.
+            let ends_at = if roles.borrow().reaches_quorum {
+                fails_at.max(asked_at + INTERVAL)
+            } else {
+                self.deadline(limit)
             };
             let in_time = timeout_at(ends_at, self.catch_up());
-            let is_reached = in_time.await.unwrap_or(false);
-            if is_reached {
+            let has_caught_up = in_time.await.unwrap_or(false);
+            if has_caught_up {
                 // The next barrier takes two round trips.
                 let leader = roles.borrow().leader;
                 let trip = leader.and_then(|leader| self.links.health.round_trip(leader));
-                let next_takes = trip.unwrap_or_default().median * 2;
-                *self.current_until.lock() = Some(asked_at + current_for + next_takes);
+                let barrier_time = trip.unwrap_or_default().median * 2;
+                *self.current_until.lock() = Some(asked_at + current_for + barrier_time);
             }
-            if is_reached || !is_in_cluster {
+            if has_caught_up || !is_in_cluster {
                 failing_until = None;
             }
-            is_in_cluster |= roles.borrow().leader.is_some();
+            if roles.borrow().leader.is_some() {
+                is_in_cluster = true;
+            }
             if let Some(role) = role.upgrade()
-                && (is_reached || (is_in_cluster && clock::now() >= fails_at))
+                && (has_caught_up || (is_in_cluster && clock::now() >= fails_at))
             {
-                let reaches_quorum = is_reached || planted::is(Plant::KeepsClients);
+                let reaches_quorum = has_caught_up || planted::is(Plant::KeepsClients);
                 role.send_if_modified(|role| {
-                    std::mem::replace(&mut role.reaches_quorum, reaches_quorum) != reaches_quorum
+                    let differs = role.reaches_quorum != reaches_quorum;
+                    role.reaches_quorum = reaches_quorum;
+                    differs
                 });
             }
             let known = roles.borrow_and_update().clone();
             next_at = asked_at + INTERVAL;
-            if is_reached {
-                sleep_until(next_at).await
+            if has_caught_up {
+                sleep_until(next_at).await;
             } else {
                 // A new leader is asked at once.
                 wait_for_new_leader(&mut roles, &known, INTERVAL, next_at).await;

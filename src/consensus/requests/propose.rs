@@ -5,9 +5,10 @@
 //! with a request id is then sent to the next leader, because the state machine returns the first
 //! outcome for a known id. A command without one fails as indeterminate.
 //!
-//! All forwarded commands share one connection. So a follower sends only as many of one access
-//! token as the log can take until their replies arrive. More would only wait at the leader, and
-//! delay the commands of other tokens on their way there.
+//! All forwarded commands share one connection. So each access token has a flow control window: a
+//! follower keeps only as many of its commands in flight as the log can take until their replies
+//! arrive. More would only wait at the leader, and delay the commands of other tokens on their way
+//! there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,14 +20,14 @@ use tokio::time::{Instant, sleep_until};
 use crate::consensus::batching::batcher::Failure;
 use crate::consensus::batching::queue::{ENTRY_COST, Scheduling};
 use crate::consensus::log::applier::Progress;
-use crate::consensus::replica::{Replica, ReplicaInner};
-use crate::consensus::role::{PAUSE_MIN, wait_for_new_leader};
+use crate::consensus::replica::{Replica, ReplicaInner, WindowKey};
+use crate::consensus::role::{BACKOFF_MIN, wait_for_new_leader};
 use crate::consensus::status::{ProposeError, Role};
 use crate::consensus::wire;
 use crate::{clock, trace};
 
-/// The cost of the commands of one token that can be on their way: two full entries, for the round
-/// trip of the commit and for that of the call.
+/// The total cost of the commands in flight in one window: two full entries for the round trip of
+/// the commit, and two for that of the call.
 const WINDOW: u32 = 4 * ENTRY_COST;
 
 impl Replica {
@@ -48,7 +49,7 @@ impl Replica {
         let deadline = inner.deadline(within);
         let mut role = self.role();
         let mut in_doubt = false;
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF_MIN;
         loop {
             let known = role.borrow_and_update().clone();
             match inner.attempt(&known, token_id, &command, deadline).await {
@@ -62,15 +63,18 @@ impl Replica {
                 Err(Failure::Unknown) => in_doubt = true,
             }
             let stopped = role.has_changed().is_err();
-            let hopeless = clock::now() >= deadline || !role.borrow().reaches_quorum;
-            if stopped || hopeless || (in_doubt && command.request.is_none()) {
-                return Err(match (in_doubt, stopped) {
-                    (true, _) => ProposeError::Indeterminate,
-                    (false, true) => ProposeError::Stopped,
-                    (false, false) => inner.unready(),
-                });
+            let gives_up = clock::now() >= deadline || !role.borrow().reaches_quorum;
+            if stopped || gives_up || (in_doubt && command.request.is_none()) {
+                let error = if in_doubt {
+                    ProposeError::Indeterminate
+                } else if stopped {
+                    ProposeError::Stopped
+                } else {
+                    inner.unready()
+                };
+                return Err(error);
             }
-            pause = wait_for_new_leader(&mut role, &known, pause, deadline).await;
+            backoff = wait_for_new_leader(&mut role, &known, backoff, deadline).await;
         }
     }
 
@@ -92,8 +96,10 @@ impl ReplicaInner {
         deadline: Instant,
     ) -> Result<Reply, Failure> {
         let scheduling = Scheduling::of(token_id, command, &self.applied.machine);
+        if !role.reaches_quorum {
+            return Err(Failure::NoEffect);
+        }
         match role.leader {
-            _ if !role.reaches_quorum => Err(Failure::NoEffect),
             None => Err(Failure::NoEffect),
             Some(leader) if leader == self.id => {
                 self.batcher
@@ -105,16 +111,16 @@ impl ReplicaInner {
                 let mut changed = std::pin::pin!(async {
                     drop(roles.wait_for(|now| now != role).await);
                 });
-                let room = tokio::select! {
+                let permit = tokio::select! {
                     biased;
-                    room = self.room(leader, scheduling) => room,
+                    permit = self.reserve_window(leader, scheduling) => permit,
                     () = &mut changed => return Err(Failure::NoEffect),
                     () = sleep_until(deadline) => return Err(Failure::NoEffect),
                 };
                 let within = deadline - clock::now();
                 let reply = tokio::select! {
                     biased;
-                    reply = self.forward(leader, token_id, command, room, within) => reply?,
+                    reply = self.forward(leader, token_id, command, permit, within) => reply?,
                     () = changed => return Err(Failure::Unknown),
                 };
                 // The caller may read from this node next, and must see its own write.
@@ -128,17 +134,21 @@ impl ReplicaInner {
     }
 
     /// Waits until a command can be forwarded.
-    async fn room(&self, leader: NodeId, scheduling: Scheduling) -> OwnedSemaphorePermit {
-        let key = (leader, scheduling.token_id, scheduling.is_high_priority);
+    async fn reserve_window(&self, leader: NodeId, scheduling: Scheduling) -> OwnedSemaphorePermit {
+        let key = WindowKey {
+            leader,
+            token_id: scheduling.token_id,
+            is_high_priority: scheduling.is_high_priority,
+        };
         let new = || Arc::new(Semaphore::new(WINDOW as usize));
-        let window = Arc::clone(self.windows.lock().entry(key).or_insert_with(new));
+        let window = Arc::clone(self.forward_windows.lock().entry(key).or_insert_with(new));
         let cost = scheduling.cost.min(WINDOW);
         // `acquire` can yield although there is room, and a later command could then go first.
-        if let Ok(room) = Arc::clone(&window).try_acquire_many_owned(cost) {
-            return room;
+        if let Ok(permit) = Arc::clone(&window).try_acquire_many_owned(cost) {
+            return permit;
         }
-        let room = window.acquire_many_owned(cost).await;
-        room.expect("the semaphore is never closed")
+        let permit = window.acquire_many_owned(cost).await;
+        permit.expect("the semaphore is never closed")
     }
 
     /// Sends a command to the leader, and waits until it is committed.
@@ -147,12 +157,12 @@ impl ReplicaInner {
         leader: NodeId,
         token_id: TokenId,
         command: &Command,
-        room: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         within: Duration,
     ) -> Result<Reply, Failure> {
         let proposal = (trace::current(), token_id, command);
         let links = &self.links;
-        let reply = links.ask_holding(leader, wire::PROPOSE, &proposal, within, Some(room));
+        let reply = links.ask_holding(leader, wire::PROPOSE, &proposal, within, Some(permit));
         reply.await.unwrap_or_else(|error| {
             if error.may_have_been_served() {
                 Err(Failure::Unknown)
@@ -163,7 +173,7 @@ impl ReplicaInner {
     }
 
     /// Waits until this node has applied enough entries for `reached` to return `true`. Gives up at
-    /// the deadline, or if the node is out of touch.
+    /// the deadline, or if the node cannot reach a quorum.
     pub(crate) async fn wait_progress(
         &self,
         deadline: Instant,

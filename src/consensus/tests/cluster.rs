@@ -236,7 +236,7 @@ impl Cluster {
                 .values()
                 .map(|replica| (replica.id(), replica.role().borrow().clone()))
                 .collect();
-            let (leader, _) = roles.iter().find(|(_, role)| role.leads)?;
+            let (leader, _) = roles.iter().find(|(_, role)| role.is_ready_leader)?;
             let agreed = roles.iter().all(|(_, role)| role.leader == Some(*leader));
             agreed.then_some(*leader)
         })
@@ -290,7 +290,7 @@ pub(super) fn request(replica: &Replica, op: Op) -> Command {
     }
 }
 
-/// Sends an operation, and repeats it with the same request id until there is a reply.
+/// Sends an operation, and retries it with the same request id until there is a reply.
 pub(super) async fn send(replica: &Replica, op: Op) -> Reply {
     let command = request(replica, op);
     let started = clock::instant();

@@ -86,7 +86,10 @@ async fn node_with_data_from_before_a_recovery_cannot_join() {
     recover(&cluster, 1);
     cluster.start(1).await;
     let recovered = &cluster.nodes[&1];
-    eventually("a leader", || recovered.role().borrow().leads.then_some(())).await;
+    eventually("a leader", || {
+        recovered.role().borrow().is_ready_leader.then_some(())
+    })
+    .await;
     let joined = recovered.join(2, "http://node-2".into(), peer(2)).await;
     let refused = joined.unwrap_err().to_string();
     assert!(refused.contains("recovered or restored"), "{refused}");

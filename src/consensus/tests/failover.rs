@@ -51,7 +51,9 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
         cluster.stop(leader).await;
         let stopped = clock::instant();
         cluster.leader().await;
-        quick += u32::from(stopped.elapsed().as_millis() < 2_000);
+        if stopped.elapsed().as_millis() < 2_000 {
+            quick += 1;
+        }
         cluster.start(leader).await;
         cluster.agree().await;
     }
@@ -181,7 +183,7 @@ async fn stopped_node_is_dialed_with_pauses() {
         number += 1;
     }
     let dialed = cluster.network.refused() - before;
-    // With pauses, there are some attempts a second. Without them, there would be thousands.
+    // With backoff, there are a few attempts a second. Without it, there would be thousands.
     let bound = 60 * (1 + since.elapsed().as_millis() / 1000);
     assert!(
         u128::from(dialed) < bound,

@@ -255,7 +255,8 @@ fn log_id() -> LogId {
 }
 
 fn meta() -> SnapshotMeta {
-    let [api, peer] = ["http://10.0.0.2:7420", "10.0.0.2:7421"].map(str::to_owned);
+    let api = "http://10.0.0.2:7420".to_owned();
+    let peer = "10.0.0.2:7421".to_owned();
     let member = Member {
         api: "http://10.0.0.1:7420".to_owned(),
         peer: "10.0.0.1:7421".to_owned(),

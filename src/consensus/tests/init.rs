@@ -131,6 +131,9 @@ async fn old_nodes_stop_when_they_meet_the_recovered_cluster() {
         assert!(fatal.reason.contains("recovered or restored"), "{fatal:?}");
     }
     let recovered = &cluster.nodes[&1];
-    eventually("a leader", || recovered.role().borrow().leads.then_some(())).await;
+    eventually("a leader", || {
+        recovered.role().borrow().is_ready_leader.then_some(())
+    })
+    .await;
     cluster.stop_all().await;
 }

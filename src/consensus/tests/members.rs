@@ -122,7 +122,8 @@ async fn node_that_does_not_support_the_next_entry_cannot_join() {
 #[tokio::test]
 async fn leader_does_not_use_the_feature_level_of_an_earlier_term() {
     let mut cluster = Cluster::three().await;
-    let (leader, next) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let next = cluster.follower().await;
     // As if this node had led before, when all members supported a level that they do not support
     // now.
     let applied = &cluster.nodes[&next].inner.applied;
@@ -184,12 +185,13 @@ async fn voter_cannot_be_removed_if_the_others_have_no_majority() {
 #[tokio::test]
 async fn change_without_a_majority_fails_at_once_and_has_no_effect() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
-    let (leader, down) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let down = cluster.follower().await;
     cluster.stop(down).await;
     let replica = &cluster.nodes[&leader];
     let members = replica.status().members.len();
     eventually("the leader notices that it has no majority", || {
-        (!replica.metrics().leads).then_some(())
+        (!replica.metrics().leads_majority).then_some(())
     })
     .await;
     let started_at = std::time::Instant::now();
@@ -223,7 +225,7 @@ async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_ef
     let removal = openraft::ChangeMembers::RemoveVoters([removed].into());
     let first = replica.inner.change_members(removal).await;
     let first = first.unwrap_err();
-    // The caller repeats its request.
+    // The caller retries its request.
     let second = replica.remove(removed).await.unwrap_err();
     for error in [first, second] {
         assert!(
@@ -292,14 +294,15 @@ async fn leadership_is_not_transferred_to_a_node_that_is_down() {
 #[tokio::test]
 async fn transfer_ends_early_if_the_next_leader_stops() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
-    let (leader, next) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let next = cluster.follower().await;
     let replica = cluster.nodes[&leader].clone();
     // Without openraft, the node cannot take over, but still accepts connections.
     let raft = cluster.nodes[&next].inner.raft.clone();
     raft.shutdown().await.unwrap();
     let (transferred, ()) = tokio::join!(replica.transfer(Some(next)), cluster.stop(next));
     let error = transferred.unwrap_err().to_string();
-    // The first one if the transfer had begun.
+    // The error is "has stopped" if the transfer had already begun.
     let is_early = error.contains("has stopped") || error.contains("cannot be reached");
     assert!(is_early, "{error}");
     cluster.stop_all().await;
@@ -416,7 +419,8 @@ impl PeerHandler for SilentNode {
 #[tokio::test]
 async fn join_is_indeterminate_if_the_leader_changes_halfway() {
     let mut cluster = Cluster::three().await;
-    let (leader, next) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let next = cluster.follower().await;
     let replica = &cluster.nodes[&leader];
     let session = open_session(replica, 60_000).await;
     // The log is short, so the new node lacks only a few entries. But it never confirms any, so it

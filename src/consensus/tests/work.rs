@@ -51,7 +51,8 @@ async fn only_one_of_many_clients_gets_the_lock() {
 #[tokio::test]
 async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_tokens() {
     let mut cluster = Cluster::three().await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let propose = async |node, token, op: Op| {
         let replica = &cluster.nodes[&node];
         let reply = replica.propose(TokenId::named(token), request(replica, op), 10 * TIMEOUT);
@@ -69,7 +70,7 @@ async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_
         max_hold_ms: None,
     });
     let mut backlog = [(); 20].map(|()| Box::pin(propose(follower, "a", large.clone())));
-    // These calls begin, and then rest. So the backlog stays, however fast the cluster is.
+    // These calls are polled only once for now. So the backlog stays, however fast the cluster is.
     for call in &mut backlog {
         assert_eq!(call.now_or_never(), None);
     }
@@ -186,7 +187,7 @@ async fn commands_and_reads_fail_without_a_majority() {
     let within = Duration::from_millis(300);
     assert!(replica.read_barrier(within).await.is_err());
     eventually("the leader notices the loss of its majority", || {
-        (!replica.metrics().leads).then_some(())
+        (!replica.metrics().leads_majority).then_some(())
     })
     .await;
     let close = Op::Close(Close::done(lockring_core::SessionId::from_bits(1)));

@@ -1,7 +1,7 @@
 //! Bounds of the fields, as JSON Schema keywords.
 //!
-//! JSON Schema counts characters, lockring counts bytes: a text with many non-ASCII characters can
-//! be too long although the schema allows it.
+//! JSON Schema counts characters, lockring counts bytes: a string with many non-ASCII characters
+//! can be too long although the schema allows it.
 
 use lockring_core::SLOTS;
 use lockring_core::limits::*;
@@ -24,7 +24,7 @@ const NUMBERS: Bounds = &[
     ("ChangeSlots.ranges.items.items", 0, SLOTS as u64 - 1),
 ];
 
-const TEXTS: Bounds = &[
+const STRINGS: Bounds = &[
     ("*.owner", 0, OWNER_BYTES_MAX as u64),
     ("*.value", 0, VALUE_BYTES_MAX as u64),
     ("LockRequest.lock", 1, LOCK_NAME_BYTES_MAX as u64),
@@ -66,15 +66,16 @@ pub(super) fn add(schemas: &mut Value) {
         };
         for (min, max, bounds) in [
             ("minimum", "maximum", NUMBERS),
-            ("minLength", "maxLength", TEXTS),
+            ("minLength", "maxLength", STRINGS),
             ("minItems", "maxItems", LISTS),
             ("minProperties", "maxProperties", MAPS),
         ] {
             for (field, lower, upper) in bounds {
                 let mut path = field.split('.');
-                let of = path.next().unwrap_or_default();
+                let schema_name = path.next().unwrap_or_default();
                 let first = path.clone().next().unwrap_or_default();
-                if (of == name || of == "*" && is_request) && fields.get(first).is_some() {
+                let applies = schema_name == name || (schema_name == "*" && is_request);
+                if applies && fields.get(first).is_some() {
                     let field = path.fold(&mut *fields, |value, key| &mut value[key]);
                     field[min] = json!(lower);
                     field[max] = json!(upper);

@@ -1,8 +1,8 @@
 //! The API as an OpenAPI document, and a page that shows it in a browser.
 //!
-//! Methods, paths and texts come from the attributes and comments of the handlers, the schemas from
-//! the wire types, and the bounds from `lockring_core::limits`. This module adds what requests have
-//! in common, and the examples in `examples.sh`.
+//! Methods, paths and descriptions come from the attributes and comments of the handlers, the
+//! schemas from the wire types, and the bounds from `lockring_core::limits`. This module adds what
+//! requests have in common, and the examples in `examples.sh`.
 
 mod bounds;
 mod examples;
@@ -65,11 +65,9 @@ pub(super) fn describe(mut operations: Vec<Operation>) -> Value {
         wire::TopOrder,
         wire::SessionEvent
     );
-    found.extend(
-        operations
-            .iter_mut()
-            .flat_map(|one| std::mem::take(&mut one.schemas)),
-    );
+    for operation in &mut operations {
+        found.append(&mut operation.schemas);
+    }
     let mut schemas = Map::new();
     for (name, schema) in found {
         let mut schema = json!(schema);
@@ -111,7 +109,7 @@ pub(super) fn describe(mut operations: Vec<Operation>) -> Value {
     })
 }
 
-/// Whether a schema is that of a name, an id or a number. These are shown where they are used.
+/// Whether a schema is that of a name, an id or a number. These are inlined where they are used.
 fn is_plain(schema: &Value) -> bool {
     let mut complex = ["properties", "enum", "oneOf", "allOf"].iter();
     complex.all(|key| schema.get(key).is_none())
@@ -120,11 +118,18 @@ fn is_plain(schema: &Value) -> bool {
 /// Replaces the references to plain schemas with these schemas.
 fn inline(value: &mut Value, plain: &Map<String, Value>) {
     let fields = match value {
-        Value::Array(rows) => return rows.iter_mut().for_each(|row| inline(row, plain)),
+        Value::Array(rows) => {
+            for row in rows {
+                inline(row, plain);
+            }
+            return;
+        }
         Value::Object(fields) => fields,
         _ => return,
     };
-    fields.values_mut().for_each(|field| inline(field, plain));
+    for field in fields.values_mut() {
+        inline(field, plain);
+    }
     let name = fields.get("$ref").and_then(Value::as_str);
     let name = name.and_then(|name| name.rsplit('/').next());
     if let Some(Value::Object(schema)) = name.and_then(|name| plain.get(name)) {
@@ -189,9 +194,9 @@ fn complete(call: &Operation, schemas: &Value) -> Value {
             ErrorCode::UnsupportedMediaType,
         ]);
     }
-    codes
-        .into_iter()
-        .for_each(|code| error_sets::add(&mut responses, code));
+    for code in codes {
+        error_sets::add(&mut responses, code);
+    }
     operation["responses"] = json!(responses);
     for (status, response) in operation["responses"].as_object_mut().into_iter().flatten() {
         if status.starts_with('2') {
@@ -348,9 +353,15 @@ mod tests {
                 if let Some(Value::String(to)) = fields.get("$ref") {
                     into.insert(to.clone());
                 }
-                fields.values().for_each(|field| references(field, into));
+                for field in fields.values() {
+                    references(field, into);
+                }
             }
-            Value::Array(rows) => rows.iter().for_each(|row| references(row, into)),
+            Value::Array(rows) => {
+                for row in rows {
+                    references(row, into);
+                }
+            }
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
         }
     }

@@ -42,12 +42,10 @@ pub(super) async fn ui() -> Success {
 /// Adds what is not part of the API: the page's files, and a redirect from `/` to the page.
 pub(super) fn add_files(router: Router<Api>) -> Router<Api> {
     let redirect = get(|| async { Redirect::temporary(route::UI) });
-    FILES
-        .into_iter()
-        .fold(router.route("/", redirect), |router, (path, kind, text)| {
-            router.route(
-                path,
-                get(move || async move { ([(CONTENT_TYPE, kind)], text) }),
-            )
-        })
+    let mut router = router.route("/", redirect);
+    for (path, content_type, text) in FILES {
+        let file = get(move || async move { ([(CONTENT_TYPE, content_type)], text) });
+        router = router.route(path, file);
+    }
+    router
 }

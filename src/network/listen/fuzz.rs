@@ -34,7 +34,7 @@ impl PeerHandler for Node {
 
     async fn stream(&self, _: ConnectedPeer, mut stream: FrameStream) {
         let within = Duration::from_secs(1);
-        if let Ok(offer) = transfer::offered(&mut stream, within).await {
+        if let Ok(offer) = transfer::receive_offer(&mut stream, within).await {
             let _ = transfer::receive(&mut stream, &offer, 0, &mut sink(), within).await;
         }
     }
@@ -48,7 +48,7 @@ pub fn connection(input: &[u8]) {
         let runtime = Builder::new_current_thread().enable_time().build();
         runtime.expect("a runtime without threads needs no resources")
     });
-    random::repeat_from(0);
+    random::set_seed(0);
     let identity = Arc::new(Identity::new("", 0, 0));
     let limits = PeerLimits::default();
     let shared = Arc::new(Shared {

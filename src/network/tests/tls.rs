@@ -23,7 +23,7 @@ impl Authority {
         }
     }
 
-    /// The TLS settings of a node. This ca has issued its certificate, which is valid for
+    /// The TLS settings of a node. This CA has issued its certificate, which is valid for
     /// the host `name`. The node accepts certificates that `trusted` has issued.
     fn node(&self, name: &str, trusted: &Self) -> Tcp {
         self.node_until(3000, name, trusted)

@@ -36,7 +36,7 @@ fn offer(source: &[u8]) -> Offer {
 
 /// Receives the rest of the source into `copy`, and accepts it.
 async fn receive(mut stream: FrameStream, copy: &mut Vec<u8>) -> Result<(), TransferError> {
-    let offer = transfer::offered(&mut stream, STEP).await?;
+    let offer = transfer::receive_offer(&mut stream, STEP).await?;
     assert_eq!(offer.description, "snapshot 7");
     let offset = copy.len() as u64;
     transfer::receive(&mut stream, &offer, offset, copy, STEP).await?;
@@ -134,7 +134,7 @@ async fn receiver_can_reject_an_offer() {
     let source = source();
     let (mut near, mut far) = connected();
     let refuse = async {
-        transfer::offered(&mut far, STEP).await.unwrap();
+        transfer::receive_offer(&mut far, STEP).await.unwrap();
         transfer::conclude(&mut far, Err("older than mine".into()), STEP)
             .await
             .unwrap();
@@ -151,7 +151,7 @@ async fn verdict_may_arrive_before_the_sender_waits_for_it() {
     let source = [7_u8];
     let (mut near, mut far) = connected();
     let accept = async {
-        transfer::offered(&mut far, STEP).await.unwrap();
+        transfer::receive_offer(&mut far, STEP).await.unwrap();
         // Requests the source from offset 0, and accepts it at once.
         let resume = Frame::new(KIND_RESUME, vec![0; 8]);
         far.send(resume).await.unwrap();

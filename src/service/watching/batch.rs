@@ -97,17 +97,17 @@ impl Subject {
             // ends with the end of the session, so the owner must get that event last. The ids
             // follow the new order.
             events.sort_by_key(|(_, event)| matches!(event.what, What::SessionEnded { .. }));
-            for (number, (place, _)) in events.iter_mut().enumerate() {
-                *place = number;
+            for (number, (position, _)) in events.iter_mut().enumerate() {
+                *position = number;
             }
         }
         let last = events.len().saturating_sub(1);
         let numbered = events.into_iter().enumerate();
-        numbered.map(move |(nth, (place, event))| {
+        numbered.map(move |(nth, (position, event))| {
             let id = if nth == last {
                 EventId::last_of(revision)
             } else {
-                EventId::within(revision, place)
+                EventId::within(revision, position)
             };
             Notice::Event(id, event)
         })

@@ -40,7 +40,7 @@ pub struct Watch {
     position: EventId,
     /// Gaps up to this revision have been reported.
     gaps_up_to: u64,
-    /// Whether the reader has got all that it missed. Until then, the history is read.
+    /// Whether the reader has caught up. Until then, the history is read.
     is_live: bool,
     /// A live batch that comes after a gap, while the gap is being reported.
     next: Option<Arc<Batch>>,
@@ -60,13 +60,13 @@ impl Service {
         let inner = &self.inner;
         // The reader joins before the position is determined, so that it misses nothing after it.
         let reader = inner.readers.join(subject.clone());
-        // A client that resumes its stream has often left a node that is out of touch.
+        // A client that resumes its stream has often left a node that cannot reach a quorum.
         inner.replica.read_barrier(READ_WITHIN).await?;
         let position = match after {
             None => EventId::last_of(self.revision()),
             Some(id) => {
                 // A client can send an id that does not exist yet.
-                self.reach(id.revision()).await?;
+                self.wait_applied(id.revision()).await?;
                 id
             }
         };
@@ -99,7 +99,7 @@ impl Watch {
         }
     }
 
-    /// Takes one step, which may bring no notices.
+    /// Reads the next live batch or the next page of the history. The result can be empty.
     async fn advance(&mut self) -> Option<Arc<Batch>> {
         if self.is_live {
             let batch = match self.next.take() {
@@ -124,13 +124,9 @@ impl Watch {
         }
         let position = self.position;
         let is_new = |notice: &&Notice| notice.id() > Some(position);
-        self.position = position.max(
-            batch
-                .notices
-                .last()
-                .and_then(Notice::id)
-                .unwrap_or(position),
-        );
+        if let Some(last) = batch.notices.last().and_then(Notice::id) {
+            self.position = position.max(last);
+        }
         // The notices are in order: if the first one is new, all are.
         if batch.notices.first().as_ref().is_none_or(is_new) {
             return batch;
@@ -153,10 +149,10 @@ impl Watch {
     /// A page of the history, and the revision after which the reader gets all events live.
     async fn history_page(&self) -> (HistoryPage, u64) {
         let after = self.position.complete_revision();
-        let turn = self.service.history_turn().await;
+        let permit = self.service.history_permit().await;
         let live_after = self.reader.restart();
-        if let Some(turn) = turn {
-            match turn.read(move |history| history.since(after, PAGE)).await {
+        if let Some(permit) = permit {
+            match permit.read(move |history| history.since(after, PAGE)).await {
                 Ok(page) => return (page, live_after),
                 Err(error) => tracing::debug!(%error, "event stream continues without history"),
             }
@@ -184,7 +180,7 @@ impl Watch {
             }
             let events = events.iter().enumerate();
             let events = events.filter(|(_, event)| self.subject.includes(event));
-            let events = events.map(|(place, event)| (place, Arc::new(event.clone())));
+            let events = events.map(|(position, event)| (position, Arc::new(event.clone())));
             let events = self.subject.assign_ids(revision, events.collect());
             for notice in events {
                 if let Some(id) = notice.id().filter(|id| *id > self.position) {
@@ -198,7 +194,9 @@ impl Watch {
             self.position = self.position.max(EventId::last_of(revision));
         }
         if !page.more {
-            notices.extend(gaps.filter_map(|gap| self.report_gap(gap.after, gap.up_to)));
+            for gap in gaps {
+                notices.extend(self.report_gap(gap.after, gap.up_to));
+            }
         }
         (notices, !page.more)
     }

@@ -146,7 +146,8 @@ impl Reader {
         }
     }
 
-    /// Drops what waits for this reader. Returns the revision after which it gets all events.
+    /// Drops the batches that wait for this reader. Returns the revision after which it gets all
+    /// events.
     pub(super) fn restart(&self) -> u64 {
         let groups = self.readers.groups.lock();
         if let Some(batches) = &mut *self.queue.batches.lock() {
@@ -163,7 +164,7 @@ impl Drop for Reader {
 }
 
 /// Delivers events until the service or the replica stops, then ends all streams. Also ends the
-/// open streams whenever this node is out of touch.
+/// open streams whenever this node cannot reach a quorum.
 pub(in crate::service) async fn run(service: Service, mut applied: Receiver<Arc<AppliedEvents>>) {
     let Readers { groups, memory, .. } = &*service.inner.readers;
     let mut ticks = interval(TICK);
@@ -200,7 +201,7 @@ pub(in crate::service) async fn run(service: Service, mut applied: Receiver<Arc<
                     let revision = service.revision();
                     // Readers that resume get the skipped events from the history, which has them
                     // when the revision counts as applied.
-                    let _ = service.reach(revision).await;
+                    let _ = service.wait_applied(revision).await;
                     groups.lock().skip_to(revision)
                 }
                 Err(RecvError::Closed) => break,
@@ -237,7 +238,9 @@ impl Groups {
     fn remove(&mut self, subject: &Subject) {
         if let Some(group) = self.by_subject.remove(subject) {
             self.pending_bytes -= group.pending_bytes;
-            group.queues.values().for_each(|queue| queue.close());
+            for queue in group.queues.values() {
+                queue.close();
+            }
         }
         if let Subject::Locks(prefix) = subject {
             self.prefixes.remove(prefix);
@@ -274,6 +277,7 @@ impl Groups {
                     self.pending_bytes -= group.pending_bytes;
                     group.add(subject.assign_ids(revision, events));
                     let is_full = self.pending_bytes > ALL_PENDING_BYTES_MAX;
+                    // Only a group with more than an equal share of the memory loses its events.
                     if is_full && group.pending_bytes * self.due.len() > ALL_PENDING_BYTES_MAX {
                         group.drop_pending(revision);
                     }
@@ -349,9 +353,11 @@ impl Groups {
     }
 
     fn end_streams(&mut self) {
-        let groups = self.by_subject.values();
-        let queues = groups.flat_map(|group| group.queues.values());
-        queues.for_each(|queue| queue.close());
+        for group in self.by_subject.values() {
+            for queue in group.queues.values() {
+                queue.close();
+            }
+        }
     }
 }
 
@@ -390,7 +396,7 @@ impl Group {
         self.after = up_to;
     }
 
-    /// Delivers one batch to its readers, as far as the costs allow.
+    /// Delivers one batch to its readers, until `cost_us` reaches the limit of the tick.
     fn deliver(&mut self, memory: &Arc<Semaphore>, cost_us: &mut u64) {
         let (batch, first) = match self.delivering.take() {
             Some(delivering) => delivering,

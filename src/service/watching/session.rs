@@ -18,7 +18,8 @@ use super::{Answer, Batch, EventId, Notice, Service, ServiceError, Subject, Watc
 use crate::service::Freshness;
 use crate::service::sessions::session_gone;
 
-/// How long to wait for the time of the leader. Meanwhile, the stream delivers no events.
+/// The timeout for reading the cluster time from the leader. Meanwhile, the stream delivers no
+/// events.
 const LEADER_WITHIN: Duration = Duration::from_secs(1);
 
 /// One element of the stream.
@@ -55,7 +56,7 @@ struct Warning {
     /// renewal is not an event, so the stream must look for one.
     timer: Pin<Box<Sleep>>,
     third: Duration,
-    /// What is left of the session when the warning is due.
+    /// The remaining TTL of the session when the warning is due.
     left_ms: u64,
     sent: bool,
 }
@@ -111,7 +112,7 @@ impl SessionWatch {
     /// closes its streams. Cancel-safe.
     pub async fn next(&mut self) -> Option<Vec<SessionNotice>> {
         while !self.ended {
-            // The stream has delivered all kept events of the past, without the end of the session.
+            // The stream has caught up, but the history did not contain the end of the session.
             if self.watch.is_live
                 && let Some(cause) = self.gone
             {
@@ -131,9 +132,10 @@ impl SessionWatch {
                     // The session may have been renewed in the meantime.
                     self.update_warning().await;
                     let warning = self.warning.as_mut();
-                    if let Some(warning) = warning.filter(|now| now.expires_at == expires_at) {
+                    if let Some(warning) = warning.filter(|it| it.expires_at == expires_at) {
                         warning.timer = Box::pin(sleep(warning.third));
-                        if !std::mem::replace(&mut warning.sent, true) {
+                        if !warning.sent {
+                            warning.sent = true;
                             let expires_in_ms = warning.left_ms;
                             return Some(vec![SessionNotice::Expiring { expires_in_ms }]);
                         }

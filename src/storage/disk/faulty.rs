@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::{Disk, DiskFile};
 
-/// Bytes that a device writes completely or not at all.
+/// Bytes that a device writes atomically.
 const SECTOR_BYTES: usize = 512;
 
 /// A recorded operation.
@@ -35,9 +35,9 @@ pub enum Operation {
     Rename { from: PathBuf, to: PathBuf },
     /// A file was deleted.
     Remove { path: PathBuf },
-    /// The names in a directory were made durable.
+    /// The entries of a directory were made durable.
     SyncDir { dir: PathBuf },
-    /// A mark that a test has set, for example to count its acknowledged writes.
+    /// A marker that a test has set, for example to count its acknowledged writes.
     Note(u64),
 }
 
@@ -48,9 +48,10 @@ pub enum Tear {
     Nothing,
     /// All.
     Everything,
-    /// This many bytes of the unsynced writes of each file, oldest first, and all changes of names.
+    /// This many bytes of the unsynced writes of each file, oldest first, and all directory
+    /// changes.
     Prefix(usize),
-    /// Random sectors of the unsynced writes, and a random number of the changes of names, oldest
+    /// Random sectors of the unsynced writes, and a random number of the directory changes, oldest
     /// first. The value is the seed.
     Sectors(u64),
 }
@@ -66,7 +67,7 @@ struct State {
     files: Vec<Contents>,
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
-    /// The names after each change of names that is not durable yet.
+    /// The value of `names` after each directory change that is not durable yet.
     unsynced_names: Vec<BTreeMap<PathBuf, usize>>,
     history: Vec<Operation>,
     capacity: Option<u64>,
@@ -116,7 +117,7 @@ impl FaultDisk {
         self.0.lock().history.clone()
     }
 
-    /// Adds a mark to the operations.
+    /// Adds a marker to the recorded operations.
     pub fn note(&self, number: u64) {
         self.0.lock().history.push(Operation::Note(number));
     }
@@ -137,7 +138,7 @@ impl FaultDisk {
         self.0.lock().syncs_until_failure = Some(syncs);
     }
 
-    /// Lets all syncs wait, until this is called with `false`.
+    /// Blocks all file syncs until this is called with `false`.
     pub fn hang(&self, hangs: bool) {
         self.0.lock().hangs = hangs;
     }
@@ -223,7 +224,7 @@ impl State {
                 self.unsynced_names.push(self.names.clone());
             }
             Operation::SyncDir { dir } => {
-                // Changes of names in other directories stay unsynced.
+                // Changes in other directories stay unsynced.
                 let is_inside = |path: &Path| path.parent() == Some(dir.as_path());
                 let states = self.unsynced_names.iter_mut();
                 for names in states.chain([&mut self.durable_names]) {
@@ -462,9 +463,9 @@ impl DiskFile for FaultFile {
         let state = self.disk.0.lock();
         let contents = &state.files[self.file].now;
         let start = contents.len().min(offset as usize);
-        let given = buffer.len().min(contents.len() - start);
-        buffer[..given].copy_from_slice(&contents[start..start + given]);
-        Ok(given)
+        let length = buffer.len().min(contents.len() - start);
+        buffer[..length].copy_from_slice(&contents[start..start + length]);
+        Ok(length)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -3,8 +3,8 @@
 //! The log, the snapshots and the identity file are written through [`Disk`], so that tests can run
 //! the same code on a disk that loses unsynced data, tears writes, is full or fails to sync. The
 //! trait guarantees no more than POSIX: a write is durable only after [`DiskFile::sync_data`] has
-//! returned `Ok`, and a created, renamed or deleted name only after [`Disk::sync_dir`] has. After a
-//! failed sync, all unsynced writes may be lost.
+//! returned `Ok`, and a created, renamed or deleted directory entry only after [`Disk::sync_dir`]
+//! has. After a failed sync, all unsynced writes may be lost.
 
 mod faulty;
 mod real;
@@ -42,7 +42,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Deletes a file. Open handles can still read it.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Makes the entries of a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// The free space for files in a directory.
@@ -69,13 +69,14 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync_data(&self) -> io::Result<()>;
 }
 
-/// How many zeros are written between two syncs. Commits use the same device, and wait for them.
+/// How many zeros are written between two syncs. Commits use the same device, and have to wait for
+/// each of these syncs.
 const ZERO_BYTES_PER_SYNC: usize = 512 << 10;
 /// The pause after each of these syncs.
 const ZERO_PAUSE: Duration = Duration::from_millis(5);
 
 /// Fills a new file with `bytes` zeros and makes them durable. Stops early and returns `false` when
-/// `wanted` returns `false`.
+/// `should_continue` returns `false`.
 ///
 /// `fallocate` would be faster, but it only marks the blocks as unwritten. The first write to each
 /// block would change that mark, and `fdatasync` would also have to wait for the journal of the
@@ -83,12 +84,12 @@ const ZERO_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) fn zero_fill(
     file: &dyn DiskFile,
     bytes: u64,
-    wanted: impl Fn() -> bool,
+    should_continue: impl Fn() -> bool,
 ) -> io::Result<bool> {
     let zeros = vec![0_u8; ZERO_BYTES_PER_SYNC];
     let mut at = 0;
     while at < bytes {
-        if !wanted() {
+        if !should_continue() {
             return Ok(false);
         }
         let step = (bytes - at).min(ZERO_BYTES_PER_SYNC as u64);
@@ -105,14 +106,13 @@ pub(crate) fn zero_fill(
 
 /// Fills the whole buffer, or fails with `UnexpectedEof`.
 pub(crate) fn read_exact_at(file: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-    if file.read_at(buffer, offset)? == buffer.len() {
-        Ok(())
-    } else {
-        Err(io::Error::new(
+    if file.read_at(buffer, offset)? != buffer.len() {
+        return Err(io::Error::new(
             io::ErrorKind::UnexpectedEof,
             format!("the file ends before {} bytes at {offset}", buffer.len()),
-        ))
+        ));
     }
+    Ok(())
 }
 
 /// Reads a whole file.

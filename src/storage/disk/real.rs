@@ -31,8 +31,10 @@ impl RealDisk {
     #[cfg(target_os = "linux")]
     pub fn is_mount_point(path: &Path) -> io::Result<bool> {
         use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
-        let found = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
-        Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+        let metadata = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
+        Ok(metadata
+            .stx_attributes
+            .contains(StatxAttributes::MOUNT_ROOT))
     }
 
     /// Whether a file system is mounted at this path.
@@ -103,7 +105,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// How long writing a new file may take until its `origin` changes.
+/// A file that is modified more than this long after its creation counts as overwritten, and its
+/// `origin` changes.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -135,16 +138,18 @@ impl DiskFile for RealFile {
     }
 
     fn origin(&self) -> io::Result<u64> {
-        let found = self.0.metadata()?;
+        let metadata = self.0.metadata()?;
         let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
         // Zero where the file system does not record it.
-        let created = found.created().map_or(Duration::ZERO, since_epoch);
-        // A copy that is written over the original (`cp -rf copy/. data`) keeps these two numbers.
-        let modified_after = since_epoch(found.modified()?).abs_diff(created);
+        let created = metadata.created().map_or(Duration::ZERO, since_epoch);
+        // A copy that is written over the original (`cp -rf copy/. data`) keeps the inode number
+        // and the creation time, so only the modification time reveals it.
+        let modified_after = since_epoch(metadata.modified()?).abs_diff(created);
         let is_overwritten = !created.is_zero() && modified_after > WRITTEN_WITHIN;
-        // Two files can have the same creation time, and the inode number of a deleted file is used
-        // again. Only both together are unique.
-        Ok(created.as_nanos() as u64 ^ found.ino().rotate_left(32) ^ u64::from(is_overwritten))
+        // Two files can have the same creation time, and the inode number of a deleted file is
+        // reused. Only both together are unique.
+        let origin = created.as_nanos() as u64 ^ metadata.ino().rotate_left(32);
+        Ok(if is_overwritten { origin ^ 1 } else { origin })
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
 use super::DiskFile;
 use crate::storage::offload::offload;
 
-/// The most bytes that one operation reads or writes.
+/// The maximum size of one read or write.
 const STEP_BYTES_MAX: usize = 256 << 10;
 
 /// How many bytes are written between two syncs. One large sync would delay those of the log.
@@ -42,8 +42,11 @@ impl DiskStream {
     /// Creates a stream that begins at an offset.
     #[must_use]
     pub fn new(file: Arc<dyn DiskFile>, at: u64) -> Self {
-        let step = None;
-        Self { file, at, step }
+        Self {
+            file,
+            at,
+            step: None,
+        }
     }
 
     fn poll_step(
@@ -72,10 +75,10 @@ impl AsyncRead for DiskStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let most = buffer.remaining().min(STEP_BYTES_MAX);
+        let bytes_max = buffer.remaining().min(STEP_BYTES_MAX);
         let read = ready!(self.get_mut().poll_step(context, |file, at| {
             let reading = offload(move || {
-                let mut bytes = vec![0; most];
+                let mut bytes = vec![0; bytes_max];
                 let read = file.read_at(&mut bytes, at)?;
                 bytes.truncate(read);
                 Ok(Step::Read(bytes))
@@ -84,7 +87,7 @@ impl AsyncRead for DiskStream {
         }));
         match read? {
             Step::Read(bytes) => buffer.put_slice(&bytes),
-            Step::Written(_) => return Poll::Ready(Err(mixed())),
+            Step::Written(_) => return Poll::Ready(Err(interleaved_error())),
         }
         Poll::Ready(Ok(()))
     }
@@ -110,7 +113,7 @@ impl AsyncWrite for DiskStream {
         }));
         match written? {
             Step::Written(bytes) => Poll::Ready(Ok(bytes)),
-            Step::Read(_) => Poll::Ready(Err(mixed())),
+            Step::Read(_) => Poll::Ready(Err(interleaved_error())),
         }
     }
 
@@ -129,8 +132,8 @@ impl AsyncSeek for DiskStream {
         stream.step = None;
         stream.at = match to {
             SeekFrom::Start(at) => at,
-            SeekFrom::End(by) => moved(stream.file.length()?, by)?,
-            SeekFrom::Current(by) => moved(stream.at, by)?,
+            SeekFrom::End(by) => add_offset(stream.file.length()?, by)?,
+            SeekFrom::Current(by) => add_offset(stream.at, by)?,
         };
         Ok(())
     }
@@ -140,13 +143,13 @@ impl AsyncSeek for DiskStream {
     }
 }
 
-fn moved(from: u64, by: i64) -> io::Result<u64> {
+fn add_offset(from: u64, by: i64) -> io::Result<u64> {
     from.checked_add_signed(by)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "seek to a negative offset"))
 }
 
 /// The error for a read that was cancelled and followed by a write, or the other way round.
-fn mixed() -> io::Error {
+fn interleaved_error() -> io::Error {
     io::Error::other("a file was read and written through one stream at once")
 }
 

@@ -7,30 +7,30 @@ use lockring_core::Event;
 
 use super::{Options, row};
 
-/// The number of events of each lock and of each group. The checksum of the name, `sum`, selects
+/// The number of events of each lock and of each group. The hash of the name selects
 /// the counter. The number of counters is fixed, so that a million locks need no more memory than
 /// one. A lock that shares its counter with a busy lock is treated as busy, too: its old events may
 /// be deleted, and are then reported as missing.
 #[derive(Clone, Debug)]
 pub(super) struct Counts {
-    all: Box<[u32]>,
-    /// By how much counters exceeded the limit when thinning last started with the oldest row.
-    /// Thinning deletes no more than this before it starts again: if a lock exceeds the limit
-    /// later, its oldest events can be in rows that thinning has already passed.
+    counters: Box<[u32]>,
+    /// By how much counters exceeded the limit when compaction last started with the oldest row.
+    /// Compaction deletes no more than this before it starts again: if a lock exceeds the limit
+    /// later, its oldest events can be in rows that compaction has already passed.
     excess: HashMap<usize, u64>,
 }
 
 /// The number of counters. Together, they take 1 MiB. It is even, so that a lock and a group never
 /// share a counter.
-const COUNTS: usize = 1 << 18;
+const COUNTERS: usize = 1 << 18;
 
-/// The part of the history that a group may fill before it displaces the events of others.
-const PART_OF_GROUP: u64 = 4;
+/// A group is compacted only if it has more events than `events_max` divided by this.
+const GROUP_SHARE_DIVISOR: u64 = 4;
 
 impl Default for Counts {
     fn default() -> Self {
         Self {
-            all: vec![0; COUNTS].into_boxed_slice(),
+            counters: vec![0; COUNTERS].into_boxed_slice(),
             excess: HashMap::new(),
         }
     }
@@ -38,20 +38,20 @@ impl Default for Counts {
 
 impl Counts {
     pub(super) fn add(&mut self, events: &[Event]) {
-        for sum in events.iter().flat_map(row::sums_of) {
-            let count = &mut self.all[nth(sum)];
+        for hash in events.iter().flat_map(row::hashes_of) {
+            let count = &mut self.counters[counter_index(hash)];
             *count = count.saturating_add(1);
         }
     }
 
-    pub(super) fn of(&self, sum: u32) -> u64 {
-        u64::from(self.all[nth(sum)])
+    pub(super) fn of(&self, hash: u32) -> u64 {
+        u64::from(self.counters[counter_index(hash)])
     }
 
-    pub(super) fn remove_one(&mut self, sum: u32) {
-        let count = &mut self.all[nth(sum)];
+    pub(super) fn remove_one(&mut self, hash: u32) {
+        let count = &mut self.counters[counter_index(hash)];
         *count = count.saturating_sub(1);
-        if let Entry::Occupied(mut excess) = self.excess.entry(nth(sum)) {
+        if let Entry::Occupied(mut excess) = self.excess.entry(counter_index(hash)) {
             *excess.get_mut() -= 1;
             if *excess.get() == 0 {
                 excess.remove();
@@ -59,12 +59,12 @@ impl Counts {
         }
     }
 
-    /// Notes which locks and groups have too many events, and how many.
-    pub(super) fn note_excess(&mut self, options: &Options) {
-        let counts = self.all.iter().map(|count| u64::from(*count));
-        let over = counts.zip(0..).filter_map(|(count, sum)| {
-            let excess = count.checked_sub(limit_of(sum, options))?;
-            (excess > 0).then_some((nth(sum), excess))
+    /// Records which locks and groups exceed their limits, and by how many events.
+    pub(super) fn compute_excess(&mut self, options: &Options) {
+        let counts = self.counters.iter().map(|count| u64::from(*count));
+        let over = counts.zip(0..).filter_map(|(count, hash)| {
+            let excess = count.checked_sub(limit_of(hash, options))?;
+            (excess > 0).then_some((counter_index(hash), excess))
         });
         self.excess = over.collect();
     }
@@ -73,20 +73,20 @@ impl Counts {
         !self.excess.is_empty()
     }
 
-    pub(super) fn is_in_excess(&self, sum: u32) -> bool {
-        self.excess.contains_key(&nth(sum))
+    pub(super) fn is_in_excess(&self, hash: u32) -> bool {
+        self.excess.contains_key(&counter_index(hash))
     }
 }
 
 /// The index of a counter.
-pub(super) const fn nth(sum: u32) -> usize {
-    sum as usize % COUNTS
+pub(super) const fn counter_index(hash: u32) -> usize {
+    hash as usize % COUNTERS
 }
 
 /// How many events of a lock or a group are always kept, unless they are too old.
-const fn limit_of(sum: u32, options: &Options) -> u64 {
-    if row::is_group(sum) {
-        options.events_max / PART_OF_GROUP
+const fn limit_of(hash: u32, options: &Options) -> u64 {
+    if row::is_group(hash) {
+        options.events_max / GROUP_SHARE_DIVISOR
     } else {
         options.lock_events_max
     }

@@ -21,9 +21,9 @@ impl Found {
         }
     }
 
-    /// Adds the events above `after`, until there are enough. Events of the same revision stay
+    /// Adds the events above `after`, up to the limit. Events of the same revision stay
     /// together, because the next query can only start after a revision.
-    pub(super) fn take(&mut self, events: impl IntoIterator<Item = Event>) {
+    pub(super) fn extend(&mut self, events: impl IntoIterator<Item = Event>) {
         for event in events
             .into_iter()
             .filter(|event| event.revision > self.after)

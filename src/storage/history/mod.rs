@@ -1,8 +1,8 @@
 //! The event history of a node, for queries and for watches that resume.
 //!
 //! Applying a log entry produces events, and does not wait until they are stored: a thread writes
-//! them to sled, many at a time. Events can be missing, for example if the thread falls behind, if
-//! the process dies before they are on disk, or if the database is damaged.
+//! them to sled, in batches. Events can be missing, for example if the thread falls behind, if
+//! the process dies before they are on disk, or if the database is corrupt.
 //! **Such a gap is recorded, and returned with every query that it affects.** So a reader knows
 //! whether there were no events or whether they are missing.
 //!
@@ -10,11 +10,12 @@
 //!   are already stored are skipped, so that a restart can replay the log from its snapshot. If a
 //!   call begins after the end of the previous one, there is a gap between them.
 //! - Events are deleted when they are too old, in cluster time.
-//! - If there are too many events, locks with more than [`Options::lock_events_max`] lose their
-//!   oldest ones first, so that a busy lock does not displace the events of all others. So do
-//!   groups of locks with more than a quarter of all events, such as those of one team.
+//! - If there are too many events, compaction first deletes the oldest ones of locks with more than
+//!   [`Options::lock_events_max`], so that a busy lock does not evict the events of all others. The
+//!   same applies to groups of locks with more than a quarter of all events, such as those of one
+//!   team.
 //! - A corrupt database is renamed to `….damaged-<n>` and replaced by an empty one.
-//! - After an error, such as a full disk, the history stops. It starts again by itself, with a gap.
+//! - After an error, such as a full disk, the history stops. It restarts automatically, with a gap.
 //!
 //! The history is not replicated, and differs between nodes. Do not derive decisions from it.
 
@@ -49,14 +50,14 @@ pub use self::gaps::Gap;
 pub struct Options {
     /// Events of all locks and sessions together.
     pub events_max: u64,
-    /// If there are too many events in total, locks with more events than this lose their oldest.
+    /// If there are too many events in total, locks with more events than this are compacted.
     pub lock_events_max: u64,
     /// Events that are this much older than the newest one are deleted, in milliseconds of cluster
     /// time.
     pub age_ms_max: u64,
     /// The page cache of sled.
     pub cache_bytes: u64,
-    /// Records that may wait for the thread. Any more are dropped, which causes a gap.
+    /// The capacity of the queue. Records that do not fit are dropped, which causes a gap.
     pub queue_max: usize,
 }
 
@@ -83,11 +84,11 @@ impl HistoryError {
     }
 }
 
-/// If this many events wait for the thread, the queue is full, too. With the longest names, they
+/// The queue also counts as full if it contains this many events. With the longest names, they
 /// take about 100 MB.
 const QUEUED_EVENTS_MAX: usize = 128 * 1024;
 /// How long to wait for the thread. If it takes longer, the disk has failed, and sled may wait for
-/// it forever. The history stays unavailable until the thread goes on.
+/// it forever. The history stays unavailable until the thread resumes.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait before trying to send to a full queue again.
 const QUEUE_FULL_PAUSE: Duration = Duration::from_millis(1);
@@ -96,7 +97,7 @@ const QUEUE_FULL_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryPage {
     /// The events found, at most as many as requested. Events of the same revision stay together,
-    /// so there may be a few more. If they have the names of many locks, there are fewer.
+    /// so there may be a few more.
     pub events: Vec<Event>,
     /// Whether other events follow.
     pub more: bool,
@@ -122,7 +123,7 @@ pub type Events = Arc<dyn AsRef<[Event]> + Send + Sync>;
 pub struct History {
     shared: Arc<Shared>,
     jobs: SyncSender<Job>,
-    /// The thread, to end its pause if a caller waits for it.
+    /// The thread, to unpark it when a caller waits for it.
     worker: Thread,
     /// The same thread, until it is joined.
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -160,8 +161,13 @@ impl History {
             up_to,
             events,
         });
-        let has_room = queued.fetch_add(count, Relaxed) < QUEUED_EVENTS_MAX;
-        if !has_room || self.jobs.try_send(job).is_err() {
+        let queued_before = queued.fetch_add(count, Relaxed);
+        let is_queued = if queued_before < QUEUED_EVENTS_MAX {
+            self.jobs.try_send(job).is_ok()
+        } else {
+            false
+        };
+        if !is_queued {
             queued.fetch_sub(count, Relaxed);
             self.shared.note_dropped(up_to);
         }
@@ -228,7 +234,7 @@ impl History {
         self.run_job(Job::Sync)?
     }
 
-    /// Writes the queued records, makes them durable and ends the thread. If the thread hangs on a
+    /// Writes the queued records, makes them durable and stops the thread. If the thread hangs on a
     /// failed disk, it is left running until the process ends.
     pub fn close(&self) {
         let Some(thread) = self.thread.lock().take() else {
@@ -256,7 +262,7 @@ impl History {
         loop {
             job = match self.jobs.try_send(job) {
                 Ok(()) => break,
-                Err(TrySendError::Disconnected(_)) => return Err(self.ended()),
+                Err(TrySendError::Disconnected(_)) => return Err(self.exit_reason()),
                 Err(TrySendError::Full(_)) if waited >= REPLY_TIMEOUT => {
                     return Err(self.shared.fail_unresponsive());
                 }
@@ -268,13 +274,13 @@ impl History {
         self.worker.unpark();
         match receive.recv_timeout(REPLY_TIMEOUT) {
             Ok(reply) => Ok(reply),
-            Err(RecvTimeoutError::Disconnected) => Err(self.ended()),
+            Err(RecvTimeoutError::Disconnected) => Err(self.exit_reason()),
             Err(RecvTimeoutError::Timeout) => Err(self.shared.fail_unresponsive()),
         }
     }
 
     /// Why the thread has ended. It records the reason, unless it panics.
-    fn ended(&self) -> HistoryError {
+    fn exit_reason(&self) -> HistoryError {
         let reason = self.shared.check().err();
         reason.unwrap_or_else(|| HistoryError("its thread panicked".to_owned()))
     }

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! r <up_to>   key of the previous row (8 bytes) · length of the events (4 bytes) · events in LZ4
-//! i <up_to>   checksums of the names of the locks and their groups (4 bytes each), sorted
+//! i <up_to>   hashes of the names of the locks and their groups (4 bytes each), sorted
 //! ```
 //! `up_to` is the last revision of the row. The length is that of the uncompressed events.
 //!
 //! The events are concatenated in postcard format without a count, so two rows are merged by
 //! joining their bytes. To keep writes cheap, there is no index by lock. Instead, a query for a
-//! lock reads the checksums of all rows.
+//! lock reads the hashes of all rows.
 //!
 //! The events are compressed to save memory, as the same sessions, owners and names repeat. Most of
 //! the history stays in memory, whatever the configured cache size: sled's cache has 256 shards,
@@ -25,7 +25,7 @@ pub(super) struct Row {
     pub(super) previous: u64,
     /// The events in postcard format.
     pub(super) events: Vec<u8>,
-    /// Checksums of the names of the locks and their groups, sorted, without duplicates.
+    /// Hashes of the names of the locks and their groups, sorted, without duplicates.
     pub(super) locks: Vec<u32>,
 }
 
@@ -34,7 +34,7 @@ impl Row {
         let mut row = Self::default();
         for event in events {
             row.events = postcard::to_extend(event, std::mem::take(&mut row.events))?;
-            row.locks.extend(sums_of(event));
+            row.locks.extend(hashes_of(event));
         }
         row.sort_locks();
         Ok(row)
@@ -62,7 +62,7 @@ impl Row {
         let mut bytes = self.previous.to_be_bytes().to_vec();
         bytes.extend_from_slice(&length.to_be_bytes());
         bytes.append(&mut lz4_flex::block::compress(&self.events));
-        let locks = self.locks.iter().flat_map(|sum| sum.to_be_bytes());
+        let locks = self.locks.iter().flat_map(|hash| hash.to_be_bytes());
         Ok((bytes, locks.collect()))
     }
 
@@ -70,8 +70,8 @@ impl Row {
         let head = Head::parse(bytes)?;
         Ok(Self {
             previous: head.previous,
-            events: head.unpack()?,
-            locks: locks.chunks(4).filter_map(parse_sum).collect(),
+            events: head.decompress()?,
+            locks: locks.chunks(4).filter_map(parse_hash).collect(),
         })
     }
 }
@@ -83,31 +83,31 @@ pub(super) struct Head<'a> {
     pub(super) previous: u64,
     /// The length of the uncompressed events in bytes.
     pub(super) length: usize,
-    packed: &'a [u8],
+    compressed: &'a [u8],
 }
 
-/// The highest compression factor that LZ4 can reach.
-const GROWTH_MAX: usize = 255;
+/// The highest compression ratio that LZ4 can reach.
+const COMPRESSION_RATIO_MAX: usize = 255;
 
 impl<'a> Head<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Self, StoreError> {
         let short = || StoreError::Format("a row is shorter than 12 bytes");
         let (previous, rest) = bytes.split_first_chunk().ok_or_else(short)?;
-        let (length, packed) = rest.split_first_chunk().ok_or_else(short)?;
+        let (length, compressed) = rest.split_first_chunk().ok_or_else(short)?;
         Ok(Self {
             previous: u64::from_be_bytes(*previous),
             length: u32::from_be_bytes(*length) as usize,
-            packed,
+            compressed,
         })
     }
 
-    fn unpack(self) -> Result<Vec<u8>, StoreError> {
+    fn decompress(self) -> Result<Vec<u8>, StoreError> {
         let wrong = || StoreError::Format("the length of a row is wrong");
         // If the length is corrupt, do not allocate more memory than the events could need.
-        if self.length > self.packed.len().saturating_mul(GROWTH_MAX) {
+        if self.length > self.compressed.len().saturating_mul(COMPRESSION_RATIO_MAX) {
             return Err(wrong());
         }
-        let events = lz4_flex::block::decompress(self.packed, self.length);
+        let events = lz4_flex::block::decompress(self.compressed, self.length);
         events
             .ok()
             .filter(|events| events.len() == self.length)
@@ -117,21 +117,21 @@ impl<'a> Head<'a> {
 
 /// The events of an encoded row, in order.
 pub(super) fn events(row: &[u8]) -> Result<Vec<Event>, StoreError> {
-    let bytes = Head::parse(row)?.unpack()?;
+    let bytes = Head::parse(row)?.decompress()?;
     let mut rest = &bytes[..];
     let mut events = Vec::new();
     while !rest.is_empty() {
-        let (event, behind) = postcard::take_from_bytes(rest)?;
+        let (event, remaining) = postcard::take_from_bytes(rest)?;
         events.push(event);
-        rest = behind;
+        rest = remaining;
     }
     Ok(events)
 }
 
-/// Whether a sorted list of checksums contains this one.
-pub(super) fn mentions(locks: &[u8], sum: u32) -> bool {
-    let (sums, _) = locks.as_chunks::<4>();
-    sums.binary_search(&sum.to_be_bytes()).is_ok()
+/// Whether a sorted list of hashes contains this one.
+pub(super) fn contains_hash(locks: &[u8], hash: u32) -> bool {
+    let (hashes, _) = locks.as_chunks::<4>();
+    hashes.binary_search(&hash.to_be_bytes()).is_ok()
 }
 
 /// The lock whose history contains an event.
@@ -146,14 +146,14 @@ pub(super) fn lock_of(event: &Event) -> Option<&LockName> {
     }
 }
 
-/// The checksum of a lock's name. If two names have the same one, queries read a few rows more.
-pub(super) fn lock_sum(lock: &LockName) -> u32 {
+/// The hash of a lock's name, which is always even. A collision makes queries read extra rows.
+pub(super) fn lock_hash(lock: &LockName) -> u32 {
     crc32c::crc32c(lock.as_str().as_bytes()) & !1
 }
 
-/// The checksum of a lock's group: all locks whose names have the same text before the first `/`,
-/// as those of a team often have.
-pub(super) fn group_sum(lock: &LockName) -> Option<u32> {
+/// The hash of a lock's group, which is always odd. A group consists of the locks whose names have
+/// the same prefix before the first `/`, such as the locks of one team.
+pub(super) fn group_hash(lock: &LockName) -> Option<u32> {
     let (group, _) = lock.as_str().split_once('/')?;
     Some(crc32c::crc32c(group.as_bytes()) | 1)
 }
@@ -161,24 +161,24 @@ pub(super) fn group_sum(lock: &LockName) -> Option<u32> {
 /// The group of the events that are not about a lock.
 const SESSIONS: u32 = 1;
 
-/// Whether this is the checksum of a group.
-pub(super) const fn is_group(sum: u32) -> bool {
-    sum & 1 == 1
+/// Whether this is the hash of a group.
+pub(super) const fn is_group(hash: u32) -> bool {
+    hash & 1 == 1
 }
 
-/// The checksums of an event's lock and group.
-pub(super) fn sums_of(event: &Event) -> impl Iterator<Item = u32> + Clone + use<> {
+/// The hashes of an event's lock and group.
+pub(super) fn hashes_of(event: &Event) -> impl Iterator<Item = u32> + Clone + use<> {
     let lock = lock_of(event);
-    let group = lock.map_or(Some(SESSIONS), group_sum);
-    lock.map(lock_sum).into_iter().chain(group)
+    let group = lock.map_or(Some(SESSIONS), group_hash);
+    lock.map(lock_hash).into_iter().chain(group)
 }
 
-/// The checksums in a row's list of locks.
-pub(super) fn sums(locks: &[u8]) -> impl Iterator<Item = u32> {
-    locks.chunks(4).filter_map(parse_sum)
+/// The hashes in a row's list of locks.
+pub(super) fn hashes(locks: &[u8]) -> impl Iterator<Item = u32> {
+    locks.chunks(4).filter_map(parse_hash)
 }
 
-fn parse_sum(bytes: &[u8]) -> Option<u32> {
+fn parse_hash(bytes: &[u8]) -> Option<u32> {
     bytes.try_into().ok().map(u32::from_be_bytes)
 }
 

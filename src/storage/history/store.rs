@@ -5,7 +5,7 @@
 //! m last       last revision that is recorded or in a known gap
 //! m newest     key of the newest row
 //! m gaps       known gaps, in postcard format
-//! m thinned    newest revision from which an event of a busy lock was deleted
+//! m thinned    newest revision from which compaction has deleted an event
 //! m groups     the same for each busy group, in postcard format
 //! r …, i …     rows and their locks (row.rs)
 //! ```
@@ -16,8 +16,11 @@
 //! each row contains the key of the previous one, which reveals missing rows.
 //!
 //! At low load, rows are small. A new row is merged with those before it that are not longer than
-//! itself. So there are never many small rows, and each event is rewritten only a few times. A row
-//! that thinning has emptied is removed.
+//! itself. So there are never many small rows, and each event is rewritten only a few times.
+//!
+//! Two mechanisms bound the size. *Compaction* rewrites rows without the oldest events of *busy*
+//! locks and groups, which are those above their limits, and removes rows that become empty.
+//! *Eviction* deletes the oldest rows, with all their events.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -29,7 +32,7 @@ use parking_lot::Mutex;
 use sled::{Batch, Db};
 
 use super::Options;
-use super::counts::{Counts, nth};
+use super::counts::{Counts, counter_index};
 use super::found::Found;
 use super::gaps::{Gap, Gaps};
 use super::row::{self, Head, Row, number};
@@ -39,25 +42,25 @@ const KEY_FORMAT: &[u8] = b"mformat";
 const KEY_LAST: &[u8] = b"mlast";
 const KEY_NEWEST: &[u8] = b"mnewest";
 const KEY_GAPS: &[u8] = b"mgaps";
-const KEY_THINNED: &[u8] = b"mthinned";
+const KEY_COMPACTED: &[u8] = b"mthinned";
 const KEY_GROUPS: &[u8] = b"mgroups";
 
 /// Rows are merged up to this length.
 const ROW_BYTES_MAX: usize = 16 << 10;
 /// In a small history, a row has at most this many bytes for each event that the history may keep:
-/// enough for about a tenth of them. The newest row is never thinned, so it must be small.
+/// enough for about a tenth of them. The newest row is never compacted, so it must be small.
 const ROW_BYTES_PER_EVENT_KEPT: u64 = 4;
-/// The most old rows that are deleted with each new one. It is more than one, so that the history
-/// shrinks after a limit was lowered.
-const ROWS_RETIRED_MAX: usize = 8;
-/// The most rows that are thinned, and examined for thinning, with each new row, as long as that
-/// is enough to keep up.
-const ROWS_THINNED_MAX: usize = 4;
+/// The maximum number of rows that are evicted for each new row. It is more than one, so that the
+/// history shrinks after a limit was lowered.
+const ROWS_EVICTED_MAX: usize = 8;
+/// The maximum numbers of rows that compaction rewrites and examines for each new row. They do not
+/// apply if compaction falls behind.
+const ROWS_COMPACTED_MAX: usize = 4;
 const ROWS_EXAMINED_MAX: usize = 256;
 
-/// How long a database may stay locked after it was closed, and how often to try again.
-const UNLOCKED_WITHIN: Duration = Duration::from_secs(5);
-const UNLOCKED_POLL: Duration = Duration::from_millis(10);
+/// How long a database may stay locked after it was closed, and how often to retry.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const UNLOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why the database could not be opened, read or written.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +77,7 @@ pub(super) enum StoreError {
 
 impl StoreError {
     /// Whether the database is corrupt or has another format, as opposed to a failure of the disk.
-    pub(super) fn is_damage(&self) -> bool {
+    pub(super) fn is_corruption(&self) -> bool {
         !matches!(self, Self::Sled(sled::Error::Io(_)) | Self::Io(_))
     }
 }
@@ -92,11 +95,11 @@ struct State {
     last: u64,
     newest: u64,
     gaps: Gaps,
-    thinned: u64,
+    compacted: u64,
     /// The newest revision from which events of a group were deleted because it had too many. The
     /// keys are the indexes of counters.
     groups: BTreeMap<usize, u64>,
-    /// Rows up to this key have been examined. Thinning continues after it.
+    /// Rows up to this key have been examined. Compaction continues after it.
     examined: u64,
     /// The number of events.
     events: u64,
@@ -109,7 +112,9 @@ impl Store {
     pub(super) fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
         let db = open_unlocked(dir, options)?;
         match db.get(KEY_FORMAT)? {
-            None => drop(db.insert(KEY_FORMAT, &[FORMAT])?),
+            None => {
+                db.insert(KEY_FORMAT, &[FORMAT])?;
+            }
             Some(format) if *format == [FORMAT] => {}
             Some(_) => return Err(StoreError::Format("it has another format version")),
         }
@@ -117,7 +122,7 @@ impl Store {
         let mut state = State {
             last: stored(KEY_LAST)?,
             newest: stored(KEY_NEWEST)?,
-            thinned: stored(KEY_THINNED)?,
+            compacted: stored(KEY_COMPACTED)?,
             ..State::default()
         };
         if let Some(gaps) = db.get(KEY_GAPS)? {
@@ -138,7 +143,7 @@ impl Store {
             }
             let events = row::events(&bytes)?;
             let locks = db.get(row::locks_key(up_to))?;
-            if locks.is_none_or(|locks| !lists(&locks, &events)) {
+            if locks.is_none_or(|locks| !covers_events(&locks, &events)) {
                 return Err(StoreError::Format(
                     "a row's locks are not those of its events",
                 ));
@@ -175,32 +180,32 @@ impl Store {
             return Ok(());
         }
         let is_new = |event: &&Event| event.revision > known;
-        let fresh = || events.iter().copied().filter(is_new);
+        let new_events = || events.iter().copied().filter(is_new);
         let gaps_before = state.gaps.clone();
         let groups_before = state.groups.clone();
         state.gaps.push(known, after);
         let mut batch = Batch::default();
-        if let Some(newest_event) = fresh().next_back() {
-            let mut row = Row::of(fresh())?;
+        if let Some(newest_event) = new_events().next_back() {
+            let mut row = Row::of(new_events())?;
             row.previous = state.newest;
             self.merge_smaller_rows(&mut row, &mut batch)?;
-            // The last row that was not merged. Only rows up to it can be deleted or thinned here.
-            let untouched = row.previous;
+            // The last row that was not merged. Only rows up to it can be evicted or compacted.
+            let last_unmerged = row.previous;
             let (bytes, locks) = row.encode()?;
             batch.insert(row::row_key(up_to), bytes);
             batch.insert(row::locks_key(up_to), locks);
             batch.insert(KEY_NEWEST, &up_to.to_be_bytes());
             state.newest = up_to;
-            state.events += fresh().count() as u64;
-            for event in fresh() {
+            state.events += new_events().count() as u64;
+            for event in new_events() {
                 state.counts.add(std::slice::from_ref(event));
             }
-            self.retire(&mut state, untouched, newest_event.at.0, &mut batch)?;
-            self.thin(&mut state, untouched, &mut batch)?;
+            self.evict_oldest(&mut state, last_unmerged, newest_event.at.0, &mut batch)?;
+            self.compact(&mut state, last_unmerged, &mut batch)?;
         }
         state.last = up_to;
         batch.insert(KEY_LAST, &up_to.to_be_bytes());
-        batch.insert(KEY_THINNED, &state.thinned.to_be_bytes());
+        batch.insert(KEY_COMPACTED, &state.compacted.to_be_bytes());
         if gaps_before != state.gaps {
             batch.insert(KEY_GAPS, postcard::to_allocvec(&state.gaps)?);
         }
@@ -231,36 +236,36 @@ impl Store {
     }
 
     /// Deletes the oldest rows if they are too old, or if there are too many events although busy
-    /// locks are thinned.
-    fn retire(
+    /// locks are compacted.
+    fn evict_oldest(
         &self,
         state: &mut State,
-        untouched: u64,
+        last_unmerged: u64,
         now_ms: u64,
         batch: &mut Batch,
     ) -> Result<(), StoreError> {
-        let rows = self.db.range(row::row_key(0)..=row::row_key(untouched));
-        for row in rows.take(ROWS_RETIRED_MAX) {
+        let rows = self.db.range(row::row_key(0)..=row::row_key(last_unmerged));
+        for row in rows.take(ROWS_EVICTED_MAX) {
             let (key, bytes) = row?;
             let events = row::events(&bytes)?;
-            // A row that thinning has emptied has no age. It is deleted when it is the oldest.
+            // A row that is empty after compaction has no timestamp, and counts as expired.
             let age = events
                 .last()
                 .map_or(u64::MAX, |event| now_ms.saturating_sub(event.at.0));
-            // Thinning reduces the number of events. The oldest rows are deleted only if the number
-            // still exceeds the limit by an eighth.
-            let many = state.events > self.options.events_max / 8 * 9;
-            if !many && age <= self.options.age_ms_max {
+            // Compaction reduces the number of events. The oldest rows are deleted only if the
+            // number still exceeds the limit by an eighth.
+            let has_too_many = state.events > self.options.events_max / 8 * 9;
+            if !has_too_many && age <= self.options.age_ms_max {
                 break;
             }
             let up_to = number(&key[1..])?;
             batch.remove(row::row_key(up_to));
             batch.remove(row::locks_key(up_to));
             state.gaps.extend_first(up_to);
-            state.groups.retain(|_, thinned| *thinned > up_to);
+            state.groups.retain(|_, compacted| *compacted > up_to);
             state.events -= events.len() as u64;
-            for sum in events.iter().flat_map(row::sums_of) {
-                state.counts.remove_one(sum);
+            for hash in events.iter().flat_map(row::hashes_of) {
+                state.counts.remove_one(hash);
             }
         }
         Ok(())
@@ -268,72 +273,85 @@ impl Store {
 
     /// If there are too many events, deletes the oldest ones of the locks and groups that exceed
     /// their limits.
-    fn thin(&self, state: &mut State, untouched: u64, batch: &mut Batch) -> Result<(), StoreError> {
+    fn compact(
+        &self,
+        state: &mut State,
+        last_unmerged: u64,
+        batch: &mut Batch,
+    ) -> Result<(), StoreError> {
         if state.events <= self.options.events_max {
             return Ok(());
         }
         if state.examined == 0 || !state.counts.has_excess() {
             state.examined = 0;
-            state.counts.note_excess(&self.options);
+            state.counts.compute_excess(&self.options);
         }
         let from = state.examined.max(state.gaps.floor()) + 1;
         let mut examined = 0;
-        let mut rows_thinned = 0;
+        let mut rows_compacted = 0;
         // If the previous row is empty: its key, and that of the row before it.
-        let mut empty = None;
+        let mut empty_row = None;
         let rows = self
             .db
-            .range(row::locks_key(from)..=row::locks_key(untouched));
+            .range(row::locks_key(from)..=row::locks_key(last_unmerged));
         for (nth, row) in rows.enumerate() {
-            // Soon, `retire` would delete the events of all locks.
+            // Halfway to the threshold of `evict_oldest`, which also deletes events of quiet locks.
             let is_behind = state.events > self.options.events_max / 16 * 17;
-            let has_done_enough = rows_thinned >= ROWS_THINNED_MAX || nth >= ROWS_EXAMINED_MAX;
-            if has_done_enough && !(is_behind && state.counts.has_excess()) {
+            let has_done_enough = rows_compacted >= ROWS_COMPACTED_MAX || nth >= ROWS_EXAMINED_MAX;
+            let must_catch_up = is_behind && state.counts.has_excess();
+            if has_done_enough && !must_catch_up {
                 break;
             }
             let (key, locks) = row?;
             examined = number(&key[1..])?;
-            let is_busy = row::sums(&locks).any(|sum| state.counts.is_in_excess(sum));
-            if !is_busy && !locks.is_empty() && empty.is_none() {
+            let is_busy = row::hashes(&locks).any(|hash| state.counts.is_in_excess(hash));
+            if !is_busy && !locks.is_empty() && empty_row.is_none() {
                 continue;
             }
-            let mut row = self.thinned_row(state, examined)?;
-            rows_thinned += usize::from(is_busy);
-            if let Some((up_to, previous)) = empty {
+            let mut row = self.compact_row(state, examined)?;
+            if is_busy {
+                rows_compacted += 1;
+            }
+            if let Some((up_to, previous)) = empty_row {
                 batch.remove(row::row_key(up_to));
                 batch.remove(row::locks_key(up_to));
                 row.previous = previous;
             }
-            empty = row.events.is_empty().then_some((examined, row.previous));
+            empty_row = row.events.is_empty().then_some((examined, row.previous));
             let (bytes, locks) = row.encode()?;
             batch.insert(row::row_key(examined), bytes);
             batch.insert(row::locks_key(examined), locks);
         }
-        // This is 0 if no row was left. Thinning then starts with the oldest one again.
+        // This is 0 if no row was left. Compaction then starts with the oldest one again.
         state.examined = examined;
         Ok(())
     }
 
-    /// A row without its events of busy locks and groups.
-    fn thinned_row(&self, state: &mut State, up_to: u64) -> Result<Row, StoreError> {
+    /// Returns a row without the excess events of busy locks and groups, and records their deletion
+    /// in `state`.
+    fn compact_row(&self, state: &mut State, up_to: u64) -> Result<Row, StoreError> {
         let Some(bytes) = self.db.get(row::row_key(up_to))? else {
             return Err(StoreError::Format("a row is missing"));
         };
         let mut kept = Vec::new();
         for event in row::events(&bytes)? {
-            let sums = row::sums_of(&event);
-            let mut busy = sums.clone().filter(|sum| state.counts.is_in_excess(*sum));
-            let Some(sum) = busy.next() else {
+            let hashes = row::hashes_of(&event);
+            let mut busy = hashes
+                .clone()
+                .filter(|hash| state.counts.is_in_excess(*hash));
+            let Some(hash) = busy.next() else {
                 kept.push(event);
                 continue;
             };
-            if row::is_group(sum) {
-                let newest = state.groups.entry(nth(sum)).or_default();
+            if row::is_group(hash) {
+                let newest = state.groups.entry(counter_index(hash)).or_default();
                 *newest = event.revision.max(*newest);
             }
-            sums.for_each(|sum| state.counts.remove_one(sum));
+            for hash in hashes {
+                state.counts.remove_one(hash);
+            }
             state.events -= 1;
-            state.thinned = state.thinned.max(event.revision);
+            state.compacted = state.compacted.max(event.revision);
         }
         let mut row = Row::of(&kept)?;
         row.previous = Head::parse(&bytes)?.previous;
@@ -347,17 +365,17 @@ impl Store {
         limit: usize,
     ) -> Result<Found, StoreError> {
         let _no_write_between = self.state.lock();
-        let sum = row::lock_sum(lock);
+        let hash = row::lock_hash(lock);
         let mut found = Found::new(after, limit);
         for locks in self.db.range(above(after, row::locks_key)) {
             let (key, locks) = locks?;
-            if !row::mentions(&locks, sum) {
+            if !row::contains_hash(&locks, hash) {
                 continue;
             }
             let row = self.db.get(row::row_key(number(&key[1..])?))?;
             let row = row.ok_or(StoreError::Format("a row is missing"))?;
             let events = row::events(&row)?.into_iter();
-            found.take(events.filter(|event| row::lock_of(event) == Some(lock)));
+            found.extend(events.filter(|event| row::lock_of(event) == Some(lock)));
             if found.more {
                 break;
             }
@@ -369,7 +387,8 @@ impl Store {
         let _no_write_between = self.state.lock();
         let mut found = Found::new(revision, limit);
         for row in self.db.range(above(revision, row::row_key)) {
-            found.take(row::events(&row?.1)?);
+            let (_, bytes) = row?;
+            found.extend(row::events(&bytes)?);
             if found.more {
                 break;
             }
@@ -387,21 +406,21 @@ impl Store {
         let state = self.state.lock();
         let mut gaps = state.gaps.clone();
         gaps.push(state.last, dropped_up_to);
-        // A lock that is thinned keeps as many events as its limit, so one with fewer is not
-        // affected, unless its group is thinned.
-        let count = lock.map_or(u64::MAX, |lock| state.counts.of(row::lock_sum(lock)));
-        if state.thinned > 0 && count >= self.options.lock_events_max {
-            gaps.extend_first(state.thinned);
+        // A lock that is compacted keeps as many events as its limit, so one with fewer is not
+        // affected, unless its group is compacted.
+        let count = lock.map_or(u64::MAX, |lock| state.counts.of(row::lock_hash(lock)));
+        if state.compacted > 0 && count >= self.options.lock_events_max {
+            gaps.extend_first(state.compacted);
         }
-        let group = lock.and_then(row::group_sum);
-        if let Some(up_to) = group.and_then(|sum| state.groups.get(&nth(sum))) {
+        let group = lock.and_then(row::group_hash);
+        if let Some(up_to) = group.and_then(|hash| state.groups.get(&counter_index(hash))) {
             gaps.extend_first(*up_to);
         }
         gaps.above(after)
     }
 
-    /// Only for the thread that writes. Any other would keep a buffer of 512 KiB each time, because
-    /// sled frees the garbage of a thread only when it has 64 pieces.
+    /// Only the history thread may call this. Any other thread would retain a buffer of 512 KiB for
+    /// each call, because sled frees a thread's garbage only when 64 objects have accumulated.
     pub(super) fn flush(&self) -> Result<(), StoreError> {
         debug_assert_eq!(std::thread::current().name(), Some("history"));
         self.db.flush()?;
@@ -421,9 +440,9 @@ pub(super) fn open_unlocked(dir: &Path, options: Options) -> Result<Db, sled::Er
             .flush_every_ms(None)
             .open();
         match opened {
-            Err(error) if is_locked(&error) && waited < UNLOCKED_WITHIN => {
-                std::thread::sleep(UNLOCKED_POLL);
-                waited += UNLOCKED_POLL;
+            Err(error) if is_locked(&error) && waited < UNLOCK_TIMEOUT => {
+                std::thread::sleep(UNLOCK_POLL_INTERVAL);
+                waited += UNLOCK_POLL_INTERVAL;
             }
             opened => return opened,
         }
@@ -441,7 +460,7 @@ fn above(revision: u64, key: fn(u64) -> Vec<u8>) -> RangeInclusive<Vec<u8>> {
 }
 
 /// Whether a row's list of locks contains the lock and the group of each of its events.
-fn lists(locks: &[u8], events: &[Event]) -> bool {
-    let mut sums = events.iter().flat_map(row::sums_of);
-    sums.all(|sum| row::mentions(locks, sum))
+fn covers_events(locks: &[u8], events: &[Event]) -> bool {
+    let mut hashes = events.iter().flat_map(row::hashes_of);
+    hashes.all(|hash| row::contains_hash(locks, hash))
 }

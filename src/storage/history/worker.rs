@@ -20,19 +20,19 @@ const ROW_EVENTS: usize = 512;
 /// How long the thread pauses if the queue becomes empty while it collects a row. If the queue is
 /// still empty afterwards, the row is written.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The database is made durable after this many rows.
+/// The database is flushed after this many rows.
 const ROWS_PER_FLUSH: u64 = 64;
 /// Suffix of a replaced database, followed by a number.
 const SET_ASIDE: &str = "damaged-";
 /// How many replaced databases are kept for analysis.
 const SET_ASIDE_MAX: u32 = 3;
 
-/// How often a history that has stopped checks whether it can start again.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The pause after an attempt to start again. It doubles, because each failure leaks some memory.
-const RESTART_PAUSE_FIRST: Duration = Duration::from_secs(2);
-const RESTART_PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// How much space a new start must leave to the log.
+/// How often a history that has stopped checks whether it can restart.
+const RESTART_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The backoff between attempts to restart. It doubles, because each failure leaks some memory.
+const RESTART_BACKOFF_MIN: Duration = Duration::from_secs(2);
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(3600);
+/// How much disk space a restart must leave free for the Raft log.
 const FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// The events of the revisions `after + 1 ..= up_to`.
@@ -47,7 +47,7 @@ pub(super) enum Job {
     /// Write all records before this one, then reply.
     Write(SyncSender<()>),
     /// Make all records before this one durable, then reply with the last revision. A failure is
-    /// part of the reply, because the history may have started again when the caller wakes up.
+    /// part of the reply, because the history may have restarted by the time the caller wakes up.
     Sync(SyncSender<Result<u64, HistoryError>>),
     /// Write all records before this one, reply, and end the thread.
     Close(SyncSender<()>),
@@ -59,7 +59,7 @@ pub(super) struct Shared {
     state: Mutex<State>,
     /// The last revision whose events were dropped because the queue was full.
     dropped_up_to: AtomicU64,
-    /// The events in the queue.
+    /// The number of events in the queue.
     pub(super) queued_events: AtomicUsize,
 }
 
@@ -99,11 +99,11 @@ impl Shared {
         }
     }
 
-    /// Stops the history after an error, until its thread starts it again.
+    /// Stops the history after an error, until its thread restarts it.
     pub(super) fn fail(&self, error: &StoreError) -> HistoryError {
         tracing::warn!(%error, "event history stopped after an error");
         let failure = HistoryError(error.to_string());
-        let cause = if error.is_damage() {
+        let cause = if error.is_corruption() {
             Cause::CorruptDatabase
         } else {
             Cause::Other
@@ -147,13 +147,15 @@ pub(super) struct Worker {
     dir: PathBuf,
     options: Options,
     shared: Arc<Shared>,
-    waiting: Vec<Recorded>,
-    waiting_events: usize,
+    pending: Vec<Recorded>,
+    pending_events: usize,
     rows: u64,
     /// The last revision that was written or dropped.
     up_to: u64,
-    /// When the history may start again, and the pause after that.
-    restart: (Instant, Duration),
+    /// The earliest time of the next attempt to restart.
+    restart_at: Instant,
+    /// The backoff after that attempt.
+    restart_backoff: Duration,
 }
 
 impl Worker {
@@ -162,23 +164,26 @@ impl Worker {
             dir,
             options,
             shared,
-            waiting: Vec::new(),
-            waiting_events: 0,
+            pending: Vec::new(),
+            pending_events: 0,
             rows: 0,
             up_to: 0,
-            restart: (clock::instant(), RESTART_PAUSE_FIRST),
+            restart_at: clock::instant(),
+            restart_backoff: RESTART_BACKOFF_MIN,
         }
     }
 
     pub(super) fn run(mut self, queue: &Receiver<Job>) {
         match open(&self.dir, self.options) {
             Ok(store) => *self.shared.state.lock() = State::Open(Arc::new(store)),
-            Err(error) => drop(self.shared.fail(&error)),
+            Err(error) => {
+                self.shared.fail(&error);
+            }
         }
         let done = loop {
             self.restart_if_stopped();
-            let job = if self.waiting.is_empty() {
-                queue.recv_timeout(CHECK_EVERY)
+            let job = if self.pending.is_empty() {
+                queue.recv_timeout(RESTART_CHECK_INTERVAL)
             } else {
                 self.next_within_pause(queue)
             };
@@ -186,28 +191,30 @@ impl Worker {
                 Ok(Job::Record(recorded)) => {
                     let count = (*recorded.events).as_ref().len();
                     self.shared.queued_events.fetch_sub(count, Relaxed);
-                    self.waiting_events += count;
-                    self.waiting.push(recorded);
-                    if self.waiting_events.max(self.waiting.len()) >= ROW_EVENTS {
+                    self.pending_events += count;
+                    self.pending.push(recorded);
+                    if self.pending_events >= ROW_EVENTS || self.pending.len() >= ROW_EVENTS {
                         self.write();
                     }
                 }
                 Ok(Job::Write(done)) => {
                     self.write();
                     // The caller may have timed out.
-                    let _gone = done.send(());
+                    let _ = done.send(());
                 }
                 Ok(Job::Sync(done)) => {
-                    let _gone = done.send(self.sync());
+                    let _ = done.send(self.sync());
                 }
                 Err(RecvTimeoutError::Timeout) => self.write(),
                 Ok(Job::Close(done)) => break Some(done),
                 Err(RecvTimeoutError::Disconnected) => break None,
             }
         };
-        self.end();
-        // The caller may have timed out.
-        let _gone = done.map(|done| done.send(()));
+        self.close();
+        if let Some(done) = done {
+            // The caller may have timed out.
+            let _ = done.send(());
+        }
     }
 
     /// The next job, if one is queued or arrives within a pause. Records that arrive during the
@@ -231,13 +238,15 @@ impl Worker {
     /// Writes the collected records. Consecutive records are written as one row, and a new row
     /// begins after each gap in the revisions.
     fn write(&mut self) {
-        let waiting = std::mem::take(&mut self.waiting);
-        self.waiting_events = 0;
-        self.up_to = waiting.last().map_or(self.up_to, |last| last.up_to);
+        let pending = std::mem::take(&mut self.pending);
+        self.pending_events = 0;
+        if let Some(last) = pending.last() {
+            self.up_to = last.up_to;
+        }
         let Ok(store) = self.shared.store() else {
             return;
         };
-        for span in waiting.chunk_by(|before, after| before.up_to == after.after) {
+        for span in pending.chunk_by(|previous, next| previous.up_to == next.after) {
             let events: Vec<&Event> = span
                 .iter()
                 .flat_map(|recorded| (*recorded.events).as_ref())
@@ -256,23 +265,26 @@ impl Worker {
         }
     }
 
-    /// Opens the database again after a failure, when the disk has room.
+    /// Reopens the database after a failure, if the disk has enough free space.
     fn restart_if_stopped(&mut self) {
         let cause = match &*self.shared.state.lock() {
-            State::Failed(_, cause) if clock::instant() >= self.restart.0 => *cause,
+            State::Failed(_, cause) if clock::instant() >= self.restart_at => *cause,
             _ => return,
         };
         let needed = bytes_in(&self.dir).unwrap_or(0) + FREE_BYTES_MIN;
         let disk = rustix::fs::statvfs(self.dir.parent().unwrap_or(&self.dir));
         if !disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= needed) {
-            self.restart.0 = clock::instant() + CHECK_EVERY;
+            self.restart_at = clock::instant() + RESTART_CHECK_INTERVAL;
             return;
         }
         let prepared = match cause {
             Cause::CorruptDatabase => set_aside(&self.dir),
             Cause::Other => replace_by_copy(&self.dir),
         };
-        match (prepared.map_err(StoreError::Io)).and_then(|()| open(&self.dir, self.options)) {
+        let opened = prepared
+            .map_err(StoreError::Io)
+            .and_then(|()| open(&self.dir, self.options));
+        match opened {
             Ok(store) => {
                 tracing::info!("event history started again");
                 self.shared.note_dropped(self.up_to);
@@ -280,8 +292,8 @@ impl Worker {
             }
             Err(error) => tracing::warn!(%error, "cannot start the event history again"),
         }
-        let pause = self.restart.1;
-        self.restart = (clock::instant() + pause, RESTART_PAUSE_MAX.min(pause * 2));
+        self.restart_at = clock::instant() + self.restart_backoff;
+        self.restart_backoff = RESTART_BACKOFF_MAX.min(self.restart_backoff * 2);
     }
 
     fn sync(&mut self) -> Result<u64, HistoryError> {
@@ -291,8 +303,9 @@ impl Worker {
         Ok(store.last())
     }
 
-    fn end(mut self) {
-        let _logged = self.sync();
+    fn close(mut self) {
+        // A failure has already been logged.
+        let _ = self.sync();
         let state = std::mem::replace(
             &mut *self.shared.state.lock(),
             State::Failed(HistoryError::closed(), Cause::Other),
@@ -305,13 +318,13 @@ impl Worker {
     }
 }
 
-/// Opens the database. Replaces it with an empty one if it is damaged.
+/// Opens the database. Replaces it with an empty one if it is corrupt.
 fn open(dir: &Path, options: Options) -> Result<Store, StoreError> {
     // sled reports some corruption with an error and some with a panic.
     let opened = std::panic::catch_unwind(|| Store::open(dir, options))
         .unwrap_or(Err(StoreError::Format("sled panicked")));
     match opened {
-        Err(error) if error.is_damage() => {
+        Err(error) if error.is_corruption() => {
             tracing::warn!(%error, "cannot read the event history, starting with an empty one");
             set_aside(dir)?;
             Store::open(dir, options)
@@ -322,28 +335,36 @@ fn open(dir: &Path, options: Options) -> Result<Store, StoreError> {
 
 /// Replaces the database by a copy. The leaked store still has its files open and locked.
 fn replace_by_copy(dir: &Path) -> io::Result<()> {
-    let new = beside(dir, "new");
-    let old = beside(dir, "old");
+    let new = with_suffix(dir, "new");
+    let old = with_suffix(dir, "old");
     // Either may be left from an earlier attempt.
-    let _ = (fs::remove_dir_all(&new), fs::remove_dir_all(&old));
+    let _ = fs::remove_dir_all(&new);
+    let _ = fs::remove_dir_all(&old);
     if !dir.exists() {
         return Ok(());
     }
-    copy_all(dir, &new).inspect_err(|_| drop(fs::remove_dir_all(&new)))?;
+    if let Err(error) = copy_all(dir, &new) {
+        let _ = fs::remove_dir_all(&new);
+        return Err(error);
+    }
     fs::rename(dir, &old)?;
     fs::rename(&new, dir)?;
-    // A file that is open would keep its space.
+    // Truncate the file: the leaked store has it open, so deleting it would not free its space.
     fs::File::create(old.join("db"))?;
     fs::remove_dir_all(old)
 }
 
 fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
-        return fs::copy(from, to).map(drop);
+        fs::copy(from, to)?;
+        return Ok(());
     }
     fs::create_dir(to)?;
-    let copy = |entry: fs::DirEntry| copy_all(&entry.path(), &to.join(entry.file_name()));
-    fs::read_dir(from)?.try_for_each(|entry| copy(entry?))
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        copy_all(&entry.path(), &to.join(entry.file_name()))?;
+    }
+    Ok(())
 }
 
 fn bytes_in(path: &Path) -> io::Result<u64> {
@@ -360,7 +381,7 @@ fn set_aside(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     let number = 1 + set_aside_numbers(dir)?.into_iter().max().unwrap_or(0);
-    let named = |number: u32| beside(dir, &format!("{SET_ASIDE}{number}"));
+    let named = |number: u32| with_suffix(dir, &format!("{SET_ASIDE}{number}"));
     fs::rename(dir, named(number))?;
     tracing::warn!(path = %named(number).display(), "moved the unreadable event history aside");
     for old in set_aside_numbers(dir)?
@@ -374,7 +395,7 @@ fn set_aside(dir: &Path) -> io::Result<()> {
 
 /// The numbers of the renamed databases that still exist.
 fn set_aside_numbers(dir: &Path) -> io::Result<Vec<u32>> {
-    let prefix = beside(dir, SET_ASIDE);
+    let prefix = with_suffix(dir, SET_ASIDE);
     let mut numbers = Vec::new();
     for entry in fs::read_dir(prefix.parent().unwrap_or(Path::new(".")))? {
         let path = entry?.path();
@@ -386,9 +407,9 @@ fn set_aside_numbers(dir: &Path) -> io::Result<Vec<u32>> {
     Ok(numbers)
 }
 
-fn beside(dir: &Path, ending: &str) -> PathBuf {
+fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
     let mut path = dir.as_os_str().to_owned();
     path.push(".");
-    path.push(ending);
+    path.push(suffix);
     PathBuf::from(path)
 }

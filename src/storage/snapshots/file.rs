@@ -5,14 +5,14 @@
 //!     8  magic       "locksnp" and the format's version, 1
 //!     4  length      of the meta bytes
 //!     n  meta        chosen by the caller
-//!     4  sum         CRC32C of all bytes above
+//!     4  checksum    CRC32C of all bytes above
 //! then chunks:
 //!     4  length      of the chunk, not 0
-//!     4  sum         CRC32C of the file offset of this `length`, as 8 bytes, and the chunk
+//!     4  checksum    CRC32C of the file offset of this `length`, as 8 bytes, and the chunk
 //!     n  chunk
-//! and the end:
+//! and the trailer:
 //!     4  0           instead of the length of a chunk
-//!     4  sum         CRC32C of the file offset of this 0, as 8 bytes, and of `total`
+//!     4  checksum    CRC32C of the file offset of this 0, as 8 bytes, and of `total`
 //!     8  total       length of all chunks together
 //! ```
 //! Integers are little-endian.
@@ -105,7 +105,7 @@ impl SnapshotWriter {
         }
         let total = self.total.to_le_bytes();
         let mut end = 0_u32.to_le_bytes().to_vec();
-        end.extend_from_slice(&sum(self.at, &total).to_le_bytes());
+        end.extend_from_slice(&checksum(self.at, &total).to_le_bytes());
         end.extend_from_slice(&total);
         self.file
             .write_at(&end, self.at)
@@ -120,7 +120,7 @@ impl SnapshotWriter {
     fn write_chunk(&mut self) -> Result<(), SnapshotError> {
         let mut bytes = Vec::with_capacity(8 + self.chunk.len());
         bytes.extend_from_slice(&(self.chunk.len() as u32).to_le_bytes());
-        bytes.extend_from_slice(&sum(self.at, &self.chunk).to_le_bytes());
+        bytes.extend_from_slice(&checksum(self.at, &self.chunk).to_le_bytes());
         bytes.extend_from_slice(&self.chunk);
         self.file
             .write_at(&bytes, self.at)
@@ -230,8 +230,10 @@ impl SnapshotReader {
         if length > CHUNK_BYTES_MAX {
             return Err(self.corrupt("a chunk is too long"));
         }
-        let chunk = self.bytes(self.at + 8, if length == 0 { 8 } else { length })?;
-        if sum(self.at, &chunk) != expected {
+        // A length of 0 marks the trailer, which has the total length in place of a chunk.
+        let body_bytes = if length == 0 { 8 } else { length };
+        let chunk = self.bytes(self.at + 8, body_bytes)?;
+        if checksum(self.at, &chunk) != expected {
             return Err(self.corrupt("the checksum of a chunk is wrong"));
         }
         if length > 0 {
@@ -247,7 +249,7 @@ impl SnapshotReader {
         Ok(None)
     }
 
-    /// Checks the file to its end, and returns to the beginning.
+    /// Checks the file to its end, and rewinds to the first chunk.
     ///
     /// # Errors
     /// As [`SnapshotReader::next_chunk`].
@@ -279,6 +281,6 @@ impl SnapshotReader {
     }
 }
 
-fn sum(offset: u64, bytes: &[u8]) -> u32 {
+fn checksum(offset: u64, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&offset.to_le_bytes()), bytes)
 }

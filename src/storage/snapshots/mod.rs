@@ -32,7 +32,7 @@ pub use self::incoming::IncomingSnapshot;
 /// The longest id of a snapshot, in bytes.
 pub const ID_BYTES_MAX: usize = 128;
 
-const WHOLE: &str = ".snapshot";
+const COMPLETE: &str = ".snapshot";
 const WRITING: &str = ".writing";
 const PART: &str = ".part";
 
@@ -113,8 +113,8 @@ impl SnapshotName {
         &self.id
     }
 
-    fn of_file(name: &str, ending: &str) -> Option<Self> {
-        let (index, id) = name.strip_suffix(ending)?.split_once('-')?;
+    fn of_file(name: &str, suffix: &str) -> Option<Self> {
+        let (index, id) = name.strip_suffix(suffix)?.split_once('-')?;
         Self::parse(index.parse().ok()?, id).ok()
     }
 }
@@ -154,7 +154,7 @@ impl Snapshots {
     /// # Errors
     /// The disk failed.
     pub fn list(&self) -> Result<Vec<SnapshotName>, SnapshotError> {
-        self.list_ending(WHOLE)
+        self.list_with_suffix(COMPLETE)
     }
 
     /// Begins to write a snapshot. `meta` is stored first, and has at most 1 MiB.
@@ -172,7 +172,7 @@ impl Snapshots {
     /// # Errors
     /// The disk failed, or the header is corrupt.
     pub fn read(&self, name: &SnapshotName) -> Result<SnapshotReader, SnapshotError> {
-        let path = self.path(name, WHOLE);
+        let path = self.path(name, COMPLETE);
         let file = self.disk.open(&path).map_err(failed("opening", &path))?;
         SnapshotReader::new(name.clone(), path, file)
     }
@@ -204,20 +204,20 @@ impl Snapshots {
     /// # Errors
     /// The disk failed. The next call deletes the remaining ones.
     pub fn remove_before(&self, name: &SnapshotName) -> Result<(), SnapshotError> {
-        for ending in [WHOLE, PART] {
-            self.remove(ending, |old| old < name)?;
+        for suffix in [COMPLETE, PART] {
+            self.remove(suffix, |old| old < name)?;
         }
         self.sync()
     }
 
     fn remove(
         &self,
-        ending: &str,
+        suffix: &str,
         selected: impl Fn(&SnapshotName) -> bool,
     ) -> Result<(), SnapshotError> {
-        let names = self.list_ending(ending)?;
+        let names = self.list_with_suffix(suffix)?;
         for name in names.iter().filter(|name| selected(name)) {
-            let path = self.path(name, ending);
+            let path = self.path(name, suffix);
             self.disk.remove(&path).map_err(failed("removing", &path))?;
         }
         Ok(())
@@ -236,12 +236,11 @@ impl Snapshots {
         self.remove(PART, |other| other != name)?;
         let incoming = IncomingSnapshot::open(self.clone(), name.clone())?;
         if bytes.saturating_sub(incoming.offset) > self.free_bytes()? {
-            Err(failed("receiving", &incoming.path)(
+            return Err(failed("receiving", &incoming.path)(
                 io::ErrorKind::StorageFull.into(),
-            ))
-        } else {
-            Ok(incoming)
+            ));
         }
+        Ok(incoming)
     }
 
     /// The free space on the disk.
@@ -254,21 +253,21 @@ impl Snapshots {
             .map_err(failed("reading the free space of", &self.dir))
     }
 
-    fn list_ending(&self, ending: &str) -> Result<Vec<SnapshotName>, SnapshotError> {
+    fn list_with_suffix(&self, suffix: &str) -> Result<Vec<SnapshotName>, SnapshotError> {
         let names = self
             .disk
             .list(&self.dir)
             .map_err(failed("listing", &self.dir))?;
         let mut found: Vec<_> = names
             .iter()
-            .filter_map(|name| SnapshotName::of_file(name, ending))
+            .filter_map(|name| SnapshotName::of_file(name, suffix))
             .collect();
         found.sort();
         Ok(found)
     }
 
-    fn path(&self, name: &SnapshotName, ending: &str) -> PathBuf {
-        self.dir.join(format!("{name}{ending}"))
+    fn path(&self, name: &SnapshotName, suffix: &str) -> PathBuf {
+        self.dir.join(format!("{name}{suffix}"))
     }
 
     fn sync(&self) -> Result<(), SnapshotError> {
@@ -278,9 +277,9 @@ impl Snapshots {
     }
 
     /// Renames a synced file to its final name.
-    fn publish(&self, name: &SnapshotName, ending: &str) -> Result<(), SnapshotError> {
-        let from = self.path(name, ending);
-        let to = self.path(name, WHOLE);
+    fn publish(&self, name: &SnapshotName, suffix: &str) -> Result<(), SnapshotError> {
+        let from = self.path(name, suffix);
+        let to = self.path(name, COMPLETE);
         self.disk
             .rename(&from, &to)
             .map_err(failed("renaming a file to", &to))?;

@@ -111,7 +111,7 @@ fn flipped_bits_and_wrong_lengths_are_detected() {
     let snapshots = open(&disk);
     write(&snapshots, 1, 100);
     write(&snapshots, 2, 100);
-    let path = snapshots.path(&name(2), WHOLE);
+    let path = snapshots.path(&name(2), COMPLETE);
     let length = disk.open(&path).unwrap().length().unwrap() as usize;
     let check = |change: &dyn Fn(&mut Vec<u8>), case: String| {
         let damaged = disk.crash(Tear::Everything);
@@ -143,7 +143,7 @@ async fn interrupted_transfer_is_resumed() {
     let sender = open(&here);
     let receiver = open(&there);
     write(&sender, 5, 300_000);
-    let file = here.open(&sender.path(&name(5), WHOLE)).unwrap();
+    let file = here.open(&sender.path(&name(5), COMPLETE)).unwrap();
     let sent = read_all(&*file).unwrap();
     let length = sent.len() as u64;
     let (first, rest) = sent.split_at(100_000);
@@ -186,7 +186,7 @@ async fn transfer_starts_again_after_a_failed_sync() {
     let here = FaultDisk::new();
     let there = FaultDisk::new();
     let sender = open(&here);
-    let path = sender.path(&write(&sender, 5, 1000), WHOLE);
+    let path = sender.path(&write(&sender, 5, 1000), COMPLETE);
     let sent = read_all(&*here.open(&path).unwrap()).unwrap();
     let receiver = open(&there);
     let receive = || receiver.receive(&name(5), sent.len() as u64).unwrap();

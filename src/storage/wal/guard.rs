@@ -1,4 +1,4 @@
-//! Starts and ends the writer.
+//! Starts and stops the writer.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -10,7 +10,7 @@ use super::Writing;
 use super::queue::Shared;
 use super::writer::Writer;
 
-/// Ends the writer when the last [`super::Wal`] is dropped.
+/// Stops the writer when the last [`super::Wal`] is dropped.
 pub(super) struct WriterGuard {
     pub(super) shared: Arc<Shared>,
     pub(super) handle: Mutex<Option<WriterHandle>>,
@@ -22,7 +22,7 @@ pub(super) enum WriterHandle {
 }
 
 impl WriterHandle {
-    pub(super) fn begin(writing: Writing, writer: Writer, shared: Arc<Shared>) -> io::Result<Self> {
+    pub(super) fn start(writing: Writing, writer: Writer, shared: Arc<Shared>) -> io::Result<Self> {
         match writing {
             Writing::InTurns => Ok(Self::InTurns(Box::new(writer))),
             Writing::Thread => std::thread::Builder::new()
@@ -34,14 +34,14 @@ impl WriterHandle {
 }
 
 impl WriterGuard {
-    pub(super) fn end(&self) {
+    pub(super) fn stop(&self) {
         self.shared.close();
         let handle = self.handle.lock().take();
         match handle {
             None => {}
             Some(WriterHandle::InTurns(writer)) => writer.run(&self.shared),
             // A callback closes the log or drops the last clone, so this is the writer thread. It
-            // cannot wait for itself, and ends soon.
+            // cannot join itself, and exits soon.
             Some(WriterHandle::Thread(it)) if it.thread().id() == std::thread::current().id() => {}
             Some(WriterHandle::Thread(thread)) => {
                 let ended = thread.join();
@@ -55,7 +55,7 @@ impl WriterGuard {
 
 impl Drop for WriterGuard {
     fn drop(&mut self) {
-        self.end();
+        self.stop();
     }
 }
 

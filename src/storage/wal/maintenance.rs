@@ -1,7 +1,7 @@
 //! Prepares and deletes segments in the background, so that no commit has to wait for that.
 //!
 //! A thread fills the next segment with zeros, because syncing a write to a filled file is faster.
-//! If this spare segment is not ready in time, the writer uses an empty file, and changes to the
+//! If this spare segment is not ready in time, the writer uses an empty file, and switches to the
 //! spare as soon as there is one. So a new log opens without a delay. Segments are deleted in
 //! order, and the directory is synced after each, so that a crash never leaves a gap.
 
@@ -50,7 +50,7 @@ enum Spare {
     None,
     Requested,
     Ready(Arc<dyn DiskFile>),
-    /// It could not be created. This is tried again after the next segment has begun.
+    /// It could not be created. Its creation is retried after the next segment has begun.
     Failed,
 }
 
@@ -66,7 +66,7 @@ enum Job {
     Delete(Arc<Segment>),
 }
 
-/// The most queued jobs. Jobs that do not fit are requested again later.
+/// The capacity of the job queue. Jobs that do not fit are requested again later.
 const JOBS_MAX: usize = 64;
 
 impl Maintainer {
@@ -135,7 +135,7 @@ impl Maintainer {
         })
     }
 
-    /// Requests the deletion of a segment. Returns `false` if the caller must try again later.
+    /// Requests the deletion of a segment. Returns `false` if the caller must retry later.
     pub(super) fn delete(&self, segment: &Arc<Segment>) -> bool {
         match &self.background {
             None => self.files.delete(segment),
@@ -146,7 +146,7 @@ impl Maintainer {
         }
     }
 
-    /// Ends the thread after it has deleted the purged segments. An unfinished spare segment is
+    /// Stops the thread after it has deleted the purged segments. An unfinished spare segment is
     /// deleted.
     pub(super) fn stop(self) {
         self.files.stopping.store(true, Ordering::Relaxed);
@@ -177,7 +177,8 @@ impl Files {
                 Job::Prepare => self.prepare(),
                 // After a failure, later segments must stay: a gap between segments would be
                 // corruption.
-                Job::Delete(segment) => can_delete = can_delete && self.delete(&segment),
+                Job::Delete(_) if !can_delete => {}
+                Job::Delete(segment) => can_delete = self.delete(&segment),
             }
         }
     }
@@ -188,12 +189,13 @@ impl Files {
 
     fn prepare(&self) {
         let path = self.spare_path();
-        let wanted = || !self.stopping.load(Ordering::Relaxed);
-        let made = self.disk.create(&path).and_then(|file| {
+        let should_continue = || !self.stopping.load(Ordering::Relaxed);
+        let created = self.disk.create(&path).and_then(|file| {
             self.check_space()?;
-            Ok(disk::zero_fill(&*file, self.segment_bytes, wanted)?.then_some(file))
+            let is_complete = disk::zero_fill(&*file, self.segment_bytes, should_continue)?;
+            Ok(is_complete.then_some(file))
         });
-        let ready = made.unwrap_or_else(|error| {
+        let ready = created.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot create a spare log segment");
             None
         });
@@ -209,10 +211,9 @@ impl Files {
     /// disk were full for only a moment, this node would stop.
     fn check_space(&self) -> io::Result<()> {
         if self.disk.free_bytes(&self.dir)? < 2 * self.segment_bytes {
-            Err(io::ErrorKind::StorageFull.into())
-        } else {
-            Ok(())
+            return Err(io::ErrorKind::StorageFull.into());
         }
+        Ok(())
     }
 
     fn delete(&self, segment: &Segment) -> bool {

@@ -10,14 +10,15 @@
 //! spare.new                    00000000…      becomes the next segment
 //!
 //! copies = a batch that repeats the newest records of vote, committed and purged
-//! batch = record … record      one write, one fdatasync; the last record has a mark
+//! batch = record … record      one write, one fdatasync; the last record is flagged
 //! record = kind, length, batch number, checksum of the head │ payload │ checksum, end
 //! ```
 //!
-//! **One thread writes.** Callers change the log in memory and queue a request. The thread writes
-//! all queued requests as one batch, syncs once, and then runs the callbacks in the order of the
-//! calls. A purge of old entries only writes a record; another thread deletes the files later. In a
-//! simulation there is no thread, and the caller runs each step.
+//! **One thread writes (group commit).** Callers change the log in memory and queue a request. The
+//! thread writes all queued requests as one batch, syncs once, and then runs the callbacks in the
+//! order of the calls. A purge of old entries only writes a record; another thread deletes the
+//! files later. In a simulation there is no thread, and the caller writes each batch with
+//! [`Wal::turn`].
 //!
 //! **The log is append-only.** A truncation, which deletes the newest entries, is also a record. So
 //! synced bytes are never overwritten, and the rest of a file is zeros. Together with the batch
@@ -26,7 +27,7 @@
 //! `tail.rs` explains the difference.
 //!
 //! **The first failure is final.** After a failed write or sync, every callback gets that error,
-//! every later change returns it ([`Poison`]), and the process must end.
+//! every later change returns it ([`Poison`]), and the process must exit.
 //!
 //! This code contains no rules of Raft. The caller encodes the entries, and checks their terms.
 
@@ -67,13 +68,13 @@ pub use self::recover::ReadOnlyLog;
 
 /// The longest entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = record::PAYLOAD_BYTES_MAX - record::INDEX_BYTES;
-/// The most bytes of all entries in one append.
+/// The maximum total size of the entries in one append, in bytes.
 pub const APPEND_BYTES_MAX: usize = 512 << 20;
 
 /// How the log uses disk and memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// The length of a file. A longer batch still goes into one file.
+    /// The size of a segment file. A larger batch still goes into one segment.
     pub segment_bytes: u64,
     /// How many bytes of the newest entries are kept in memory.
     pub cache_bytes: usize,
@@ -194,7 +195,7 @@ impl Wal {
         let mut replay = recover::replay(&*disk, dir)?;
         let recovered = replay.recovered.clone();
         let dir = dir.to_path_buf();
-        let files = match options.files {
+        let maintainer = match options.files {
             Maintenance::Inline => Maintainer::inline(Arc::clone(&disk), dir.clone()),
             Maintenance::Background => {
                 Maintainer::start(Arc::clone(&disk), dir.clone(), options.segment_bytes)
@@ -213,9 +214,15 @@ impl Wal {
             options.cache_bytes,
         );
         let shared = Arc::new(Shared::new(view, poison, options.queue_bytes_max));
-        let mut writer = Writer::new(disk, dir.clone(), options.segment_bytes, files, &replay);
+        let mut writer = Writer::new(
+            disk,
+            dir.clone(),
+            options.segment_bytes,
+            maintainer,
+            &replay,
+        );
         writer.prepare_segment(&shared, replay.last_batch_start)?;
-        let handle = WriterHandle::begin(options.writing, writer, Arc::clone(&shared));
+        let handle = WriterHandle::start(options.writing, writer, Arc::clone(&shared));
         let handle = handle.map_err(WalError::io("starting the thread that writes", &dir))?;
         let guard = Arc::new(WriterGuard {
             shared: Arc::clone(&shared),
@@ -248,7 +255,7 @@ impl Wal {
                     )));
                 }
                 // As long as nothing was purged, the first entry may have any index. The truncation
-                // shows to the next open that no earlier entries are missing.
+                // record tells the next open that no earlier entries are missing.
                 let record = Record::TruncateAfter(first.checked_sub(1));
                 state.view.truncate_from(first);
                 state.push(Request::Record { record, done: None });
@@ -336,19 +343,19 @@ impl Wal {
         self.shared.state.lock().unfinished
     }
 
-    /// How long the last batches took to become durable. The longest may be the unfinished one.
+    /// The sync latency of recent batches. The maximum includes the batch in progress.
     #[must_use]
     pub fn recent_syncs(&self) -> Spread {
         self.shared.recent_syncs()
     }
 
-    /// Measures the disk again if the last syncs were slow, and it has been idle since.
-    /// Otherwise, [`Self::recent_syncs`] would never show that an idle disk has recovered.
+    /// Measures the sync latency again if the last syncs were slow, and the disk has been idle
+    /// since. Otherwise, [`Self::recent_syncs`] would never show that an idle disk has recovered.
     pub fn resample_slow_sync(&self) {
         self.shared.resample_slow_sync();
     }
 
-    /// How long all batches took to become durable.
+    /// The sync latency of all batches.
     #[must_use]
     pub fn sync_histogram(&self) -> Histogram {
         self.shared.state.lock().syncs.histogram.clone()
@@ -382,7 +389,7 @@ impl Wal {
     }
 
     /// Finds the entries in a range, but stops before they exceed `bytes_max` bytes. Always finds
-    /// the first one. The result reads them from the disk, even if they were deleted meanwhile.
+    /// the first one. The returned closure reads them, even if they were deleted meanwhile.
     ///
     /// # Errors
     /// One of them is not in the log.
@@ -396,10 +403,10 @@ impl Wal {
         let mut bytes = 0_usize;
         for index in range.clone() {
             let Some(source) = state.view.source(index) else {
-                let there = &state.view.entries;
+                let stored = &state.view.entries;
                 return Err(io::Error::new(
                     io::ErrorKind::NotFound,
-                    format!("entry {index} is not in the log, which has the entries {there:?}"),
+                    format!("entry {index} is not in the log, which has the entries {stored:?}"),
                 ));
             };
             bytes = bytes.saturating_add(source.bytes());
@@ -419,7 +426,8 @@ impl Wal {
         }
     }
 
-    /// Leaves later requests out of the next [`Self::turn`]. Returns whether it has any.
+    /// Takes the queued requests as the batch of the next [`Self::turn`], so that later requests
+    /// are not part of it. Returns whether the batch has any requests.
     pub fn begin_turn(&self) -> bool {
         match &mut *self.guard.handle.lock() {
             Some(WriterHandle::InTurns(writer)) => writer.begin_turn(&self.shared),
@@ -427,9 +435,9 @@ impl Wal {
         }
     }
 
-    /// Writes everything that is queued, and ends the thread. Blocks until that is done.
+    /// Writes everything that is queued, and stops the thread. Blocks until that is done.
     pub fn close(&self) {
-        self.guard.end();
+        self.guard.stop();
     }
 
     fn submit(&self, record: Record, done: Done, edit: impl FnOnce(&mut View)) -> io::Result<()> {

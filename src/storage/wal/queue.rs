@@ -15,7 +15,7 @@ use crate::latency::{Latencies, Spread};
 use crate::planted::{self, Plant};
 use crate::storage::poison::Poison;
 
-/// A shorter sync hardly changes the time limits that depend on it.
+/// A sync is slow if it takes longer than this. Faster ones hardly affect the adaptive timeouts.
 const SLOW_SYNC: Duration = Duration::from_millis(50);
 
 /// Called once, when a request is durable or has failed.
@@ -30,16 +30,16 @@ pub(super) enum Request {
     },
     /// Any record other than an entry.
     Record { record: Record, done: Option<Done> },
-    /// A write that changes nothing, to measure the disk.
+    /// A no-op write, to measure the sync latency.
     Sample,
 }
 
 pub(super) struct Shared {
     pub(super) state: Mutex<State>,
     pub(super) poison: Poison,
-    /// There is a request, or the log is closing.
+    /// Signalled when there is a request, or the log is closing.
     work: Condvar,
-    /// The queue was emptied.
+    /// Signalled when a full queue was drained, or by [`Self::fail_all`].
     space: Condvar,
     queue_bytes_max: usize,
 }
@@ -54,10 +54,10 @@ pub(super) struct State {
     batches: u64,
     /// The batch that the writer has taken and not finished.
     pub(super) unfinished: Option<u64>,
-    /// Since when the next batch is waited for: the later of its first request and the end of the
-    /// batch before it.
+    /// When the current batch started: at its first request, or at the end of the previous batch if
+    /// that was later. `None` while the log is idle.
     busy_since: Option<Instant>,
-    /// How long the batches have taken from then on.
+    /// The latencies of the batches, measured from `busy_since`.
     pub(super) syncs: Latencies,
     closing: bool,
 }
@@ -149,7 +149,9 @@ impl Shared {
         records: &mut Vec<Record>,
     ) -> bool {
         mem::swap(&mut state.queue, requests);
-        records.extend(state.committed.take().map(Record::Committed));
+        if let Some(committed) = state.committed.take() {
+            records.push(Record::Committed(committed));
+        }
         if state.queue_bytes > self.queue_bytes_max {
             self.space.notify_all();
         }
@@ -159,9 +161,10 @@ impl Shared {
         !state.closing
     }
 
-    /// Notes that the writer has finished the requests that it had taken.
+    /// Records that the writer has finished the requests that it had taken.
     pub(super) fn finish(&self) {
-        let (now, mut state) = (clock::instant(), self.state.lock());
+        let now = clock::instant();
+        let mut state = self.state.lock();
         state.unfinished = None;
         if let Some(since) = state.busy_since {
             state.syncs.add(since, now);
@@ -171,7 +174,8 @@ impl Shared {
 
     /// See [`super::Wal::recent_syncs`].
     pub(super) fn recent_syncs(&self) -> Spread {
-        let (now, state) = (clock::instant(), self.state.lock());
+        let now = clock::instant();
+        let state = self.state.lock();
         let mut spread = state.syncs.spread().unwrap_or_default();
         let since = state.busy_since.unwrap_or(now);
         spread.max = spread.max.max(now.saturating_duration_since(since));
@@ -189,7 +193,7 @@ impl Shared {
         }
     }
 
-    /// Ends the writer after it has written the queued requests.
+    /// Stops the writer after it has written the queued requests.
     pub(super) fn close(&self) {
         self.state.lock().closing = true;
         self.work.notify_one();

@@ -6,11 +6,11 @@
 //!                          + 0x80 on the last record of a batch
 //!      1      4  length    of the payload
 //!      5      8  batch     number of the batch that the record was written in
-//!     13      4  head sum  CRC32C of: segment number, offset in the segment, bytes 0..13
+//!     13      4  head CRC  CRC32C of: segment number, offset in the segment, bytes 0..13
 //!     17      n  payload   entry: index (8), bytes · vote, committed: bytes
 //!                          truncate: first deleted index (8)
 //!                          purged: last deleted index (8), bytes
-//!   17+n      4  body sum  CRC32C of the payload, with the head sum as its initial value
+//!   17+n      4  body CRC  CRC32C of the payload, with the head CRC as its initial value
 //!   21+n      1  end       0xA5
 //! ```
 //! Integers are little-endian. Unused space is zeros, so the first byte shows whether there is a
@@ -57,7 +57,7 @@ pub(super) struct Head {
     pub(super) length: usize,
     pub(super) batch: u64,
     pub(super) last_of_batch: bool,
-    sum: u32,
+    checksum: u32,
 }
 
 impl Head {
@@ -119,20 +119,20 @@ pub(super) fn encode(into: &mut Vec<u8>, record: &Record, frame: Frame) -> u64 {
     };
     head[1..5].copy_from_slice(&(length as u32).to_le_bytes());
     head[5..13].copy_from_slice(&frame.batch.to_le_bytes());
-    let head_sum = sum_head(head, frame.segment, offset);
-    head[13..].copy_from_slice(&head_sum.to_le_bytes());
-    let body_sum = crc32c::crc32c_append(head_sum, &into[start + HEAD_BYTES..]);
-    into.extend_from_slice(&body_sum.to_le_bytes());
+    let head_checksum = checksum_of_head(head, frame.segment, offset);
+    head[13..].copy_from_slice(&head_checksum.to_le_bytes());
+    let body_checksum = crc32c::crc32c_append(head_checksum, &into[start + HEAD_BYTES..]);
+    into.extend_from_slice(&body_checksum.to_le_bytes());
     into.push(END);
     offset
 }
 
-fn sum_head(record: &[u8], segment: u64, offset: u64) -> u32 {
-    let mut summed = [0_u8; 29];
-    summed[..8].copy_from_slice(&segment.to_le_bytes());
-    summed[8..16].copy_from_slice(&offset.to_le_bytes());
-    summed[16..].copy_from_slice(&record[..13]);
-    crc32c::crc32c(&summed)
+fn checksum_of_head(record: &[u8], segment: u64, offset: u64) -> u32 {
+    let mut input = [0_u8; 29];
+    input[..8].copy_from_slice(&segment.to_le_bytes());
+    input[8..16].copy_from_slice(&offset.to_le_bytes());
+    input[16..].copy_from_slice(&record[..13]);
+    crc32c::crc32c(&input)
 }
 
 /// Parses the head of a record at `offset` in the segment. Returns `None` if there is no valid one.
@@ -142,11 +142,11 @@ pub(super) fn parse_head(bytes: &[u8], segment: u64, offset: u64) -> Option<Head
     let kind = first & !LAST_OF_BATCH;
     let length = rest.get_u32_le() as usize;
     let batch = rest.get_u64_le();
-    let sum = rest.get_u32_le();
+    let checksum = rest.get_u32_le();
     if !(1..=5).contains(&kind) || length > PAYLOAD_BYTES_MAX {
         return None;
     }
-    if sum != sum_head(bytes, segment, offset) {
+    if checksum != checksum_of_head(bytes, segment, offset) {
         return None;
     }
     Some(Head {
@@ -154,7 +154,7 @@ pub(super) fn parse_head(bytes: &[u8], segment: u64, offset: u64) -> Option<Head
         length,
         batch,
         last_of_batch: first & LAST_OF_BATCH != 0,
-        sum,
+        checksum,
     })
 }
 
@@ -166,11 +166,11 @@ pub(super) fn parse_body(head: &Head, bytes: &Bytes) -> Option<Record> {
     }
     let mut payload = bytes.slice(HEAD_BYTES..HEAD_BYTES + head.length);
     let mut foot = &bytes[HEAD_BYTES + head.length..head.record_bytes()];
-    if foot.get_u32_le() != crc32c::crc32c_append(head.sum, &payload) || foot.get_u8() != END {
+    if foot.get_u32_le() != crc32c::crc32c_append(head.checksum, &payload) || foot.get_u8() != END {
         return None;
     }
-    let indexed = matches!(head.kind, 1 | 4 | 5);
-    if indexed && payload.len() < INDEX_BYTES {
+    let has_index = matches!(head.kind, 1 | 4 | 5);
+    if has_index && payload.len() < INDEX_BYTES {
         return None;
     }
     match head.kind {

@@ -36,7 +36,7 @@ pub(super) struct Replay {
     first_index_max: u64,
 }
 
-/// The log of a node that does not run. It is read without changing any file.
+/// The log of a stopped node. It is read without changing any file.
 #[derive(Debug)]
 pub struct ReadOnlyLog(Replay);
 
@@ -48,12 +48,11 @@ impl ReadOnlyLog {
     pub fn open(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
         let replay = replay(disk, dir)?;
         if replay.segments.is_empty() {
-            Err(WalError::io("no log in", dir)(
+            return Err(WalError::io("no log in", dir)(
                 io::ErrorKind::NotFound.into(),
-            ))
-        } else {
-            Ok(Self(replay))
+            ));
         }
+        Ok(Self(replay))
     }
 
     /// The range of the indexes. If it is empty, its end is the index of the next entry.
@@ -96,8 +95,8 @@ fn open_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Arc<Segment>>, WalEr
         match segment::parse_name(&name) {
             Name::Foreign | Name::Unfinished => {}
             Name::Segment(number) => {
-                let before = segments.last().map(|segment| segment.number);
-                if before.is_some_and(|before| before + 1 != number) {
+                let previous = segments.last().map(|segment| segment.number);
+                if previous.is_some_and(|previous| previous + 1 != number) {
                     let what = "the previous segment is missing";
                     return Err(WalError::Corrupt {
                         file: path,
@@ -197,11 +196,10 @@ impl Replay {
         self.end = batch_end as u64;
         self.length = bytes.len() as u64;
         if end.is_some() {
-            return if batch_end == limit {
-                Ok(())
-            } else {
-                corrupt(at, "a record is invalid, and a later segment follows it")
-            };
+            if batch_end != limit {
+                return corrupt(at, "a record is invalid, and a later segment follows it");
+            }
+            return Ok(());
         }
         match tail::classify(&bytes, segment.number, batch_end, at, self.next_batch) {
             Tail::Clean => {}

@@ -7,7 +7,7 @@
 //!     16      8  previous end  offset at which the last batch of the previous file ends
 //!     24      8  first batch   number of the first batch in this file
 //!     32      8  filled        how many zeros the file was created with; 0 if it grows
-//!     40      4  sum           CRC32C of bytes 0..40
+//!     40      4  checksum      CRC32C of bytes 0..40
 //!     44      …  records, then zeros
 //! ```
 //! A new file has a temporary name, which ends with `.new`. First its header, and copies of the
@@ -19,8 +19,8 @@
 //! - Data after `previous end` in the previous file is an incomplete batch from before a crash, and
 //!   is ignored.
 //!
-//! A file that is shorter than `filled` has lost its end, and perhaps acknowledged batches. A crash
-//! cannot cause that, because the length was synced before the file was renamed.
+//! A file that is shorter than `filled` was truncated, and may have lost acknowledged batches. A
+//! crash cannot cause that, because the length was synced before the file was renamed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ use crate::storage::disk::DiskFile;
 
 pub(super) const HEADER_BYTES: usize = 44;
 /// The part of the header that the checksum covers.
-const SUMMED_BYTES: usize = HEADER_BYTES - 4;
+const CHECKSUMMED_BYTES: usize = HEADER_BYTES - 4;
 const MAGIC: [u8; 8] = *b"lockwal\x02";
 /// Suffix of a file that is not part of the log yet.
 const UNFINISHED: &str = ".new";
@@ -71,7 +71,7 @@ impl Header {
             first_batch: rest.get_u64_le(),
             filled: rest.get_u64_le(),
         };
-        if rest.get_u32_le() != crc32c::crc32c(&bytes[..SUMMED_BYTES]) {
+        if rest.get_u32_le() != crc32c::crc32c(&bytes[..CHECKSUMMED_BYTES]) {
             return Err("the checksum of its header is wrong");
         }
         Ok(header)
@@ -90,11 +90,11 @@ impl Segment {
     /// Reads and checks the header.
     pub(super) fn header(&self) -> Result<Header, WalError> {
         let mut bytes = [0; HEADER_BYTES];
-        let got = self
+        let length = self
             .file
             .read_at(&mut bytes, 0)
             .map_err(WalError::io("reading", &self.path))?;
-        let header = Header::parse(&bytes[..got]).map_err(|what| WalError::Corrupt {
+        let header = Header::parse(&bytes[..length]).map_err(|what| WalError::Corrupt {
             file: self.path.clone(),
             offset: 0,
             what,

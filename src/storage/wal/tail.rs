@@ -5,11 +5,12 @@
 //! complete batch of the last segment, there are three possibilities:
 //!
 //! - **Only zeros:** the log ends here.
-//! - **An incomplete batch:** a device writes whole sectors, in any order. So some sectors are
-//!   still zeros, or the file ends early. The batch was never acknowledged, and is ignored.
+//! - **An incomplete batch (a torn write):** a device writes whole sectors, in any order. So some
+//!   sectors are still zeros, or the file ends early. The batch was never acknowledged, and is
+//!   ignored.
 //! - **Corruption:** a record is invalid, but a *later* batch follows, so the record had been
 //!   synced. Or no part of the invalid record is missing, so it was written completely. An
-//!   acknowledged entry may be lost, so the node must not go on.
+//!   acknowledged entry may be lost, so the node must not start.
 //!
 //! There are three exceptions, in which acknowledged batches are lost without an error:
 //!
@@ -21,7 +22,7 @@
 use super::record::{self, HEAD_BYTES};
 use crate::planted::{self, Plant};
 
-/// Bytes that a device writes completely or not at all.
+/// Bytes that a device writes atomically.
 const SECTOR_BYTES: usize = 512;
 
 /// What follows the last complete batch of the log.
@@ -58,10 +59,10 @@ pub(super) fn classify(
     if planted::is(Plant::CorruptSuffixCut) {
         return Tail::Torn;
     }
-    let later = (stop + 1..end).any(|at| {
+    let has_later_batch = (stop + 1..end).any(|at| {
         record::parse_head(&bytes[at..], segment, at as u64).is_some_and(|head| head.batch > batch)
     });
-    if later {
+    if has_later_batch {
         return Tail::Corrupt("a record is invalid, and later batches follow it");
     }
     // Examine the whole sector of `stop`. If a valid record of this batch ends there, the sector
@@ -70,11 +71,11 @@ pub(super) fn classify(
     if has_unwritten_sector(bytes, start, end) {
         return Tail::Torn;
     }
-    let stops_short = match record::parse_head(&bytes[stop..], segment, stop as u64) {
+    let is_truncated = match record::parse_head(&bytes[stop..], segment, stop as u64) {
         None => end - stop < HEAD_BYTES,
         Some(head) => end - stop < head.record_bytes(),
     };
-    if stops_short {
+    if is_truncated {
         return Tail::Torn;
     }
     Tail::Corrupt("the checksum of a complete record is wrong")

@@ -5,9 +5,9 @@
 //! `entries` and `recent` immediately. The writer changes `locations` when the record is in a file.
 //! So `recent` contains at least every entry that is not in a file yet.
 //!
-//! An entry may leave `recent` only when its location is known and no truncation is queued. While
-//! a truncation is queued, `locations` may still contain the old entry of an index that has a new
-//! entry in memory.
+//! An entry may be evicted from `recent` only when its location is known and no truncation is
+//! queued. While a truncation is queued, `locations` may still contain the old entry of an index
+//! that has a new entry in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -59,11 +59,15 @@ impl Locations {
     /// bytes on disk.
     pub(super) fn first_within(&self, bytes_max: u64) -> u64 {
         let mut bytes = 0;
-        let newest = self.list.iter().rev().take_while(|location| {
+        let mut first = self.range().end;
+        for location in self.list.iter().rev() {
             bytes += u64::from(location.length);
-            bytes <= bytes_max
-        });
-        self.range().end - newest.count() as u64
+            if bytes > bytes_max {
+                break;
+            }
+            first -= 1;
+        }
+        first
     }
 
     pub(super) fn truncate_from(&mut self, next: u64) {
@@ -173,7 +177,7 @@ impl View {
     }
 
     /// Updates the locations after a record was written.
-    pub(super) fn written(&mut self, record: &Record, location: Location) {
+    pub(super) fn mark_written(&mut self, record: &Record, location: Location) {
         match record {
             Record::Entry { index, .. } => self.locations.push(*index, location),
             Record::TruncateAfter(last) => {
@@ -186,8 +190,8 @@ impl View {
         }
     }
 
-    /// Removes the oldest entries from memory if they can be read from a file.
-    pub(super) fn shrink(&mut self) {
+    /// Evicts the oldest entries while the cache is too large, if they can be read from a file.
+    pub(super) fn evict(&mut self) {
         while self.recent_bytes > self.recent_bytes_max && self.queued_truncations == 0 {
             if self.first_recent() >= self.locations.range().end {
                 return;
@@ -236,7 +240,7 @@ impl Source {
 
 /// Reads the entries from their sources. Adjacent ones in a file are read together.
 pub(super) fn read_sources(first: u64, sources: Vec<Source>) -> io::Result<Vec<Bytes>> {
-    /// The most bytes of one read, unless a single entry is longer.
+    /// The maximum size of one read, unless a single entry is longer.
     const READ_BYTES_MAX: usize = 1 << 20;
     let mut entries = Vec::with_capacity(sources.len());
     let mut sources = sources.into_iter().peekable();
@@ -251,11 +255,11 @@ pub(super) fn read_sources(first: u64, sources: Vec<Source>) -> io::Result<Vec<B
         let mut locations = vec![location];
         let mut length = location.length as usize;
         while let Some(Source::File(next, _)) = sources.peek() {
-            let before = locations[locations.len() - 1];
-            let adjoins =
-                next.segment == location.segment && next.offset == before.offset + before.length;
+            let previous = locations[locations.len() - 1];
+            let is_adjacent = next.segment == location.segment
+                && next.offset == previous.offset + previous.length;
             length += next.length as usize;
-            if !adjoins || length > READ_BYTES_MAX {
+            if !is_adjacent || length > READ_BYTES_MAX {
                 break;
             }
             locations.push(*next);
@@ -284,26 +288,26 @@ mod tests {
         view.append(0, std::slice::from_ref(&old));
         view.truncate_from(0);
         view.append(0, std::slice::from_ref(&new));
-        view.written(
+        view.mark_written(
             &Record::Entry {
                 index: 0,
                 bytes: old,
             },
             location,
         );
-        view.shrink();
+        view.evict();
         assert!(matches!(view.source(0), Some(Source::Memory(bytes)) if bytes == "new"));
-        view.written(&Record::TruncateAfter(None), location);
-        view.shrink();
+        view.mark_written(&Record::TruncateAfter(None), location);
+        view.evict();
         assert!(matches!(view.source(0), Some(Source::Memory(bytes)) if bytes == "new"));
-        view.written(
+        view.mark_written(
             &Record::Entry {
                 index: 0,
                 bytes: new,
             },
             location,
         );
-        view.shrink();
+        view.evict();
         assert_eq!(
             view.first_recent(),
             1,

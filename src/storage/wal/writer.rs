@@ -39,7 +39,7 @@ pub(super) struct Writer {
     vote: Option<Bytes>,
     committed: Option<Bytes>,
     purged: Option<(u64, Bytes)>,
-    /// The requests of a turn that has begun.
+    /// The requests that [`Self::begin_turn`] has taken from the queue.
     taken: Vec<Request>,
     /// Records that were taken from the queue and are not written yet.
     records: Vec<Record>,
@@ -109,7 +109,7 @@ impl Writer {
     /// Prepares a segment to write to. Begins a new one if there is none, or if the last one ends
     /// with an incomplete batch.
     ///
-    /// After a crash of the process, the last batch may be in the kernel's cache but not on disk.
+    /// After a crash of the process, the last batch may be in the page cache but not on disk.
     /// So it is written again and synced, and the directory is synced, too. A sync alone is not
     /// enough: if the last sync before the restart failed, the kernel treats these pages as clean.
     pub(super) fn prepare_segment(
@@ -140,7 +140,7 @@ impl Writer {
 
     /// Writes requests until the log is closed.
     pub(super) fn run(mut self, shared: &Shared) {
-        let _watch = PanicWatch(shared);
+        let _guard = PanicGuard(shared);
         self.turn(shared);
         let mut requests = Vec::new();
         loop {
@@ -155,10 +155,13 @@ impl Writer {
 
     /// Takes the requests for the next [`Self::turn`]. Returns whether there are any.
     pub(super) fn begin_turn(&mut self, shared: &Shared) -> bool {
-        !self.taken.is_empty() || shared.try_take(&mut self.taken, &mut self.records)
+        if !self.taken.is_empty() {
+            return true;
+        }
+        shared.try_take(&mut self.taken, &mut self.records)
     }
 
-    /// Runs one step of [`Self::run`], if there are requests.
+    /// Runs one iteration of [`Self::run`], if there are requests.
     pub(super) fn turn(&mut self, shared: &Shared) {
         if self.begin_turn(shared) {
             let mut requests = std::mem::take(&mut self.taken);
@@ -166,7 +169,7 @@ impl Writer {
         }
     }
 
-    /// Writes the requests and runs their callbacks. `open` is `false` for the last ones.
+    /// Writes the requests and runs their callbacks. `open` is `false` if the log is closing.
     fn process(&mut self, shared: &Shared, requests: &mut Vec<Request>, open: bool) {
         let mut callbacks: Vec<Done> = Vec::new();
         let mut records = std::mem::take(&mut self.records);
@@ -185,7 +188,8 @@ impl Writer {
                     records.push(record);
                     done
                 }
-                // Repeats the stored vote. Never after another record, which may be a newer vote.
+                // Rewrites the stored vote, but only as the first record of the batch: an earlier
+                // record could be a newer vote, which this one would override.
                 Request::Sample if records.is_empty() => {
                     records.extend(self.vote.clone().map(Record::Vote));
                     None
@@ -197,9 +201,9 @@ impl Writer {
         if planted::is(Plant::AckBeforeSync) {
             /// Planted bug: how many records are acknowledged before any is written.
             const ACKNOWLEDGED_MAX: usize = 64;
-            callbacks
-                .drain(..)
-                .for_each(|done| done(shared.poison.check()));
+            for done in callbacks.drain(..) {
+                done(shared.poison.check());
+            }
             if open && records.len() < ACKNOWLEDGED_MAX {
                 self.records = records;
                 return;
@@ -226,9 +230,9 @@ impl Writer {
         }
         let mut state = shared.state.lock();
         for (record, location) in records.iter().zip(&self.locations) {
-            state.view.written(record, *location);
+            state.view.mark_written(record, *location);
         }
-        state.view.shrink();
+        state.view.evict();
         drop(state);
         for record in records {
             self.update_state(record);
@@ -307,7 +311,7 @@ impl Writer {
         self.next_batch += 1;
     }
 
-    /// Begins the next segment. The file gets its name only when its header is durable.
+    /// Begins the next segment. The file gets its final name only when its header is durable.
     fn roll(&mut self, shared: &Shared) -> Result<(), Failure> {
         let (number, previous_end) = match &self.current {
             None => (1, 0),
@@ -353,8 +357,8 @@ impl Writer {
             torn: false,
             filled: filled > 0,
         };
-        if let Some(before) = self.current.replace(next) {
-            self.old.push_back((before.segment, before.highest));
+        if let Some(previous) = self.current.replace(next) {
+            self.old.push_back((previous.segment, previous.highest));
         }
         Ok(())
     }
@@ -391,7 +395,11 @@ impl Writer {
             return;
         };
         while let Some((segment, highest)) = self.old.front() {
-            if *highest > Some(*purged) || !self.maintainer.delete(segment) {
+            if *highest > Some(*purged) {
+                return;
+            }
+            let is_accepted = self.maintainer.delete(segment);
+            if !is_accepted {
                 return;
             }
             shared.state.lock().view.segments.remove(&segment.number);
@@ -417,9 +425,9 @@ fn failed<'a>(what: &'a str, path: &'a std::path::Path) -> impl FnOnce(io::Error
 }
 
 /// Fails all requests if the thread panics, so that no caller waits forever.
-struct PanicWatch<'a>(&'a Shared);
+struct PanicGuard<'a>(&'a Shared);
 
-impl Drop for PanicWatch<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0

@@ -95,8 +95,10 @@ async fn large_value_passes_a_slow_link() {
     // The proxy forwards 256 pieces in each direction.
     let value = vec![7; 4 << 20];
     let slow = Flow::Late(Duration::from_millis(18));
-    pair.link
-        .change(|link| (link.there, link.back) = (slow, slow));
+    pair.link.change(|link| {
+        link.there = slow;
+        link.back = slow;
+    });
     pair.set(&value).await;
     let is_read = async || {
         let read: Option<Vec<u8>> = pair.client.get(&pair.key).await.unwrap();

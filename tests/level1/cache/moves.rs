@@ -77,7 +77,8 @@ async fn values_in_use_stay_if_they_move_to_a_full_node() {
     let a = setup.start_one("a", &["--memory", "16MiB", "--weight", "8"]);
     let mut b = setup.start_one("b", &["--memory", "16MiB"]);
     settled(&setup.cluster.api(1), &["a", "b"]).await;
-    let (mut connection, filler) = (connect(&a.address).await.unwrap(), vec![0_u8; 32 << 10]);
+    let mut connection = connect(&a.address).await.unwrap();
+    let filler = vec![0_u8; 32 << 10];
     write_all(&mut connection).await;
     for nth in 0..2_000 {
         if nth % 250 == 0 {

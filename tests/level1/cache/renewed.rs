@@ -12,7 +12,8 @@ use crate::support::{lockring_command, with_sections};
 #[tokio::test]
 async fn node_loads_a_renewed_certificate_and_token() {
     let old = token("old", "permissions = ['read', 'lock']");
-    let (cluster, dir) = (with_sections(&old).await, tempfile::tempdir().unwrap());
+    let cluster = with_sections(&old).await;
+    let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
     let certify = || {
         let mut cert = lockring_command();

@@ -67,11 +67,14 @@ impl Case {
         }
         let is_http = sizes.one_in(2);
         let has_listeners = sizes.one_in(12);
-        let (listeners, request) = match (is_http, has_listeners) {
-            (true, true) => http::fan_out(sizes, node, LISTENERS),
-            (false, true) => resp::fan_out(sizes, LISTENERS),
-            (true, false) => (Vec::new(), http::request(sizes, node)),
-            (false, false) => (Vec::new(), resp::request(sizes, node)),
+        let (listeners, request) = if has_listeners && is_http {
+            http::fan_out(sizes, node, LISTENERS)
+        } else if has_listeners {
+            resp::fan_out(sizes, LISTENERS)
+        } else if is_http {
+            (Vec::new(), http::request(sizes, node))
+        } else {
+            (Vec::new(), resp::request(sizes, node))
         };
         let cut_off = sizes.pick(&[0, 9]);
         let sent = request.bytes.len().saturating_sub(cut_off);
@@ -145,7 +148,8 @@ async fn no_request_keeps_a_thread_or_takes_uncounted_memory() {
         Err(_) => (env!("CARGO_BIN_EXE_lockring").to_owned(), "1.0"),
     };
     lockring::server::raise_open_file_limit();
-    let (mut node, mut findings) = (Node::start(&binary).await, Vec::new());
+    let mut node = Node::start(&binary).await;
+    let mut findings = Vec::new();
     let mut is_used_up = false;
     for seed in seeds() {
         if std::mem::replace(&mut is_used_up, has_rivals(seed)) {

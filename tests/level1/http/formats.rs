@@ -162,7 +162,8 @@ fn errors(old: &Fields, new: &Fields) -> Vec<String> {
             .keys()
             .chain(now.keys().filter(|name| !facts.contains_key(*name)));
         for name in names {
-            let [was, is] = [facts, now].map(|facts| facts.get(name).unwrap_or(&Value::Null));
+            let was = facts.get(name).unwrap_or(&Value::Null);
+            let is = now.get(name).unwrap_or(&Value::Null);
             if !may_become(place, name, was, is) {
                 errors.push(format!("{place}: `{name}` was {was} and is {is}"));
             }

@@ -73,7 +73,8 @@ async fn ring_exists_while_it_has_members() {
     let empty = node.get(RING).await.success(200);
     assert_eq!(empty["members"], json!([]));
 
-    let (a, b) = (join(&node, "a", 16).await, join(&node, "b", 1).await);
+    let a = join(&node, "a", 16).await;
+    let b = join(&node, "b", 1).await;
     let seen = settle(&node, &[("a", &a), ("b", &b)]).await;
     let slots = |name| member(&seen, name)["slots"].as_u64().unwrap();
     assert_eq!(slots("a") + slots("b"), 16_384);
@@ -122,7 +123,8 @@ async fn lookup_names_the_member_that_serves_the_key_and_the_next_one() {
 #[tokio::test]
 async fn drained_member_leaves_when_it_has_released_its_slots() {
     let node = Node::alone().await;
-    let (a, b) = (join(&node, "a", 16).await, join(&node, "b", 1).await);
+    let a = join(&node, "a", 16).await;
+    let b = join(&node, "b", 1).await;
     settle(&node, &[("a", &a), ("b", &b)]).await;
     let path = format!("{RING}/members/b");
     let drained = node.post(&format!("{path}/drain"), "").await.success(200);
@@ -185,7 +187,8 @@ async fn member_is_lost_with_its_session_and_returns_with_a_new_one() {
 #[tokio::test]
 async fn invalid_ring_requests_are_rejected() {
     let node = Node::alone().await;
-    let (a, b) = (join(&node, "a", 1).await, join(&node, "b", 1).await);
+    let a = join(&node, "a", 1).await;
+    let b = join(&node, "b", 1).await;
     let join_as = async |member: &str, body: Value| {
         let path = format!("{RING}/members/{member}");
         node.call("PUT", &path, &body.to_string()).await

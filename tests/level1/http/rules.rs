@@ -69,7 +69,8 @@ async fn shared_requests_do_not_overtake_an_exclusive_one() {
     );
 
     let released = node.release("s", &ids[1], writer_fence).await;
-    let (late, later) = (late.await.unwrap(), later.await.unwrap());
+    let late = late.await.unwrap();
+    let later = later.await.unwrap();
     for granted in [&late, &later] {
         assert_eq!(granted.success(200)["mode"], "shared");
         assert_eq!(

@@ -54,7 +54,8 @@ async fn token_gives_no_access_to_what_belongs_to_another() {
         let opened = call(token, "POST", "/v1/sessions", json!({})).await;
         opened.success(201)["session"].as_str().unwrap().to_owned()
     };
-    let (a, b) = (open("a").await, open("b").await);
+    let a = open("a").await;
+    let b = open("b").await;
     let body = json!({"session": a});
     let held = call("a", "POST", "/v1/locks/a%2F1/acquire", body).await;
     let fence = held.success(200)["fence"].clone();
@@ -148,7 +149,9 @@ async fn renewal_accepts_unknown_sessions_but_not_those_of_other_tokens() {
         let opened = call(&node, token, "POST", "/v1/sessions", json!({})).await;
         opened.success(201)["session"].clone()
     };
-    let (own, foreign, unknown) = (open("a").await, open("b").await, "0".repeat(32));
+    let own = open("a").await;
+    let foreign = open("b").await;
+    let unknown = "0".repeat(32);
     let renew = async |sessions: Value| {
         let body = json!({ "sessions": sessions });
         call(&node, "a", "POST", "/v1/sessions/renew", body).await

@@ -104,8 +104,8 @@ async fn denied_requests_and_operators_are_in_the_audit_log() {
     let mut examples = snippets::blocks(SECURITY).filter(|(language, _)| *language == "json");
     let example: Value = serde_json::from_str(examples.next().unwrap().1).unwrap();
     let fields = |line: &Value| line.as_object().unwrap().keys().cloned().collect();
-    let (example, denied): (BTreeSet<String>, BTreeSet<String>) =
-        (fields(&example), fields(denied));
+    let example: BTreeSet<String> = fields(&example);
+    let denied: BTreeSet<String> = fields(denied);
     assert_eq!(example, &denied | &BTreeSet::from(["token".to_owned()]));
 }
 

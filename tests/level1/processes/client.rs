@@ -65,10 +65,8 @@ async fn dropped_acquire_leaves_no_waiter_and_no_lease() {
 async fn holder_is_notified_of_break_revoke_and_session_end() {
     let cluster = three_nodes().await;
     let client = client(&cluster);
-    let (broken, revoked) = (
-        lock(&client, "one").follow_events().await,
-        lock(&client, "two").follow_events().await,
-    );
+    let broken = lock(&client, "one").follow_events().await;
+    let revoked = lock(&client, "two").follow_events().await;
     let broken = broken.unwrap();
     let revoked = revoked.unwrap();
     client

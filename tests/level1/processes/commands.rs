@@ -105,7 +105,8 @@ fn closed_output_is_not_a_failure() {
 #[tokio::test]
 async fn acquire_supports_all_modes_and_several_locks() {
     let cluster = three_nodes().await;
-    let (one, two) = (session(&cluster).await, session(&cluster).await);
+    let one = session(&cluster).await;
+    let two = session(&cluster).await;
     for session in [&one, &two] {
         let granted = json_of(
             &cluster,

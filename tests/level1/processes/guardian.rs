@@ -76,7 +76,9 @@ impl Exec {
 
     /// Waits for the three processes of [`STUBBORN`], and returns their ids.
     pub(crate) async fn all(&self) -> [Pid; 3] {
-        let [itself, near, far] = ["itself", "near", "far"].map(|name| self.file(name));
+        let itself = self.file("itself");
+        let near = self.file("near");
+        let far = self.file("far");
         [
             pid_in(&itself).await,
             pid_in(&near).await,

@@ -288,7 +288,8 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
         let client = client.build().unwrap();
         client.open_stream("/v1/events").await.unwrap().0
     };
-    let (mut unchanged, mut changed) = (watch(WATCHER).await, watch(WORKER).await);
+    let mut unchanged = watch(WATCHER).await;
+    let mut changed = watch(WORKER).await;
 
     // Reduces the permissions of the worker's token, and deletes the last token: the reader's.
     let path = cluster.config_path(1);

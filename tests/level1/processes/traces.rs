@@ -101,7 +101,8 @@ async fn collector_with_https_gets_the_headers_for_authentication() {
     ];
     let head = tokio::time::timeout(TIMEOUT, async {
         let (stream, _) = listener.accept().await.unwrap();
-        let (mut stream, mut head) = (tls.accept(stream).await.unwrap(), String::new());
+        let mut stream = tls.accept(stream).await.unwrap();
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap().into());
         }

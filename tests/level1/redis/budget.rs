@@ -169,7 +169,8 @@ async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() 
         (redis, format!("AUTH a\r\n*1\r\n$1000001\r\n{spaces}")),
         (redis, format!("AUTH a\r\n{reads}")),
     ] {
-        let (before, mut open) = (metric(&api, "closed_connections_total").await, Vec::new());
+        let before = metric(&api, "closed_connections_total").await;
+        let mut open = Vec::new();
         for _ in 0..100 {
             let mut stream = TcpStream::connect(address).await.unwrap();
             // The node may have closed it already.

@@ -109,7 +109,8 @@ async fn renewal_that_keeps_losing_warns_with_advice() {
     let nodes = Nodes::apart(Duration::from_millis(20)).await;
     let leader = nodes.cluster.leader().await.unwrap();
     let follower = nodes.cluster.others(leader)[0];
-    let (mut near, mut far) = (nodes.connect(leader).await, nodes.connect(follower).await);
+    let mut near = nodes.connect(leader).await;
+    let mut far = nodes.connect(follower).await;
     let slow = "redis.call('pexpire', 'busy', 600000) for _ = 1, 400000 do end";
     send(&mut far, "HSET busy me 1").await.unwrap();
     let has_warned = async || {
@@ -221,7 +222,8 @@ async fn flush_needs_a_setting_and_a_permission_and_spares_other_locks() {
     assert_eq!(error.unwrap_err().code(), Some("NOPERM"));
 
     let nodes = one_node("redis_flush = true").await;
-    let (mut client, api) = (nodes.connect(1).await, nodes.cluster.api(1));
+    let mut client = nodes.connect(1).await;
+    let api = nodes.cluster.api(1);
     let held = api
         .post("/v1/locks/http/acquire", json!({"ttl_ms": 3_600_000}))
         .await;

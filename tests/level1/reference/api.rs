@@ -202,7 +202,9 @@ fn fields(schema: &Value, in_request: bool) -> Vec<(String, String, &str)> {
         }
         let mut description = text(field, "description");
         // The description of an optional field can be in the schema of its value.
-        if let (true, Some(either)) = (description.is_empty(), field["oneOf"].as_array()) {
+        if description.is_empty()
+            && let Some(either) = field["oneOf"].as_array()
+        {
             description = text(&either[0], "description");
         }
         (name.clone(), kind, description)

@@ -13,10 +13,8 @@ use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
 #[tokio::test]
 async fn one_library_for_each_language_works() {
-    let (page, nodes) = (
-        std::fs::read_to_string(PAGE).unwrap(),
-        Nodes::apart(DELAY).await,
-    );
+    let page = std::fs::read_to_string(PAGE).unwrap();
+    let nodes = Nodes::apart(DELAY).await;
     let usual = LIBRARIES.iter().filter(|library| library.is_usual);
     for row in join_all(usual.map(|library| library.row(&nodes, None))).await {
         assert!(page.contains(&row), "{PAGE} does not contain {row}");

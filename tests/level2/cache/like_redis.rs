@@ -129,7 +129,9 @@ fn differs_by_time(words: &[String], ours: &str, theirs: &str) -> bool {
 /// `MSET` is not atomic here: each value is set separately.
 #[tokio::test]
 async fn replies_are_the_same_as_those_of_redis() {
-    let (server, setup, seed) = (Server::redis().await, Setup::new().await, seed());
+    let server = Server::redis().await;
+    let setup = Setup::new().await;
+    let seed = seed();
     let nodes = setup.start(&["a"], &[]).await;
     let mut redis = TcpStream::connect(("127.0.0.1", server.port)).unwrap();
     let mut cache = TcpStream::connect(&nodes[0].address).unwrap();

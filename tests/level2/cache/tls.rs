@@ -32,7 +32,8 @@ async fn redis_cli_connects_with_tls() {
         let tls = ["--tls", "--cacert", &ca, "-p", port];
         run(Path::new("redis-cli"), &[&tls, words].concat()).await
     };
-    let [a, b] = [&a, &b].map(|node| node.address.rsplit_once(':').unwrap().1);
+    let (_, a) = a.address.rsplit_once(':').unwrap();
+    let (_, b) = b.address.rsplit_once(':').unwrap();
     for n in 0..10 {
         let key = format!("tls:{n}");
         assert_eq!(redis_cli(a, &["set", &key, "v"]).await, "OK\n");

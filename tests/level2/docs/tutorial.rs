@@ -56,7 +56,8 @@ async fn tutorial_works() {
     let dev = format!("lockring dev --base-port {base}\n");
     let mut tutorial = TUTORIAL.replace("lockring dev\n", &dev);
     for (default, port) in [(7420, base), (7430, base + 10), (7440, base + 20)] {
-        let [default, port] = [default, port].map(|port| format!("127.0.0.1:{port}"));
+        let default = format!("127.0.0.1:{default}");
+        let port = format!("127.0.0.1:{port}");
         tutorial = tutorial.replace(&default, &port);
     }
     let directory = repository();

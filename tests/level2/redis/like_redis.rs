@@ -120,7 +120,8 @@ impl Both {
 
 #[tokio::test]
 async fn random_requests_get_the_replies_of_redis() {
-    let (mut both, seed) = (Both::start().await, seed());
+    let mut both = Both::start().await;
+    let seed = seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let mut sent = Vec::new();
     let keys: [&[u8]; 4] = [b"n", b"\xacinary\0", &[b'x'; 600], b""];

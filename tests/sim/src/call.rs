@@ -148,7 +148,7 @@ async fn call_service(
         Op::EndSession(EndSession { session, reason }) => {
             // Operators name a session by its first eight digits.
             let first = u32::from_str_radix(&session.short(), 16).expect("eight digits");
-            match service.session_with(first).await {
+            match service.session_with_prefix(first).await {
                 Ok(session) => {
                     let op = Op::EndSession(EndSession { session, reason });
                     to_response(service.commit(&proposer, key, op, Ok).await)

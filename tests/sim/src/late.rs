@@ -18,8 +18,9 @@ use crate::world::World;
 /// are new ones, nothing can be committed.
 const STUCK_AFTER_MS: u64 = 200;
 
-/// How long a leader can be cut off without being out of touch: 500 ms until it notices that, and
-/// 2 s more. Meanwhile, it counts cluster time, but cannot commit entries.
+/// How long a leader can be cut off before it reports that it cannot reach a quorum: 500 ms until
+/// it notices the partition, and 2 s more. Meanwhile, it counts cluster time, but cannot commit
+/// entries.
 const UNNOTICED_MS_MAX: u64 = 2_600;
 
 /// Without a command for this long, the cluster counts as quiet.
@@ -86,7 +87,8 @@ impl Late {
         let metrics = process.observe(Replica::metrics);
         // A leader without a majority adds no entries.
         let reaches_quorum = process.replica.role().borrow().reaches_quorum;
-        let is_able = metrics.leads && reaches_quorum && leader.paused_until_ms <= world.now_ms;
+        let is_able =
+            metrics.leads_majority && reaches_quorum && leader.paused_until_ms <= world.now_ms;
         if !is_able || metrics.term < self.term {
             return None;
         }

@@ -112,7 +112,8 @@ impl Run {
             node.sync_ms.store(SYNC_MS, Relaxed);
         }
         world.run_for(rng.between(700, 800));
-        let (voters, story) = (ids(&world), vec![format!("{founders} voters, {change:?}")]);
+        let voters = ids(&world);
+        let story = vec![format!("{founders} voters, {change:?}")];
         Self {
             world,
             rng,
@@ -348,7 +349,7 @@ impl World {
         let process = self.nodes[at].process.as_ref().expect("the node is up");
         let replica = process.replica.clone();
         process.runtime.spawn(async move {
-            while replica.role().borrow().leads {
+            while replica.role().borrow().is_ready_leader {
                 let command = Op::Close(Close::done(SessionId::from_bits(u128::MAX))).into();
                 let within = Duration::from_millis(GRANT_MS_MAX);
                 let replica = replica.clone();

@@ -88,7 +88,7 @@ struct Operator {
 /// Runs a seed.
 #[must_use]
 pub fn operate(seed: u64) -> Operated {
-    random::repeat_from(seed);
+    random::set_seed(seed);
     panics::forget();
     let trace = Trace::default();
     let clock = Arc::new(AtomicU64::new(0));
@@ -145,6 +145,12 @@ impl Operator {
         self.replica(at)?.cluster_incarnation()
     }
 
+    /// Whether a node runs in a cluster incarnation that is not outdated.
+    fn is_current(&self, at: usize) -> bool {
+        self.cluster_incarnation(at)
+            .is_some_and(|it| !self.is_outdated(it))
+    }
+
     fn is_outdated(&self, cluster_incarnation: ClusterIncarnation) -> bool {
         let newest = self.generations.get(&cluster_incarnation.number);
         newest.is_some_and(|newest| cluster_incarnation.generation < *newest)
@@ -153,11 +159,10 @@ impl Operator {
     /// The leader, if there is one that was not replaced by a recovery.
     fn leader(&self) -> Option<usize> {
         (0..NODES as usize).find(|at| {
-            let leads = self.replica(*at).is_some_and(|it| it.role().borrow().leads);
-            leads
-                && self
-                    .cluster_incarnation(*at)
-                    .is_some_and(|it| !self.is_outdated(it))
+            let leads = self
+                .replica(*at)
+                .is_some_and(|it| it.role().borrow().is_ready_leader);
+            leads && self.is_current(*at)
         })
     }
 
@@ -245,10 +250,10 @@ impl Operator {
 
     fn check_old_nodes(&mut self) {
         for at in 0..NODES as usize {
-            let cluster_incarnation = self
+            let outdated = self
                 .cluster_incarnation(at)
                 .filter(|it| self.is_outdated(*it));
-            let has_met = cluster_incarnation.is_some_and(|old| {
+            let has_met = outdated.is_some_and(|old| {
                 let members = self.members(at).into_iter();
                 let mut members = members.map(|id| id as usize - 1);
                 members.any(|other| {
@@ -320,13 +325,7 @@ impl Operator {
                 self.count("stop");
                 self.nodes[at].kill();
             }
-            (8, _)
-                if self
-                    .cluster_incarnation(at)
-                    .is_some_and(|it| !self.is_outdated(it)) =>
-            {
-                self.recover(at)
-            }
+            (8, _) if self.is_current(at) => self.recover(at),
             (10..12, Some(leader)) => self.lose_disk_and_leader(leader),
             (12, Some(leader)) => self.lose_majority(leader, false),
             (13, Some(leader)) => self.lose_majority(leader, true),

@@ -99,7 +99,7 @@ impl World {
     /// started yet, and there are no clients.
     #[must_use]
     pub fn new(seed: u64, founders: u64, spare: u64, raft_settings: RaftSettings) -> Self {
-        lockring::random::repeat_from(seed);
+        lockring::random::set_seed(seed);
         panics::forget();
         let trace = Trace::default();
         let clock = Arc::new(AtomicU64::new(0));
@@ -436,7 +436,7 @@ impl World {
         let leading = (0..self.nodes.len()).filter_map(|at| {
             let process = self.nodes[at].process.as_ref()?;
             let role = process.replica.role().borrow().clone();
-            role.leads.then_some((role.term, at))
+            role.is_ready_leader.then_some((role.term, at))
         });
         leading.max().map(|(_, at)| at)
     }

@@ -132,7 +132,8 @@ async fn connect(url: &str) -> anyhow::Result<Client> {
 impl<'a> Recorder<'a> {
     /// The times in the findings count from the end of this call.
     pub(super) async fn install(url: &'a str, args: &'a Args) -> anyhow::Result<Self> {
-        let (database, counting) = (connect(url).await?, connect(url).await?);
+        let database = connect(url).await?;
+        let counting = connect(url).await?;
         let following = Arc::new(connect(url).await?);
         database.batch_execute(REMOVE).await?;
         let installed = database.batch_execute(INSTALL).await;
@@ -256,7 +257,8 @@ impl<'a> Recorder<'a> {
         let Some(checked) = checked else {
             return Ok(false);
         };
-        let (rows, has_held): (Option<&str>, bool) = (checked.get(0), checked.get(1));
+        let rows: Option<&str> = checked.get(0);
+        let has_held: bool = checked.get(1);
         ensure!(
             rows.is_none() || has_held,
             "--invariant must return no rows at the start, but returned {}. Repair the data, or \

@@ -98,13 +98,13 @@ async fn entry_that_only_advances_the_clock_delays_the_comparison() {
 #[tokio::test]
 async fn panic_in_apply_is_reported() {
     let (_directory, mut applier) = applier();
-    let broken = applier.applied.broken.subscribe();
+    let has_panicked = applier.applied.panicked.subscribe();
     let panicking = tokio::spawn(async move {
         let entries = futures_util::stream::poll_fn(|_| panic!("an invalid entry"));
         applier.apply(entries).await
     });
     assert!(panicking.await.unwrap_err().is_panic());
-    assert!(*broken.borrow());
+    assert!(*has_panicked.borrow());
 }
 
 fn open_session(number: u128) -> Op {

@@ -158,14 +158,17 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn spread() -> Spread {
-    let [min, median, max] = [1, 2, 3_000].map(Duration::from_millis);
-    Spread { min, median, max }
+    Spread {
+        min: Duration::from_millis(1),
+        median: Duration::from_millis(2),
+        max: Duration::from_millis(3_000),
+    }
 }
 
 fn pong() -> wire::Pong {
     wire::Pong {
         term: 3,
-        leads: true,
+        claims_leadership: true,
         log_end: 11,
         applied_end: 9,
         can_lead: false,

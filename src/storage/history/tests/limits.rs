@@ -119,8 +119,8 @@ fn busy_team_loses_old_events_and_others_keep_theirs() {
     }
 }
 
-/// Each row also has an event of a lock that exceeds its own limit. So thinning rewrites many rows
-/// in which it finds little to delete.
+/// Each row also has an event of a lock that exceeds its own limit. So compaction rewrites many
+/// rows in which it finds little to delete.
 #[test]
 fn long_flood_of_one_team_neither_displaces_others_nor_leaves_empty_rows() {
     let dir = tempfile::tempdir().unwrap();

@@ -197,22 +197,28 @@ fn unrecorded_revisions_are_reported_as_gaps() {
 
 /// Blocks the thread with a record of revision 1, until the result is dropped.
 fn block(history: &History) -> std::sync::mpsc::Sender<()> {
-    struct Slow(Mutex<std::sync::mpsc::Receiver<()>>, Vec<Event>);
+    struct Slow {
+        gate: Mutex<std::sync::mpsc::Receiver<()>>,
+        events: Vec<Event>,
+    }
     impl AsRef<[Event]> for Slow {
         fn as_ref(&self) -> &[Event] {
             if std::thread::current().name() == Some("history") {
                 // The gate opens when its sender is dropped, and stays open.
-                assert!(self.0.lock().recv().is_err());
+                assert!(self.gate.lock().recv().is_err());
             }
-            &self.1
+            &self.events
         }
     }
 
     let (open_gate, gate) = std::sync::mpsc::channel();
-    let slow = Arc::new(Slow(Mutex::new(gate), vec![ended(1, "a")]));
+    let slow = Arc::new(Slow {
+        gate: Mutex::new(gate),
+        events: vec![ended(1, "a")],
+    });
     history.record(0, 1, Arc::clone(&slow) as Events);
     // Wait until the thread has this record, and is blocked by it.
-    while slow.0.try_lock().is_some() {
+    while slow.gate.try_lock().is_some() {
         std::thread::yield_now();
     }
     open_gate
@@ -299,10 +305,11 @@ fn damaged_database_reports_lost_events_as_missing() {
         let at = database.len() * (nth / 3) / 8;
         match nth % 3 {
             0 => damaged[at] ^= 4,
-            1 => damaged[at..]
-                .iter_mut()
-                .take(4096)
-                .for_each(|byte| *byte = 0xEE),
+            1 => {
+                for byte in damaged[at..].iter_mut().take(4096) {
+                    *byte = 0xEE;
+                }
+            }
             _ => damaged.truncate(at),
         }
         std::fs::write(history_dir.join("db"), damaged).unwrap();
@@ -323,7 +330,9 @@ fn damaged_database_reports_lost_events_as_missing() {
             }
         };
         let known = revisions(&page);
-        emptied += usize::from(known == [10_001]);
+        if known == [10_001] {
+            emptied += 1;
+        }
         for revision in 1..=10_001_u64 {
             let missing = page
                 .missing
@@ -379,11 +388,14 @@ fn until_up(history: &History, repair: impl Fn()) {
 #[test]
 fn sync_reports_its_failure_although_the_history_has_started_again() {
     /// Fails when it is written, which is its third use.
-    struct Failing(Arc<Shared>, AtomicUsize);
+    struct Failing {
+        shared: Arc<Shared>,
+        uses: AtomicUsize,
+    }
     impl AsRef<[Event]> for Failing {
         fn as_ref(&self) -> &[Event] {
-            if self.1.fetch_add(1, Relaxed) == 2 {
-                self.0.fail(&store::StoreError::Format("a test"));
+            if self.uses.fetch_add(1, Relaxed) == 2 {
+                self.shared.fail(&store::StoreError::Format("a test"));
             }
             &[]
         }
@@ -392,7 +404,10 @@ fn sync_reports_its_failure_although_the_history_has_started_again() {
     let dir = tempfile::tempdir().unwrap();
     let history = open(&dir, test_options());
     let blocked = block(&history);
-    let failing = Failing(Arc::clone(&history.shared), AtomicUsize::new(0));
+    let failing = Failing {
+        shared: Arc::clone(&history.shared),
+        uses: AtomicUsize::new(0),
+    };
     history.record(1, 2, Arc::new(failing));
     let (done, synced) = sync_channel(1);
     history.jobs.send(Job::Sync(done)).unwrap();
@@ -466,7 +481,7 @@ fn history_starts_again_after_a_failure_of_the_disk() {
     assert!(error.to_string().contains("stopped: IO error"), "{error}");
     assert_eq!(history.sync().unwrap_err(), error);
     assert!(!history.is_up());
-    // The database may just be being replaced by its copy.
+    // The database may be missing for a moment, while its copy replaces it.
     until_up(&history, || drop(std::fs::remove_file(&large)));
     record(&history, 101, 102);
     let page = history.since(99, 10).unwrap();

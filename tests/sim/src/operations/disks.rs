@@ -20,7 +20,7 @@ impl Operator {
     fn healthy_followers(&self, leader: usize) -> Option<Vec<usize>> {
         let replica = self.replica(leader)?;
         let status = replica.status();
-        // A leader that is out of touch knows no leader, and shows itself as a voter.
+        // A leader that cannot reach a quorum knows no leader, and shows itself as a voter.
         let leader_id = status.leader?;
         let mut members = status.members;
         members.retain(|member| member.id != leader_id);

@@ -236,7 +236,8 @@ fn leader_with_a_hung_disk_and_a_cut_link_is_replaced() {
     assert_ne!(world.leader(), Some(0));
 }
 
-/// Regression test: when the timeout margin grew, a former leader waited for the election that it had won.
+/// Regression test: when the timeout margin grew, a former leader waited for the election that it
+/// had won.
 #[test]
 fn slow_sync_does_not_revive_an_earlier_election() {
     let mut world = cluster(1, 3, Conditions::default());
