@@ -74,7 +74,7 @@ pub struct Token {
     pub permissions: Vec<Permission>,
     /// What the token allows for some of the locks and rings.
     pub rules: Vec<Rule>,
-    /// Limits for its user. By default, there are none.
+    /// Limits for its user.
     pub quotas: Quotas,
 }
 

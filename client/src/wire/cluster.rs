@@ -130,7 +130,7 @@ pub struct AddNode {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TransferLeader {
-    /// Id of the new leader. Default: the reachable voter with the most complete log.
+    /// Id of the new leader. Default: the reachable voter with the highest priority.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
 }
