@@ -1,3 +1,5 @@
+# These values are experimental: they can change in any version 0.1.x.
+
 # The names of all objects begin with this; it is NAME below. It cannot change after the
 # installation. The default is RELEASE-lockring, or RELEASE if that contains "lockring".
 fullnameOverride: ""

@@ -89,7 +89,7 @@ pub(super) struct Settings {
     /// Listen address for other nodes [default: this node's peer address in `members`]
     #[arg(long, value_name = "IP:PORT", env = "LOCKRING_PEER_LISTEN")]
     peer_listen: Option<String>,
-    /// Listen address for programs that acquire locks with a Redis client
+    /// Listen address for programs that acquire locks with a Redis client (experimental)
     #[arg(long, value_name = "IP:PORT", env = "LOCKRING_REDIS_LISTEN")]
     redis_listen: Option<String>,
     /// Directory for the log, snapshots and history

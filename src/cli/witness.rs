@@ -6,7 +6,7 @@ use super::exit::Exit;
 use super::options::Endpoints;
 use crate::server::{self, Logging};
 
-/// Free the locks of processes that die on this machine
+/// Free the locks of processes that die on this machine (experimental)
 ///
 /// Without a witness, the locks of a killed process stay held until their TTL has passed. A witness
 /// frees them within milliseconds, because the kernel tells it that the process is dead.

@@ -67,7 +67,7 @@ enum Command {
     },
     /// Verify that the rules find deliberately planted bugs
     Plant(plant::Args),
-    /// Run a cluster under faults, and test whether your own program loses data
+    /// Run a cluster under faults, and test whether your own program loses data (experimental)
     Host(host::Args),
     /// Measure whether a hostile client can harm another one
     Isolation(isolation::Args),

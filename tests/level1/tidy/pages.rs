@@ -20,8 +20,23 @@ impl Lookup for Tree {
 
 /// Subcommands of cargo that a page may use.
 const CARGO_COMMANDS: &[&str] = &[
-    "add", "bench", "build", "check", "clippy", "deny", "doc", "fmt", "fuzz", "install", "new",
-    "package", "publish", "run", "test", "tree",
+    "add",
+    "bench",
+    "build",
+    "check",
+    "clippy",
+    "deny",
+    "doc",
+    "fmt",
+    "fuzz",
+    "install",
+    "new",
+    "package",
+    "publish",
+    "run",
+    "semver-checks",
+    "test",
+    "tree",
 ];
 
 pub(crate) fn check(page: &File, tree: &impl Lookup) -> Vec<String> {

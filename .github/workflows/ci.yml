@@ -1,0 +1,35 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          # The lints compare the formats of each released version with its tag.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: .ci/prepare-runner
+      - uses: actions/cache@v5
+        with:
+          path: |
+            ~/.cargo/registry
+            ~/.m2/repository
+            ~/go/pkg/mod
+            target/debug
+            target/tools
+          key: tests-${{ hashFiles('Cargo.*', 'tests/setup', 'tests/tools/*') }}
+      - run: .ci/run

@@ -1,0 +1,35 @@
+name: Weekly
+
+on:
+  schedule:
+    - cron: 17 3 * * 1
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  search:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        # Each run has new seeds, and prints them.
+        part: [seeds, simulation, operations, liveness]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: .ci/prepare-runner
+      - run: tests/run --part ${{ matrix.part }}
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: cargo install --locked --debug cargo-deny --version 0.20.2
+      - run: cargo deny --locked check advisories
