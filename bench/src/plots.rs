@@ -9,7 +9,7 @@ use crate::workload::Workload;
 
 const SIZE: (u32, u32) = (720, 400);
 const HEADER_HEIGHT: i32 = 64;
-const LEGEND_WIDTH: i32 = 130;
+const LEGEND_WIDTH: i32 = 114;
 const FONT: &str = "sans-serif";
 
 /// Workloads that differ only in the number of clients.
@@ -57,7 +57,8 @@ fn color(system: System) -> RGBColor {
         System::Etcd => RGBColor(213, 94, 0),
         System::ZooKeeper => RGBColor(0, 158, 115),
         System::Redlock => RGBColor(204, 121, 167),
-        System::Handler | System::Redis | System::RedisProtocol => RGBColor(130, 130, 130),
+        System::Redis => RGBColor(230, 159, 0),
+        System::Handler | System::RedisProtocol => RGBColor(130, 130, 130),
     }
 }
 

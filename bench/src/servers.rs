@@ -105,19 +105,14 @@ impl Servers {
     /// Kills the process of a node, so that it cannot shut down cleanly. Its ID is removed from
     /// `pids`, because another process may get it.
     pub(crate) fn kill(&mut self, node: usize) -> Result<()> {
-        signal(self.pids.remove(node), Signal::KILL).context("cannot kill the node")
-    }
-
-    /// Stops a node without closing its connections, as if its machine had failed.
-    pub(crate) fn silence(&self, node: usize) -> Result<()> {
-        signal(self.pids[node], Signal::STOP).context("cannot stop the node")
+        kill(self.pids.remove(node)).context("cannot kill the node")
     }
 }
 
 impl Drop for Servers {
     fn drop(&mut self) {
         for pid in &self.pids {
-            let _already_gone = signal(*pid, Signal::KILL);
+            let _already_gone = kill(*pid);
         }
         for child in &mut self.children {
             let _already_gone = child.wait();
@@ -125,9 +120,9 @@ impl Drop for Servers {
     }
 }
 
-fn signal(pid: u32, signal: Signal) -> Result<()> {
+fn kill(pid: u32) -> Result<()> {
     let pid = Pid::from_raw(pid.cast_signed()).context("not a process ID")?;
-    Ok(kill_process(pid, signal)?)
+    Ok(kill_process(pid, Signal::KILL)?)
 }
 
 /// Free ports, chosen by the operating system.

@@ -16,7 +16,7 @@ type Row = (&'static str, Workload, Metric);
 
 /// The rows of the main table. `{floor}` is what a round trip and a sync allow.
 #[rustfmt::skip]
-const ROWS: [Row; 17] = {
+const ROWS: [Row; 16] = {
     use {Metric::*, Workload::*};
     [
         ("1 client: median acquire, ms", Clients1, Latency),
@@ -35,14 +35,13 @@ const ROWS: [Row; 17] = {
         ("Regions, 256 clients: operations/s (floor: {floor})", Regions256, Throughput),
         ("{leases} held leases: memory of a node, MiB", Leases, Memory),
         ("Leader killed: time without a grant, ms", Failover, Gap),
-        ("Leader silent: time without a grant, ms", Silence, Gap),
     ]
 };
 
 /// The rows that the README has: the first one for each of these.
 const HEADLINES: [Workload; 5] = {
     use Workload::*;
-    [Clients1, Spread256, HotLock, Failover, Silence]
+    [Clients1, Spread256, SharedClient, HotLock, Failover]
 };
 
 /// The README has its table between these lines.
@@ -75,6 +74,10 @@ pub(crate) fn page(results: &Results) -> String {
          with their clients, and synced every change to disk. An acquire and a release are two \
          operations. The last column says how many times better lockring is than etcd.\n\n\
          {main}\n\
+         The row for one lock rests on a delay of up to 100 ms in etcd's lock service. After a \
+         kill, etcd waits for its election timeout, 1 s by default, while lockring notices the \
+         refused connections. If a leader falls silent, both wait for their timeouts. \
+         One Redis is a single server, so nothing takes over if it fails.\n\n\
          The empty handler is an HTTP server that does nothing. It shows what HTTP alone costs. \
          A grant that is on the disks of a majority needs at least a sync and two round trips: \
          between client and leader, and between leader and follower. On this machine, a sync \
@@ -100,7 +103,7 @@ pub(crate) fn update_readme(results: &Results, path: &Path) -> Result<()> {
     let (before, rest) = text.split_once(start).with_context(why)?;
     let (_, after) = rest.split_once(end).with_context(why)?;
     let rows = HEADLINES.map(|workload| ROWS.into_iter().find(|row| row.1 == workload));
-    let systems = [System::Lockring, System::Etcd];
+    let systems = [System::Lockring, System::Etcd, System::Redis];
     let table = main_table(results, &systems, rows.into_iter().flatten());
     fs::write(path, format!("{before}{start}{table}{end}{after}")).with_context(why)
 }

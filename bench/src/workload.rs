@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use lockring_load::{Client, Figures, Tally, Work, memory_mib};
 use serde::{Deserialize, Serialize};
@@ -63,8 +63,6 @@ pub(crate) enum Workload {
     Leases,
     /// The leader is killed while 4 clients acquire locks
     Failover,
-    /// The leader falls silent while 4 clients of the other nodes acquire locks
-    Silence,
 }
 
 /// How long to measure, and how many leases to hold.
@@ -92,7 +90,7 @@ impl Workload {
     pub(crate) fn clients(self) -> usize {
         match self {
             Self::Clients1 => 1,
-            Self::Clients4 | Self::Failover | Self::Silence => 4,
+            Self::Clients4 | Self::Failover => 4,
             Self::Clients16 | Self::HotLock => 16,
             Self::Clients64 | Self::Spread64 | Self::Reads => 64,
             Self::Leases | Self::ZonesPaced | Self::RegionsPaced => 100,
@@ -125,7 +123,7 @@ impl Workload {
 
     /// Whether it leaves a cluster that cannot be used for another workload.
     pub(crate) fn needs_own_cluster(self) -> bool {
-        matches!(self, Self::Leases | Self::Failover | Self::Silence)
+        matches!(self, Self::Leases | Self::Failover)
     }
 
     /// Runs the workload on a cluster that is ready.
@@ -151,7 +149,6 @@ impl Workload {
             Self::Leases => hold(clients().await?, servers, scale.leases).await,
             Self::ZonesPaced | Self::RegionsPaced => pace(clients().await?, servers, scale).await,
             Self::Failover => kill_leader(cluster, servers, self.clients()).await,
-            Self::Silence => silence_leader(cluster, servers, self.clients()).await,
             _ => self.repeat(clients().await?, servers, scale).await,
         }
     }
@@ -231,40 +228,12 @@ async fn kill_leader<C: Cluster>(
         tasks.spawn_local(keep_acquiring(client, Rc::clone(&tally)));
     }
     let leader = cluster.leader().await?;
-    let figures = measure_gap(&tally, servers, |it| it.kill(leader)).await;
+    let figures = measure_gap(&tally, servers, leader).await;
     tasks.shutdown().await;
     figures
 }
 
-/// As [`kill_leader`], but its connections stay open. The clients use the other nodes, because a
-/// client of the leader would only measure its own timeout.
-async fn silence_leader<C: Cluster>(
-    cluster: &C,
-    servers: &mut Servers,
-    clients: usize,
-) -> Result<Figures> {
-    let tally = Tally::new(&servers.pids)?;
-    let leader = cluster.leader().await?;
-    let clients = (0..clients).map(async |nth| {
-        loop {
-            let connected = timeout(ATTEMPT_TIMEOUT, cluster.connect((leader + 1 + nth % 2) % 3));
-            if let Ok(Ok(mut client)) = connected.await {
-                while attempt(&mut client, &tally).await {}
-            }
-            sleep(RETRY_PAUSE).await;
-        }
-    });
-    tokio::select! {
-        figures = measure_gap(&tally, servers, |it| it.silence(leader)) => figures,
-        _ = join_all(clients) => unreachable!("the clients do not end"),
-    }
-}
-
-async fn measure_gap(
-    tally: &Tally,
-    servers: &mut Servers,
-    fail: impl FnOnce(&mut Servers) -> Result<()>,
-) -> Result<Figures> {
+async fn measure_gap(tally: &Tally, servers: &mut Servers, leader: usize) -> Result<Figures> {
     sleep(SETTLE).await;
     // Slow servers can need longer for the first operation.
     while tally.operations() == 0 {
@@ -272,7 +241,7 @@ async fn measure_gap(
     }
     let before = tally.figures(&servers.pids)?;
     tally.restart(&servers.pids)?;
-    fail(servers)?;
+    servers.kill(leader)?;
     // Responses that were sent before the failure may still arrive.
     sleep(ATTEMPT_TIMEOUT).await;
     let recovered = tally.operations() + RECOVERED_OPERATIONS;

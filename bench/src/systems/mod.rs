@@ -95,20 +95,19 @@ impl System {
             Self::ZooKeeper => true,
             // Redlock has no leader, and does not define how to read who holds a lock.
             Self::Redlock => {
-                !workload.is_spread()
-                    && !matches!(
-                        workload,
-                        Workload::Reads | Workload::Failover | Workload::Silence
-                    )
+                !workload.is_spread() && !matches!(workload, Workload::Reads | Workload::Failover)
             }
-            Self::Redis | Self::RedisProtocol | Self::Handler => workload.is_basic(),
+            Self::Redis => {
+                workload.is_basic()
+                    || matches!(workload, Workload::SharedClient | Workload::HotLock)
+            }
+            Self::RedisProtocol | Self::Handler => workload.is_basic(),
         }
     }
 
-    /// Whether it is in the plots and the main table. The others are only in the table of all
-    /// workloads.
+    /// Whether it is in the plots and the main table. All are in the table of all workloads.
     pub(crate) fn is_main(self) -> bool {
-        !matches!(self, Self::Redis | Self::RedisProtocol)
+        self != Self::RedisProtocol
     }
 }
 
