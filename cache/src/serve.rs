@@ -109,14 +109,16 @@ pub async fn run(
 async fn drain(node: &Node, member: &Membership) -> Option<LeftCause> {
     let moved = &node.counters.moved;
     let progress = || (node.ring.now().epoch(), moved.load(Ordering::Relaxed));
-    let (mut before, mut since) = (progress(), Instant::now());
+    let mut before = progress();
+    let mut since = Instant::now();
     while timeout(PAUSE, member.drain()).await.is_err() {
         let patience = match member.state() {
             MembershipState::Lost => LOST_MAX,
             _ => STALLED_MAX,
         };
         if progress() != before {
-            (before, since) = (progress(), Instant::now());
+            before = progress();
+            since = Instant::now();
         } else if since.elapsed() > patience {
             return None;
         }
@@ -141,7 +143,8 @@ async fn follow(config: &Config) -> Result<RingView, String> {
 }
 
 async fn join(node: &Arc<Node>) -> Result<Membership, String> {
-    let (config, mover) = (&node.config, Mover::default());
+    let config = &node.config;
+    let mover = Mover::default();
     mover.0.get_or_init(|| Arc::downgrade(node));
     let member = node.ring.member(config.member.as_str());
     let member = member.ttl(config.ttl).weight(config.weight.units().into());
@@ -179,12 +182,13 @@ fn check_exposure(config: &Config) -> Result<(), String> {
         Ok(at) => at.ip().is_loopback(),
         Err(_) => address.starts_with("localhost:"),
     };
-    match is_loopback {
-        true => Ok(()),
-        false => Err(format!(
+    if is_loopback {
+        Ok(())
+    } else {
+        Err(format!(
             "without a password, everybody who can reach {address} could read and delete all \
              values; set a password, or use --insecure"
-        )),
+        ))
     }
 }
 

@@ -65,7 +65,9 @@ impl Joining {
 
     /// Joins with a new session, and waits for a table that includes the member.
     async fn join(&self) -> Result<Arc<Heartbeat>, Error> {
-        let (client, ring, member) = (self.ring.client(), self.ring.name(), &self.member);
+        let client = self.ring.client();
+        let ring = self.ring.name();
+        let member = &self.member;
         let session = Heartbeat::open(client, self.ttl, member.as_str()).await?;
         let join = JoinRing {
             session: session.id,
@@ -225,9 +227,10 @@ impl<H: SlotHandler> Keeper<H> {
         let shared = self.shared.clone();
         self.work.spawn(async move {
             let changed = || {
-                shared.set_state(match session.is_valid() {
-                    true => MembershipState::Joined,
-                    false => MembershipState::Lost,
+                shared.set_state(if session.is_valid() {
+                    MembershipState::Joined
+                } else {
+                    MembershipState::Lost
                 });
                 // Continues with what has become due in the meantime.
                 shared.gates.unused.notify_one();
@@ -267,7 +270,8 @@ impl<H: SlotHandler> Keeper<H> {
         if self.session.as_ref().is_some_and(|it| !it.is_valid()) {
             return;
         }
-        let (table, member) = (&self.now.table, &self.joining.member);
+        let table = &self.now.table;
+        let member = &self.joining.member;
         let due = self.owned_slots.update(table, member, self.on_ring);
         for step in due.steps {
             let handler = self.handler.clone();
@@ -287,14 +291,16 @@ impl<H: SlotHandler> Keeper<H> {
                     epoch: table.epoch(),
                     ranges,
                 };
-                let (ring, member) = (self.joining.ring.clone(), member.clone());
+                let ring = self.joining.ring.clone();
+                let member = member.clone();
                 self.work.spawn(async move {
-                    let (client, name, member) = (ring.client(), ring.name(), member.as_str());
-                    match takes {
-                        true => request(&ring, || client.take_slots(name, member, &slots)).await,
-                        false => {
-                            request(&ring, || client.release_slots(name, member, &slots)).await
-                        }
+                    let client = ring.client();
+                    let name = ring.name();
+                    let member = member.as_str();
+                    if takes {
+                        request(&ring, || client.take_slots(name, member, &slots)).await;
+                    } else {
+                        request(&ring, || client.release_slots(name, member, &slots)).await
                     }
                     Done::Requested(slots.ranges)
                 });
@@ -309,9 +315,12 @@ impl<H: SlotHandler> Keeper<H> {
         }
         if row.loading && !self.is_confirming && self.owned_slots.is_loaded(table, member) {
             self.is_confirming = true;
-            let (ring, member, epoch) = (self.joining.ring.clone(), member.clone(), table.epoch());
+            let ring = self.joining.ring.clone();
+            let member = member.clone();
+            let epoch = table.epoch();
             self.work.spawn(async move {
-                let (client, confirm) = (ring.client(), ConfirmSlots { session, epoch });
+                let client = ring.client();
+                let confirm = ConfirmSlots { session, epoch };
                 let send = || client.confirm_slots(ring.name(), member.as_str(), &confirm);
                 request(&ring, send).await;
                 Done::Confirmed
@@ -353,10 +362,12 @@ impl<H: SlotHandler> Keeper<H> {
 
     /// Asks the cluster to move the slots of this member to others.
     fn drain(&mut self, session: SessionId) {
-        let (ring, member) = (self.joining.ring.clone(), self.joining.member.clone());
+        let ring = self.joining.ring.clone();
+        let member = self.joining.member.clone();
         tracing::info!(ring = ring.name(), %member, "draining");
         self.work.spawn(async move {
-            let (client, name) = (ring.client(), ring.name());
+            let client = ring.client();
+            let name = ring.name();
             let drain = DrainMember {
                 session: Some(session),
             };

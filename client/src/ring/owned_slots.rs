@@ -126,10 +126,12 @@ impl OwnedSlots {
         session: Option<SessionId>,
     ) -> Due {
         let mut calls: BTreeMap<(HandlerCall, Ownership), Vec<(u16, u64)>> = BTreeMap::new();
-        let (mut take, mut release) = (Vec::new(), Vec::new());
+        let mut take = Vec::new();
+        let mut release = Vec::new();
         for (index, number) in (0..SLOTS).zip(0u16..) {
             let slot = &mut self.slots[index];
-            let (epoch, server) = (table.slot_epoch(number), table.server(number));
+            let epoch = table.slot_epoch(number);
+            let server = table.server(number);
             let is_owner = session.is_some() && table.owner(number) == Some(member);
             let is_server = session.is_some() && server == Some(member);
             let taken = session.filter(|_| is_server && slot.released != epoch);
@@ -142,7 +144,8 @@ impl OwnedSlots {
                         slot.is_requested = true;
                         release.push(number);
                     } else if is_owner && (is_server || server.is_none()) {
-                        (slot.is_requested, slot.before) = (true, epoch);
+                        slot.is_requested = true;
+                        slot.before = epoch;
                         take.push(number);
                     }
                     continue;
@@ -155,9 +158,10 @@ impl OwnedSlots {
                     // If the member is the server in the same session, no other one has served the
                     // slot yet.
                     let is_safe = Some(ownership.session) == session && is_server;
-                    let call = match is_safe {
-                        true => HandlerCall::GiveUp,
-                        false => HandlerCall::Lose,
+                    let call = if is_safe {
+                        HandlerCall::GiveUp
+                    } else {
+                        HandlerCall::Lose
                     };
                     (call, ownership)
                 }

@@ -245,9 +245,10 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
     ) -> Result<(AnyBody, Option<SlotGuard>), Answer> {
         let meant_for = head.headers.remove(FORWARDED);
         let Some(key) = (self.shared.key_of)(head) else {
-            return match self.is_misdirected(meant_for.as_ref()) {
-                true => Err(refusal()),
-                false => Ok((body, None)),
+            return if self.is_misdirected(meant_for.as_ref()) {
+                Err(refusal())
+            } else {
+                Ok((body, None))
             };
         };
         // The body is kept, because the request may have to be sent more than once.
@@ -281,9 +282,11 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
     ) -> Result<SlotGuard, Answer> {
         let Shared { member, held, .. } = &*self.shared;
         let own = &member.shared;
-        let (until, mut place) = (Instant::now() + self.limits.hold_timeout, None);
+        let until = Instant::now() + self.limits.hold_timeout;
+        let mut place = None;
         loop {
-            let (now, opened) = (own.ring.now(), own.gates.opened.notified());
+            let now = own.ring.now();
+            let opened = own.gates.opened.notified();
             if self.is_misdirected(meant_for) {
                 return Err(refusal());
             }
@@ -325,7 +328,8 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
         } else {
             "http://"
         };
-        let (base, target) = (address.trim_end_matches('/'), head.uri.path_and_query()?);
+        let base = address.trim_end_matches('/');
+        let target = head.uri.path_and_query()?;
         let mut request = Request::new(body.clone());
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = format!("{scheme}{base}{target}").parse().ok()?;

@@ -403,7 +403,8 @@ fn two_members_never_serve_the_same_slot() {
 /// Regression test: a task that is aborted still finishes its poll, on another thread.
 #[tokio::test(start_paused = true)]
 async fn late_renewal_does_not_revive_a_member_that_has_stopped() {
-    let (client, ttl) = (scripted::start(), Duration::from_millis(TTL_MS));
+    let client = scripted::start();
+    let ttl = Duration::from_millis(TTL_MS);
     let session = Heartbeat::open(&client, ttl, "m").await.unwrap();
     session.stop();
     let renewed = tokio::time::timeout(ttl, session.keep(|| ())).await;
