@@ -8,7 +8,7 @@ use lockring_client::wire::{self, LockName, Owner, SessionId, Want, Wants};
 use super::exit::Exit;
 use super::mode::{self, ModeOptions};
 use super::options::CallOptions;
-use super::waiting::WaitReport;
+use super::waiting::{WaitReport, interruptible};
 use super::{duration, print};
 
 /// Acquire one or more locks
@@ -85,7 +85,7 @@ impl Acquire {
         let client = self.options.client()?;
         let acquire = client.acquire_lock(name, &request);
         let report = WaitReport::new(name);
-        let granted = report.during(&client, self.wait, acquire).await?;
+        let granted = interruptible(report.during(&client, self.wait, acquire)).await??;
         if self.options.json {
             return print::json(&granted);
         }

@@ -1,6 +1,6 @@
-//! Says why a command waits for a lock, so that it does not look as if it hung.
+//! While a command waits for a lock, it says why, and a signal can end it.
 //!
-//! This only reads the lock, and so cannot change what the command acquires, or when.
+//! The report only reads the lock, and so cannot change what the command acquires, or when.
 
 use std::convert::Infallible;
 use std::io;
@@ -8,17 +8,36 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use lockring_client::Client;
-use lockring_client::wire::{ErrorCode, Holder, Lock};
+use lockring_client::wire::{ErrorCode, Holder, Lock, Mode};
 use nix::unistd::{getpgrp, tcgetpgrp};
-use tokio::time::{Instant, sleep};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::exit::Exit;
 use super::{print, timestamp};
 
 /// A lock that is free is usually granted within this time, and then need not be read.
 const FIRST_READ_AFTER: Duration = Duration::from_millis(200);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the line on a terminal is updated, and how often a log gets another line.
 const TERMINAL_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Lets SIGINT and SIGTERM end a wait, even in process 1 of a container. The kernel drops signals
+/// for which that process has no handler, so it would acquire the lock after it was told to stop.
+pub(super) async fn interruptible<T>(wait: impl Future<Output = T>) -> anyhow::Result<T> {
+    if std::process::id() != 1 {
+        return Ok(wait.await);
+    }
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        biased;
+        _ = interrupt.recv() => Err(Exit::silent(130).into()),
+        _ = terminate.recv() => Err(Exit::silent(143).into()),
+        output = wait => Ok(output),
+    }
+}
 
 /// Messages on standard error about one wait. Dropping this clears its line on a terminal.
 pub(super) struct WaitReport<'a> {
@@ -53,7 +72,11 @@ impl<'a> WaitReport<'a> {
     async fn follow(&mut self, client: &Client) -> Infallible {
         loop {
             self.wait_until_due().await;
-            match client.get_lock(self.name).await {
+            let Ok(read) = timeout(READ_TIMEOUT, client.get_lock(self.name)).await else {
+                self.show("the cluster does not answer");
+                continue;
+            };
+            match read {
                 // The request has not reached the queue yet, or its grant is on the way.
                 Ok(lock) if lock.queue_total == 0 => {}
                 Ok(lock) => self.show(&describe(&lock)),
@@ -111,6 +134,13 @@ fn describe(lock: &Lock) -> String {
         facts.push(format!("closed {}: {cause}", timestamp::lasting(ms)));
     }
     facts.push(format!("{} waiting", lock.queue_total));
+    // A lower total holds up the queue although permits are free.
+    if let Some(next) = lock.queue.first()
+        && let Mode::Permits { of, .. } = next.mode
+        && lock.permits.is_some_and(|permits| of < permits.total)
+    {
+        facts.push(format!("the first waiter has a total of only {of}"));
+    }
     facts.join("; ")
 }
 

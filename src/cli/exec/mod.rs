@@ -64,7 +64,7 @@ use super::exit::Exit;
 use super::hint::hint;
 use super::mode::ModeOptions;
 use super::options::{Endpoints, block_on};
-use super::waiting::{WaitReport, held_by};
+use super::waiting::{WaitReport, held_by, interruptible};
 use super::{duration, print};
 use channel::FromGuardian;
 pub(super) use child::ExecChild;
@@ -163,8 +163,8 @@ pub(super) struct Exec {
     lock_delay: Duration,
     /// Hold the lock for at most this time, even if the command hangs
     ///
-    /// The command receives SIGTERM and then SIGKILL, both in the last tenth of this time. At
-    /// least 1s.
+    /// The command receives SIGTERM in the last tenth of this time, and SIGKILL at most a sixth of
+    /// --ttl later. At least 1s.
     #[arg(long, value_parser = parse_max_hold, value_name = "TIME")]
     max_hold: Option<Duration>,
     /// Value shown with the lease, such as the address of an elected leader
@@ -233,7 +233,7 @@ impl Exec {
             Err(error) => return Err(exit_of(&error, &self.endpoints).await.into()),
         };
         print::show_why_waiting();
-        let guard = match self.acquire(&client).await {
+        let guard = match interruptible(self.acquire(&client)).await? {
             Ok(guard) => guard,
             Err(error) if error.is_held() => return Err(self.conflict(&error).into()),
             Err(error) => return Err(exit_of(&error, &self.endpoints).await.into()),

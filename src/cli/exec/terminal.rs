@@ -15,6 +15,10 @@ use rustix::process::Signal;
 
 use crate::cli::print;
 
+/// Stands for the group of this process. Its real ID is 1 in a container, and a signal to that
+/// group would go to all processes.
+const OWN_GROUP: Pid = Pid::from_raw(0);
+
 /// Whether a shell can continue this process after it has stopped. None can if its group leads the
 /// session, as under `ssh -t`. The kernel then ignores Ctrl-Z for other programs, too.
 pub(super) fn has_job_control() -> bool {
@@ -71,14 +75,14 @@ impl Terminal {
             return None;
         }
         // The shell waits for the whole job to stop.
-        let _ = killpg(getpgrp(), SIGTSTP);
+        let _ = killpg(OWN_GROUP, SIGTSTP);
         None
     }
 
     /// SIGINT has ended the command. If that was Ctrl-C, it was meant for the whole job.
     pub(super) fn interrupted(&self) {
         if self.take_back() {
-            let _ = killpg(getpgrp(), SIGINT);
+            let _ = killpg(OWN_GROUP, SIGINT);
         }
     }
 

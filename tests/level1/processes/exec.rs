@@ -145,10 +145,15 @@ async fn commands_that_wait_say_who_holds_the_lock() {
             .stderr(File::create(&file).unwrap())
             .spawn()
             .unwrap();
-        let message = written(&file).await;
+        let has_named_holder = async || {
+            let messages = std::fs::read_to_string(&file).ok()?;
+            messages.contains("job: held by run-17 for ").then_some(())
+        };
+        // If a busy node answers too late for the first message, the next one names the holder.
+        let named = wait_for(arguments, 3 * TIMEOUT, has_named_holder).await;
         process.kill().unwrap();
         process.wait().unwrap();
-        assert!(message.contains("job: held by run-17 for "), "{message}");
+        named.unwrap();
     }
 }
 
