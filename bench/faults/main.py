@@ -87,7 +87,8 @@ def main():
     if options.quick:
         sys.exit(not quick())
 
-    results, environment = RESULTS, {}
+    results = RESULTS
+    environment = {}
     if options.adapter:
         results = Path(tempfile.mkdtemp(prefix="lockring-faults-results-"))
         environment["ADAPTER"] = options.adapter

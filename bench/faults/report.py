@@ -12,7 +12,11 @@ from trial import FAULTS
 PAGE = Path(__file__).with_name("README.md")
 PICTURE = Path(__file__).with_name("late-writes.svg")
 HISTORIES = Path(__file__).with_name("histories.tar.xz")
-BAR, WIDTH, LEFT, TOP, ROW = 14, 300, 220, 58, 22
+BAR = 14
+WIDTH = 300
+LEFT = 220
+TOP = 58
+ROW = 22
 
 
 def write(results):
@@ -81,7 +85,8 @@ def span(numbers, digits=0):
 def picture(runs):
     """For each system, the part of the paused holders that wrote late, and what a fence changes."""
     measured = [name for name in SYSTEMS if runs[name]["pause"]]
-    height, right = TOP + ROW * len(measured) + 12, LEFT + WIDTH + 60
+    height = TOP + ROW * len(measured) + 12
+    right = LEFT + WIDTH + 60
     lines = [
         f'<svg width="720" height="{height}" viewBox="0 0 720 {height}" '
         'xmlns="http://www.w3.org/2000/svg" font-family="sans-serif" font-size="12">',
@@ -91,8 +96,10 @@ def picture(runs):
         label(right, 48, "with a fence: updates"),
     ]
     for row, name in enumerate(measured):
-        service, library = SYSTEMS[name].service, SYSTEMS[name].library
-        y, pauses = TOP + ROW * row, runs[name]["pause"]
+        service = SYSTEMS[name].service
+        library = SYSTEMS[name].library
+        y = TOP + ROW * row
+        pauses = runs[name]["pause"]
         part = total(pauses, "checked_late") / max(total(pauses, "checked"), 1)
         lines += [
             label(LEFT - 10, y + 11, f"{library} on {service.title}", "end"),

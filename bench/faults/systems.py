@@ -102,7 +102,8 @@ def redis_with_sentinel(*options):
 def etcd():
     members = ",".join(f"{host}=http://{host}:2380" for host in HOSTS)
     for host in HOSTS:
-        clients, peers = f"http://{host}:2379", f"http://{host}:2380"
+        clients = f"http://{host}:2379"
+        peers = f"http://{host}:2380"
         options = {
             "name": host,
             "listen-client-urls": clients,

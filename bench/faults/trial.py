@@ -27,10 +27,13 @@ LOCKS = 16
 COPIES = 2
 DEADLINE = 300  # seconds
 # A fault is repeated until it has hit so many holders, and each server.
-HOLDERS_MIN, REPETITIONS_MIN = 30, 3
+HOLDERS_MIN = 30
+REPETITIONS_MIN = 3
 DELAY_MAX = TTL / 2  # seconds. On a busier machine, programs can lose their locks without a fault.
 if "QUICK" in os.environ:
-    HOLDERS_MIN, REPETITIONS_MIN, DELAY_MAX = 4, 1, DEADLINE
+    HOLDERS_MIN = 4
+    REPETITIONS_MIN = 1
+    DELAY_MAX = DEADLINE
 STEP = 0.2  # seconds
 # PostgreSQL refuses to run as root. Its user may read everything, to reach `target`.
 NOT_ROOT = (
@@ -173,7 +176,8 @@ def cut_off(trial):
 
 def split(trial):
     """Cuts off the master and one copy from the other servers and the other copy, for 6 TTLs."""
-    service, near = trial.system.service, trial.busiest()
+    service = trial.system.service
+    near = trial.busiest()
     sentinel = Sentinel([address.split(":") for address in service.addresses])
     master, _ = sentinel.discover_master(service.environment["SENTINEL"])
     rules = [

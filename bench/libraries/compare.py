@@ -23,7 +23,8 @@ names = (f"invoices/{nth}" for nth in itertools.count())
 
 
 def start_redis(deployment):
-    port, folder = deployment.reserve_port(), deployment.folder
+    port = deployment.reserve_port()
+    folder = deployment.folder
     options = f"""--port 0 --bind 127.0.0.1 --tls-port {port} --tls-auth-clients no
         --tls-cert-file {folder}/127.0.0.1.pem --tls-key-file {folder}/127.0.0.1.key
         --requirepass {deployment.tokens[0]} --dir {folder} --logfile redis.log

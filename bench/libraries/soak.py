@@ -29,9 +29,13 @@ events_max = 10000
 every_entries = 10000
 """
 # The figures, and the growth in half of the run that is only noise, beyond 3 %.
-MEMORY, DESCRIPTORS, DISK, LATENCY = "memory, MiB", "descriptors", "disk, MiB", "p99, ms"
+MEMORY = "memory, MiB"
+DESCRIPTORS = "descriptors"
+DISK = "disk, MiB"
+LATENCY = "p99, ms"
 NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 64, LATENCY: 10}
-SAMPLES, FAULTS = 240, 40
+SAMPLES = 240
+FAULTS = 40
 # In a shorter run, the warm-up looks like growth.
 MINUTES_MIN = 60
 
@@ -76,7 +80,8 @@ class Soak:
         """Each lock has a new name, some have a new owner, and a Redis client holds some first."""
         answers = self.deployment.processes[program].stdout
         for nth in self.turns():
-            name, is_held = f"{program}-{nth // 100}/{nth}", nth % 50 == 49
+            name = f"{program}-{nth // 100}/{nth}"
+            is_held = nth % 50 == 49
             newest = max(self.fences.values())
             if is_held:
                 self.at_redis_port(name, "SET", name, "token", "NX", "EX", 60)
@@ -105,9 +110,12 @@ class Soak:
     def use_cache(self, address):
         client = redis.from_url(f"redis://{address}", socket_timeout=30)
         for nth in self.turns():
-            old, new = random.randbytes(1000), random.randbytes(1000)
+            old = random.randbytes(1000)
+            new = random.randbytes(1000)
             try:
-                *_, found = client.set(nth, old), client.set(nth, new), client.get(nth)
+                client.set(nth, old)
+                client.set(nth, new)
+                found = client.get(nth)
             except redis.RedisError:
                 self.counts["errors"] += 1
                 continue
@@ -151,8 +159,10 @@ class Soak:
     def run(self, minutes, programs):
         for program in programs:
             self.deployment.start(program, PROGRAMS[program])
-        address, _ = self.start_cache("cache 1"), self.start_cache("cache 2")
-        begun, faults = time.monotonic(), self.faults()
+        address = self.start_cache("cache 1")
+        self.start_cache("cache 2")
+        begun = time.monotonic()
+        faults = self.faults()
         self.last_success = dict.fromkeys([*programs, "cache"], begun)
         with ThreadPoolExecutor(len(programs) + 1) as threads:
             loads = [threads.submit(self.take_locks, program) for program in programs]
@@ -183,7 +193,8 @@ def keeps_growing(figure, values):
     >>> keeps_growing(DESCRIPTORS, range(100)), keeps_growing(DESCRIPTORS, [24] * 80 + [32] * 20)
     (True, False)
     """
-    size, level = len(values) // 4, min if figure == DESCRIPTORS else median
+    size = len(values) // 4
+    level = min if figure == DESCRIPTORS else median
     return level(values[-size:]) > 1.03 * level(values[size : 2 * size]) + NOISE[figure]
 
 

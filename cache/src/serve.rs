@@ -18,9 +18,10 @@ use crate::node::Node;
 use crate::peer::ADDRESS;
 use crate::{connection, listen, metrics};
 
-/// How long a drain can make no progress. After 10 s, the ring moves slots past a stalled member.
+/// Timeout for a drain that makes no progress. It is longer than the 10 s after which the ring
+/// gives other members the slots that a stalled one has not taken.
 const STALLED_MAX: Duration = Duration::from_secs(15);
-/// The same if the cluster does not respond. That is enough for it to elect a leader.
+/// The same timeout while the cluster does not respond. It is long enough for an election.
 const LOST_MAX: Duration = Duration::from_secs(5);
 /// How long to wait until other nodes can reach this one.
 const REACHED_WITHIN: Duration = Duration::from_secs(15);
@@ -109,17 +110,17 @@ pub async fn run(
 async fn drain(node: &Node, member: &Membership) -> Option<LeftCause> {
     let moved = &node.counters.moved;
     let progress = || (node.ring.now().epoch(), moved.load(Ordering::Relaxed));
-    let mut before = progress();
-    let mut since = Instant::now();
+    let mut last_progress = progress();
+    let mut last_progress_at = Instant::now();
     while timeout(PAUSE, member.drain()).await.is_err() {
-        let patience = match member.state() {
+        let stall_timeout = match member.state() {
             MembershipState::Lost => LOST_MAX,
             _ => STALLED_MAX,
         };
-        if progress() != before {
-            before = progress();
-            since = Instant::now();
-        } else if since.elapsed() > patience {
+        if progress() != last_progress {
+            last_progress = progress();
+            last_progress_at = Instant::now();
+        } else if last_progress_at.elapsed() > stall_timeout {
             return None;
         }
     }
@@ -182,14 +183,13 @@ fn check_exposure(config: &Config) -> Result<(), String> {
         Ok(at) => at.ip().is_loopback(),
         Err(_) => address.starts_with("localhost:"),
     };
-    if is_loopback {
-        Ok(())
-    } else {
-        Err(format!(
+    if !is_loopback {
+        return Err(format!(
             "without a password, everybody who can reach {address} could read and delete all \
              values; set a password, or use --insecure"
-        ))
+        ));
     }
+    Ok(())
 }
 
 /// Listens at an address. Also returns it, with the actual port if the given one was 0.

@@ -68,10 +68,12 @@ async fn main() -> Result<(), AnyError> {
             ("worker", _) => {
                 std::thread::spawn(move || answer(id, result(work(&client, &command))));
             }
-            _ => drop(tokio::spawn(async move {
-                let answered = run_other(client, command).await;
-                answer(id, answered.unwrap_or_else(|error| result(Err(error))));
-            })),
+            _ => {
+                tokio::spawn(async move {
+                    let answered = run_other(client, command).await;
+                    answer(id, answered.unwrap_or_else(|error| result(Err(error))));
+                });
+            }
         }
     }
     drop(locks);
@@ -86,7 +88,7 @@ async fn work(client: &Client, command: &Command) -> Result<(), Error> {
     Held::acquire(client, command).await?.release().await
 }
 
-/// Runs a command that leaves no lock behind.
+/// Runs a command that holds no lock when it ends.
 async fn run_other(client: Client, command: Command) -> Result<Value, Error> {
     match &*command.action {
         "observe" => {

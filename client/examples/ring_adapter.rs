@@ -32,7 +32,8 @@ fn time(name: &str) -> Duration {
 
 struct Handler;
 
-/// A handler in Rust repeats what fails by itself, so to fail is the same as to hang.
+/// A [`SlotHandler`] returns no errors and must retry by itself, so a failure is simulated
+/// as a hang.
 async fn call(name: &str, slots: &SlotSet) {
     println!("{}", json!({ name: slots.count() }));
     if std::env::var(name.to_uppercase()).is_ok_and(|what| what != "ok") {

@@ -32,7 +32,10 @@ pub async fn run<W: Future<Output = ()> + Send + 'static>(
     }
     let mut done = 0;
     for worker in pool.join_all().await {
-        done += usize::from(worker?);
+        let has_finished = worker?;
+        if has_finished {
+            done += 1;
+        }
     }
     Ok(done)
 }

@@ -38,7 +38,7 @@ type settings struct {
 	mode                    any
 	value                   string
 	waits                   bool
-	// What the requests of a call that does not wait have used of its patience.
+	// For a call that does not wait: how much of its retry timeout its requests have used.
 	spent *time.Duration
 	// The ring member that has the session. Its session survives the end of its time: if a later
 	// renewal succeeds, no other member has got its slots.
@@ -232,7 +232,8 @@ func (s *session) acquireAll(ctx context.Context, names []string) error {
 }
 
 func (s *session) acquireOne(ctx context.Context, name string) error {
-	c, body := s.client, map[string]any{}
+	c := s.client
+	body := map[string]any{}
 	if s.mode != nil {
 		body["mode"] = s.mode
 	}

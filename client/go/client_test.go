@@ -193,7 +193,8 @@ func TestWrongEndpointIsReported(t *testing.T) {
 
 func TestOtherNodesDoNotHideAFailure(t *testing.T) {
 	t.Parallel()
-	untrusted, closed := httptest.NewTLSServer(nil), httptest.NewServer(nil)
+	untrusted := httptest.NewTLSServer(nil)
+	closed := httptest.NewServer(nil)
 	defer untrusted.Close()
 	closed.Close()
 	_, err := newClient(t, untrusted.URL+","+closed.URL, never).Holders(t.Context(), "x")
@@ -210,7 +211,8 @@ func TestLocksCanBeShared(t *testing.T) {
 		"shared":  lockring.Shared(),
 		"permits": lockring.Permits(1, 2),
 	} {
-		first, second := take(t, client, name, option), take(t, client, name, option)
+		first := take(t, client, name, option)
+		second := take(t, client, name, option)
 		if _, err := client.TryLock(t.Context(), name); !errors.Is(err, lockring.ErrHeld) {
 			t.Error(name, err)
 		}
@@ -318,7 +320,8 @@ func TestLockSurvivesTheLeader(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cluster, ttl := ownCluster(t), 10*time.Second
+			cluster := ownCluster(t)
+			ttl := 10 * time.Second
 			client := newClient(t, cluster.endpoints, ttl)
 			lock := take(t, client, "lock")
 			next := takeLater(t, cluster, newClient(t, cluster.endpoints, ttl), "lock")
@@ -340,7 +343,8 @@ func TestOutage(t *testing.T) {
 	// The nodes of another cluster must not help out.
 	short := newClient(t, cluster.endpoints+","+shared.endpoints, 3*time.Second)
 	long := newClient(t, cluster.endpoints, never)
-	lost, released := take(t, short, "lost"), take(t, long, "released")
+	lost := take(t, short, "lost")
+	released := take(t, long, "released")
 	next := takeLater(t, cluster, short, "released")
 	signal(syscall.SIGSTOP, cluster.nodes...)
 	end := time.Now().Add(5 * time.Second)
@@ -446,7 +450,8 @@ func TestReadme(t *testing.T) {
 		t.Fatal(err)
 	}
 	blocks := regexp.MustCompile("(?s)```(?:sh|go)\n(.*?)```").FindAllSubmatch(readme, -1)
-	install, program := blocks[0][1], blocks[1][1]
+	install := blocks[0][1]
+	program := blocks[1][1]
 	// The other blocks are declarations, which must compile.
 	others := []byte(`package main
 		import ("context"; "crypto/tls"; "crypto/x509"; "errors"; "log"; "testing"; "time")

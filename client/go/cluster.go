@@ -77,7 +77,8 @@ func (c *cluster) log() *slog.Logger { return cmp.Or(c.logger, slog.Default()) }
 // call sends a request until a node has answered, its patience is over, or ctx is done. All
 // attempts have the same key, so they take effect once, and a wait keeps its place in the queue.
 func (c *cluster) call(ctx context.Context, r *request) error {
-	r.key, r.copies = cmp.Or(r.key, rand.Text()), 0
+	r.key = cmp.Or(r.key, rand.Text())
+	r.copies = 0
 	turns := c.turns[r.kind]
 	spent := cmp.Or(r.spent, new(time.Duration))
 	failures := failures{}
@@ -96,7 +97,7 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 		isDone, err := c.try(limited, r, failures)
 		if !isDone {
 			if err == errQueued {
-				// A node that is stopping answers so at once, so this needs a short pause, too.
+				// A node that is stopping returns 202 at once, so this needs a short pause, too.
 				pause = 0
 			} else if r.onLimit != nil && hasCode(err, "limit") {
 				r.onLimit()
@@ -144,7 +145,8 @@ func (c *cluster) await(
 
 // try makes one attempt of a call, and reports whether this is the last one.
 func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool, error) {
-	n, begun := c.pick(), now()
+	n := c.pick()
+	begun := now()
 	err := c.attempt(ctx, n, r)
 	switch {
 	case isFinal(err):
@@ -221,7 +223,8 @@ func (c *cluster) heard(n *node, response *http.Response) error {
 	if c.number != "" && c.number != number || generation < c.generation {
 		return errForeign
 	}
-	c.number, c.generation = number, generation
+	c.number = number
+	c.generation = generation
 	n.answered = now()
 	for _, leader := range c.nodes {
 		if leader.url == response.Header.Get("Lockring-Leader") && leader.avoidedUntil <= now() {

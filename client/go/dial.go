@@ -47,7 +47,8 @@ func (d *dialer) dial(ctx context.Context, network, hostPort string) (net.Conn, 
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	connected, failed := make(chan net.Conn), make(chan error, len(addresses))
+	connected := make(chan net.Conn)
+	failed := make(chan error, len(addresses))
 	connect := func(address string) {
 		dialer := net.Dialer{Timeout: connectTimeout}
 		conn, err := dialer.DialContext(ctx, network, net.JoinHostPort(address, port))
@@ -68,13 +69,15 @@ func (d *dialer) dial(ctx context.Context, network, hostPort string) (net.Conn, 
 		var next <-chan time.Time
 		if len(addresses) > 0 {
 			go connect(addresses[0])
-			addresses, next = addresses[1:], time.After(fallbackAfter)
+			addresses = addresses[1:]
+			next = time.After(fallbackAfter)
 		}
 		select {
 		case conn := <-connected:
 			return conn, nil
 		case failure := <-failed:
-			left, err = left-1, cmp.Or(err, failure)
+			left--
+			err = cmp.Or(err, failure)
 		case <-next:
 		case <-ctx.Done():
 			return nil, ctx.Err()
@@ -132,7 +135,8 @@ func (d *dialer) runLookup() {
 	if err == nil {
 		d.addresses = addresses
 	}
-	d.failure, d.isSlow = err, now()-begun > fallbackAfter
+	d.failure = err
+	d.isSlow = now()-begun > fallbackAfter
 	close(d.running)
 	d.running = nil
 }

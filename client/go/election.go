@@ -67,7 +67,8 @@ func (c *Client) Observe(ctx context.Context, election string) iter.Seq2[*Holder
 			var leader *Holder
 			var current Holder
 			if len(holders) > 0 {
-				leader, current = &holders[0], holders[0]
+				leader = &holders[0]
+				current = holders[0]
 			}
 			if (isFirst || current != last) && !yield(leader, nil) {
 				return

@@ -77,7 +77,9 @@ func TestRefusedRenewalIsRepeated(t *testing.T) {
 			var body struct{ Sessions []map[string]any }
 			json.Unmarshal(answer.Body.Bytes(), &body)
 			for _, row := range body.Sessions {
-				row["error"], row["expires_in_ms"], row["leases"] = "forbidden", 0, 0
+				row["error"] = "forbidden"
+				row["expires_in_ms"] = 0
+				row["leases"] = 0
 			}
 			w.Header().Set("Lockring-Cluster", answer.Header().Get("Lockring-Cluster"))
 			json.NewEncoder(w).Encode(body)

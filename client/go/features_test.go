@@ -27,7 +27,8 @@ func expectHeld(t *testing.T, client *lockring.Client, name string) {
 
 func TestSeveralLocksAreTakenInOrder(t *testing.T) {
 	t.Parallel()
-	client, names := newClient(t, shared.endpoints, never), []string{"all-c", "all-b", "all-a"}
+	client := newClient(t, shared.endpoints, never)
+	names := []string{"all-c", "all-b", "all-a"}
 	obstacle := take(t, client, "all-b")
 	_, err := client.TryLockAll(t.Context(), names)
 	expect(t, err, lockring.ErrHeld)
@@ -64,7 +65,8 @@ func TestSeveralLocksAreLostTogether(t *testing.T) {
 
 func TestLockDelayFollowsOnlyALoss(t *testing.T) {
 	t.Parallel()
-	proxy, delay := startProxy(t, shared.nodes[0]), lockring.LockDelay(time.Minute)
+	proxy := startProxy(t, shared.nodes[0])
+	delay := lockring.LockDelay(time.Minute)
 	client := newClient(t, proxy.URL, never)
 	unlock(t, take(t, client, unique(t), delay))
 	lock := take(t, client, unique(t), delay, lockring.TTL(short))
@@ -144,8 +146,10 @@ func TestObserverSeesEachLeader(t *testing.T) {
 
 func TestCloseReleasesLocksAndEndsWaits(t *testing.T) {
 	t.Parallel()
-	client, other := newClient(t, shared.endpoints, never), newClient(t, shared.endpoints, never)
-	lock, waiting := take(t, client, "closed"), make(chan error)
+	client := newClient(t, shared.endpoints, never)
+	other := newClient(t, shared.endpoints, never)
+	lock := take(t, client, "closed")
+	waiting := make(chan error)
 	go func() {
 		_, err := client.Lock(t.Context(), "closed")
 		waiting <- err

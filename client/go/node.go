@@ -24,7 +24,7 @@ const (
 	attemptTimeout = 3 * time.Second
 	// How often a node at which a request waits for a lock must give a sign of life.
 	signEvery = time.Second
-	// No more of an answer is read. That to a renewal of 8,192 sessions usually has 1 MiB.
+	// The size limit of a response. A renewal of 8,192 sessions usually returns 1 MiB.
 	answerBytesMax = 64 << 20
 )
 
@@ -240,7 +240,8 @@ func (c *cluster) probe(n *node) error {
 		if _, isRefusal := err.(*Error); isRefusal {
 			err = nil
 		}
-		n.probed, n.probeResult = now(), err
+		n.probed = now()
+		n.probeResult = err
 	}
 	return n.probeResult
 }

@@ -25,9 +25,11 @@ func (c *Client) keepIdle(old *session) bool {
 	old.mu.Lock()
 	s := newSession(c, old.id, old.settings, old.expires)
 	old.mu.Unlock()
-	s.endLife, s.isIdle = old.endLife, true
+	s.endLife = old.endLife
+	s.isIdle = true
 	key := poolKey{s.ttl, s.lockDelay}
-	c.sessions[s], c.idle[key] = struct{}{}, append(c.idle[key], s)
+	c.sessions[s] = struct{}{}
+	c.idle[key] = append(c.idle[key], s)
 	time.AfterFunc(idleMax, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -52,7 +54,8 @@ func (c *Client) takeIdle(settings settings) *session {
 		if left := s.remaining(); left >= s.ttl/2 && c.active.Err() == nil {
 			c.idle[key] = slices.Delete(c.idle[key], i, i+1)
 			s.mu.Lock()
-			s.settings, s.isIdle = settings, false
+			s.settings = settings
+			s.isIdle = false
 			s.mu.Unlock()
 			c.renewer.add(s, now()+left-s.ttl)
 			return s

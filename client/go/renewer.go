@@ -43,12 +43,15 @@ type schedule struct {
 
 func (s *schedule) succeeded(sent time.Duration) {
 	s.renewed = max(s.renewed, sent)
-	s.joins, s.due, s.hasFailed = s.renewed+s.ttl/6, s.renewed+s.ttl/3, false
+	s.joins = s.renewed + s.ttl/6
+	s.due = s.renewed + s.ttl/3
+	s.hasFailed = false
 }
 
 // retryAfter adds a pause, because some errors come back at once.
 func (s *schedule) retryAfter(failure time.Duration) {
-	s.joins, s.due = failure, failure+min(s.ttl/24, renewalPauseMax)
+	s.joins = failure
+	s.due = failure + min(s.ttl/24, renewalPauseMax)
 }
 
 func newRenewer(c *cluster) *renewer {
@@ -78,7 +81,8 @@ func (r *renewer) wakeBy(due time.Duration) {
 	if r.timer != nil {
 		r.timer.Stop()
 	}
-	r.wakes, r.timer = due, time.AfterFunc(min(due-now(), checkEvery), r.round)
+	r.wakes = due
+	r.timer = time.AfterFunc(min(due-now(), checkEvery), r.round)
 }
 
 // round begins the requests that are due.
@@ -86,14 +90,17 @@ func (r *renewer) round() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var sessions []*session
-	begun, isDue, within := now(), false, attemptTimeout
+	begun := now()
+	isDue := false
+	within := attemptTimeout
 	for s, plan := range r.schedules {
 		// A session that has lapsed stays lost, also if it still waits for its lock.
 		if s.check() != nil {
 			delete(r.schedules, s)
 		} else if plan.joins <= begun {
 			sessions = append(sessions, s)
-			isDue, within = isDue || plan.due <= begun, min(within, plan.ttl/6)
+			isDue = isDue || plan.due <= begun
+			within = min(within, plan.ttl/6)
 		}
 	}
 	if isDue {
@@ -130,9 +137,11 @@ type renewal struct {
 
 // attempt sends one request. It counts as failed if it is not answered within this time.
 func (r *renewer) attempt(n *node, sessions []*session, within time.Duration) {
-	ids, leases := make([]string, len(sessions)), make([]int, len(sessions))
+	ids := make([]string, len(sessions))
+	leases := make([]int, len(sessions))
 	for i, s := range sessions {
-		ids[i], leases[i] = s.id, s.leases()
+		ids[i] = s.id
+		leases[i] = s.leases()
 	}
 	var answer struct{ Sessions []renewal }
 	request := request{
@@ -148,7 +157,8 @@ func (r *renewer) attempt(n *node, sessions []*session, within time.Duration) {
 		r.failed(n, sessions, begun, errNoAnswer)
 	})
 	err := r.cluster.attempt(context.Background(), n, &request)
-	if isInTime := late.Stop(); err != nil {
+	isInTime := late.Stop()
+	if err != nil {
 		if isInTime {
 			r.failed(n, sessions, begun, err)
 		}
@@ -158,7 +168,8 @@ func (r *renewer) attempt(n *node, sessions []*session, within time.Duration) {
 	r.mu.Lock()
 	for i, s := range sessions[:min(len(sessions), len(answer.Sessions))] {
 		if row := answer.Sessions[i]; row.Error != "" {
-			refused, err = append(refused, s), errors.New(row.Error)
+			refused = append(refused, s)
+			err = errors.New(row.Error)
 		} else if row.Session == s.id {
 			s.renewed(request.sent, leases[i], row)
 			if plan := r.schedules[s]; plan != nil {
@@ -184,10 +195,12 @@ func (r *renewer) failed(n *node, sessions []*session, begun time.Duration, err 
 // retry schedules the next attempt after one that had begun at this time.
 func (r *renewer) retry(n *node, sessions []*session, begun time.Duration, err error) {
 	r.mu.Lock()
-	failure, isNew := now(), false
+	failure := now()
+	isNew := false
 	for _, s := range sessions {
 		if plan := r.schedules[s]; plan != nil && plan.renewed <= begun {
-			isNew, plan.hasFailed = isNew || !plan.hasFailed, true
+			isNew = isNew || !plan.hasFailed
+			plan.hasFailed = true
 			plan.retryAfter(failure)
 			r.wakeBy(plan.due)
 		}

@@ -159,7 +159,8 @@ func (r *Ring) watch() error {
 		}
 		var event ringEvent
 		err := json.Unmarshal(data, &event)
-		if data = nil; err == nil {
+		data = nil
+		if err == nil {
 			last, err = event.apply(last)
 		}
 		if err != nil {
@@ -220,24 +221,28 @@ func (e *ringEvent) apply(before *Table) (*Table, error) {
 		if before == nil || before.Epoch != *e.Since {
 			return nil, fmt.Errorf("got a change of the unknown table %d", *e.Since)
 		}
-		t.owners, t.epochs = before.owners, before.epochs
+		t.owners = before.owners
+		t.epochs = before.epochs
 	}
 	for _, member := range e.Members {
 		t.Members[member.Name] = member
 	}
-	isValid := true
+	errSlot := errors.New("got a table with a slot that does not exist")
 	for _, s := range e.Table.Ranges {
-		isValid = isValid && s.each(func(slot int, owner string) { t.owners[slot] = owner })
+		if !s.each(func(slot int, owner string) { t.owners[slot] = owner }) {
+			return nil, errSlot
+		}
 	}
 	for _, s := range e.Table.Epochs {
-		isValid = isValid && s.each(func(slot int, epoch uint64) { t.epochs[slot] = epoch })
+		if !s.each(func(slot int, epoch uint64) { t.epochs[slot] = epoch }) {
+			return nil, errSlot
+		}
 	}
 	for _, move := range e.Table.Moving {
 		s := span[string]{move.First, move.Last, move.From}
-		isValid = isValid && s.each(func(slot int, from string) { t.moving[slot] = from })
-	}
-	if !isValid {
-		return nil, errors.New("got a table with a slot that does not exist")
+		if !s.each(func(slot int, from string) { t.moving[slot] = from }) {
+			return nil, errSlot
+		}
 	}
 	return t, nil
 }

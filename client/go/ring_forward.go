@@ -96,9 +96,11 @@ func (h *handler) forward(w http.ResponseWriter, r *keyedRequest, to MemberInfo)
 // rewrite completes a copy of the request, from which the hop-by-hop headers have been removed.
 func (r *keyedRequest) rewrite(out *http.Request, to MemberInfo) {
 	out.URL = r.target()
-	out.URL.Scheme, out.URL.Host = "http", strings.TrimSuffix(to.Addresses["http"], "/")
+	out.URL.Scheme = "http"
+	out.URL.Host = strings.TrimSuffix(to.Addresses["http"], "/")
 	if scheme, host, hasScheme := strings.Cut(out.URL.Host, "://"); hasScheme {
-		out.URL.Scheme, out.URL.Host = scheme, host
+		out.URL.Scheme = scheme
+		out.URL.Host = host
 	}
 	for _, name := range []string{"Connection", "Upgrade", "Expect"} {
 		out.Header.Del(name)
@@ -115,8 +117,10 @@ func (r *keyedRequest) rewrite(out *http.Request, to MemberInfo) {
 	out.Header.Set(forwardedHeader, to.Session)
 	// If a connection breaks, net/http repeats a GET, and any request with an Idempotency-Key. It
 	// cannot do so with a body that it can read only once, so an empty body is such a reader, too.
-	out.Body, out.GetBody = io.NopCloser(bytes.NewReader(r.body)), nil
-	out.ContentLength, out.TransferEncoding = int64(len(r.body)), []string{"identity"}
+	out.Body = io.NopCloser(bytes.NewReader(r.body))
+	out.GetBody = nil
+	out.ContentLength = int64(len(r.body))
+	out.TransferEncoding = []string{"identity"}
 	out.Trailer = nil
 }
 
@@ -130,7 +134,8 @@ func (r *keyedRequest) target() *url.URL {
 	target := &url.URL{Opaque: path, RawQuery: query, ForceQuery: hasQuery}
 	if strings.HasPrefix(path, "//") {
 		// As an opaque part, this would name a host.
-		target.Opaque, target.RawPath = "", path
+		target.Opaque = ""
+		target.RawPath = path
 		target.Path, _ = url.PathUnescape(path) // The server has checked the escapes.
 	}
 	return target

@@ -65,7 +65,8 @@ func newStory(t *testing.T) *slotStory {
 func (s *slotStory) expect(owner, server string, epoch uint64, expected string) {
 	s.Helper()
 	table := &Table{moving: map[int]string{0: server}}
-	table.owners[0], table.epochs[0] = owner, epoch
+	table.owners[0] = owner
+	table.epochs[0] = epoch
 	s.last = s.slots.update(table, "me", s.session)
 	var got string
 	for call, slots := range s.last.calls {

@@ -37,7 +37,8 @@ func (m *Member) run() {
 	for m.active.Err() == nil {
 		m.mu.Lock()
 		// A term begins only when the ring has a table with it, so read the table after the lock.
-		table, ended := m.ring.Table(), m.term.session.held.Done()
+		table := m.ring.Table()
+		ended := m.term.session.held.Done()
 		if m.term.session.held.Err() != nil {
 			ended = nil
 		}
@@ -161,7 +162,8 @@ func (m *Member) stepOnRing(table *Table, row MemberInfo) {
 func (m *Member) startCalls(due due) {
 	for call, slots := range due.calls {
 		go func() {
-			ctx, config := call.session.held, &m.config
+			ctx := call.session.held
+			config := &m.config
 			var err error
 			switch {
 			case call.callback == callTakeOver && config.TakeOver != nil:
@@ -209,7 +211,8 @@ func (m *Member) change(
 
 // join joins with a new session. The error is an ErrLost if that ends first.
 func (m *Member) join(ctx context.Context) (*session, error) {
-	c, config := m.ring.client, &m.config
+	c := m.ring.client
+	config := &m.config
 	ctx, cancel := either(ctx, c.active)
 	defer cancel()
 	s, err := c.open(ctx, settings{ttl: config.TTL, waits: true, member: config.Name})
@@ -244,7 +247,8 @@ func (m *Member) joinAgain(lost *session) {
 	lost.close(ErrClosed, 0)
 	s, err := m.join(m.active)
 	for ; err != nil; s, err = m.join(m.active) {
-		if sleep(m.active, time.Second); m.active.Err() != nil {
+		sleep(m.active, time.Second)
+		if m.active.Err() != nil {
 			return
 		}
 		m.log().Warn("lockring: cannot join the ring, trying again", "error", err)

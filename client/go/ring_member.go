@@ -245,7 +245,8 @@ func (g *Guard) Release() {
 	g.isReleased = true
 	g.end(nil)
 	s := &m.slots[g.slot]
-	if s.requests--; s.requests == 0 && s.phase == phaseClosed {
+	s.requests--
+	if s.requests == 0 && s.phase == phaseClosed {
 		m.wakeUp()
 	}
 }

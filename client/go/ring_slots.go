@@ -104,7 +104,8 @@ type due struct {
 func (o *ownedSlots) update(table *Table, member string, current *session) due {
 	result := due{calls: make(map[slotCall]Slots), isLoaded: true}
 	for number := range o {
-		s, epoch := &o[number], table.epochs[number]
+		s := &o[number]
+		epoch := table.epochs[number]
 		isOwner := current != nil && table.owners[number] == member
 		server := table.server(number)
 		isServer := current != nil && server == member
@@ -125,14 +126,16 @@ func (o *ownedSlots) update(table *Table, member string, current *session) due {
 		case s.phase != phaseAbsent:
 		case isTaken:
 			// Also if the slot is already moving on: its data may have been sent here.
-			s.session, s.epoch = current, epoch
+			s.session = current
+			s.epoch = epoch
 			result.call(callTakeOver, number, s)
 		case s.isRequested:
 		case isServer && !isOwner:
 			s.isRequested = true
 			result.release = append(result.release, number)
 		case isOwner && (isServer || server == ""):
-			s.isRequested, s.before = true, epoch
+			s.isRequested = true
+			s.before = epoch
 			result.take = append(result.take, number)
 		}
 	}
@@ -155,7 +158,8 @@ func (o *ownedSlots) finish(call slotCall, slots Slots, err error) {
 		s.phase = phaseAbsent
 		switch {
 		case call.callback == callTakeOver && err == nil:
-			s.phase, s.loaded = phaseLoaded, call.epoch
+			s.phase = phaseLoaded
+			s.loaded = call.epoch
 		case call.callback == callGiveUp && err == nil:
 			s.released = call.epoch
 		case call.callback == callGiveUp:
@@ -172,7 +176,8 @@ func (o *ownedSlots) isEmpty() bool {
 func (s *ownedSlot) endRequests() {
 	if s.serving != nil {
 		s.dismiss(ErrMoved)
-		s.serving, s.dismiss = nil, nil
+		s.serving = nil
+		s.dismiss = nil
 	}
 }
 

@@ -142,7 +142,8 @@ func TestRingMemberContinuesWithItsDataIfItsSessionHasSurvived(t *testing.T) {
 
 func TestRingMemberWaitsForItsNameUntilTheOtherClientIsClosed(t *testing.T) {
 	t.Parallel()
-	config, client := lockring.MemberConfig{Name: "a"}, newClient(t, shared.endpoints, never)
+	config := lockring.MemberConfig{Name: "a"}
+	client := newClient(t, shared.endpoints, never)
 	old := join(t, follow(t, client), config)
 	ring := follow(t, newClient(t, shared.endpoints, never))
 	guard := serve(t, old, "k")
@@ -162,7 +163,8 @@ func TestRingMemberWaitsForItsNameUntilTheOtherClientIsClosed(t *testing.T) {
 
 func TestRingIgnoresTheOldTableOfALaggingNode(t *testing.T) {
 	t.Parallel()
-	const epoch, event = uint64(1) << 52, "data: {%s\"table\": {\"epoch\": %d, %s}}\n\n"
+	const epoch = uint64(1) << 52
+	const event = "data: {%s\"table\": {\"epoch\": %d, %s}}\n\n"
 	var streams atomic.Int32
 	endpoint := intercept(t, shared.nodes[0].API,
 		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
@@ -249,7 +251,8 @@ func TestRingForwardsOddTargetsAndEmptyBodiesWithTLS(t *testing.T) {
 	config.TLS = owner.Client().Transport.(*http.Transport).TLSClientConfig
 	handler := entry.Handler(http.NotFoundHandler(), config)
 	for _, target := range []string{"//a/%2f", "/{a}|b?", "/?a;b=%zz"} {
-		request, response := httptest.NewRequest("POST", target, nil), httptest.NewRecorder()
+		request := httptest.NewRequest("POST", target, nil)
+		response := httptest.NewRecorder()
 		request.Header.Set("X-Forwarded-Proto", "https")
 		if handler.ServeHTTP(response, request); response.Body.String() != target+"[] [https]" {
 			t.Errorf("got %q for %q", response.Body, target)

@@ -139,7 +139,8 @@ func (s *session) expire() {
 
 // setTimer calls watch at the end of the session, or earlier. The caller holds the mutex.
 func (s *session) setTimer() {
-	if s.expire(); s.held.Err() == nil {
+	s.expire()
+	if s.held.Err() == nil {
 		s.timer.Reset(min(min(s.expires, s.limit)-now(), checkEvery))
 	}
 }
@@ -147,7 +148,8 @@ func (s *session) setTimer() {
 // shorten sets an end that no renewal postpones. The caller holds the mutex.
 func (s *session) shorten(limit time.Duration, cause error) {
 	if limit < s.limit {
-		s.limit, s.limitCause = limit, cause
+		s.limit = limit
+		s.limitCause = cause
 		s.setTimer()
 	}
 }
@@ -177,7 +179,8 @@ func (s *session) renewed(sent time.Duration, leases int, answer renewal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// If this ends the session, the answer is too late: the holder may have stopped its work.
-	if s.expire(); s.held.Err() != nil {
+	s.expire()
+	if s.held.Err() != nil {
 		// During a release, the time still counts for the next call. Otherwise a session whose
 		// locks are held only briefly would never be renewed.
 		s.expires = max(s.expires, deadline(sent, answer.ExpiresInMS))
@@ -212,7 +215,8 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 		s.expire()
 		s.end(cause)
 		s.timer.Stop()
-		fences, isLost := maps.Clone(s.fences), context.Cause(s.held) != cause
+		fences := maps.Clone(s.fences)
+		isLost := context.Cause(s.held) != cause
 		if isLost {
 			fences = nil
 		}

@@ -59,12 +59,19 @@ type lifeFile struct {
 func (l *lifeFile) add(cluster, session string) (remove func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if !sessionID.MatchString(session) || l.file == nil && l.create(cluster, session) != nil {
+	if !sessionID.MatchString(session) {
 		return func() {}
 	}
-	line, offset := session+"\n", l.size
+	if l.file == nil {
+		if err := l.create(cluster, session); err != nil {
+			return func() {}
+		}
+	}
+	line := session + "\n"
+	offset := l.size
 	if last := len(l.free) - 1; last >= 0 {
-		offset, l.free = l.free[last], l.free[:last]
+		offset = l.free[last]
+		l.free = l.free[:last]
 	} else {
 		l.size += int64(len(line))
 	}
@@ -79,10 +86,12 @@ func (l *lifeFile) remove(offset int64) {
 	// After an error, others report a session that has ended, which does no harm.
 	_, _ = l.file.WriteAt(bytes.Repeat([]byte{' '}, 32), offset)
 	l.free = append(l.free, offset)
-	if l.sessions--; l.sessions == 0 {
+	l.sessions--
+	if l.sessions == 0 {
 		os.Remove(l.path)
 		l.file.Close()
-		l.file, l.free = nil, nil
+		l.file = nil
+		l.free = nil
 	}
 }
 
@@ -109,7 +118,9 @@ func (l *lifeFile) create(cluster, first string) error {
 		file.Close()
 		return err
 	}
-	l.file, l.path, l.size = file, path, int64(len(line))
+	l.file = file
+	l.path = path
+	l.size = int64(len(line))
 	return nil
 }
 

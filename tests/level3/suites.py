@@ -186,7 +186,8 @@ def stand_in(ports, directory, *arguments):
     listener = socket.create_server(words[words.index("unixsocket") + 1], family=socket.AF_UNIX)
     print("Ready to accept connections", flush=True)
     while True:
-        client, server = listener.accept()[0], connect(port, f"SELECT {database}")
+        client = listener.accept()[0]
+        server = connect(port, f"SELECT {database}")
         for ends in (client, server), (server, client):
             threading.Thread(target=copy_stream, args=ends, daemon=True).start()
 

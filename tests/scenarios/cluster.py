@@ -92,7 +92,8 @@ class Cluster:
 
     def get(self, path, content=None):
         """Sends a request to one node after the other, until one of them answers."""
-        nodes, headers = itertools.cycle(self.nodes), self.headers
+        nodes = itertools.cycle(self.nodes)
+        headers = self.headers
 
         def answer():
             request = urllib.request.Request(next(nodes)["api"] + path, content, headers)

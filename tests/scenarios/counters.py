@@ -58,7 +58,8 @@ def _settle(ring, copies):
 @contextmanager
 def _load(copies):
     """Increments counters through the copies that are in the list. Yields the answers by key."""
-    answers, done = defaultdict(list), threading.Event()
+    answers = defaultdict(list)
+    done = threading.Event()
 
     def work():
         while not done.wait(0.01):
@@ -103,7 +104,8 @@ class _Failure:
     """A copy that has all keys, and whose save of the key `late` is stuck in the network."""
 
     def __init__(self, ring, database):
-        self.ring, self.database = ring, database
+        self.ring = ring
+        self.database = database
         self.delays, self.is_stuck, self.continues = (threading.Event() for _ in range(3))
         self.old = Copy(ring, Proxy(database.address, self.delay))
         assert [self.old.increment(key) for key in ("late", "idle")] == [1, 1]

@@ -18,7 +18,8 @@ def tasks_share_a_lock(cluster):
 
 def several_locks_are_acquired(cluster):
     """A program gets all of several locks or none, and waits in the order of their bytes."""
-    first, second = cluster.start_program(), cluster.start_program()
+    first = cluster.start_program()
+    second = cluster.start_program()
     lock = first.lock("b", ttl_ms=LONG_TTL)
     assert "held" in second.request("c", others=["a", "b"], wait_ms=0, ttl_ms=LONG_TTL).answer()
     until(lambda: not cluster.fences("a"))
@@ -49,7 +50,8 @@ def name_is_given_twice(cluster):
 
 def lock_has_a_delay(cluster):
     """A lock with a delay stays closed after a loss, but not after a release."""
-    holder, other = cluster.start_program(), cluster.start_program()
+    holder = cluster.start_program()
+    other = cluster.start_program()
     holder.lock("a", lock_delay_ms=60_000).release()
     other.lock("a", wait_ms=0).release()
     lock = holder.lock("a", ttl_ms=2_000, lock_delay_ms=60_000)
@@ -67,7 +69,8 @@ def lock_has_a_delay(cluster):
 
 def hold_time_is_limited(cluster):
     """A holder stops before its maximum hold time is over. Its wait is not a part of that time."""
-    first, second = cluster.start_program(), cluster.start_program()
+    first = cluster.start_program()
+    second = cluster.start_program()
     # On a busy machine, the start of a program can take longer than the hold time.
     second.lock("b").release()
     lock = first.lock("a", ttl_ms=LONG_TTL, max_hold_ms=5_000)
@@ -118,7 +121,8 @@ def lock_is_taken_away(cluster):
 def each_lock_has_its_ttl(cluster):
     """The locks of a program that has stopped expire each after its own TTL."""
     program = cluster.start_program()
-    long, _ = program.lock("a", ttl_ms=LONG_TTL), program.lock("b", ttl_ms=2_000)
+    long = program.lock("a", ttl_ms=LONG_TTL)
+    program.lock("b", ttl_ms=2_000)
     program.process.send_signal(signal.SIGSTOP)
     until(lambda: not cluster.fences("b"))
     program.process.send_signal(signal.SIGCONT)
@@ -128,9 +132,11 @@ def each_lock_has_its_ttl(cluster):
 
 def client_is_closed(cluster):
     """Closing a client releases its locks, tells their holders, and ends its waits, for good."""
-    holder, program = cluster.start_program(), cluster.start_program()
+    holder = cluster.start_program()
+    program = cluster.start_program()
     other = holder.lock("a", ttl_ms=LONG_TTL)
-    wait, lock = program.wait_for("a", ttl_ms=LONG_TTL), program.lock("b", ttl_ms=LONG_TTL)
+    wait = program.wait_for("a", ttl_ms=LONG_TTL)
+    lock = program.lock("b", ttl_ms=LONG_TTL)
     program.run("close")
     assert not cluster.waiting("a") and not cluster.fences("b")
     assert "error" in wait.answer() and not lock.is_valid()
@@ -193,7 +199,8 @@ def endpoint_has_a_path(cluster):
 
 def token_is_replaced(cluster):
     """A holder keeps its lock when its token file is replaced, and the old token stops working."""
-    file, valid = cluster.directory / "token", [b"first"]
+    file = cluster.directory / "token"
+    valid = [b"first"]
     file.write_text("first\n")
 
     def check_token(data):
@@ -235,7 +242,8 @@ def system_roots_are_used(cluster):
     roots = {"SSL_CERT_FILE": files["LOCKRING_CACERT"], "NODE_OPTIONS": "--use-openssl-ca"}
     if cluster.adapter[0] == "java":
         # The JVM has its roots in a trust store.
-        store, option = cluster.directory / "roots", "-Djavax.net.ssl.trustStore"
+        store = cluster.directory / "roots"
+        option = "-Djavax.net.ssl.trustStore"
         add = ["keytool", "-importcert", "-noprompt", "-storepass", "secret", "-keystore", store]
         subprocess.run([*add, "-file", files["LOCKRING_CACERT"]], check=True, capture_output=True)
         roots = {"JAVA_TOOL_OPTIONS": f"{option}={store} {option}Password=secret"}

@@ -77,7 +77,8 @@ def request_is_forwarded_unchanged(ring):
     """The owner gets the target, the body and the end-to-end headers, and no proxy is used."""
     proxies = dict.fromkeys(["http_proxy", "HTTP_PROXY"], "http://127.0.0.1:1")
     peer, member = ring.second_member(**proxies, no_proxy="", NO_PROXY="")
-    key, target = ring.table().key("peer"), "/a%2Fb//../c%20d?x=%26&y=+;z"
+    key = ring.table().key("peer")
+    target = "/a%2Fb//../c%20d?x=%26&y=+;z"
     kept = {"Host": "shop.test", "Authorization": "Bearer secret", "Cookie": "a=b"}
     hops = {"Connection": "X-Hop", "X-Hop": "1", "Keep-Alive": "5", "Proxy-Authorization": "x"}
     headers = {**kept, **hops, "X-Forwarded-For": "10.1.2.3"}
@@ -98,7 +99,9 @@ def response_is_forwarded_unchanged(ring):
     peer = Peer(ring)
     peer.listen("http://")
     peer.take()
-    member, key, body = ring.member(), ring.table().key("peer"), gzip.compress(b"text")
+    member = ring.member()
+    key = ring.table().key("peer")
+    body = gzip.compress(b"text")
     request = member.send(key, "GET")
     headers = ["Location: /b", "Content-Encoding: gzip", "Set-Cookie: a=1", "Set-Cookie: b=2"]
     peer.receive().answer(307, *headers, "Connection: X-Hop", "X-Hop: 1", body=body)
@@ -182,7 +185,8 @@ def owner_cannot_be_reached(ring):
     peer = Peer(ring)
     peer.take()
     peer.stop_listening()
-    member, key = ring.member(), ring.table().key("peer")
+    member = ring.member()
+    key = ring.table().key("peer")
     request = member.send(key)
     assert request.is_held()
     peer.listen()
@@ -239,7 +243,8 @@ def holding_has_a_timeout(ring):
 def too_many_requests_are_held(ring):
     """Those above 1,024 get 503 at once, and the others are served."""
     peer, member = ring.second_member()
-    key, poll = ring.table().key("peer", "a"), select.poll()
+    key = ring.table().key("peer", "a")
+    poll = select.poll()
     requests = [member.send(key) for _ in range(1030)]
     for request in requests:
         poll.register(request.sock, select.POLLIN)

@@ -70,7 +70,8 @@ def member_confirms_each_batch(ring):
 def member_joins_again_after_its_session_has_ended(ring):
     """It loses its data, and serves with a higher epoch."""
     member = ring.first_member(TTL_MS=6000)
-    epoch, session = int(member.ask("k").headers["Epoch"]), ring.table().rows["a"]["session"]
+    epoch = int(member.ask("k").headers["Epoch"])
+    session = ring.table().rows["a"]["session"]
     ring.call("DELETE", f"/sessions/{session}?reason=test")
     until(lambda: len(member.said("take_over")) == 2)
     assert int(member.ask("k").headers["Epoch"]) > epoch

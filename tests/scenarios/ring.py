@@ -57,7 +57,8 @@ class Table:
 
     def place(self, key):
         """The member that may serve the key now, and the one that should."""
-        slot, owner = slot_of(key), self.find("ranges", key)
+        slot = slot_of(key)
+        owner = self.find("ranges", key)
         moves = (move for move in self.moving if move["first"] <= slot <= move["last"])
         return next((move["from"] for move in moves), owner), owner
 
@@ -81,7 +82,8 @@ class Ring(Cluster):
 
     def call(self, method, path, **body):
         content = json.dumps(body).encode() if body else None
-        url, headers = f"{self.nodes[0]['api']}/v1{path}", {"content-type": "application/json"}
+        url = f"{self.nodes[0]['api']}/v1{path}"
+        headers = {"content-type": "application/json"}
         request = urllib.request.Request(url, content, headers, method=method)
         with urllib.request.urlopen(request, timeout=SOON) as response:
             return json.load(response)

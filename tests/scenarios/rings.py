@@ -71,13 +71,15 @@ def passes(clients, scenario):
     """Runs a scenario, and prints the result."""
     started = time.monotonic()
     directory = Path(tempfile.mkdtemp(prefix="lockring-scenario-"))
-    result, details = "ok", ""
+    result = "ok"
+    details = ""
     try:
         with Ring(directory, [CLIENTS[client] for client in clients]) as ring:
             SCENARIOS[scenario](ring)
         shutil.rmtree(directory)
     except Exception:
-        result, details = "FAILED", f"\n{traceback.format_exc()}The logs are in {directory}"
+        result = "FAILED"
+        details = f"\n{traceback.format_exc()}The logs are in {directory}"
     seconds = time.monotonic() - started
     print(f"{result:7} {'+'.join(clients):7} {scenario}, {seconds:.0f} s{details}", flush=True)
     return result == "ok"

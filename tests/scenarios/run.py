@@ -70,14 +70,16 @@ def passes(client, scenario):
         return True
     started = time.monotonic()
     directory = Path(tempfile.mkdtemp(prefix="lockring-scenario-"))
-    result, details = "ok", ""
+    result = "ok"
+    details = ""
     try:
         with Cluster(directory, CLIENTS[client].split()) as cluster:
             SCENARIOS[scenario](cluster)
             cluster.check()
         shutil.rmtree(directory)
     except Exception:
-        result, details = "FAILED", f"\n{traceback.format_exc()}The logs are in {directory}"
+        result = "FAILED"
+        details = f"\n{traceback.format_exc()}The logs are in {directory}"
     seconds = time.monotonic() - started
     print(f"{result:7} {client:7} {scenario}, {seconds:.0f} s{details}", flush=True)
     return result == "ok"

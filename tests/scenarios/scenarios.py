@@ -104,7 +104,8 @@ def _start_behind_proxy(cluster, lost_grants):
 
 def outage_during_wait(cluster):
     """A client still waits after an outage that is longer than its TTL."""
-    holder, waiter = cluster.start_program(), cluster.start_program()
+    holder = cluster.start_program()
+    waiter = cluster.start_program()
     actions = {"a": "lock", "b": "campaign"}
     locks = [holder.lock(name, ttl_ms=LONG_TTL) for name in actions]
     waits = [waiter.wait_for(name, action=actions[name], ttl_ms=2_000) for name in actions]
@@ -148,7 +149,8 @@ def holder_is_paused(cluster):
 
 def waiter_is_paused(cluster):
     """A program that gets the lock and loses it again while it is paused continues to wait."""
-    holder, waiter = cluster.start_program(), cluster.start_program()
+    holder = cluster.start_program()
+    waiter = cluster.start_program()
     lock = holder.lock("a")
     wait = waiter.wait_for("a", ttl_ms=2_000)
     waiter.process.send_signal(signal.SIGSTOP)
@@ -162,7 +164,8 @@ def waiter_is_paused(cluster):
 
 def wait_is_cancelled(cluster):
     """A cancelled request leaves neither a lock nor a place in the queue."""
-    holder, waiter = cluster.start_program(), cluster.start_program()
+    holder = cluster.start_program()
+    waiter = cluster.start_program()
     for _ in range(20):
         lock = holder.lock("a", ttl_ms=LONG_TTL)
         wait = waiter.wait_for("a", ttl_ms=LONG_TTL)
@@ -175,7 +178,8 @@ def wait_is_cancelled(cluster):
 
 def wait_times_out(cluster):
     """A request that was not granted in time leaves neither a lock nor a place in the queue."""
-    holder, waiter = cluster.start_program(), cluster.start_program()
+    holder = cluster.start_program()
+    waiter = cluster.start_program()
     for pause_ms in range(150, 210, 3):
         lock = holder.lock("a", ttl_ms=LONG_TTL)
         wait = waiter.request("a", ttl_ms=LONG_TTL, wait_ms=200)
@@ -229,7 +233,8 @@ def worker_ends(cluster):
 
 def input_ends(cluster):
     """A program that ends in an orderly way leaves neither locks nor places in a queue."""
-    holder, program = cluster.start_program(), cluster.start_program()
+    holder = cluster.start_program()
+    program = cluster.start_program()
     lock = holder.lock("a", ttl_ms=LONG_TTL)
     program.wait_for("a", ttl_ms=LONG_TTL)
     program.lock("b", ttl_ms=LONG_TTL)

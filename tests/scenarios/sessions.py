@@ -67,7 +67,8 @@ def repeated_request_ends_its_session(cluster):
 
 def renewal_is_answered_after_release(cluster):
     """A late answer that reports a revocation, or no lease, does not affect the next holder."""
-    is_late, may_arrive = threading.Event(), threading.Event()
+    is_late = threading.Event()
+    may_arrive = threading.Event()
 
     def delay(data):
         if b'"maintenance"' in data:

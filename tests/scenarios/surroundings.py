@@ -101,7 +101,8 @@ def first_address_is_dead(cluster):
 
 
 def _hold_through(cluster, endpoint):
-    library, source = cluster.directory / "resolver.so", Path(__file__).with_name("resolver.c")
+    library = cluster.directory / "resolver.so"
+    source = Path(__file__).with_name("resolver.c")
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
     program = cluster.start_program([endpoint], LD_PRELOAD=library, GODEBUG="netdns=cgo")
     lock = program.lock("a", ttl_ms=4_000, wait_ms=0)

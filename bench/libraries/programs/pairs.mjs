@@ -18,7 +18,8 @@ function withLockring() {
 
 function withRedlock() {
   const require = createRequire(new URL("../../../target/tools/", import.meta.url));
-  const [Redis, Redlock] = [require("ioredis"), require("redlock").default];
+  const Redis = require("ioredis");
+  const Redlock = require("redlock").default;
   const server = { host: "127.0.0.1", port: Number(REDIS_PORT), password: token, tls: { ca } };
   const redlock = new Redlock([new Redis(server)]);
   return async (name) => {

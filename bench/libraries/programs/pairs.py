@@ -7,7 +7,8 @@ import time
 import lockring
 import redis
 
-token, ca = os.environ["LOCKRING_TOKEN"], os.environ["LOCKRING_CACERT"]
+token = os.environ["LOCKRING_TOKEN"]
+ca = os.environ["LOCKRING_CACERT"]
 if port := os.environ.get("REDIS_PORT"):
     client = redis.Redis("127.0.0.1", int(port), password=token, ssl=True, ssl_ca_certs=ca)
 

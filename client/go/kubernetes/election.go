@@ -118,7 +118,8 @@ func (e *Election) Create(ctx context.Context, record resourcelock.LeaderElectio
 	})
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.lock, e.record = lock, record
+	e.lock = lock
+	e.record = record
 	return nil
 }
 

@@ -127,14 +127,16 @@ func TestManagerThatIsCutOffStopsBeforeTheNextLeads(t *testing.T) {
 	check(t, err)
 	election := kubernetes.NewElection(client, "e", "first", lockring.LockDelay(time.Second))
 	// So client-go renews often, and the manager would wait for the stubborn runnable.
-	retry, timeout := 10*time.Millisecond, never
+	retry := 10 * time.Millisecond
+	timeout := never
 	m, err := manager.New(&rest.Config{Host: apiServer}, manager.Options{
 		LeaderElection: true, LeaderElectionResourceLockInterface: election,
 		BaseContext: election.Context, Metrics: server.Options{BindAddress: "0"},
 		RetryPeriod: &retry, GracefulShutdownTimeout: &timeout,
 	})
 	check(t, err)
-	leads, result := make(chan context.Context, 1), make(chan error, 1)
+	leads := make(chan context.Context, 1)
+	result := make(chan error, 1)
 	check(t, m.Add(stubborn{t.Context().Done()}))
 	check(t, m.Add(manager.RunnableFunc(func(ctx context.Context) error {
 		leads <- ctx

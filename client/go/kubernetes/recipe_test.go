@@ -111,7 +111,8 @@ func start(t *testing.T, node *lockringtest.Node, program string, arguments ...s
 		exec.CommandContext(t.Context(), program, arguments...), output.Name(), make(chan error, 1),
 	}
 	p.Env = append(os.Environ(), "LOCKRING_ENDPOINTS="+node.Endpoint, "POD_NAME=pod")
-	p.Stdout, p.Stderr = output, os.Stderr
+	p.Stdout = output
+	p.Stderr = os.Stderr
 	check(t, p.Start())
 	go func() { p.exited <- p.Wait() }()
 	return p
@@ -147,7 +148,9 @@ func (p *process) fences(t *testing.T) (fences []uint64) {
 // follows returns when this process leads.
 func (p *process) follows(t *testing.T, before *process) {
 	until(t, "the next one leads", func() bool { return len(p.fences(t)) > 0 })
-	if old, next := before.fences(t)[0], p.fences(t)[0]; next <= old {
+	old := before.fences(t)[0]
+	next := p.fences(t)[0]
+	if next <= old {
 		t.Errorf("got the fence %d after %d", next, old)
 	}
 }

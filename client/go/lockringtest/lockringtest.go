@@ -44,7 +44,8 @@ func Start(t testing.TB) *Node {
 	command := exec.Command(program,
 		"dev", "--nodes", "1", "--base-port", "0", "--ephemeral", "--json", "--exit-with-parent")
 	var log strings.Builder
-	command.Stderr, command.WaitDelay = &log, time.Second
+	command.Stderr = &log
+	command.WaitDelay = time.Second
 	stdin, inErr := command.StdinPipe()
 	stdout, outErr := command.StdoutPipe()
 	if err := cmp.Or(inErr, outErr, command.Start()); err != nil {

@@ -97,7 +97,8 @@ def overlaps_of(lease: Lease, earlier: list[Lease]) -> int:
 
 
 def count(command: Fields) -> Fields:
-    lock, earlier = client.lock(command["name"]), []
+    lock = client.lock(command["name"])
+    earlier = []
 
     def work(number: int) -> int:
         if number % 2:
@@ -115,7 +116,8 @@ def count(command: Fields) -> Fields:
 
 
 async def count_async(command: Fields) -> Fields:
-    lock, earlier = client.lock(command["name"]), []
+    lock = client.lock(command["name"])
+    earlier = []
 
     async def work() -> int:
         overlaps = 0

@@ -40,10 +40,12 @@ def in_thread(function: Callable[[], Any]) -> Any:
 
 def wait_until(is_true: Callable[[], object], progress: Callable[[], object] = lambda: 0) -> None:
     """Waits for a condition. Fails if the value of `progress` does not change for a minute."""
-    last, changed = progress(), time.monotonic()
+    last = progress()
+    changed = time.monotonic()
     while not is_true():
         time.sleep(0.02)
         if time.monotonic() > changed + 60:
             now = progress()
             assert now != last, f"no progress since {now}"
-            last, changed = now, time.monotonic()
+            last = now
+            changed = time.monotonic()

@@ -36,7 +36,8 @@ def after_responses(client: Client, act: Callable[[str], None]) -> AbstractConte
 
 def read_request(stream: BinaryIO) -> bytes:
     """Reads a request with its body. Returns nothing at the end of the connection."""
-    request, length = b"", 0
+    request = b""
+    length = 0
     for line in stream:
         request += line
         if line.lower().startswith(b"content-length:"):

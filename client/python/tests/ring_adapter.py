@@ -44,7 +44,8 @@ def key_of(scope: Scope) -> Optional[bytes]:
 
 async def handle(scope: Scope, receive: Receive, send: Send) -> None:
     say(begin=(scope["raw_path"] + b"?" + scope["query_string"]).decode().rstrip("?"))
-    headers, slot = dict(scope["headers"]), scope.get("lockring.slot")
+    headers = dict(scope["headers"])
+    slot = scope.get("lockring.slot")
     body = (message := await receive()).get("body", b"")
     while message.get("more_body"):
         body += (message := await receive())["body"]

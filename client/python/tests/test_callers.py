@@ -76,7 +76,8 @@ class CallersTest(unittest.TestCase):
         self.addCleanup(self.client.close)
 
     def test_threads_that_share_an_object_exclude_each_other(self) -> None:
-        lock, inside = self.client.lock("object", ttl=LONG), threading.Lock()
+        lock = self.client.lock("object", ttl=LONG)
+        inside = threading.Lock()
 
         def work(_: int) -> int:
             with lock as lease:
@@ -157,7 +158,8 @@ class CallersTest(unittest.TestCase):
         self.assertGreater(lines, 30)
 
     def test_log_handler_that_blocks_does_not_stop_the_client(self) -> None:
-        blocks, is_over = threading.Event(), threading.Event()
+        blocks = threading.Event()
+        is_over = threading.Event()
         self.addCleanup(is_over.set)
         handle = mock.patch.object(LOGGER, "handle", lambda _: blocks.set() or is_over.wait())
         with handle, self.assertRaises(LockLost), self.client.lock("logged", ttl=LONG):
@@ -227,7 +229,8 @@ class CallersTest(unittest.TestCase):
     def test_callers_take_turns_in_the_same_thread_of_a_pool(self) -> None:
         lock = self.client.lock("pooled", ttl=LONG)
         with ThreadPoolExecutor(1) as pool:
-            first, second = pool.submit(lock.acquire).result(), pool.submit(lock.acquire)
+            first = pool.submit(lock.acquire).result()
+            second = pool.submit(lock.acquire)
             wait_until(lambda: second.done() or call("GET", "/v1/locks/pooled")["queue"])
             self.assertFalse(second.done(), second)
             first.release()

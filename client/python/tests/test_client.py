@@ -192,7 +192,8 @@ class ClientTest(unittest.TestCase):
             self.assertEqual([row["fence"] for row in self.client.holders("cut")], [lock.fence])
 
     def test_lease_is_renewed_at_another_node_if_one_is_silent(self) -> None:
-        first, second = FaultyProxy(ENDPOINTS[0]), FaultyProxy(ENDPOINTS[1])
+        first = FaultyProxy(ENDPOINTS[0])
+        second = FaultyProxy(ENDPOINTS[1])
         with Client([first.url, second.url]).lock("silent", ttl=6) as lock:
             first.is_silent = True
             while not second.requests:
@@ -200,7 +201,8 @@ class ClientTest(unittest.TestCase):
                 time.sleep(0.01)
 
     def test_waiting_client_leaves_a_silent_node(self) -> None:
-        first, second = FaultyProxy(ENDPOINTS[0]), FaultyProxy(ENDPOINTS[1])
+        first = FaultyProxy(ENDPOINTS[0])
+        second = FaultyProxy(ENDPOINTS[1])
         lock = self.client.lock("left").acquire()
         next_lock = Client([first.url, second.url]).lock("left")
         waiting = ThreadPoolExecutor().submit(next_lock.acquire)
@@ -229,7 +231,8 @@ class ClientTest(unittest.TestCase):
         wait_until(lambda: call("GET", f"/v1/locks/{name}")["queue"])
 
     def test_lock_is_released_at_another_node_if_one_is_silent(self) -> None:
-        first, second = FaultyProxy(ENDPOINTS[0]), FaultyProxy(ENDPOINTS[1])
+        first = FaultyProxy(ENDPOINTS[0])
+        second = FaultyProxy(ENDPOINTS[1])
         with Client([first.url, second.url]).lock("silent"):
             first.is_silent = True
         self.assertTrue(second.requests)
@@ -247,7 +250,8 @@ class ClientTest(unittest.TestCase):
         proxy.is_down = True
         with self.assertRaises(Unavailable):
             lock.release()
-        proxy.is_down, proxy.requests = False, []
+        proxy.is_down = False
+        proxy.requests = []
         wait_until(lambda: any(b"DELETE " in request for request in proxy.requests))
 
     def test_node_that_accepts_no_connection_is_soon_skipped(self) -> None:
@@ -411,7 +415,8 @@ class ClientTest(unittest.TestCase):
     def test_client_trusts_its_cafile_or_else_the_roots_of_the_system(self) -> None:
         names = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1"]
         with tempfile.TemporaryDirectory() as directory:
-            key, certificate = f"{directory}/key", f"{directory}/certificate"
+            key = f"{directory}/key"
+            certificate = f"{directory}/certificate"
             create = ["openssl", "req", "-x509", "-nodes", "-keyout", key, "-out", certificate]
             subprocess.run([*create, *names], check=True, capture_output=True)
             tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)

@@ -61,17 +61,21 @@ class HttpTest(unittest.IsolatedAsyncioTestCase):
     async def test_request_is_forwarded_with_tls(self) -> None:
         folder = tempfile.TemporaryDirectory()
         self.addCleanup(folder.cleanup)
-        key, certificate = f"{folder.name}/key", f"{folder.name}/certificate"
+        key = f"{folder.name}/key"
+        certificate = f"{folder.name}/certificate"
         create = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=member -addext".split()
         files = ["subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", certificate]
         subprocess.run([*create, *files], check=True, capture_output=True)
-        trusting, doubting, owner = self.listen(), self.listen(), self.listen()
+        trusting = self.listen()
+        doubting = self.listen()
+        owner = self.listen()
         app = self.page["sharded"](self.client, f"https://{owner}")
         self.serve(owner, app, ssl_keyfile=key, ssl_certfile=certificate)
         wait_until(lambda: self.client.look_up("carts", "/carts/7"))
         # This member leaves, so it forwards all requests.
         member = self.client.join_ring("carts", "entry", ttl=LONG)
-        tls, key_of = ssl.create_default_context(cafile=certificate), self.page["key_of"]
+        tls = ssl.create_default_context(cafile=certificate)
+        key_of = self.page["key_of"]
         self.serve(trusting, Sharded(Starlette(), member, key_of, hold_timeout=60, tls=tls))
         self.serve(doubting, Sharded(Starlette(), member, key_of, hold_timeout=0.5))
         member.drain()
@@ -90,7 +94,8 @@ class HttpTest(unittest.IsolatedAsyncioTestCase):
             return address
 
         # The slot of this key is 0, and is among the first that move.
-        first, path = start("first", 1), "/key-17368"
+        first = start("first", 1)
+        path = "/key-17368"
         websocket = await self.page["connect_to_owner"](first, path)
         self.assertEqual(await websocket.recv(), first)
         for text in ("one", "two"):
@@ -122,7 +127,8 @@ class HttpTest(unittest.IsolatedAsyncioTestCase):
 class FewKeysTest(unittest.TestCase):
     def test_busiest_of_ten_members_has_twice_its_share_of_thirty_keys(self) -> None:
         ring = runpy.run_path(str(ROOT / "tests/vectors/lr2.py"))
-        members, keys = [f"member-{n}" for n in range(10)], random.Random(1)
+        members = [f"member-{n}" for n in range(10)]
+        keys = random.Random(1)
         circle = sorted((at, it) for it in members for at in ring["points"]("ring", it, 1))
         shares = [
             Counter(ring["owner"](circle, str(keys.random())) for _ in range(30))
@@ -131,7 +137,8 @@ class FewKeysTest(unittest.TestCase):
         self.assertEqual(statistics.median(max(share.values()) for share in shares), 6)
 
     def test_locks_divide_thirty_keys_also_after_two_failures(self) -> None:
-        page, keys = programs("docs/rings/few-keys.md"), [str(n) for n in range(30)]
+        page = programs("docs/rings/few-keys.md")
+        keys = [str(n) for n in range(30)]
         clients = {f"host-{n}": Client(ENDPOINTS) for n in range(10)}
         observer = Client(ENDPOINTS)
         ends: list[Any] = []

@@ -61,7 +61,8 @@ class ReuseTest(unittest.TestCase):
 
     def test_session_is_closed_after_a_repeated_request(self) -> None:
         for faulty in (b"/acquire ", b"/release "):
-            self.proxy.faulty, self.proxy.faults = faulty, [CUT]
+            self.proxy.faulty = faulty
+            self.proxy.faults = [CUT]
             session = self.use()
             wait_until(lambda: self.count(f"DELETE /v1/sessions/{session}"))
 
@@ -101,7 +102,8 @@ class ReuseTest(unittest.TestCase):
         wait_until(lambda: self.count(f"DELETE /v1/sessions/{session}"))
 
     def test_forked_process_inherits_no_idle_session(self) -> None:
-        idle, fork = self.use(), multiprocessing.get_context("fork")
+        idle = self.use()
+        fork = multiprocessing.get_context("fork")
         child = fork.Process(target=lambda: self.assertNotEqual(self.use(), idle))
         child.start()
         child.join()

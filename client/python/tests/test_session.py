@@ -33,7 +33,8 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         await Call(self.sessions.close())
 
     async def send(self, _: object, request: Request, **__: object) -> Answer:
-        sent, body = self.clock(), json.loads(request.content or "{}")
+        sent = self.clock()
+        body = json.loads(request.content or "{}")
         if request.method == "DELETE":
             return Answer(200, {"released": [], "replayed": False}, sent)
         if "ttl_ms" in body:
@@ -64,8 +65,10 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((session.renewed, len(own)), (renewed, 1))
 
     async def test_forbidden_session_fails_alone_and_is_tried_again(self) -> None:
-        forbidden, other = await self.open(LONG), await self.open(LONG)
-        opened, row = other.renewed, self.row()
+        forbidden = await self.open(LONG)
+        other = await self.open(LONG)
+        opened = other.renewed
+        row = self.row()
         rows = iter([{"error": "forbidden", "expires_in_ms": 0, "leases": 0}])
         self.row = lambda: next(rows, row)
         await Call(self.sessions.renewals._attempt([forbidden, other]))

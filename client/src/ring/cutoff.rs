@@ -26,22 +26,22 @@ const PIPE_BYTES_MAX: usize = 16 << 10;
 /// Waits until the slot is lost, or has been moving for `grace`.
 pub(super) async fn cutoff(guard: Arc<SlotGuard>, grace: Duration) {
     // Each poll reads the clock, because notifications are late after a pause of the process.
-    let is_lost = poll_fn(|_| {
+    let lost = poll_fn(|_| {
         if guard.is_valid() {
             Poll::Pending
         } else {
             Poll::Ready(())
         }
     });
-    let is_over = async {
+    let grace_over = async {
         guard.moving().await;
         timeout(grace, guard.lost()).await
     };
-    before(is_lost, is_over).await;
+    run_until(lost, grace_over).await;
 }
 
-/// Polls `work` only while `end` is not ready.
-pub(super) async fn before<T>(
+/// Runs `work`, but cancels it and returns `None` as soon as `end` is ready.
+pub(super) async fn run_until<T>(
     end: impl Future<Output = ()>,
     work: impl Future<Output = T>,
 ) -> Option<T> {
@@ -52,7 +52,7 @@ pub(super) async fn before<T>(
     }
 }
 
-/// Dropping it closes the connection, and the pipe of the service.
+/// Links an upgraded connection to the pipe of the service. Dropping it closes both.
 pub(super) struct Relay {
     client: OnUpgrade,
     service: DuplexStream,
@@ -88,7 +88,8 @@ impl Relay {
     }
 }
 
-/// The two ends of a pipe. hyper creates an [`OnUpgrade`] only in a handshake, so this plays one.
+/// The two ends of a pipe. hyper creates an [`OnUpgrade`] only in a handshake, so this function
+/// simulates one.
 async fn pipe() -> io::Result<(OnUpgrade, DuplexStream)> {
     let (near, mut far) = duplex(PIPE_BYTES_MAX);
     let request = async {

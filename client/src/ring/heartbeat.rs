@@ -2,8 +2,8 @@
 //!
 //! A member stops serving when the countdown of its session ends without a renewal. Unlike the
 //! holder of a lock, it can then go on renewing: if the cluster confirms that the session still
-//! exists, no other member has got the slots, and the member continues with all of its data. So a
-//! cluster that does not respond for a while costs the service only this time.
+//! exists, no other member has got the slots, and the member continues with all of its data. So an
+//! outage of the cluster interrupts the service only while it lasts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,8 @@ use crate::error::{Error, LostCause};
 use crate::session::renewals::Renewals;
 use crate::session::{Session, Settings};
 
-/// Dropping it closes the session, so that other members get the slots at once.
+/// A session and its countdown. Dropping it closes the session, so that other members get the
+/// slots at once.
 #[derive(Debug)]
 pub(super) struct Heartbeat {
     pub(super) id: SessionId,
@@ -26,14 +27,14 @@ pub(super) struct Heartbeat {
     renewals: Arc<Renewals>,
     /// The end of the countdown: [`BootTime`] in nanoseconds, or 0 after [`Self::stop`].
     end: AtomicU64,
-    /// Set if another request than a renewal shows that the session has ended.
+    /// Set if a request other than a renewal shows that the session has ended.
     pub(super) gone: SetOnce<LostCause>,
-    /// Dropping the last clone waits for `session`, so this one is dropped after it.
+    /// Dropping the last clone of a client waits for `session`, so this field must come after it.
     _client: Client,
 }
 
 impl Heartbeat {
-    /// Opens a session. [`Self::keep`] renews it.
+    /// Opens a session. [`Self::keep_alive`] renews it.
     pub(super) async fn open(
         client: &Client,
         ttl: Duration,
@@ -71,7 +72,7 @@ impl Heartbeat {
 
     /// Renews the session until the cluster has ended it. Calls `changed` after each attempt, and
     /// when the countdown ends.
-    pub(super) async fn keep(&self, changed: impl Fn()) -> LostCause {
+    pub(super) async fn keep_alive(&self, changed: impl Fn()) -> LostCause {
         let cause = tokio::select! {
             biased;
             cause = self.gone.wait() => cause.clone(),
@@ -96,7 +97,9 @@ impl Heartbeat {
                 Ok(answer) => {
                     let end = countdown_end(answer.sent, lifetime(answer.body.expires_in_ms));
                     let extend = |old| (old != 0).then(|| end.nanos().max(old));
-                    let _ = (self.end).fetch_update(Ordering::AcqRel, Ordering::Acquire, extend);
+                    let _ = self
+                        .end
+                        .fetch_update(Ordering::AcqRel, Ordering::Acquire, extend);
                 }
                 Err(error) => {
                     if let Some(cause) = error.session_lost() {

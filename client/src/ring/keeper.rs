@@ -95,26 +95,26 @@ impl Joining {
         };
         tokio::select! {
             joined = join => joined?,
-            cause = session.keep(|| ()) => return Err(Error::Lost(cause)),
+            cause = session.keep_alive(|| ()) => return Err(Error::Lost(cause)),
         }
         Ok(session)
     }
 }
 
-/// Work in the background that has ended.
+/// The result of a background task.
 #[derive(Debug)]
 enum Done {
     Joined(Arc<Heartbeat>),
     /// The cluster has ended the session.
     SessionGone(LostCause),
-    Called(Step),
+    HandlerReturned(Step),
     /// The cluster has taken or released slots, and the table shows it.
     Requested(Vec<SlotRange>),
-    /// The same for a confirmation.
+    /// The request to confirm the loaded slots has ended.
     Confirmed,
     /// The member has left the table, and its session still exists.
     Drained,
-    /// Nothing follows from it.
+    /// The keeper does not need to react.
     Nothing,
 }
 
@@ -126,11 +126,11 @@ pub(super) struct Keeper<H> {
     /// Decides what is due for the slots.
     owned_slots: OwnedSlots,
     session: Option<Arc<Heartbeat>>,
-    work: JoinSet<Done>,
+    tasks: JoinSet<Done>,
     /// Whether the program has asked the member to drain.
-    drains: watch::Receiver<bool>,
-    /// The newest table that was looked at.
-    now: Arc<RingSnapshot>,
+    drain_requested: watch::Receiver<bool>,
+    /// The newest table that the keeper has processed.
+    snapshot: Arc<RingSnapshot>,
     /// The session with which this member is on the ring, or `None` if it is not on the ring.
     on_ring: Option<SessionId>,
     /// Whether the member was draining when a table last included it.
@@ -139,7 +139,7 @@ pub(super) struct Keeper<H> {
     is_drained: bool,
     is_confirming: bool,
     /// When the member leaves, if it is stalled.
-    gives_up_at: Option<Instant>,
+    stall_deadline: Option<Instant>,
 }
 
 /// Reports the end of the membership, also if the task was aborted or the handler has panicked.
@@ -160,14 +160,14 @@ impl<H: SlotHandler> Keeper<H> {
             owned_slots: OwnedSlots::new(shared.gates.clone()),
             handler: Arc::new(handler),
             session: None,
-            work: JoinSet::new(),
-            drains: shared.drains.subscribe(),
-            now: joining.ring.now(),
+            tasks: JoinSet::new(),
+            drain_requested: shared.drain_requested.subscribe(),
+            snapshot: joining.ring.now(),
             on_ring: None,
             was_draining: false,
             is_drained: false,
             is_confirming: false,
-            gives_up_at: None,
+            stall_deadline: None,
             joining,
             shared,
         }
@@ -179,21 +179,21 @@ impl<H: SlotHandler> Keeper<H> {
         let shared = self.shared.clone();
         self.joined(session);
         while !self.has_left() {
-            let stalled = sleep_until(self.gives_up_at.unwrap_or_else(Instant::now));
+            let stalled = sleep_until(self.stall_deadline.unwrap_or_else(Instant::now));
             tokio::select! {
-                () = stalled, if self.gives_up_at.is_some() => {
+                () = stalled, if self.stall_deadline.is_some() => {
                     let cause = shared.left.get_or_init(|| LeftCause::Stalled);
                     tracing::error!(ring = ring.name(), %cause, "leaving the ring");
                     break;
                 }
-                _ = ring.newer_than(self.now.epoch()) => self.update_table(),
+                _ = ring.newer_than(self.snapshot.epoch()) => self.update_table(),
                 () = shared.gates.unused.notified() => self.start_due(),
                 // If the session was lost, the cluster moves the slots anyway.
-                Ok(()) = self.drains.changed() => if let Some(session) = &self.session {
+                Ok(()) = self.drain_requested.changed() => if let Some(session) = &self.session {
                     let session = session.id;
                     self.drain(session);
                 },
-                Some(done) = self.work.join_next() => match done {
+                Some(done) = self.tasks.join_next() => match done {
                     Ok(done) => self.finish(done),
                     Err(error) => {
                         tracing::error!(ring = ring.name(), %error, "slot handler failed");
@@ -210,7 +210,7 @@ impl<H: SlotHandler> Keeper<H> {
 
     /// Whether the member is being drained, by itself or by an operator.
     fn is_draining(&self) -> bool {
-        self.was_draining || self.is_drained || *self.drains.borrow()
+        self.was_draining || self.is_drained || *self.drain_requested.borrow()
     }
 
     /// Whether the drain has ended. If the session was lost, the handler must first lose the
@@ -225,17 +225,17 @@ impl<H: SlotHandler> Keeper<H> {
         self.shared.session.store(Some(session.clone()));
         self.session = Some(session.clone());
         let shared = self.shared.clone();
-        self.work.spawn(async move {
+        self.tasks.spawn(async move {
             let changed = || {
                 shared.set_state(if session.is_valid() {
                     MembershipState::Joined
                 } else {
                     MembershipState::Lost
                 });
-                // Continues with what has become due in the meantime.
+                // Wakes the keeper, which starts no calls or requests while the session is invalid.
                 shared.gates.unused.notify_one();
             };
-            Done::SessionGone(session.keep(changed).await)
+            Done::SessionGone(session.keep_alive(changed).await)
         });
         self.shared.set_state(MembershipState::Joined);
         self.update_table();
@@ -243,9 +243,9 @@ impl<H: SlotHandler> Keeper<H> {
 
     /// Continues with the newest table.
     fn update_table(&mut self) {
-        self.now = self.joining.ring.now();
+        self.snapshot = self.joining.ring.now();
         self.on_ring = None;
-        let row = self.now.member(self.joining.member.as_str());
+        let row = self.snapshot.member(self.joining.member.as_str());
         if let Some(session) = &self.session
             && let Some(row) = row.filter(|row| row.session == session.id.short())
             && row.state != MemberState::Lost
@@ -257,7 +257,7 @@ impl<H: SlotHandler> Keeper<H> {
             && self.on_ring.is_none()
         {
             let client = self.joining.ring.client().clone();
-            self.work
+            self.tasks
                 .spawn(find_out_if_drained(client, session.clone()));
         }
         self.start_due();
@@ -265,27 +265,29 @@ impl<H: SlotHandler> Keeper<H> {
 
     /// Starts the calls and the requests that are due.
     fn start_due(&mut self) {
-        let gave_up_at = self.gives_up_at.take();
-        // While the countdown of the session is over, another member may have the slots already.
+        let previous_deadline = self.stall_deadline.take();
+        // If the countdown of the session has expired, another member may have the slots already.
         if self.session.as_ref().is_some_and(|it| !it.is_valid()) {
             return;
         }
-        let table = &self.now.table;
+        let table = &self.snapshot.table;
         let member = &self.joining.member;
         let due = self.owned_slots.update(table, member, self.on_ring);
         for step in due.steps {
             let handler = self.handler.clone();
-            self.work.spawn(async move {
+            self.tasks.spawn(async move {
                 match step.call {
                     HandlerCall::TakeOver => handler.take_over(&step.slots).await,
                     HandlerCall::GiveUp => handler.give_up(&step.slots).await,
                     HandlerCall::Lose => handler.lose(&step.slots).await,
                 }
-                Done::Called(step)
+                Done::HandlerReturned(step)
             });
         }
-        for (ranges, takes) in [(due.take, true), (due.release, false)] {
-            if let Some(session) = self.on_ring.filter(|_| !ranges.is_empty()) {
+        for (ranges, is_take) in [(due.take, true), (due.release, false)] {
+            if let Some(session) = self.on_ring
+                && !ranges.is_empty()
+            {
                 let slots = ChangeSlots {
                     session,
                     epoch: table.epoch(),
@@ -293,32 +295,32 @@ impl<H: SlotHandler> Keeper<H> {
                 };
                 let ring = self.joining.ring.clone();
                 let member = member.clone();
-                self.work.spawn(async move {
+                self.tasks.spawn(async move {
                     let client = ring.client();
                     let name = ring.name();
                     let member = member.as_str();
-                    if takes {
+                    if is_take {
                         request(&ring, || client.take_slots(name, member, &slots)).await;
                     } else {
-                        request(&ring, || client.release_slots(name, member, &slots)).await
+                        request(&ring, || client.release_slots(name, member, &slots)).await;
                     }
                     Done::Requested(slots.ranges)
                 });
             }
         }
-        let Some((session, row)) = self.on_ring.zip(self.now.member(member.as_str())) else {
+        let Some((session, row)) = self.on_ring.zip(self.snapshot.member(member.as_str())) else {
             return;
         };
         if row.stalled {
             let timeout = self.joining.stall_timeout;
-            self.gives_up_at = gave_up_at.or(Instant::now().checked_add(timeout));
+            self.stall_deadline = previous_deadline.or(Instant::now().checked_add(timeout));
         }
         if row.loading && !self.is_confirming && self.owned_slots.is_loaded(table, member) {
             self.is_confirming = true;
             let ring = self.joining.ring.clone();
             let member = member.clone();
             let epoch = table.epoch();
-            self.work.spawn(async move {
+            self.tasks.spawn(async move {
                 let client = ring.client();
                 let confirm = ConfirmSlots { session, epoch };
                 let send = || client.confirm_slots(ring.name(), member.as_str(), &confirm);
@@ -341,20 +343,22 @@ impl<H: SlotHandler> Keeper<H> {
                 self.shared.set_state(MembershipState::Lost);
                 if !self.is_draining() {
                     let joining = self.joining.clone();
-                    (self.work).spawn(async move { Done::Joined(joining.join_again().await) });
+                    self.tasks
+                        .spawn(async move { Done::Joined(joining.join_again().await) });
                 }
                 return;
             }
-            Done::Called(step) => self.owned_slots.finish(&step),
+            Done::HandlerReturned(step) => self.owned_slots.finish(&step),
             Done::Requested(ranges) => {
-                self.owned_slots.requested(&ranges);
+                self.owned_slots.finish_request(&ranges);
                 return self.update_table();
             }
             Done::Confirmed => {
                 self.is_confirming = false;
                 return self.update_table();
             }
-            Done::Drained => self.is_drained |= self.on_ring.is_none(),
+            Done::Drained if self.on_ring.is_none() => self.is_drained = true,
+            Done::Drained => {}
             Done::Nothing => return,
         }
         self.start_due();
@@ -365,7 +369,7 @@ impl<H: SlotHandler> Keeper<H> {
         let ring = self.joining.ring.clone();
         let member = self.joining.member.clone();
         tracing::info!(ring = ring.name(), %member, "draining");
-        self.work.spawn(async move {
+        self.tasks.spawn(async move {
             let client = ring.client();
             let name = ring.name();
             let drain = DrainMember {
@@ -377,7 +381,7 @@ impl<H: SlotHandler> Keeper<H> {
                 .await
             {
                 tracing::warn!(ring = name, %error, "cannot drain");
-                // Otherwise, the member is no longer on the ring with this session.
+                // After a permanent error, the member is no longer on the ring with this session.
                 if !error.is_temporary() {
                     break;
                 }
@@ -396,7 +400,10 @@ where
 {
     loop {
         match send().await {
-            Ok(changed) => return drop(ring.newer_than(changed.epoch.saturating_sub(1)).await),
+            Ok(changed) => {
+                ring.newer_than(changed.epoch.saturating_sub(1)).await;
+                return;
+            }
             Err(error) if error.is_temporary() => {
                 tracing::warn!(ring = ring.name(), %error, "cannot change slots, retrying");
                 sleep(PAUSE).await;
@@ -405,7 +412,8 @@ where
             Err(error) => {
                 tracing::debug!(ring = ring.name(), %error, "cannot change slots");
                 // The next table will show that. Until then, the same request is due again.
-                return sleep(PAUSE).await;
+                sleep(PAUSE).await;
+                return;
             }
         }
     }

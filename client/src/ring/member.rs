@@ -226,7 +226,7 @@ impl MembershipBuilder {
             session: ArcSwapOption::empty(),
             state: watch::Sender::new(MembershipState::Joined),
             left: OnceLock::new(),
-            drains: watch::Sender::new(false),
+            drain_requested: watch::Sender::new(false),
         });
         let mut task = JoinSet::new();
         let own = shared.clone();
@@ -293,14 +293,18 @@ pub(super) struct Shared {
     pub(super) state: watch::Sender<MembershipState>,
     pub(super) left: OnceLock<LeftCause>,
     /// Whether the member is asked to drain.
-    pub(super) drains: watch::Sender<bool>,
+    pub(super) drain_requested: watch::Sender<bool>,
 }
 
 impl Shared {
     pub(super) fn set_state(&self, new: MembershipState) {
         self.state.send_if_modified(|state| {
             // `Left` is final, although an aborted renewal may still run on another thread.
-            *state != MembershipState::Left && std::mem::replace(state, new) != new
+            if *state == MembershipState::Left || *state == new {
+                return false;
+            }
+            *state = new;
+            true
         });
         if new != MembershipState::Joined {
             self.gates.closing.notify_waiters();
@@ -378,7 +382,7 @@ impl Membership {
     /// # Errors
     /// Any other cause than [`LeftCause::Drained`]: slots may not have been saved.
     pub async fn drain(&self) -> Result<(), LeftCause> {
-        self.shared.drains.send_replace(true);
+        self.shared.drain_requested.send_replace(true);
         match self.left().await {
             LeftCause::Drained => Ok(()),
             cause => Err(cause),
@@ -442,7 +446,7 @@ impl SlotGuard {
     }
 
     /// Waits until the slot begins to move, or this member may no longer serve it. A long request,
-    /// such as a WebSocket, should then send its client away and drop the guard.
+    /// such as a WebSocket, should then disconnect its client and drop the guard.
     pub async fn moving(&self) {
         let is_moving = || self.gates.is_closed(self.slot) || !self.is_valid();
         self.until(is_moving).await;
@@ -454,10 +458,10 @@ impl SlotGuard {
         self.until(|| !self.is_valid()).await;
     }
 
-    async fn until(&self, is_true: impl Fn() -> bool) {
+    async fn until(&self, condition: impl Fn() -> bool) {
         loop {
             let closing = self.gates.closing.notified();
-            if is_true() {
+            if condition() {
                 return;
             }
             closing.await;

@@ -56,7 +56,7 @@ pub(super) struct Step {
     pub(super) slots: SlotSet,
 }
 
-/// What is due.
+/// The handler calls and the requests that the member must start.
 #[derive(Debug, Default)]
 pub(super) struct Due {
     pub(super) steps: Vec<Step>,
@@ -74,9 +74,9 @@ struct Slot {
     /// The epoch of the slot when this member gave it up last. If the slot returns before another
     /// member has taken it, this member must take it again: the other one may have some of its
     /// values already, and a release could still arrive.
-    released: u64,
+    released_epoch: u64,
     /// The epoch of the slot before this member took it.
-    before: u64,
+    previous_epoch: u64,
 }
 
 /// See the documentation of this module.
@@ -91,8 +91,8 @@ impl OwnedSlots {
         let slot = Slot {
             phase: Phase::Absent,
             is_requested: false,
-            released: 0,
-            before: 0,
+            released_epoch: 0,
+            previous_epoch: 0,
         };
         Self {
             gates,
@@ -134,10 +134,10 @@ impl OwnedSlots {
             let server = table.server(number);
             let is_owner = session.is_some() && table.owner(number) == Some(member);
             let is_server = session.is_some() && server == Some(member);
-            let taken = session.filter(|_| is_server && slot.released != epoch);
+            let taken = session.filter(|_| is_server && slot.released_epoch != epoch);
             let taken = taken.map(|session| Ownership { session, epoch });
-            let call = match (slot.phase, taken) {
-                // Also if the slot is already moving on: its data may have been sent here.
+            let (call, ownership) = match (slot.phase, taken) {
+                // Even if the slot already has another owner: its data may have been sent here.
                 (Phase::Absent, Some(ownership)) => (HandlerCall::TakeOver, ownership),
                 (Phase::Absent, None) if !slot.is_requested => {
                     if is_server && !is_owner {
@@ -145,7 +145,7 @@ impl OwnedSlots {
                         release.push(number);
                     } else if is_owner && (is_server || server.is_none()) {
                         slot.is_requested = true;
-                        slot.before = epoch;
+                        slot.previous_epoch = epoch;
                         take.push(number);
                     }
                     continue;
@@ -154,7 +154,11 @@ impl OwnedSlots {
                     self.gates.open(index, epoch);
                     continue;
                 }
-                (Phase::Owned(ownership), _) if self.gates.close(index) => {
+                (Phase::Owned(ownership), _) => {
+                    let is_unused = self.gates.close(index);
+                    if !is_unused {
+                        continue;
+                    }
                     // If the member is the server in the same session, no other one has served the
                     // slot yet.
                     let is_safe = Some(ownership.session) == session && is_server;
@@ -167,9 +171,12 @@ impl OwnedSlots {
                 }
                 _ => continue,
             };
-            slot.phase = Phase::Busy(call.0);
-            let before = std::mem::take(&mut slot.before);
-            calls.entry(call).or_default().push((number, before));
+            slot.phase = Phase::Busy(call);
+            let previous_epoch = std::mem::take(&mut slot.previous_epoch);
+            calls
+                .entry((call, ownership))
+                .or_default()
+                .push((number, previous_epoch));
         }
         let step = |((call, ownership), slots): (_, Vec<(u16, u64)>)| Step {
             call,
@@ -192,14 +199,14 @@ impl OwnedSlots {
                 HandlerCall::GiveUp | HandlerCall::Lose => Phase::Absent,
             };
             if step.call == HandlerCall::GiveUp {
-                slot.released = step.ownership.epoch;
+                slot.released_epoch = step.ownership.epoch;
             }
         }
     }
 
     /// Records that slots are no longer being taken or released. If the table still shows the same,
     /// the request is due again.
-    pub(super) fn requested(&mut self, ranges: &[SlotRange]) {
+    pub(super) fn finish_request(&mut self, ranges: &[SlotRange]) {
         for slot in ranges.iter().flat_map(|range| range.indexes()) {
             self.slots[slot].is_requested = false;
         }

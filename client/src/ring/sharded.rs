@@ -27,28 +27,29 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, Layer, Service, ServiceExt};
 
-use super::cutoff::{Relay, before, cutoff};
+use super::cutoff::{Relay, cutoff, run_until};
 use super::member::{Membership, SlotGuard};
 use super::view::RingSnapshot;
 use crate::wire::RingMember;
 
-/// In a request, the session of the member for which it is meant. In a response, a refusal.
+/// In a request, this header names the session of the target member. In a response, it says that
+/// the member has refused the request.
 const FORWARDED: &str = "lockring-forwarded";
 const FORWARDED_FOR: &str = "x-forwarded-for";
 const OWNER: &str = "lockring-owner";
 /// Headers that are about one connection. `Connection` can name further ones.
 const HOP_BY_HOP: &str = "connection, keep-alive, proxy-authenticate, proxy-authorization, \
                           proxy-connection, te, trailer, transfer-encoding, upgrade, expect";
-/// The most requests that wait for their slots.
+/// Maximum number of held requests, which wait until a member serves their slot.
 const HELD_MAX: usize = 1024;
 /// A held request is tried again after each change of the ring, and at least this often.
 const PAUSE: Duration = Duration::from_millis(100);
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// Shorter than the idle timeout of any common server. Otherwise, that could close a connection
-/// while a request is on its way, and it would be unknown whether the request has run.
-const IDLE_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Shorter than the idle timeout of any common server. Otherwise, the server could close a
+/// connection with a request in flight, and it would be unknown whether the request has run.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Answer = Response<AnyBody>;
+type AnyResponse = Response<AnyBody>;
 /// With `BoxError`, the compiler could not prove that the future of the service is `Send`.
 type AnyBody = UnsyncBoxBody<Bytes, io::Error>;
 type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
@@ -145,7 +146,7 @@ impl ShardLayer {
         key_of: impl Fn(&Parts) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
         let mut connector = HttpConnector::new();
-        connector.set_connect_timeout(Some(CONNECT_WITHIN));
+        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
         connector.set_nodelay(true);
         let key_of = Box::new(move |head: &Parts| Some(key_of(head)?.as_ref().to_vec()));
         let held = Semaphore::new(HELD_MAX);
@@ -179,7 +180,7 @@ impl ShardLayer {
 fn client_with<C: Connect + Clone>(connector: C) -> Client<C, Full<Bytes>> {
     let mut builder = Client::builder(TokioExecutor::new());
     builder.pool_timer(TokioTimer::new());
-    builder.pool_idle_timeout(IDLE_MAX).build(connector)
+    builder.pool_idle_timeout(IDLE_TIMEOUT).build(connector)
 }
 
 impl<S, C: Clone> Layer<S> for ShardLayer<C> {
@@ -206,9 +207,9 @@ where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     R: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
-    type Response = Answer;
+    type Response = AnyResponse;
     type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Answer, S::Error>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<AnyResponse, S::Error>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
@@ -220,7 +221,7 @@ where
         Box::pin(async move {
             let (body, guard) = match layer.admit(&mut head, body).await {
                 Ok((body, guard)) => (body, guard.map(Arc::new)),
-                Err(answer) => return Ok(answer),
+                Err(response) => return Ok(response),
             };
             let request = Request::from_parts(head, body);
             let serve = |request| async {
@@ -242,14 +243,13 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
         &self,
         head: &mut Parts,
         body: AnyBody,
-    ) -> Result<(AnyBody, Option<SlotGuard>), Answer> {
-        let meant_for = head.headers.remove(FORWARDED);
+    ) -> Result<(AnyBody, Option<SlotGuard>), AnyResponse> {
+        let target_session = head.headers.remove(FORWARDED);
         let Some(key) = (self.shared.key_of)(head) else {
-            return if self.is_misdirected(meant_for.as_ref()) {
-                Err(refusal())
-            } else {
-                Ok((body, None))
-            };
+            if self.is_misdirected(target_session.as_ref()) {
+                return Err(refusal());
+            }
+            return Ok((body, None));
         };
         // The body is kept, because the request may have to be sent more than once.
         let limited = Limited::new(body, self.limits.body_bytes_max);
@@ -261,15 +261,16 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
             Err(_) => return Err(text(StatusCode::BAD_REQUEST, "the body is incomplete")),
         };
         let guard = self
-            .route(slot_of(&key), head, &body, meant_for.as_ref())
+            .route(slot_of(&key), head, &body, target_session.as_ref())
             .await?;
         Ok((boxed(body), Some(guard)))
     }
 
     /// Whether a request was forwarded to another session than the present one of this member.
-    fn is_misdirected(&self, meant_for: Option<&HeaderValue>) -> bool {
+    fn is_misdirected(&self, target_session: Option<&HeaderValue>) -> bool {
         let session = self.shared.member.shared.session.load();
-        meant_for.is_some_and(|meant| session.as_ref().is_none_or(|own| *meant != own.id.short()))
+        target_session
+            .is_some_and(|target| session.as_ref().is_none_or(|own| *target != own.id.short()))
     }
 
     /// Waits for the slot, or forwards the request to its member.
@@ -278,34 +279,40 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
         slot: u16,
         head: &Parts,
         body: &Full<Bytes>,
-        meant_for: Option<&HeaderValue>,
-    ) -> Result<SlotGuard, Answer> {
+        target_session: Option<&HeaderValue>,
+    ) -> Result<SlotGuard, AnyResponse> {
         let Shared { member, held, .. } = &*self.shared;
         let own = &member.shared;
-        let until = Instant::now() + self.limits.hold_timeout;
-        let mut place = None;
+        let deadline = Instant::now() + self.limits.hold_timeout;
+        let mut permit = None;
         loop {
             let now = own.ring.now();
             let opened = own.gates.opened.notified();
-            if self.is_misdirected(meant_for) {
+            if self.is_misdirected(target_session) {
                 return Err(refusal());
             }
             if let Ok(guard) = member.serve_slot(slot) {
                 return Ok(guard);
             }
-            if meant_for.is_some() && now.table.owner(slot) != Some(&own.member) {
+            if target_session.is_some() && now.table.owner(slot) != Some(&own.member) {
                 return Err(refusal());
             }
             if let Some(other) = server(&now, slot).filter(|it| it.member != own.member)
-                && let Some(answer) = self.forward(head, body, other).await
+                && let Some(response) = self.forward(head, body, other).await
             {
-                return Err(answer);
+                return Err(response);
             }
-            place = place.or_else(|| held.try_acquire().ok());
-            if place.is_none() || Instant::now() >= until {
-                let mut answer = text(StatusCode::SERVICE_UNAVAILABLE, "no member serves the key");
-                answer.headers_mut().insert(RETRY_AFTER, 1.into());
-                return Err(meant_for.map_or(answer, |_| refusal()));
+            if permit.is_none() {
+                permit = held.try_acquire().ok();
+            }
+            if permit.is_none() || Instant::now() >= deadline {
+                if target_session.is_some() {
+                    return Err(refusal());
+                }
+                let mut response =
+                    text(StatusCode::SERVICE_UNAVAILABLE, "no member serves the key");
+                response.headers_mut().insert(RETRY_AFTER, 1.into());
+                return Err(response);
             }
             tokio::select! {
                 _ = own.ring.newer_than(now.epoch()) => {}
@@ -316,12 +323,17 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
     }
 
     /// Sends a request to another member. `None` if it has certainly not run there.
-    async fn forward(&self, head: &Parts, body: &Full<Bytes>, to: &RingMember) -> Option<Answer> {
+    async fn forward(
+        &self,
+        head: &Parts,
+        body: &Full<Bytes>,
+        to: &RingMember,
+    ) -> Option<AnyResponse> {
         let address = to.addresses.get("http")?;
         if items(&head.headers, &UPGRADE).any(|it| it.eq_ignore_ascii_case("websocket")) {
-            let mut answer = text(StatusCode::MISDIRECTED_REQUEST, "connect to the owner");
-            answer.headers_mut().insert(OWNER, address.parse().ok()?);
-            return Some(answer);
+            let mut response = text(StatusCode::MISDIRECTED_REQUEST, "connect to the owner");
+            response.headers_mut().insert(OWNER, address.parse().ok()?);
+            return Some(response);
         }
         let scheme = if address.contains("://") {
             ""
@@ -342,9 +354,8 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
                 Err(_) => return Some(may_have_run(StatusCode::GATEWAY_TIMEOUT)),
             };
         let (mut head, body) = response.into_parts();
-        if head.headers.remove(FORWARDED).is_some()
-            && head.status == StatusCode::MISDIRECTED_REQUEST
-        {
+        let has_refusal_header = head.headers.remove(FORWARDED).is_some();
+        if has_refusal_header && head.status == StatusCode::MISDIRECTED_REQUEST {
             return None;
         }
         remove_hop_by_hop(&mut head.headers);
@@ -353,25 +364,27 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
     }
 }
 
-/// The live member that serves a slot that does not move.
+/// The member that serves a slot. `None` if the slot is moving, or the member is lost.
 fn server(now: &RingSnapshot, slot: u16) -> Option<&RingMember> {
-    let stays = |_: &_| now.table.moving_at(slot).is_none();
-    let row = now.member(now.table.server(slot).filter(stays)?.as_str())?;
+    if now.table.moving_at(slot).is_some() {
+        return None;
+    }
+    let row = now.member(now.table.server(slot)?.as_str())?;
     (row.state != MemberState::Lost).then_some(row)
 }
 
 /// Keeps the guard until the response or the upgraded connection has ended, or is cut off.
-async fn guarded<E, F: Future<Output = Result<Answer, E>>>(
+async fn guarded<E, F: Future<Output = Result<AnyResponse, E>>>(
     serve: impl FnOnce(Request<AnyBody>) -> F,
     mut request: Request<AnyBody>,
     guard: Arc<SlotGuard>,
     grace: Duration,
-) -> Result<Answer, E> {
+) -> Result<AnyResponse, E> {
     let is_connect = request.method() == Method::CONNECT;
     let relay = Relay::insert(request.extensions_mut()).await;
     request.extensions_mut().insert(Arc::clone(&guard));
     let mut cutoff = Box::pin(cutoff(Arc::clone(&guard), grace));
-    let response = before(&mut cutoff, serve(request)).await;
+    let response = run_until(&mut cutoff, serve(request)).await;
     let Some(response) = response.filter(|_| guard.is_valid()) else {
         return Ok(may_have_run(StatusCode::BAD_GATEWAY));
     };
@@ -380,10 +393,10 @@ async fn guarded<E, F: Future<Output = Result<Answer, E>>>(
     let is_upgraded =
         head.status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && head.status.is_success());
     if is_upgraded && let Some(relay) = relay {
-        tokio::spawn(before(cutoff, relay.run()));
+        tokio::spawn(run_until(cutoff, relay.run()));
         return Ok(Response::from_parts(head, body));
     }
-    // A body is not polled while its client does not read, so a task has to watch the time.
+    // A body is not polled while its client does not read, so a task has to enforce the cutoff.
     let (mut sender, channel) = Channel::new(1);
     tokio::spawn(async move {
         let copied = async {
@@ -392,7 +405,7 @@ async fn guarded<E, F: Future<Output = Result<Answer, E>>>(
             }
             Ok(())
         };
-        match before(cutoff, copied).await {
+        match run_until(cutoff, copied).await {
             Some(Ok(())) => {}
             Some(Err(error)) => sender.abort(error),
             None => sender.abort(io::Error::other("the slot has moved, or is lost")),
@@ -444,26 +457,26 @@ fn boxed(body: impl Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) 
     body.map_err(io::Error::other).boxed_unsync()
 }
 
-fn text(status: StatusCode, text: &'static str) -> Answer {
-    let mut answer = Response::new(boxed(Full::from(text)));
-    *answer.status_mut() = status;
-    answer
+fn text(status: StatusCode, text: &'static str) -> AnyResponse {
+    let mut response = Response::new(boxed(Full::from(text)));
+    *response.status_mut() = status;
+    response
 }
 
-fn may_have_run(status: StatusCode) -> Answer {
+fn may_have_run(status: StatusCode) -> AnyResponse {
     text(
         status,
         "the member with the key has failed; the request may have run",
     )
 }
 
-fn refusal() -> Answer {
-    let mut answer = text(
+fn refusal() -> AnyResponse {
+    let mut response = text(
         StatusCode::MISDIRECTED_REQUEST,
         "this member does not serve the key",
     );
-    answer
+    response
         .headers_mut()
         .insert(FORWARDED, HeaderValue::from_static("refused"));
-    answer
+    response
 }

@@ -48,12 +48,15 @@ impl SlotGates {
     pub(super) fn enter(&self, slot: u16) -> Option<u64> {
         let gate = &self.gates[usize::from(slot)];
         let enter = |state| (state & CLOSED == 0).then_some(state + 1);
-        let entered = (gate.state).fetch_update(Ordering::Acquire, Ordering::Relaxed, enter);
-        entered.is_ok().then(|| gate.epoch.load(Ordering::Relaxed))
+        gate.state
+            .fetch_update(Ordering::Acquire, Ordering::Relaxed, enter)
+            .ok()?;
+        Some(gate.epoch.load(Ordering::Relaxed))
     }
 
     pub(super) fn leave(&self, slot: u16) {
-        let before = (self.gates[usize::from(slot)].state).fetch_sub(1, Ordering::Release);
+        let gate = &self.gates[usize::from(slot)];
+        let before = gate.state.fetch_sub(1, Ordering::Release);
         if before == CLOSED + 1 {
             self.unused.notify_one();
         }
@@ -72,7 +75,7 @@ impl SlotGates {
     /// Closes a gate. Returns whether no request is inside.
     pub(super) fn close(&self, slot: usize) -> bool {
         // Acquire: the caller sees everything that the requests wrote before they left.
-        let before = (self.gates[slot].state).fetch_or(CLOSED, Ordering::Acquire);
+        let before = self.gates[slot].state.fetch_or(CLOSED, Ordering::Acquire);
         if (1..CLOSED).contains(&before) {
             self.closing.notify_waiters();
         }

@@ -57,7 +57,7 @@ struct Ring {
     time: u64,
     sessions: u128,
     members: Vec<Member>,
-    /// Repetitions of earlier takes and releases, which can still arrive.
+    /// Duplicates of earlier takes and releases, which can still arrive.
     late: Vec<RingOp>,
     /// The last member that served each slot, and the epoch.
     served: BTreeMap<u16, (usize, u64)>,
@@ -159,7 +159,7 @@ impl Ring {
         let member = &mut self.members[nth];
         let session = member.session.filter(|_| member.is_on_ring);
         let due = (member.owned_slots).update(&member.table, &member.name, session);
-        // From the epochs before, the handler sees whether others have served the slots since.
+        // The previous epochs tell the handler whether others have served the slots since.
         let steps = due.steps.iter();
         let taken = steps.filter(|step| step.call == HandlerCall::TakeOver);
         for (slot, before) in taken.flat_map(|step| step.slots.iter()) {
@@ -229,7 +229,7 @@ impl Ring {
         }
         let member = &mut self.members[nth];
         member.changes.pop_front();
-        member.owned_slots.requested(&slots.ranges);
+        member.owned_slots.finish_request(&slots.ranges);
         if self.rng.happens(50) {
             self.late.push(change(slots));
         }
@@ -363,7 +363,7 @@ impl Ring {
                 }
                 self.confirm(nth);
                 while let Some((change, slots)) = self.members[nth].changes.pop_front() {
-                    self.members[nth].owned_slots.requested(&slots.ranges);
+                    self.members[nth].owned_slots.finish_request(&slots.ranges);
                     self.apply(Op::Ring(change(slots)));
                 }
             }
@@ -407,6 +407,6 @@ async fn late_renewal_does_not_revive_a_member_that_has_stopped() {
     let ttl = Duration::from_millis(TTL_MS);
     let session = Heartbeat::open(&client, ttl, "m").await.unwrap();
     session.stop();
-    let renewed = tokio::time::timeout(ttl, session.keep(|| ())).await;
+    let renewed = tokio::time::timeout(ttl, session.keep_alive(|| ())).await;
     assert!(renewed.is_err() && !session.is_valid());
 }

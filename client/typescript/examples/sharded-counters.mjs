@@ -33,7 +33,8 @@ function keyOf({ method, url }) {
 }
 
 async function increment(request, response) {
-  const [key, fence] = [keyOf(request), guardOf(request)?.epoch];
+  const key = keyOf(request);
+  const fence = guardOf(request)?.epoch;
   if (!key) return response.writeHead(404).end();
   // Each request waits for the one before it.
   const next = Promise.resolve(counts.get(key))

@@ -21,7 +21,7 @@ const LONG_WAIT_MS = 30_000;
 const WAIT_MS_MAX = 86_400_000;
 /** With more waits, the client first tries without one, and looks whether it has descriptors. */
 const WAITS_FEW = 16;
-/** Without a descriptor, a call tries again after 1 s, and so much later for each other one. */
+/** Without a descriptor, a call retries after 1 s, plus this time for each other such call. */
 const POLL_PAUSE_MS = 10;
 /** How many lost sessions are still replaced when the time of the wait is over. */
 const LATE_REPLACEMENTS_MAX = 2;
@@ -73,7 +73,8 @@ export class Acquisition {
     const { cluster, pool } = this.#context;
     throwIfAborted([this.#options.signal, cluster.closed]);
     const key = JSON.stringify(this.#settings);
-    for (let replacements = LATE_REPLACEMENTS_MAX, idle = pool.take(key); ; idle = undefined) {
+    let replacements = LATE_REPLACEMENTS_MAX;
+    for (let idle = pool.take(key); ; idle = undefined) {
       const unused = idle ?? (await this.#open(key));
       const session = new Session(this.#context, this.#names, unused);
       try {
@@ -94,8 +95,12 @@ export class Acquisition {
         }
         const isLost = error instanceof LockLostError;
         const isLate = error instanceof LockTimeoutError;
-        const canContinue = this.#leftMs > 0 ? isLost || isLate : isLost && replacements-- > 0;
-        if (!canContinue) throw error;
+        if (this.#leftMs > 0) {
+          if (!isLost && !isLate) throw error;
+        } else {
+          if (!isLost || replacements === 0) throw error;
+          replacements--;
+        }
         debug("replacing a session: %s", error);
       }
     }
@@ -112,7 +117,9 @@ export class Acquisition {
         deadline: this.#deadline,
         signals: [this.#options.signal],
         // Idle sessions count for the quota of the token.
-        onFailure: (error) => isRefused(error, "limit") && pool.clear(),
+        onFailure: (error) => {
+          if (isRefused(error, "limit")) pool.clear();
+        },
       });
       const expiresAt = endOf(sentAt, body.expires_in_ms);
       return { id: body.session, key, ttlMs: body.ttl_ms, expiresAt };
@@ -180,7 +187,8 @@ export class Acquisition {
         return this.#request(session, name, WAIT_MS_MAX);
       }
       const allowExit = keepAlive();
-      const pauseMs = Math.min(this.#leftMs, 1_000 + POLL_PAUSE_MS * polling++);
+      const pauseMs = Math.min(this.#leftMs, 1_000 + POLL_PAUSE_MS * polling);
+      polling++;
       await pause(pauseMs, this.#signals(session)).finally(() => {
         polling--;
         allowExit();
@@ -241,7 +249,8 @@ function compareBytes(a: string, b: string): number {
 }
 
 function defaultOwner(): string {
-  const [host, suffix] = [os.hostname(), `/${process.pid}`];
+  const host = os.hostname();
+  const suffix = `/${process.pid}`;
   const room = new Uint8Array(OWNER_BYTES_MAX - suffix.length);
   return host.slice(0, new TextEncoder().encodeInto(host, room).read) + suffix;
 }

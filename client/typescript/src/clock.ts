@@ -36,7 +36,8 @@ export function checkAt(time: number, check: () => void): NodeJS.Timeout {
 export function startTimeout(ms: number, expire: () => void, turns = 4): () => void {
   let immediate: NodeJS.Immediate | undefined;
   const count = (): void => {
-    if (--turns > 0) return;
+    turns--;
+    if (turns > 0) return;
     clearInterval(timer);
     immediate = setImmediate(expire);
   };

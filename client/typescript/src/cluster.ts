@@ -243,7 +243,8 @@ export class Cluster {
   identify(headers: Response["headers"]): void {
     const [number, digits] = String(headers["lockring-cluster"] ?? "").split("-");
     if (!number) return;
-    const [known, generation] = [this.#identity, Number(digits)];
+    const known = this.#identity;
+    const generation = Number(digits);
     if (known && (known.number !== number || known.generation > generation)) {
       throw new Foreign("this node belongs to another cluster than the one before");
     }

@@ -47,7 +47,9 @@ export class Connector {
     if (this.#lookup || net.isIP(this.#host)) return;
     const done = dns
       .lookup(this.#host, { all: true })
-      .then((found) => void (this.#addresses = found.map(({ address }) => address)))
+      .then((found) => {
+        this.#addresses = found.map(({ address }) => address);
+      })
       .finally(() => (this.#lookup = undefined));
     this.#lookup = { done, doneOrSlow: pause(ALTERNATIVE_AFTER_MS, [], done) };
   }

@@ -16,7 +16,9 @@ let readAt = -Infinity;
 export function reserveDescriptor(): boolean {
   if (performance.now() > readAt + KNOWN_MS) {
     // Those that were reserved last may not be open yet.
-    [free, reserved, readAt] = [readFree() - reserved, 0, performance.now()];
+    free = readFree() - reserved;
+    reserved = 0;
+    readAt = performance.now();
   }
   if (reserved >= free) return false;
   reserved++;

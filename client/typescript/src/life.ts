@@ -27,7 +27,11 @@ const READ_BYTES_MAX = 16 << 20;
 
 /** The files that this thread has open. */
 const files = new Set<LifeFile>();
-process.once("exit", () => files.forEach((file) => file.isEmpty && file.delete()));
+process.once("exit", () => {
+  for (const file of files) {
+    if (file.isEmpty) file.delete();
+  }
+});
 
 /** The life file of a client, while it needs one. */
 export class Life {
@@ -59,7 +63,8 @@ export class Life {
   /** Removes a session that has ended. */
   remove(session: string): void {
     void this.#file?.then((file) => file?.remove(session));
-    if (!this.#sessions.delete(session) || this.#sessions.size > 0) return;
+    const wasListed = this.#sessions.delete(session);
+    if (!wasListed || this.#sessions.size > 0) return;
     this.#timer = setTimeout(() => this.deleteIfUnused(), UNUSED_MS_MAX).unref();
   }
 

@@ -109,7 +109,8 @@ export class Node {
     };
     const response = new Promise<Response>((resolve, reject) => {
       let sentAt: number;
-      sent.on("error", (fail = reject));
+      fail = reject;
+      sent.on("error", reject);
       limit(Math.min(timeoutMs, ATTEMPT_MS), "no address or no connection in time");
       sent.on("socket", (socket) => {
         socket.unref();
@@ -133,7 +134,10 @@ export class Node {
         }
         onPart?.("");
         body.on("data", (part: string) => {
-          if (!onPart) return void (content += part);
+          if (!onPart) {
+            content += part;
+            return;
+          }
           limit(timeoutMs, "the stream is silent");
           onPart(part);
         });

@@ -46,7 +46,8 @@ export async function* observe(
       const deadline = new Deadline(cluster, Infinity);
       const [leader = null] = await readHolders(cluster, name, { signals, deadline });
       if (last === undefined || last?.fence !== leader?.fence || last?.value !== leader?.value) {
-        yield (last = leader);
+        last = leader;
+        yield leader;
       }
       await pause(READ_INTERVAL_MS, signals, changed).finally(keepAlive());
     }

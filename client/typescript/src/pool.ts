@@ -45,10 +45,12 @@ export class SessionPool {
 
   /** Takes the newest session, so that the others are closed after a burst. */
   take(key: string): Unused | undefined {
-    for (let idle; (idle = this.#idle.get(key)?.at(-1)); this.#close(idle)) {
+    for (;;) {
+      const idle = this.#idle.get(key)?.at(-1);
+      if (!idle) return undefined;
       if (idle.expiresAt - bootTime() >= idle.ttlMs / 2) return this.#remove(idle);
+      this.#close(idle);
     }
-    return undefined;
   }
 
   /** Closes all idle sessions in the background. */

@@ -28,7 +28,8 @@ export async function abortable<T>(work: Promise<T>, signals: Signals): Promise<
   let abort: Listener;
   try {
     return await new Promise<T>((resolve, reject) => {
-      work.then(resolve, (abort = reject));
+      abort = reject;
+      work.then(resolve, reject);
       throwIfAborted(signals);
       for (const set of sets) set.add(abort);
     });
@@ -84,7 +85,10 @@ export class Turns {
 
   end(): void {
     const [grant] = this.#line;
-    if (!grant) return void this.#free++;
+    if (!grant) {
+      this.#free++;
+      return;
+    }
     this.#line.delete(grant);
     grant();
   }

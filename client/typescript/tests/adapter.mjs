@@ -78,7 +78,8 @@ async function block({ ms, steps }) {
 }
 
 async function count({ name, tasks, rounds }) {
-  let [inside, overlaps] = [0, 0];
+  let inside = 0;
+  let overlaps = 0;
   const task = async () => {
     for (let round = 0; round < rounds; round++) {
       const lock = await client.lock(name);

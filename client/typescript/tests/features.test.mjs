@@ -31,7 +31,8 @@ const long = { ttlMs: LONG_MS };
 describe("features", { concurrency: true }, () => {
   it("takes several locks, and waits for them in the order of their bytes", async () => {
     // JavaScript's own order is the opposite.
-    const [first, second] = ["all-\uff21", "all-\u{1f512}"];
+    const first = "all-\uff21";
+    const second = "all-\u{1f512}";
     const held = await client.lockAll([second, "all-other"], long);
     assert.equal(held.fence, (await client.holders(second))[0].fence);
     await assert.rejects(client.lockAll([second, first], { waitMs: 0 }), LockTimeoutError);
@@ -182,7 +183,8 @@ describe("features", { concurrency: true }, () => {
     const cluster = await TestCluster.start();
     const warnings = [];
     const own = new Client(cluster.endpoint, { onWarning: (message) => warnings.push(message) });
-    const [lock, kept] = [await own.lock("taken", long), await cluster.client.lock("kept", long)];
+    const lock = await own.lock("taken", long);
+    const kept = await cluster.client.lock("kept", long);
     const lost = once(lock.signal, "abort");
     await cluster.breakLock("taken");
     await lost;

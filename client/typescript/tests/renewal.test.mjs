@@ -80,7 +80,8 @@ describe("requests", { concurrency: true }, () => {
 
 describe("renewal", { concurrency: true }, () => {
   it("renews sessions together, on its own connection, while all turns are taken", async () => {
-    const [renewing, others] = [new Set(), new Set()];
+    const renewing = new Set();
+    const others = new Set();
     let sessionsMax = 0;
     let stuck = 0;
     const client = await behindProxy((request, forward) => {

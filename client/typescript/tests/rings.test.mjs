@@ -48,7 +48,8 @@ describe("rings", { concurrency: true }, () => {
   });
 
   it("hands over all data under load, also if callbacks fail", async () => {
-    const [saved, expected] = [new Map(), new Map()];
+    const saved = new Map();
+    const expected = new Map();
     let isOver = false;
     const start = async (name, weight) => {
       const counts = new Map();
@@ -138,7 +139,8 @@ describe("rings", { concurrency: true }, () => {
 
   it("ignores the tables of a lagging node and of another cluster", async () => {
     const epochs = [2 ** 52, 2 ** 52 - 1, 2 ** 52 + 1];
-    let [streams, cluster] = [0, undefined];
+    let streams = 0;
+    let cluster;
     const proxy = await startProxy(endpoints[0], async ({ url }, forward) => {
       if (!url.endsWith("/watch")) {
         const answer = await forward();
@@ -165,10 +167,12 @@ describe("rings", { concurrency: true }, () => {
       let bytes = 0;
       request.on("data", (part) => (bytes += part.length)).on("end", () => response.json(bytes));
     });
-    const [{ server, address }, member] = [await listen(), await join("express", "a")];
+    const { server, address } = await listen();
+    const member = await join("express", "a");
     server.on("request", shard(member, app, options));
     const sent = { text: "x".repeat(500_000) };
-    const [headers, body] = [{ "content-type": "application/json" }, JSON.stringify(sent)];
+    const headers = { "content-type": "application/json" };
+    const body = JSON.stringify(sent);
     const response = await fetch(`http://${address}/json`, { method: "POST", headers, body });
     assert.deepEqual(await response.json(), { ...sent, epoch: (await serve(member, "k")).epoch });
     const chunked = "Transfer-Encoding: chunked\r\n\r\n";
@@ -188,7 +192,8 @@ describe("rings", { concurrency: true }, () => {
   });
 
   it("refuses to be a middleware of Express", async () => {
-    const [{ server, address }, member] = [await listen(), await join("mounted", "a")];
+    const { server, address } = await listen();
+    const member = await join("mounted", "a");
     const sharded = shard(member, (_, response) => response.end(), options);
     server.on("request", express().use("/part", sharded).use(express.text(), sharded));
     for (const [path, body] of [["/part/1"], ["/", "read before"]]) {
@@ -198,7 +203,9 @@ describe("rings", { concurrency: true }, () => {
   });
 
   it("forwards response headers that are not ASCII", async () => {
-    const [entry, owner, left] = [await listen(), await listen(), await join("latin", "entry")];
+    const entry = await listen();
+    const owner = await listen();
+    const left = await join("latin", "entry");
     await left.close();
     await join("latin", "owner", { addresses: { http: owner.address } });
     const headers = "Content-Length: 0\r\nContent-Disposition: r\xe9sum\xe9\r\nName: Zo\xeb";
@@ -211,7 +218,8 @@ describe("rings", { concurrency: true }, () => {
   });
 
   it("keeps the guard of an Express route whose client has gone, until it ends", async () => {
-    const [{ server, address }, member] = [await listen(), await join("gone", "a")];
+    const { server, address } = await listen();
+    const member = await join("gone", "a");
     const app = express();
     const begun = new Promise((resolve) => app.use((_, response) => resolve(response)));
     server.on("request", shard(member, app, options));
@@ -226,7 +234,8 @@ describe("rings", { concurrency: true }, () => {
   });
 
   it("releases the guard of a pipelined request whose client has gone", async () => {
-    const [{ server, address }, member] = [await listen(), await join("pipelined", "a")];
+    const { server, address } = await listen();
+    const member = await join("pipelined", "a");
     const guards = [];
     const handler = async (request) => guards.push(guardOf(request));
     server.on("request", shard(member, handler, options));
@@ -238,7 +247,8 @@ describe("rings", { concurrency: true }, () => {
   });
 
   it("aborts the response of Express if the slot is lost", async () => {
-    const [{ server, address }, member] = [await listen(), await join("late", "a")];
+    const { server, address } = await listen();
+    const member = await join("late", "a");
     const app = express().use(async (_, response) => {
       await member.close();
       response.cookie("a", "b").json("too late");
@@ -274,7 +284,8 @@ describe("rings", { concurrency: true }, () => {
   });
 
   it("names the owner of a WebSocket, which closes it after the grace period", async () => {
-    const [entry, owner] = [await listen(), await listen()];
+    const entry = await listen();
+    const owner = await listen();
     const left = await join("sockets", "entry");
     await left.close();
     const member = await join("sockets", "owner", { addresses: { http: owner.address } });

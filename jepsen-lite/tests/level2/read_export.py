@@ -11,7 +11,8 @@ def porcupine(text, events):
     operations = json.loads(text)
     # Counts the calls that did not fail. If a process begins a call although its previous call has
     # no recorded result, the outcome of the previous call is unknown.
-    begun, calls = {}, 0
+    begun = {}
+    calls = 0
     for event in events:
         if event["process"] == -1:
             continue

@@ -24,13 +24,15 @@ pub(super) fn become_subreaper() -> std::io::Result<()> {
 pub(super) fn kill_all(mut reaped: impl FnMut(Pid, WaitStatus)) -> bool {
     loop {
         // Only this process reaps its children, so none of these IDs can have been reused.
-        let killed = children()
-            .into_iter()
-            .filter(|child| kill_process(*child, Signal::KILL).is_ok());
-        let killed = killed.count();
+        let mut has_killed = false;
+        for child in children() {
+            if kill_process(child, Signal::KILL).is_ok() {
+                has_killed = true;
+            }
+        }
         let has_children = reap(WaitOptions::empty(), &mut reaped);
         // If no child could be killed, all that are left belong to another user.
-        if !has_children || killed == 0 {
+        if !has_children || !has_killed {
             return !has_children;
         }
         std::thread::sleep(ROUND);

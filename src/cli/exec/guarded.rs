@@ -93,10 +93,11 @@ impl GuardedCommand {
         let signal = match (message, &mut self.terminal) {
             (FromGuardian::Started(group), terminal) => {
                 *terminal = Terminal::open(group);
-                terminal
-                    .as_ref()
-                    .is_some_and(Terminal::lend)
-                    .then_some(Signal::CONT)
+                let is_lent = match terminal {
+                    Some(terminal) => terminal.lend(),
+                    None => false,
+                };
+                is_lent.then_some(Signal::CONT)
             }
             (FromGuardian::Stopped(signal), Some(terminal)) => terminal.stopped(signal),
             (FromGuardian::Interrupted, Some(terminal)) => {

@@ -82,7 +82,7 @@ impl ExecGuardian {
                 _ = ignored_signals.next() => {}
                 () = sleep(next_check) => {}
             }
-            // Also without SIGCHLD, which never arrives if the parent of `exec` has blocked it.
+            // Reap even without SIGCHLD: it never arrives if the parent of `exec` has blocked it.
             watch.reap();
         }
         let exec_is_dead = watch.exec_is_dead;
@@ -95,14 +95,15 @@ impl ExecGuardian {
                 let client = start.endpoints.client()?;
                 let _ = timeout(left, client.report_death(start.session)).await;
             } else {
-                // The guardian keeps the life file locked for a process of another user.
-                sleep(left).await
+                // A process of another user has survived, so keep the life file locked.
+                sleep(left).await;
             }
         }
         Ok(())
     }
 }
 
+/// The state of the guardian while the command runs.
 struct Watch {
     channel: Channel,
     command: Pid,
@@ -201,7 +202,7 @@ impl Watch {
 
 fn start_command(command: &[OsString], inherited: Inherited) -> anyhow::Result<Pid> {
     if let Some(life_file) = inherited.life_file {
-        // The guardian and the command both have it until they end.
+        // The guardian and the command both keep the file open until they exit.
         rustix::io::fcntl_setfd(&life_file, FdFlags::empty())?;
         let _ = life_file.into_raw_fd();
     }

@@ -27,8 +27,8 @@
 //! | the guardian is stopped | SIGKILL by `exec`, shortly before the lease runs out |
 //!
 //! If `exec` is killed, the guardian reports that to the cluster when the command is dead. If both
-//! are killed, a witness reports it when the life file of the session is free, which the command
-//! inherits. So others get the lock before the TTL has passed.
+//! are killed, a witness reports it when the life file of the session is unlocked. The command
+//! inherits that file. So others get the lock before the TTL has passed.
 //!
 //! The command has its own process group. SIGTERM and forwarded signals go to the whole group;
 //! SIGKILL goes to everything that the command started, even outside the group ([`descendants`]).
@@ -92,11 +92,11 @@ const INTERRUPTED: u8 = 130;
 const MAX_HOLD_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum time to end the session after the command. If that fails, the session expires.
-const CLOSE_WITHIN: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause between two attempts to acquire the lock of a periodic job while another client holds
 /// it.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Run a command while holding a lock
 ///
@@ -241,8 +241,8 @@ impl Exec {
         let ended = self.run_command(&guard).await?;
         match ended {
             Ended::Exited(code) if !BY_SIGNAL.contains(&code) => {
-                self.release(guard, self.once_per.filter(|_| code == 0))
-                    .await;
+                let period = if code == 0 { self.once_per } else { None };
+                self.release(guard, period).await;
             }
             _ => abandon(&client, guard, &ended).await,
         }
@@ -313,8 +313,8 @@ impl Exec {
             let problem = error.problem().filter(|it| it.code == ErrorCode::Delayed);
             let pause = match problem.and_then(|problem| problem.retry_after_ms) {
                 Some(ms) if ms <= wait_ms => Duration::from_millis(ms),
-                None if error.is_held() && !wait.is_zero() => RETRY.min(wait),
-                None if error.is_temporary() && RETRY < wait => RETRY,
+                None if error.is_held() && !wait.is_zero() => RETRY_PAUSE.min(wait),
+                None if error.is_temporary() && RETRY_PAUSE < wait => RETRY_PAUSE,
                 _ => return Err(error),
             };
             if !(self.quiet && error.is_held()) {
@@ -449,9 +449,10 @@ fn has_run(error: &lockring_client::Error) -> bool {
 /// Ends the lease of a command that was killed. Others get the lock right away, or after the lock
 /// delay.
 async fn abandon(client: &Client, guard: LockGuard, ended: &Ended) {
-    match ended {
-        Ended::LeaseLost => _ = timeout(CLOSE_WITHIN, client.expire_session(guard.session())).await,
-        _ => _ = timeout(CLOSE_WITHIN, client.report_death(guard.session())).await,
+    if matches!(ended, Ended::LeaseLost) {
+        let _ = timeout(CLOSE_TIMEOUT, client.expire_session(guard.session())).await;
+    } else {
+        let _ = timeout(CLOSE_TIMEOUT, client.report_death(guard.session())).await;
     }
     // If that has failed, dropping the guard would release the lock, and skip its delay.
     std::mem::forget(guard);

@@ -29,11 +29,12 @@ pub(super) fn has_job_control() -> bool {
 pub(super) struct Terminal {
     device: File,
     command: Pid,
+    /// Whether the command should be the foreground group.
     is_wanted: bool,
 }
 
 impl Terminal {
-    /// `None` if there is none, as under cron.
+    /// `None` without a controlling terminal, as under cron.
     pub(super) fn open(command: i32) -> Option<Self> {
         let device = File::open("/dev/tty").ok()?;
         // Otherwise, the kernel would stop this process when it takes the terminal back.
@@ -55,14 +56,14 @@ impl Terminal {
         tcgetpgrp(&self.device) == Ok(self.command)
     }
 
-    /// This signal has stopped the command. Returns the signal that it needs now.
+    /// Handles a stop of the command by `signal`. Returns the signal to send to the command.
     pub(super) fn stopped(&mut self, signal: i32) -> Option<Signal> {
         if matches!(signal.try_into(), Ok(SIGTTIN | SIGTTOU)) {
             self.is_wanted = true;
             if self.lend() {
                 return Some(Signal::CONT);
             }
-            // No shell may know this group, so nobody would continue it.
+            // This group may not be a job of a shell. If it stopped, nothing would continue it.
             if getpgrp() != getpid() || !has_job_control() {
                 print::message(
                     "lockring: terminating the command, because it needs the terminal; run it in \
@@ -86,11 +87,15 @@ impl Terminal {
         }
     }
 
-    /// Returns whether the command had the terminal, or a group of it that is dead now.
+    /// Takes the terminal back from the command, or from a process group that no longer exists.
+    /// Returns whether it has done so.
     fn take_back(&self) -> bool {
         let is_lent = tcgetpgrp(&self.device)
             .is_ok_and(|group| group == self.command || killpg(group, None) == Err(Errno::ESRCH));
-        self.is_wanted && is_lent && tcsetpgrp(&self.device, getpgrp()).is_ok()
+        if !self.is_wanted || !is_lent {
+            return false;
+        }
+        tcsetpgrp(&self.device, getpgrp()).is_ok()
     }
 }
 

@@ -6,7 +6,9 @@ export const SLOTS = 16_384;
 const COLOURS = 8;
 
 // Radii. Where slots are moving, their old member has the inner half and their new one the outer.
-const [INNER, MIDDLE, OUTER] = [64, 82, 100];
+const INNER = 64;
+const MIDDLE = 82;
+const OUTER = 100;
 
 /** The class that sets the colour of a member, by its place in the list. */
 export const colour = (at) => at < 0 ? "no-member" : `member-${at % COLOURS}`;

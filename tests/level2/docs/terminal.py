@@ -8,7 +8,8 @@ import subprocess
 SHELL = "env --default-signal PS1=prompt: HISTFILE= LC_ALL=C bash --norc --noediting -ib"
 # The terminal also shows what is typed, so the expected words are not in this text.
 ASK = "sh -c 'printf %s? ask; read word </dev/tty; echo got-$word'"
-CTRL_C, CTRL_Z = "\x03", "\x1a"
+CTRL_C = "\x03"
+CTRL_Z = "\x1a"
 ERASE_LINE = "\x1b[2K"
 
 shell, terminal = pty.fork()

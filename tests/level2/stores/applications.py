@@ -35,7 +35,8 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
-REQUESTS, CONNECTIONS = 8, 2
+REQUESTS = 8
+CONNECTIONS = 2
 OPTIONS = {
     "pool_size": CONNECTIONS,
     "max_overflow": 0,
@@ -69,7 +70,8 @@ def lock(id):
 
 
 def fastapi_app():
-    engine, async_engine = create_engine(URL, **OPTIONS), create_async_engine(ASYNC_URL, **OPTIONS)
+    engine = create_engine(URL, **OPTIONS)
+    async_engine = create_async_engine(ASYNC_URL, **OPTIONS)
     sessions = async_sessionmaker(async_engine, expire_on_commit=False)
     pool_is_empty = threading.Barrier(CONNECTIONS, timeout=TIMEOUT_SECONDS)
 

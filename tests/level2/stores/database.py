@@ -22,7 +22,8 @@ from django.conf import settings
 from lockring import Lease
 
 ROOT = Path(__file__).parents[3]
-KIND, PORT = sys.argv[1], int(sys.argv[2])
+KIND = sys.argv[1]
+PORT = int(sys.argv[2])
 IS_POSTGRESQL = KIND == "postgresql"
 USER, NAME = ("postgres", "postgres") if IS_POSTGRESQL else ("root", "shop")
 CALL = "SELECT" if IS_POSTGRESQL else "CALL"
@@ -77,7 +78,8 @@ def protect(table):
 def lock(fence, *names, mode="exclusive", is_valid=True):
     """What the modules use of a lease."""
     lease = Mock(Lease, is_valid=lambda: is_valid, _hold=Mock(terms=Mock(mode=mode)))
-    lease.name, lease.fences = "invoices/7", dict.fromkeys(names or ["invoices/7"], fence)
+    lease.name = "invoices/7"
+    lease.fences = dict.fromkeys(names or ["invoices/7"], fence)
     return lease
 
 

@@ -54,7 +54,8 @@ class Transactions(Case):
             self.db.run("ROLLBACK")
 
     def test_later_holder_waits_and_sees_the_write(self):
-        alice, bob = self.connect(), self.connect()
+        alice = self.connect()
+        bob = self.connect()
         alice.run("BEGIN", enter("invoices/7", 33), WRITE)
         read = self.start_blocked(lambda: bob.run("BEGIN", enter("invoices/7", 34), READ))
         alice.run("COMMIT")
@@ -97,7 +98,8 @@ class Snapshots(Case):
 
     @only_mariadb
     def test_enter_takes_no_snapshot_before_it_has_all_locks(self):
-        alice, bob = self.connect(), self.connect()
+        alice = self.connect()
+        bob = self.connect()
         alice.run("BEGIN", enter("invoices/7", 33), WRITE)
         bob.run(*begin("REPEATABLE READ"), enter("invoices/1", 34))
         read = self.start_blocked(lambda: bob.run(enter("invoices/7", 34), READ))
@@ -300,7 +302,8 @@ class Pruning(Case):
             bob.run(enter("invoices/7", 34))
 
     def test_earlier_holder_that_enters_during_the_pruning_is_refused(self):
-        alice, pruner = self.connect(), self.connect()
+        alice = self.connect()
+        pruner = self.connect()
         for fence, level in enumerate(LEVELS, 34):
             self.enter_long_ago("invoices/7", fence)
             if IS_POSTGRESQL:

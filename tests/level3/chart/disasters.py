@@ -94,7 +94,8 @@ def install_as_subchart(token):
 
 def restore_in_a_new_namespace():
     """This uninstalls the first release."""
-    kept, token = take("kept"), secrets.token_hex()
+    kept = take("kept")
+    token = secrets.token_hex()
     run(f"cd {WORK}; {line_with('backup --output')}")
     (WORK / "damaged").write_bytes(damaged := secrets.token_bytes(50 << 20))
     enter_namespace("new")

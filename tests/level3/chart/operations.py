@@ -80,7 +80,9 @@ def new_certificate_and_token():
             return tls.getpeercert(binary_form=True)
 
     pods = NODE_PODS + " --output jsonpath={..containerID}"
-    old, old_token, before = served(1), client("billing"), run(pods)
+    old = served(1)
+    old_token = client("billing")
+    before = run(pods)
     documented("delete secret lockring-tls")
     run("""kubectl patch secret lockring-tokens --patch '{"data": {"billing": null}}'""")
     until("the new certificate", lambda: all(served(node) != old for node in (1, 2, 3)))
@@ -119,7 +121,8 @@ def removed_node():
 def upgrade_while_a_node_is_down():
     """The node that is down comes first. It stays down, so the others must not stop."""
     others = "kubectl get pods lockring-2 lockring-3 --output jsonpath={..metadata.uid}"
-    before, image = run(others), "kubectl set image statefulset/lockring lockring="
+    before = run(others)
+    image = "kubectl set image statefulset/lockring lockring="
     with without_gaps(writers=1):
         run("kubectl set image pod/lockring-1 lockring=missing:1")
         run("kubectl wait --for condition=ready=false --timeout 2m pod/lockring-1")

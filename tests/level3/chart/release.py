@@ -110,7 +110,8 @@ def lose_volumes(*nodes):
 @contextlib.contextmanager
 def without_gaps(writers):
     """Measures the longest time without an answer. With no writers, it only reads."""
-    stop, gaps = threading.Event(), []
+    stop = threading.Event()
+    gaps = []
 
     def work(number, locks):
         last = time.monotonic()

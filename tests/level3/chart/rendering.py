@@ -43,7 +43,8 @@ def other_software():
 
 
 def usual_values():
-    labels, annotations = {"team": "a", "app.kubernetes.io/name": "other"}, {"note": "b"}
+    labels = {"team": "a", "app.kubernetes.io/name": "other"}
+    annotations = {"note": "b"}
     values = {
         "fullnameOverride": "locks",
         "image": {"repository": "ours", "tag": "7", "pullPolicy": "Always"},

@@ -125,7 +125,8 @@ def pod_that_runs_but_is_never_ready():
 
 def no_such_image():
     """The admin pod has the same image, so it cannot start either, nor create the new token."""
-    before, admin_pod = good_pods(), "pods --selector app.kubernetes.io/component=admin"
+    before = good_pods()
+    admin_pod = "pods --selector app.kubernetes.io/component=admin"
     with without_gaps(writers=1):
         begin_upgrade("--set 'image.tag=missing,tokens.new.permissions={read}'")
         until("the failure", lambda: "ImagePull" in field(admin_pod, "..waiting.reason"))

@@ -26,7 +26,8 @@ lock = client.lock("counter", ttl=4)
 def increment(seconds):
     """Computes for so long between reading and writing, without letting other greenlets run."""
     with lock:
-        counter, end = Path("counter"), time.monotonic() + seconds
+        counter = Path("counter")
+        end = time.monotonic() + seconds
         count = int(counter.read_text())
         time.sleep(0.01)
         while time.monotonic() < end:

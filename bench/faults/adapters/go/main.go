@@ -178,7 +178,8 @@ func job(database *pgx.Conn, take library, lock int) error {
 		_, err := database.Exec(background, "SELECT step($1)", job)
 		must(err)
 		if !held.isHeld() {
-			value, fencedValue = nil, nil
+			value = nil
+			fencedValue = nil
 			break
 		}
 	}

@@ -45,7 +45,8 @@ func keyOf(r *http.Request) (string, bool) { return strings.CutPrefix(r.URL.Path
 
 func increment(w http.ResponseWriter, r *http.Request) {
 	key, _ := keyOf(r)
-	ctx, fence := r.Context(), lockring.GuardFrom(r.Context()).Epoch()
+	ctx := r.Context()
+	fence := lockring.GuardFrom(r.Context()).Epoch()
 	found, _ := counters.LoadOrStore(key, new(counter))
 	c := found.(*counter)
 	c.Lock()
@@ -74,7 +75,8 @@ func forget(slots lockring.Slots) {
 }
 
 func main() {
-	ctx, address := context.Background(), os.Args[1]
+	ctx := context.Background()
+	address := os.Args[1]
 	terminated, _ := signal.NotifyContext(ctx, syscall.SIGTERM, os.Interrupt)
 	database = must(pgxpool.New(ctx, os.Getenv("DATABASE_URL")))
 	listener := must(net.Listen("tcp", address))

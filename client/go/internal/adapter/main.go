@@ -74,7 +74,8 @@ func main() {
 }
 
 func (c command) run(ctx context.Context) {
-	a, err := answer{"id": c.ID}, error(nil)
+	a := answer{"id": c.ID}
+	var err error
 	switch c.Do {
 	case "lock", "campaign":
 		var fence uint64
@@ -82,7 +83,8 @@ func (c command) run(ctx context.Context) {
 			a["fence"] = fence
 		}
 	case "state":
-		a["valid"], a["fence"] = held(c.Of).Err() == nil, held(c.Of).Fence()
+		a["valid"] = held(c.Of).Err() == nil
+		a["fence"] = held(c.Of).Fence()
 	case "release":
 		err = held(c.Of).Unlock()
 	case "complete":

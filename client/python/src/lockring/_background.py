@@ -36,7 +36,8 @@ _EXIT_WITHIN = 3.0
 _TIMER_MAX = 24 * 3600.0
 # After a timeout, the loop has this long to read what has arrived while it could not run. If it is
 # stopped again meanwhile, it gets this time again.
-_GRACE, _GRACES_MAX = 0.01, 3
+_GRACE = 0.01
+_GRACES_MAX = 3
 
 
 def original(module: str, name: str) -> Any:
@@ -79,7 +80,8 @@ class Notice:
         return self.is_set()
 
     def __await__(self) -> Generator[Any, None, None]:
-        loop, event = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        event = asyncio.Event()
 
         def wake() -> None:
             with suppress(RuntimeError):  # The loop may be closed.
@@ -133,7 +135,7 @@ class _Thread:
     def __init__(self) -> None:
         self.loop: Optional[asyncio.AbstractEventLoop] = None
         self.ready = Notice()
-        #: What continues without its caller.
+        #: The tasks that continue without their callers.
         self.kept: set[asyncio.Task[Any]] = set()
         #: Calls of the logger. A second thread makes them, because a handler can block.
         self.to_log: Any = None
@@ -156,7 +158,7 @@ _threads: dict[int, _Thread] = {}
 
 
 def can_wait() -> bool:
-    """False where the garbage collector can call the client: in its own thread, and after that."""
+    """Whether a destructor may block: not in the client's thread, nor at interpreter shutdown."""
     if sys.is_finalizing():
         return False
     thread = _threads.get(os.getpid())
@@ -188,7 +190,8 @@ def soon(function: Callable[[], object]) -> None:
     thread = _threads.get(os.getpid())
     if thread is None:
         new = _Thread()
-        if (thread := _threads.setdefault(os.getpid(), new)) is new:
+        thread = _threads.setdefault(os.getpid(), new)
+        if thread is new:
             try:
                 start_thread(thread.run)
             except RuntimeError as error:
@@ -243,13 +246,19 @@ def run(coroutine: Awaitable[T]) -> T:
 def create(coroutine: Awaitable[T]) -> "asyncio.Task[T]":
     """Creates a task whose exception may remain unread."""
     task = asyncio.ensure_future(coroutine)
-    task.add_done_callback(lambda task: task.cancelled() or task.exception())
+    task.add_done_callback(_retrieve_exception)
     return task
+
+
+def _retrieve_exception(task: "asyncio.Future[Any]") -> None:
+    if not task.cancelled():
+        task.exception()
 
 
 def keep(coroutine: Awaitable[T]) -> "asyncio.Task[T]":
     """Creates a task that runs to its end, also if the program ends meanwhile."""
-    task, kept = create(coroutine), _threads[os.getpid()].kept
+    task = create(coroutine)
+    kept = _threads[os.getpid()].kept
     kept.add(task)
     task.add_done_callback(kept.discard)
     return task

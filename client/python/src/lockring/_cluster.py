@@ -29,7 +29,8 @@ _WAIT_MAX = 25.0
 _CANNOT_SERVE = {502, 503, 504}
 # The status of the code `limit`. The cluster does not store it with the key of the request.
 _LIMIT = 429
-_PAUSE_MIN, _PAUSE_MAX = 0.02, 1.0
+_PAUSE_MIN = 0.02
+_PAUSE_MAX = 1.0
 # The pause before a request that waits for a lock is repeated. Without it, the client would send
 # too many requests to a node that is stopping, because such a node responds at once.
 _PAUSE_QUEUED = 0.05
@@ -38,7 +39,7 @@ _PAUSE_QUEUED = 0.05
 _SILENCE_MAX = 4.0
 # How often a node at which requests wait must give a sign of life.
 _ALIVE_INTERVAL = 1.0
-# Simultaneous requests that do not wait for a lock. Releases have as many again.
+# Simultaneous requests that do not wait for a lock. Releases have a separate, equal limit.
 _TURNS = 32
 
 
@@ -92,7 +93,8 @@ class Cluster:
         self.preferred = self.nodes[0]
         #: The number of requests that wait for a lock.
         self.waits = 0
-        self._turns, self._release_turns = Turns(_TURNS), Turns(_TURNS)
+        self._turns = Turns(_TURNS)
+        self._release_turns = Turns(_TURNS)
         # When a request has last succeeded.
         self._succeeded = 0.0
         # Why attempts have failed since then, and whether that was logged.
@@ -122,15 +124,17 @@ class Cluster:
         # the cluster had forgotten this key and ran the request again.
         key = {"idempotency-key": uuid.uuid4().hex} if once else {}
         request = Request(method, path, key, "" if body is None else json.dumps(body))
-        self.waits += wait > 0.0
+        if wait > 0.0:
+            self.waits += 1
         try:
             deadline = deadline or Deadline(self.settings, wait, timeout)
             return await self._repeat(request, wait, deadline, on_repeat, on_limit)
         finally:
-            self.waits -= wait > 0.0
+            if wait > 0.0:
+                self.waits -= 1
 
     def served_since(self, begun: float) -> float:
-        """The seconds from then to the last final answer.
+        """The seconds from `begun` to the last final response of the cluster.
 
         A burst of requests is no outage, so this part of a wait for a turn counts for no timeout.
         """
@@ -294,7 +298,8 @@ class Cluster:
             )
         if node.is_foreign or int(generation) < self.settings.generation:
             raise ConnectionError("this node belongs to another cluster than the one before")
-        self.settings.cluster, self.settings.generation = number, int(generation)
+        self.settings.cluster = number
+        self.settings.generation = int(generation)
 
     async def _watch(self, node: Node) -> None:
         """Lets waiting requests fail when their node gives no sign of life.

@@ -16,7 +16,8 @@ class Connection:
         self._url = url
         self._reader = reader
         self._transport = transport
-        self._ends = self._is_chunked = False
+        self._ends = False
+        self._is_chunked = False
 
     def is_open(self) -> bool:
         return not (self._ends or self._reader.at_eof() or self._transport.is_closing())

@@ -31,8 +31,8 @@ _WAITS_MANY = 64
 # If a grant comes later, the client asks again how much of the maximum hold time is left.
 _FRESH_WITHIN = 0.1
 _NOT_FREE = ("held", "wait_timeout", "delayed")
-# An acquisition that has no connection for its wait tries again after a second, and after this time
-# more for each other one.
+# An acquisition that has no connection for its wait retries after a second, plus this time for
+# each other acquisition that has none.
 _POLL_PAUSE = 0.01
 # How often a block whose time is over checks whether the one in front of it has got the lock.
 _GATE_CHECK = 0.05
@@ -92,11 +92,12 @@ class Hold:
         self.terms = terms
         #: Whether the program has given it up. Its session may then serve another acquisition.
         self.has_ended = False
-        # The acquisitions with the same one exclude each other until `abandon`.
+        # The acquisitions with the same gate exclude each other until `abandon`.
         self._gate = gate
         self._is_past_gate = False
-        self._thread, self._task = (os.getpid(), threading.get_ident()), task and id(task)
-        # From the grant on.
+        self._thread = (os.getpid(), threading.get_ident())
+        self._task = task and id(task)
+        # Set when the lock is granted.
         self._session: Optional[Session] = None
         self._acquiring: Optional[asyncio.Task[Any]] = None
         self._releasing: Optional[asyncio.Task[bool]] = None
@@ -186,9 +187,12 @@ class Hold:
             await unless(session.lost, self._take(session, end))
             if not session.check():
                 return False
-            self._session, self.fences = session, session.fences
-            self.lost, self.revoked = session.lost, session.revoked
-            lost, terms = session.lost, self.terms
+            self._session = session
+            self.fences = session.fences
+            self.lost = session.lost
+            self.revoked = session.revoked
+            lost = session.lost
+            terms = self.terms
             lost._add(lambda: log(logging.WARNING, "%s is lost: %s", terms, lost.reason))
             return True
         except Refused as refused:
@@ -198,11 +202,13 @@ class Hold:
             if self._session is None:
                 # No work was done with these leases, so they need no lock delay.
                 session.detach()
-                session.is_reusable &= is_busy
+                if not is_busy:
+                    session.is_reusable = False
                 self.sessions.give_back(session)
 
     async def _take(self, session: Session, end: float) -> None:
-        names, mode = self.terms.names, self.terms.mode
+        names = self.terms.names
+        mode = self.terms.mode
         # This request cannot set a value.
         if len(names) > 1 and not self.terms.value:
             rows = [{"lock": name, "mode": mode} for name in names]
@@ -216,7 +222,8 @@ class Hold:
     async def _take_one(self, session: Session, name: str, end: float) -> dict[str, Any]:
         path = f"{path_of(name)}/acquire"
         body = {"mode": self.terms.mode, "value": self.terms.value}
-        turns, tries_first = _turns_of_waits(), self.sessions.cluster.waits >= _WAITS_MANY
+        turns = _turns_of_waits()
+        tries_first = self.sessions.cluster.waits >= _WAITS_MANY
         while True:
             if tries_first or end <= time.monotonic():
                 with _or_wait(end):
@@ -261,7 +268,9 @@ class Hold:
 
     async def _log_holder(self) -> None:
         """Logs who holds the lock. This shows clients that wait for each other."""
-        for name in self.terms.names if LOGGER.isEnabledFor(logging.INFO) else ():
+        if not LOGGER.isEnabledFor(logging.INFO):
+            return
+        for name in self.terms.names:
             try:
                 lock = (await self.sessions.cluster.call("GET", path_of(name))).body
                 holders = [holder["owner"] or "?" for holder in lock["holders"]]
@@ -288,7 +297,8 @@ class Hold:
             raise LockLost(f"{self.terms} is held by the process that has forked this one")
         if self.has_ended:
             raise self.loss() if self.lost.is_set() else LockLost(f"{self.terms} was released")
-        left, self.has_ended = self.remaining(), True
+        left = self.remaining()
+        self.has_ended = True
         soon(lambda: self._begin_release(left, once_per_ms))
         return Call(self._confirm_release(left)) if can_wait() else None
 

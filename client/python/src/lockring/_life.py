@@ -78,7 +78,8 @@ class LifeFile:
         with suppress(OSError):
             if self._descriptor is None:
                 self._descriptor = self._create(cluster)
-            offset = self._lines[session] = self._free.pop() if self._free else self._end
+            offset = self._free.pop() if self._free else self._end
+            self._lines[session] = offset
             self._end = max(self._end, offset + _LINE_BYTES)
             os.pwrite(self._descriptor, f"{session}\n".encode(), offset)
 
@@ -93,7 +94,8 @@ class LifeFile:
             with suppress(OSError):
                 self._path.unlink()
             os.close(self._descriptor)
-            self._descriptor, self._free = None, []
+            self._descriptor = None
+            self._free = []
 
     def _create(self, cluster: str) -> int:
         self._path = directory() / f"{cluster}-{os.urandom(4).hex()}"

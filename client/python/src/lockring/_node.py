@@ -86,7 +86,8 @@ class Node:
             return self._lookup
         loop = asyncio.get_running_loop()
         lookup = self._lookup = loop.create_future()
-        host, port = self._parts.hostname or "", self._parts.port or (443 if self._tls else 80)
+        host = self._parts.hostname or ""
+        port = self._parts.port or (443 if self._tls else 80)
 
         def run() -> None:
             error = None

@@ -73,7 +73,8 @@ class Renewals:
             await self._attempt(list(self._sessions))
 
     def _tick(self) -> None:
-        self._planned, now = math.inf, boot_time()
+        self._planned = math.inf
+        now = boot_time()
         sessions = [session for session in list(self._sessions) if session.check()]
         if any(session.due <= now for session in sessions):
             due = [session for session in sessions if session.joins <= now]
@@ -89,7 +90,8 @@ class Renewals:
         self.plan(min((session.next_check() for session in sessions), default=math.inf))
 
     async def _attempt(self, sessions: list[Session]) -> None:
-        node, begun = self._cluster.preferred, boot_time()
+        node = self._cluster.preferred
+        begun = boot_time()
         patience = min(ANSWER_WITHIN, *(session.terms.ttl / 6 for session in sessions))
         request = create(self._renew(node, sessions))
         try:
@@ -123,10 +125,12 @@ class Renewals:
         self._plan_for(sessions)
 
     def _retry(self, sessions: list[Session], why: str) -> None:
-        now, sessions = boot_time(), [session for session in sessions if not session.has_ended()]
+        now = boot_time()
+        sessions = [session for session in sessions if not session.has_ended()]
         for session in sessions:
             # Some errors come back at once, so the next attempt follows after a pause.
-            session.joins, session.due = now, now + min(session.terms.ttl / 24, _PAUSE_MAX)
+            session.joins = now
+            session.due = now + min(session.terms.ttl / 24, _PAUSE_MAX)
         self._plan_for(sessions)
         self._cluster.settings.refresh_token()
         if sessions and not self._is_failing:

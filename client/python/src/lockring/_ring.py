@@ -119,7 +119,8 @@ class Member:
         self._dirty: set[int] = set()
         #: The requests in progress for each slot.
         self._requests: dict[int, set[Slot]] = {}
-        self._drains = self._has_left = False
+        self._drains = False
+        self._has_left = False
         #: Since when the table shows this member as stalled.
         self._stalled_since: Optional[float] = None
         #: The epoch of the first table with this member and its session.
@@ -220,7 +221,8 @@ class Member:
 
     def _announce_change(self) -> None:
         self._changed.notify_all()
-        change, self._next_change = self._next_change, Notice()
+        change = self._next_change
+        self._next_change = Notice()
         change._set()
 
     def _warn_requests(self) -> None:
@@ -228,7 +230,8 @@ class Member:
         for slot, requests in self._requests.items():
             if not self._accepts(slot):
                 for request in requests:
-                    request._has_ended |= not self._serves(slot)
+                    if not self._serves(slot):
+                        request._has_ended = True
                     request._warn()
 
     def _join(self) -> Session:
@@ -343,7 +346,8 @@ class Member:
             self._open.clear()
             self._warn_requests()
             self._changed.wait_for(lambda: not self._requests or self._has_left)
-            lost, self._held = self._held, {}
+            lost = self._held
+            self._held = {}
         if lost:
             self._call(self._lose, lost)
         # The cluster may still have the session. It would then keep the name of this member.
@@ -383,7 +387,8 @@ class Member:
                     continue
                 if row["state"] == "draining":
                     # This member or an operator has started the drain.
-                    self._drains = is_draining = True
+                    self._drains = True
+                    is_draining = True
                 due = self._update(released)
                 confirms = row.get("loading") and not due.take_over
                 if not (any(due) or confirms):

@@ -19,7 +19,7 @@ _DRIFT = 0.01
 # How long the client tries to close a session, in seconds. This can be longer than the TTL, because
 # the cluster does not count the time of an outage.
 _CLOSE_WITHIN = 3600.0
-# The most leases that the response to that lists.
+# The most leases that the response to closing a session lists.
 _LISTED_MAX = 100
 
 
@@ -69,7 +69,7 @@ class Session:
         self.revoked = Notice()
         #: The leases that the client knows, by the names of their locks.
         self.fences: dict[str, int] = {}
-        # Those without a known lease: its grant has not arrived yet, or it had an earlier holder.
+        # Revocations of unknown leases: the grant is still in flight, or was for an earlier holder.
         self._revocations: list[tuple[float, dict[str, Any]]] = []
         # An end that renewals do not move, and its reason.
         self._limit = (math.inf, "")
@@ -81,7 +81,8 @@ class Session:
             # The earlier attempt could still arrive, during the next acquisition.
             self.is_reusable = False
 
-        call, fields = self._sessions.cluster.call, {**body, "session": self.id}
+        call = self._sessions.cluster.call
+        fields = {**body, "session": self.id}
         return await call("POST", path, fields, once=True, on_repeat=on_repeat, **times)
 
     def add(self, fences: dict[str, int]) -> None:
@@ -91,7 +92,8 @@ class Session:
 
     def remaining(self) -> float:
         """Seconds for which the session certainly exists, even without another renewal."""
-        expires, now = self._expires, boot_time()
+        expires = self._expires
+        now = boot_time()
         # Once anyone has seen the end, no answer that is being read right now may undo it.
         if expires <= now and not self._returns:
             self._has_lapsed = True
@@ -160,7 +162,8 @@ class Session:
 
     async def _delete(self, query: str) -> bool:
         try:
-            path, call = f"/v1/sessions/{self.id}{query}", self._sessions.cluster.call
+            path = f"/v1/sessions/{self.id}{query}"
+            call = self._sessions.cluster.call
             body = (await call("DELETE", path, once=True, timeout=_CLOSE_WITHIN)).body
             return body["replayed"] or len(body["released"]) >= min(len(self.fences), _LISTED_MAX)
         except Refused as refused:
@@ -174,7 +177,8 @@ class Session:
     def _extend(self, sent: float, left_ms: float) -> None:
         self._expires = _end(sent, left_ms)
         self.renewed = sent
-        self.joins, self.due = sent + left_ms / 6000, sent + left_ms / 3000
+        self.joins = sent + left_ms / 6000
+        self.due = sent + left_ms / 3000
         if boot_time() > self.joins:
             # The next answer will probably take as long, so there is no time for a pause.
             self.due = self.joins

@@ -34,12 +34,12 @@ class Sessions:
         self.cluster = Cluster(settings)
         self.renewals = Renewals(self.cluster)
         self.closed = Notice()
-        # Those that the cluster may still have.
+        # The sessions that the cluster may still have.
         self._open: set[Session] = set()
         # Those without a holder, and the timers that close them.
         self._idle: dict[SessionTerms, dict[Session, asyncio.TimerHandle]] = {}
         self._life = LifeFile()
-        self._look: Optional[asyncio.Task[None]] = None
+        self._reporting: Optional[asyncio.Task[None]] = None
 
     def check_open(self) -> None:
         if self.closed.is_set():
@@ -73,8 +73,9 @@ class Sessions:
         self._life.add(self.cluster.settings.cluster, session.id)
         try:
             # So a program that starts again after a crash gets its own old locks.
-            self._look = self._look or create(self._report_deaths())
-            await ends_within(min(_PREPARES_WITHIN, ttl / 4), self._look)
+            if self._reporting is None:
+                self._reporting = create(self._report_deaths())
+            await ends_within(min(_PREPARES_WITHIN, ttl / 4), self._reporting)
             await self.renewals.connect(min(_PREPARES_WITHIN, ttl / 4))
             self.check_open()
         except BaseException:

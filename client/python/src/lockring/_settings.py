@@ -32,7 +32,8 @@ class Settings:
         #: How long a request is repeated, unless the caller says otherwise.
         self.timeout = timeout
         #: The cluster that has answered first, and its newest generation.
-        self.cluster, self.generation = "", 0
+        self.cluster = ""
+        self.generation = 0
         self.tls: Optional[ssl.SSLContext] = None
         if any(url.startswith("https") for url in self.urls):
             self.tls = ssl.create_default_context(cafile=cafile)

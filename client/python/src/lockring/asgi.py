@@ -233,11 +233,13 @@ class _Request:
         self._receive = receive
         self._send = send
         self._unread: list[Message] = []
-        self._has_started = self._has_ended = False
+        self._has_started = False
+        self._has_ended = False
 
     async def read(self, bytes_max: int) -> bool:
         """Reads the body. Returns `False` if it is too large, or the client has gone."""
-        body, has_more = bytearray(), True
+        body = bytearray()
+        has_more = True
         while has_more:
             message = await self._receive()
             if message["type"].endswith(".disconnect"):
@@ -300,7 +302,8 @@ class _Request:
 
     def head_for(self, address: str, session: str) -> h11.Request:
         """The head with which this request is forwarded."""
-        scope, original = self.scope, self.scope["headers"]
+        scope = self.scope
+        original = scope["headers"]
         headers = _end_to_end(original, b"content-length", b"expect", b"x-forwarded-for")
         if not _values(headers, b"host"):
             headers.append((b"host", address.split("://")[-1].rstrip("/").encode()))

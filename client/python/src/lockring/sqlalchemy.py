@@ -109,7 +109,9 @@ class fenced:
             else:
                 self._enter(connection)
         # The transaction of the first `enter`, and what has happened to it.
-        self._first, self._is_committed, self._has_failed = self._entered, not is_open, False
+        self._first = self._entered
+        self._is_committed = not is_open
+        self._has_failed = False
         self._target = target
         self._follow(connection)
         if is_session:
@@ -238,5 +240,6 @@ def _after_error(context: Any) -> None:
         # The rollback of a savepoint fails if its whole transaction was rolled back.
         is_end = (context.statement or "ROLLBACK").startswith("ROLLBACK")
         if is_end or not connection.in_nested_transaction():
-            block._has_failed |= connection.get_transaction() is block._first
+            if connection.get_transaction() is block._first:
+                block._has_failed = True
             block._entered = None

@@ -55,7 +55,8 @@ class Node:
         A holder in this process knows of its loss when this returns. One in another process learns
         of it at its next renewal.
         """
-        call, body = self.client._sessions().cluster.call, {"reason": "taken away by a test"}
+        call = self.client._sessions().cluster.call
+        body = {"reason": "taken away by a test"}
         if not run(call("POST", f"{path_of(name)}/break", body, once=True)).body["leases"]:
             raise Error(f"the lock {name!r} is not held")
         run(renew_all())

@@ -42,14 +42,22 @@ export class Forwarder {
   ): Promise<boolean> {
     const address = to.addresses.http!.replace(/^(?!https?:\/\/)/, "http://");
     if (!URL.canParse(address)) return false;
-    const [url, { method, url: path }] = [new URL(address), response.req];
+    const url = new URL(address);
+    const { method, url: path } = response.req;
     const isSecure = url.protocol === "https:";
-    const [{ request }, agent] = isSecure ? [https, this.#secure] : [http, this.#plain];
+    const { request } = isSecure ? https : http;
+    const agent = isSecure ? this.#secure : this.#plain;
     const headers = headersOf(response.req, body, url, to);
     const sent = request(url, { method, path, headers, agent });
-    let [wasConnected, isLate] = [false, false];
-    const stopConnecting = startTimeout(CONNECT_MS, () => wasConnected || sent.destroy());
-    const stopWaiting = startTimeout(this.#timeoutMs, () => (isLate = true) && sent.destroy());
+    let wasConnected = false;
+    let isLate = false;
+    const stopConnecting = startTimeout(CONNECT_MS, () => {
+      if (!wasConnected) sent.destroy();
+    });
+    const stopWaiting = startTimeout(this.#timeoutMs, () => {
+      isLate = true;
+      sent.destroy();
+    });
     sent.on("socket", (socket) => {
       if (sent.reusedSocket) wasConnected = true;
       else socket.once(isSecure ? "secureConnect" : "connect", () => (wasConnected = true));
@@ -77,14 +85,16 @@ export class Forwarder {
 }
 
 function relay(head: IncomingMessage, response: ServerResponse): void {
-  const [headers, length] = [endToEnd(head, ["content-length"]), head.headers["content-length"]];
+  const headers = endToEnd(head, ["content-length"]);
+  const length = head.headers["content-length"];
   // After this header, Node.js rejects a `Content-Disposition` that is not ASCII (issue 50213).
   if (length !== undefined) headers.push("Content-Length", length);
   try {
     // `flushHeaders` would encode them as UTF-8.
     response.writeHead(head.statusCode!, headers).write("", "latin1");
   } catch {
-    return void response.destroy();
+    response.destroy();
+    return;
   }
   // After an error, this has aborted both connections.
   pipeline(head, response, () => undefined);

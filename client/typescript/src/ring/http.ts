@@ -74,7 +74,10 @@ export function shard(
   return (request, response) =>
     router.route(response, async (guard) => {
       preventRefusal(response);
-      if (!guard) return void (await handler(request, response));
+      if (!guard) {
+        await handler(request, response);
+        return;
+      }
       const ended = new Promise<void>((resolve) => beforeEachCall(response, "end", resolve));
       const grace = new Grace(guard, response, options);
       try {
@@ -191,7 +194,10 @@ class Router {
     const fail = (error: unknown): void => {
       this.#keeper.view.context.warn(`a request has failed: ${inspect(error)}`);
       if (response.writableEnded) return;
-      if (response.headersSent || !response.socket) return void response.req.socket.destroy();
+      if (response.headersSent || !response.socket) {
+        response.req.socket.destroy();
+        return;
+      }
       // What the handler has set may be the cause of its error.
       for (const name of response.getHeaderNames()) response.removeHeader(name);
       response.statusMessage = "";

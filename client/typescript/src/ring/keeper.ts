@@ -117,7 +117,9 @@ export class Keeper {
   };
 
   #step(): void {
-    const [term, { session }, { table }] = [this.#term, this.#term, this.view];
+    const term = this.#term;
+    const { session } = term;
+    const { table } = this.view;
     const row = table.members.get(this.name);
     const isListed = row?.session === session.short && row.state !== "lost";
     const isOnRing = isListed && !session.ended.aborted;
@@ -138,7 +140,8 @@ export class Keeper {
   }
 
   #stepOnRing(term: Term, table: Table, row: MemberInfo): void {
-    const [{ session }, { epoch }] = [term, table];
+    const { session } = term;
+    const { epoch } = table;
     const due = this.#slots.update(table, this.name, session);
     for (const call of due.calls) void this.#call(call);
     for (const action of ["take", "release"] as const) {
@@ -224,7 +227,9 @@ export class Keeper {
   /** Joins with a new session, and with another one if that ends first. */
   async #join(signals: Signals): Promise<MemberSession> {
     const { addresses, weight, ttlMs = 10_000 } = this.#options;
-    for (let session, hasWarned = false; ; ) {
+    let session: MemberSession | undefined;
+    let hasWarned = false;
+    for (;;) {
       try {
         session ??= await MemberSession.open(this.view.context, this.name, ttlMs, signals);
         await this.#change(session, "PUT", "", { addresses, weight }, signals);

@@ -64,8 +64,10 @@ export function peekBody(request: IncomingMessage, bytesMax: number): Promise<Bu
     };
     const read = (): void => {
       while (request.readableLength > 0) {
-        parts.push(request.read());
-        if ((bytes += parts.at(-1)!.length) > bytesMax) return finish();
+        const part: Buffer = request.read();
+        parts.push(part);
+        bytes += part.length;
+        if (bytes > bytesMax) return finish();
       }
       if (request.complete) finish(Buffer.concat(parts));
     };

@@ -72,7 +72,10 @@ export class MemberSession implements Renewable {
 
   onRenewal({ cause, expires_in_ms }: Renewal, sentAt: number): void {
     if (this.ended.aborted) return;
-    if (cause) return void this.abandon(new LockLostError(`the session has ended: ${cause}`));
+    if (cause) {
+      void this.abandon(new LockLostError(`the session has ended: ${cause}`));
+      return;
+    }
     const wasValid = this.isValid;
     this.#expiresAt = Math.max(this.#expiresAt, endOf(sentAt, expires_in_ms));
     if (!wasValid) this.onChange();
@@ -80,7 +83,8 @@ export class MemberSession implements Renewable {
 
   /** Ends the session, so that other members get the slots at once. This never fails. */
   abandon(reason: unknown): Promise<void> {
-    return (this.#closed ??= this.#close(reason));
+    this.#closed ??= this.#close(reason);
+    return this.#closed;
   }
 
   async #close(reason: unknown): Promise<void> {

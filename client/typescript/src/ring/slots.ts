@@ -93,7 +93,8 @@ export class OwnedSlots {
     if (slot.phase !== "open" || !slot.session?.isValid) return undefined;
     const guard = new Guard(number, slot.epoch, slot.session, () => {
       this.#guards.delete(guard);
-      if (--slot.requests === 0 && slot.phase === "closed") onUnused();
+      slot.requests--;
+      if (slot.requests === 0 && slot.phase === "closed") onUnused();
     });
     slot.requests++;
     this.#guards.add(guard);
@@ -117,13 +118,16 @@ export class OwnedSlots {
     const calls = new Map<string, SlotCall>();
     const call = (callback: SlotCall["callback"], number: number): void => {
       const slot = this.#slots[number];
-      const [session, epoch, id] = [slot.session!, slot.epoch, `${callback} ${slot.epoch}`];
+      const session = slot.session!;
+      const epoch = slot.epoch;
+      const id = `${callback} ${slot.epoch}`;
       if (!calls.has(id)) calls.set(id, { callback, session, epoch, before: new Map() });
       calls.get(id)!.before.set(number, slot.before);
       slot.phase = "calling";
     };
     this.#slots.forEach((slot, number) => {
-      const [epoch, server] = [table.epochs[number], table.server(number)];
+      const epoch = table.epochs[number];
+      const server = table.server(number);
       const isOwner = current !== undefined && table.owners[number] === member;
       const isServer = current !== undefined && server === member;
       const isTaken = isServer && slot.released !== epoch;
@@ -138,7 +142,8 @@ export class OwnedSlots {
       if (slot.phase !== "absent") return;
       if (isTaken) {
         // Also if the slot is already moving on: its data may have been sent here.
-        [slot.session, slot.epoch] = [current, epoch];
+        slot.session = current;
+        slot.epoch = epoch;
         return call("takeOver", number);
       }
       if (slot.isRequested) return;
@@ -146,7 +151,8 @@ export class OwnedSlots {
         slot.isRequested = true;
         due.release.push(number);
       } else if (isOwner && (isServer || server === null)) {
-        [slot.isRequested, slot.before] = [true, epoch];
+        slot.isRequested = true;
+        slot.before = epoch;
         due.take.push(number);
       }
     });

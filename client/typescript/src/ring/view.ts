@@ -23,7 +23,10 @@ export class Changes {
   /** Waits for the next change, or at most for `ms`. */
   async next(signals: Signals, ms?: number): Promise<void> {
     let listener!: () => void;
-    const changed = new Promise<void>((resolve) => this.listeners.add((listener = resolve)));
+    const changed = new Promise<void>((resolve) => {
+      listener = resolve;
+      this.listeners.add(listener);
+    });
     const over = ms === undefined ? abortable(changed, signals) : pause(ms, signals, changed);
     await over.finally(() => this.listeners.delete(listener));
   }
@@ -62,7 +65,8 @@ export class View {
 
   async #follow(cluster: Cluster): Promise<never> {
     for (let pauseMs = PAUSE_MS_MIN; ; ) {
-      const [node, before] = [cluster.preferred, this.table];
+      const node = cluster.preferred;
+      const before = this.table;
       const failure = await cluster.send(node, this.#stream(), SILENCE_MS_MAX).catch((it) => it);
       const isNew = pauseMs < PAUSE_MS_MAX;
       pauseMs = this.table === before ? Math.min(2 * pauseMs, PAUSE_MS_MAX) : PAUSE_MS_MIN;

@@ -93,7 +93,8 @@ func check(take library) error {
 }
 
 func main() {
-	label, ports := os.Args[1], os.Args[3:]
+	label := os.Args[1]
+	ports := os.Args[3:]
 	contenders, _ := strconv.Atoi(os.Args[2])
 	var nodes []string
 	for _, port := range ports {

@@ -209,7 +209,8 @@ final class Acquisition {
       sessions.discard(session);
     }
     isReused = false;
-    if (++restarts > RESTARTS_MAX) {
+    restarts++;
+    if (restarts > RESTARTS_MAX) {
       String message =
           "the lease of %s keeps ending before it can be used: %s".formatted(request, reason);
       if (left() == 0) {

@@ -150,7 +150,7 @@ final class Call {
     if (error == null && answer.status() == 202) {
       failures.clear();
       retries = 0;
-      // A node that is stopping answers so at once, so this needs a pause, too.
+      // A node that is stopping returns 202 at once, so this needs a pause, too.
       Threads.after(backoff(0), this::send);
     } else if (error == null || (error instanceof RefusedException e && !e.isTemporary())) {
       cluster.served();
@@ -173,7 +173,9 @@ final class Call {
     if (retries > cluster.nodes.size() && Clock.now() - begun > PATIENCE) {
       cluster.warnOncePerOutage("trying again: " + explain());
     }
-    Threads.after(backoff(retries++), this::send);
+    long pause = backoff(retries);
+    retries++;
+    Threads.after(pause, this::send);
   }
 
   private String explain() {

@@ -44,7 +44,7 @@ final class Renewer {
     int[] leases = sessions.stream().mapToInt(it -> it.fences().size()).toArray();
     var node = cluster.pick();
     long sent = Clock.now();
-    // After the timeout, which first chooses another node, and then corrects this time.
+    // Later than the timeout, whose handler must choose another node before it sets the real time.
     sessions.forEach(it -> it.nextRenewal = sent + 2 * timeout);
     var inTime =
         node.renewals

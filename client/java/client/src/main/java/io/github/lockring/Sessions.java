@@ -33,7 +33,7 @@ final class Sessions {
   private final String owner;
   private final Renewer renewer;
 
-  /** At the quota, these are all taken. The sessions that fill it must still get their locks. */
+  /** Separate turns, so that opens that retry at the session quota do not block acquires. */
   private final Turns openTurns = new Turns(32);
 
   /** Also has the sessions that are idle, or are being closed. */
