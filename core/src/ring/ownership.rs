@@ -25,7 +25,7 @@
 //! slow request delays only its own slot. A member gets further slots only after it has *confirmed*
 //! that it serves the last ones, so a faulty member does little harm. If the ring waits for a
 //! member for too long, the member is *stalled*, and others get the slots that it does not have
-//! yet. The last member has nobody to hand over to, so it gives up all its slots at once.
+//! yet.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -166,9 +166,7 @@ impl Ring {
             let server = servers[slot].filter(|server| self.members[server].is_alive());
             let can_move = !loading.contains(&planned);
             if server == Some(*owner) {
-                if planned == NO_MEMBER {
-                    *owner = NO_MEMBER;
-                } else if can_move {
+                if can_move {
                     pending.entry(*owner).or_default().push(slot);
                 }
             } else if !(self.members.get(owner)).is_some_and(|it| takes_before_move(it, planned)) {
