@@ -4,6 +4,7 @@ import os
 import pty
 import select
 import subprocess
+import time
 
 SHELL = "env --default-signal PS1=prompt: HISTFILE= LC_ALL=C bash --norc --noediting -ib"
 # The terminal also shows what is typed, so the expected words are not in this text.
@@ -21,10 +22,12 @@ screen = ""
 def press(keys, *expected):
     global screen
     os.write(terminal, keys.encode())
+    deadline = time.monotonic() + 60
     for text in expected:
         while text not in screen:
-            assert select.select([terminal], [], [], 60)[0], f"no {text!r} after {keys!r}: {screen}"
-            screen += os.read(terminal, 4096).decode(errors="replace")
+            assert time.monotonic() < deadline, f"no {text!r} after {keys!r}: {screen}"
+            if select.select([terminal], [], [], 1)[0]:
+                screen += os.read(terminal, 4096).decode(errors="replace")
         screen = screen.partition(text)[2]
 
 
