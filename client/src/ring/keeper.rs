@@ -423,15 +423,13 @@ where
 /// and has released all its slots. The table alone cannot tell: a lost member leaves it, too.
 async fn find_out_if_drained(client: Client, session: Arc<Heartbeat>) -> Done {
     loop {
-        match client.get_session(session.id).await {
-            Ok(_) => return Done::Drained,
-            Err(error) if error.is_temporary() => sleep(PAUSE).await,
-            Err(error) => {
-                if let Some(cause) = error.session_lost() {
-                    let _ = session.gone.set(cause);
-                }
-                return Done::Nothing;
-            }
+        let Err(error) = client.get_session(session.id).await else {
+            return Done::Drained;
+        };
+        if let Some(cause) = error.session_lost() {
+            let _ = session.gone.set(cause);
+            return Done::Nothing;
         }
+        sleep(PAUSE).await;
     }
 }
