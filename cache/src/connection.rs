@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use lockring_resp::{Parser, Replies, Step as Parsed};
+use lockring_resp::{Parser, Proto, Replies, Step as Parsed};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -117,8 +117,8 @@ impl Connection {
         }
     }
 
-    /// Takes the requests that have arrived.
-    fn batch(&mut self) -> (Vec<Step>, Next) {
+    /// Takes the requests that have arrived, each with the protocol version for its reply.
+    fn batch(&mut self) -> (Vec<(Step, Proto)>, Next) {
         let mut steps = Vec::new();
         let mut bytes = 0;
         let mut args_total = 0;
@@ -154,7 +154,7 @@ impl Connection {
                 _ => None,
             };
             if !matches!(step, Step::Peer(_) | Step::Close(Reply::Null)) {
-                steps.push(step);
+                steps.push((step, self.session.proto));
             }
             if let Some(next) = next {
                 break next;
@@ -166,10 +166,10 @@ impl Connection {
     }
 
     /// Runs the requests together, and sends the replies, in several pieces if they are large.
-    async fn answer(&mut self, steps: Vec<Step>) -> io::Result<()> {
+    async fn answer(&mut self, steps: Vec<(Step, Proto)>) -> io::Result<()> {
         let mut part_counts = Vec::new();
         let mut all = Vec::new();
-        for (number, step) in (1..).zip(&steps) {
+        for (number, (step, _)) in (1..).zip(&steps) {
             let parts = step.parts(number);
             part_counts.push(parts.len());
             all.extend(parts);
@@ -179,9 +179,9 @@ impl Connection {
         while let Some((parts, _)) = steps.peek() {
             self.node.run(&mut batch, *parts).await;
             let mut out = Vec::new();
-            while let Some((_, step)) = steps.next_if(|(parts, _)| batch.has(*parts)) {
+            while let Some((_, (step, proto))) = steps.next_if(|(parts, _)| batch.has(*parts)) {
                 let reply = step.reply(&mut batch);
-                reply.write(&mut Replies::new(&mut out, self.session.proto));
+                reply.write(&mut Replies::new(&mut out, proto));
             }
             self.write(&out).await?;
         }

@@ -268,7 +268,8 @@ impl Store {
     }
 
     /// Sets when an existing key expires.
-    pub(crate) fn expire(&mut self, key: &[u8], expires: u64) {
+    pub(crate) fn expire(&mut self, slot: u16, key: &[u8], expires: u64) {
+        self.note_change(slot);
         if let Some(mut entry) = self.cache.get_mut(key) {
             entry.expires = expires;
         }
@@ -403,6 +404,15 @@ mod tests {
         assert_eq!(store.stats.evictions, 0);
         assert_eq!(store.remove(3, b"k", 0).map(|value| value.len()), Some(99));
         assert_eq!((store.len(), store.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn new_expiry_makes_earlier_writes_late() {
+        let mut store = Store::new(1 << 20, 0);
+        store.put(5, b"k", "v".into(), NEVER).unwrap();
+        store.clock = 7;
+        store.expire(5, b"k", 100);
+        assert_eq!(store.changed_at(5), 7);
     }
 
     #[test]

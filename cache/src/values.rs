@@ -50,7 +50,7 @@ impl Runner<'_> {
                 self.store.remove(slot, &key, self.now);
                 bulk(old)
             }
-            b"getex" => return self.getex(&key, args),
+            b"getex" => return self.getex(slot, &key, args),
             b"append" => {
                 let (old, expires) = self.old(&key);
                 let value = [&*old, &*args[2]].concat();
@@ -80,7 +80,7 @@ impl Runner<'_> {
                 let expires = self.store.peek(&key, self.now).map(|(_, expires)| expires);
                 let has_expiry = expires.is_some_and(|expires| expires != NEVER);
                 if has_expiry {
-                    self.store.expire(&key, NEVER);
+                    self.store.expire(slot, &key, NEVER);
                 }
                 Reply::Integer(has_expiry.into())
             }
@@ -149,12 +149,12 @@ impl Runner<'_> {
         Ok(reply)
     }
 
-    fn getex(&mut self, key: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
+    fn getex(&mut self, slot: u16, key: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
         let options = Options::parse(&args[2..], &[b"persist"])?;
         let value = self.store.get(key, self.now);
         if value.is_some() && !options.expiry.is_empty() {
             let expires = self.expiry("getex", &options.expiry, options.number, 1)?;
-            self.store.expire(key, expires);
+            self.store.expire(slot, key, expires);
         }
         Ok(bulk(value))
     }
@@ -209,7 +209,7 @@ impl Runner<'_> {
         if is_changed && expires <= self.now {
             self.store.remove(slot, &args[1], self.now);
         } else if is_changed {
-            self.store.expire(&args[1], expires);
+            self.store.expire(slot, &args[1], expires);
         }
         Ok(Reply::Integer(is_changed.into()))
     }

@@ -2,9 +2,11 @@
 
 use lockring_client::Client;
 use redis::AsyncTypedCommands;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
-use crate::support::cache::connect;
 use crate::support::cache::dev::Dev;
+use crate::support::cache::{Setup, connect};
 
 #[tokio::test]
 async fn redis_rs_works() {
@@ -23,6 +25,17 @@ async fn redis_rs_works() {
     let replies: (usize, String) = transaction.query_async(&mut other).await.unwrap();
     assert_eq!(replies, (5, "5".to_owned()));
     assert_eq!(one.del(&keys).await.unwrap(), 200);
+}
+
+#[tokio::test]
+async fn hello_does_not_change_earlier_replies_of_its_pipeline() {
+    let setup = Setup::new().await;
+    let nodes = setup.start(&["a"], &[]).await;
+    let mut stream = TcpStream::connect(&nodes[0].address).await.unwrap();
+    stream.write_all(b"GET a\r\nHELLO 3\r\n").await.unwrap();
+    let mut replies = [0; 6];
+    stream.read_exact(&mut replies).await.unwrap();
+    assert_eq!(&replies, b"$-1\r\n%");
 }
 
 /// Writes the same value to many keys in transactions, in the middle of a long pipeline, while
