@@ -60,8 +60,9 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 /// The service finds the [`SlotGuard`] of a request in its extensions, as an `Arc<SlotGuard>`. If
 /// these contain a [`SocketAddr`], that is added to `X-Forwarded-For`.
 ///
-/// An upgraded connection, such as a WebSocket, counts as a request until the service drops it. The
-/// layer can close it, but cannot cancel a task that the service has spawned for it.
+/// An upgraded connection, such as a WebSocket, counts as a request until the service drops it, or
+/// a write to the client fails. The layer can close it, but cannot cancel a task that the service
+/// has spawned for it.
 ///
 /// Members see the credentials of the requests that they forward.
 #[derive(Clone, Debug)]
