@@ -11,6 +11,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -22,6 +23,8 @@ const (
 	forwardedHeader = "Lockring-Forwarded"
 	heldMax         = 1024
 	heldCheckEvery  = 100 * time.Millisecond
+	// How long an aborted response waits for a client that does not read.
+	lastWriteTimeout = time.Second
 )
 
 // HandlerConfig has the settings of [Member.Handler]. Only Key is necessary.
@@ -36,7 +39,7 @@ type HandlerConfig struct {
 	// ForwardTimeout is how long another member may take to begin its response. Default: 30 s.
 	ForwardTimeout time.Duration
 	// Grace is how long a request can continue after its slot has begun to move. Then its context
-	// is cancelled, and its connection is aborted. A lost slot has no grace. Default: 5 s.
+	// is cancelled, and its writes fail. A lost slot has no grace. Default: 5 s.
 	Grace time.Duration
 	// TLS is for members with an https address.
 	TLS *tls.Config
@@ -47,7 +50,8 @@ type HandlerConfig struct {
 //
 // A request is never repeated if it may have run. The status 503 says that it has not run; after
 // 502 or 504, that is unknown. WebSockets are not forwarded: another member answers with 421, and
-// the address of the owner in the header Lockring-Owner. next must not return while it uses one.
+// the address of the owner in the header Lockring-Owner. A hijacked connection counts as a request
+// until it is closed, also after next has returned.
 //
 // A middleware around the handler that wraps the [http.ResponseWriter] must offer Unwrap. Otherwise
 // a blocked write cannot be aborted, and a client that does not read makes the member stall.
@@ -184,7 +188,8 @@ func (h *handler) hold(ctx context.Context, table *Table, changed <-chan struct{
 }
 
 func (h *handler) serve(w http.ResponseWriter, r *keyedRequest, guard *Guard) {
-	defer guard.Release()
+	guard.isBorrowed = true
+	defer guard.release()
 	ctx, cancel := context.WithCancelCause(context.WithValue(r.Context(), guardKey{}, guard))
 	defer cancel(nil)
 	response := &guardedResponse{ResponseWriter: w, guard: guard}
@@ -208,8 +213,10 @@ func (h *handler) serve(w http.ResponseWriter, r *keyedRequest, guard *Guard) {
 	request := r.WithContext(ctx)
 	request.Body = io.NopCloser(bytes.NewReader(r.body))
 	h.next.ServeHTTP(response, request)
-	response.begin()
-	if wasAborted := response.finish(); wasAborted {
+	cancel(nil)
+	if response.hijacked != nil {
+		<-response.hijacked.closed
+	} else if response.begin() != nil && response.hasBegun {
 		panic(http.ErrAbortHandler)
 	}
 }
@@ -238,34 +245,42 @@ func refuse(w http.ResponseWriter) {
 
 var errResponseTooLate = fmt.Errorf("lockring: the response was not sent: %w", ErrMoved)
 
-// A guardedResponse sends nothing when its guard is not valid. Each write checks that, because
+// A guardedResponse accepts no write when its guard is not valid. Each write checks that, because
 // timers are late after a pause of the process.
 type guardedResponse struct {
 	http.ResponseWriter
-	guard    *Guard // nil for a request without a key
-	hasBegun bool
+	guard *Guard // nil for a request without a key
 
-	mu                    sync.Mutex
-	hijacked              net.Conn
-	isAborted, isFinished bool
+	mu         sync.Mutex
+	hijacked   *guardedConn
+	hasBegun   bool
+	isAborted  bool
+	isFinished bool
 }
 
 // begin fails if the handler must not respond.
 func (g *guardedResponse) begin() error {
+	if g.isLost() {
+		g.abort()
+		return errResponseTooLate
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.isAborted {
+		return errResponseTooLate
+	}
 	if !g.hasBegun {
 		g.hasBegun = true
 		g.Header().Del(forwardedHeader)
 	}
-	if g.guard != nil && !g.guard.Valid() {
-		g.abort()
-		return errResponseTooLate
-	}
 	return nil
 }
 
+func (g *guardedResponse) isLost() bool { return g.guard != nil && !g.guard.Valid() }
+
 func (g *guardedResponse) WriteHeader(status int) {
 	isInterim := status < http.StatusOK && status != http.StatusSwitchingProtocols
-	if isInterim || g.begin() == nil {
+	if (isInterim && !g.isLost()) || g.begin() == nil {
 		g.ResponseWriter.WriteHeader(status)
 	}
 }
@@ -299,10 +314,9 @@ func (g *guardedResponse) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	if err != nil || g.guard == nil {
 		return connection, buffers, err
 	}
-	g.hijacked = connection
-	guarded := guardedConn{connection, g}
-	buffers.Writer.Reset(guarded)
-	return guarded, buffers, nil
+	g.hijacked = &guardedConn{Conn: connection, response: g, closed: make(chan struct{})}
+	buffers.Writer.Reset(g.hijacked)
+	return g.hijacked, buffers, nil
 }
 
 // Unwrap is for [http.ResponseController].
@@ -312,31 +326,60 @@ func (g *guardedResponse) Unwrap() http.ResponseWriter { return g.ResponseWriter
 func (g *guardedResponse) abort() error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.isFinished {
+	if g.isFinished || g.isAborted {
 		return nil
 	}
 	g.isAborted = true
 	if g.hijacked != nil {
 		return g.hijacked.Close()
 	}
-	return http.NewResponseController(g.ResponseWriter).SetWriteDeadline(time.Unix(1, 0))
+	if !g.hasBegun {
+		return nil
+	}
+	controller := http.NewResponseController(g.ResponseWriter)
+	return controller.SetWriteDeadline(time.Now().Add(lastWriteTimeout))
 }
 
-// finish notes that the handler has returned: the connection may soon serve another request.
-func (g *guardedResponse) finish() (wasAborted bool) {
+// finish ends the request, also after a panic. It sends a status for an aborted response, because
+// curl and browsers repeat even a POST if a reused connection closes without a byte.
+func (g *guardedResponse) finish() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.isFinished = true
-	return g.isAborted
+	if g.hijacked != nil {
+		g.hijacked.Close()
+		return
+	}
+	if !g.isAborted && !g.isLost() {
+		return
+	}
+	controller := http.NewResponseController(g.ResponseWriter)
+	controller.SetWriteDeadline(time.Now().Add(lastWriteTimeout))
+	if !g.hasBegun {
+		const text = "this member no longer serves the key; the request may have run\n"
+		clear(g.Header())
+		g.Header().Set("Connection", "close")
+		g.Header().Set("Content-Length", strconv.Itoa(len(text)))
+		g.ResponseWriter.WriteHeader(http.StatusBadGateway)
+		io.WriteString(g.ResponseWriter, text)
+	}
+	controller.Flush()
 }
 
 // A guardedConn is the hijacked connection of a guardedResponse.
 type guardedConn struct {
 	net.Conn
-	response *guardedResponse
+	response  *guardedResponse
+	closed    chan struct{}
+	closeOnce sync.Once
 }
 
-func (c guardedConn) Write(data []byte) (int, error) {
+func (c *guardedConn) Close() error {
+	defer c.closeOnce.Do(func() { close(c.closed) })
+	return c.Conn.Close()
+}
+
+func (c *guardedConn) Write(data []byte) (int, error) {
 	if err := c.response.begin(); err != nil {
 		return 0, err
 	}

@@ -211,6 +211,7 @@ type Guard struct {
 	lost       <-chan struct{}
 	serving    context.Context
 	end        context.CancelCauseFunc
+	isBorrowed bool // whether Member.Handler releases it
 	isReleased bool // the mutex of the member protects this
 }
 
@@ -234,8 +235,15 @@ func (g *Guard) Valid() bool {
 // finish: a slot that moves waits for it.
 func (g *Guard) Context() context.Context { return g.serving }
 
-// Release ends the request. Further calls do nothing.
+// Release ends the request. Further calls do nothing, and neither does a call for a guard from
+// [GuardFrom].
 func (g *Guard) Release() {
+	if !g.isBorrowed {
+		g.release()
+	}
+}
+
+func (g *Guard) release() {
 	m := g.member
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -189,6 +189,94 @@ func TestRingIgnoresTheOldTableOfALaggingNode(t *testing.T) {
 	}
 }
 
+// post sends a request to a new member with this handler.
+func post(
+	t *testing.T, handle func(*lockring.Member, http.ResponseWriter, *http.Request),
+) *http.Response {
+	t.Helper()
+	member := join(t, follow(t, newClient(t, shared.endpoints, never)),
+		lockring.MemberConfig{Name: "a"})
+	next := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { handle(member, w, r) })
+	server := httptest.NewServer(member.Handler(next, lockring.HandlerConfig{
+		Key:   func(*http.Request) (string, bool) { return "k", true },
+		Grace: never, HoldTimeout: patience,
+	}))
+	t.Cleanup(server.Close)
+	client := server.Client()
+	client.Timeout = patience
+	response, err := client.Post(server.URL, "", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { response.Body.Close() })
+	return response
+}
+
+func expectBody(t *testing.T, response *http.Response, want string, wantErr error) {
+	t.Helper()
+	body, err := io.ReadAll(response.Body)
+	expect(t, err, wantErr)
+	if string(body) != want {
+		t.Errorf("got %q instead of %q", body, want)
+	}
+}
+
+func TestRingAnswersForALostSlotEvenIfTheHandlerPanics(t *testing.T) {
+	t.Parallel()
+	response := post(t, func(member *lockring.Member, w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Set-Cookie", "a=b")
+		member.Close()
+		io.WriteString(w, "too late")
+		panic(http.ErrAbortHandler) // as httputil.ReverseProxy does when a write fails
+	})
+	if response.StatusCode != 502 || !response.Close || len(response.Cookies()) > 0 {
+		t.Error("got", response)
+	}
+	expectBody(t, response, "this member no longer serves the key; the request may have run\n", nil)
+}
+
+func TestRingSendsABufferedHeadBeforeItBreaksTheConnection(t *testing.T) {
+	t.Parallel()
+	response := post(t, func(member *lockring.Member, w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusOK)
+		member.Close()
+		io.WriteString(w, "too late")
+	})
+	expectBody(t, response, "", io.ErrUnexpectedEOF)
+}
+
+func TestRingSendsTheResponseOfAHandlerThatReleasesItsGuard(t *testing.T) {
+	t.Parallel()
+	response := post(t, func(_ *lockring.Member, w http.ResponseWriter, r *http.Request) {
+		defer lockring.GuardFrom(r.Context()).Release()
+		io.WriteString(w, "ok")
+	})
+	expectBody(t, response, "ok", nil)
+}
+
+func TestRingGuardsAHijackedConnectionAfterItsHandlerHasReturned(t *testing.T) {
+	t.Parallel()
+	for name, end := range map[string]func(*lockring.Member, net.Conn){
+		"closed": func(_ *lockring.Member, connection net.Conn) { connection.Close() },
+		"lost":   func(member *lockring.Member, _ net.Conn) { member.Close() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			guards := make(chan *lockring.Guard, 1)
+			handle := func(member *lockring.Member, w http.ResponseWriter, r *http.Request) {
+				guards <- lockring.GuardFrom(r.Context())
+				connection, _, _ := w.(http.Hijacker).Hijack()
+				context.AfterFunc(r.Context(), func() {
+					io.WriteString(connection, "HTTP/1.1 200 OK\r\n\r\nopen")
+					end(member, connection)
+				})
+			}
+			expectBody(t, post(t, handle), "open", nil)
+			guard := <-guards
+			until(t, "the request has ended", isDone(guard.Context()))
+		})
+	}
+}
+
 func TestRingClosesAHijackedConnectionAfterTheGrace(t *testing.T) {
 	t.Parallel()
 	drain := func(member *lockring.Member) { expect(t, member.Drain(t.Context()), nil) }
