@@ -246,7 +246,7 @@ describe("rings", { concurrency: true }, () => {
     await until(() => !guards.some((guard) => guard.isValid));
   });
 
-  it("aborts the response of Express if the slot is lost", async () => {
+  it("replaces the response of Express if the slot is lost", async () => {
     const { server, address } = await listen();
     const member = await join("late", "a");
     const app = express().use(async (_, response) => {
@@ -254,7 +254,47 @@ describe("rings", { concurrency: true }, () => {
       response.cookie("a", "b").json("too late");
     });
     server.on("request", shard(member, app, options));
-    await assert.rejects(fetch(`http://${address}`), /fetch failed/);
+    const response = await fetch(`http://${address}`);
+    assert.equal(response.status, 502);
+    assert.equal(response.headers.get("connection"), "close");
+    assert.equal(response.headers.get("set-cookie"), null);
+    assert.match(await response.text(), /may have run/);
+  });
+
+  for (const [part, begin, expected] of [
+    ["head", (response) => response.writeHead(200), /^HTTP.1.1 502 .*may have run\n$/s],
+    ["body", (response) => response.write("early"), /^HTTP.1.1 200 .*early\r\n$/s],
+  ]) {
+    it(`sends a status if the slot is lost while the ${part} is buffered`, async () => {
+      const { server, address } = await listen();
+      const member = await join(`buffered-${part}`, "a");
+      const handler = async (request, response) => {
+        if (request.url === "/first") return response.end("first");
+        request.socket.cork();
+        begin(response);
+        await member.close();
+        response.end("too late");
+      };
+      server.on("request", shard(member, handler, options));
+      const socket = net.connect(server.address().port, "127.0.0.1");
+      let received = "";
+      socket.on("data", (data) => (received += data));
+      socket.write(`GET /first HTTP/1.1\r\nHost: ${address}\r\n\r\n`);
+      await until(() => received.endsWith("first"));
+      received = "";
+      socket.write(`POST / HTTP/1.1\r\nHost: ${address}\r\n\r\n`);
+      await once(socket, "close");
+      assert.match(received, expected);
+    });
+  }
+
+  it("answers an upgrade with 502 if the slot is lost before it is accepted", async () => {
+    const { server, address } = await listen();
+    const member = await join("lost-upgrade", "a");
+    const leave = () => member.close();
+    server.on("upgrade", shardUpgrades(member, leave, options));
+    const [, response] = await once(new WebSocket(`ws://${address}`), "unexpected-response");
+    assert.equal(response.resume().statusCode, 502);
   });
 
   it("closes a WebSocket when its slot is lost", async () => {
@@ -271,7 +311,9 @@ describe("rings", { concurrency: true }, () => {
 
   it("takes one step for all requests that end in a turn of the event loop", async () => {
     const member = await join("steps", "a");
-    const guards = await Promise.all(Array.from({ length: 100 }, (_, n) => serve(member, `${n}`)));
+    const keys = Array.from({ length: 10_000 }, (_, n) => `${n}`);
+    const firstBatch = keys.filter((key) => slotOf(key) < 128);
+    const guards = await Promise.all(firstBatch.map((key) => serve(member, key)));
     const drained = member.drain();
     await until(() => guards.every((guard) => guard.signal.aborted));
     let steps = 0;

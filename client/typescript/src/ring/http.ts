@@ -14,8 +14,8 @@ import {
   answer,
   beforeEachCall,
   FORWARDED,
-  guardWrites,
   peekBody,
+  prepareAbort,
   preventRefusal,
   takeForwarded,
   whenClosed,
@@ -133,14 +133,20 @@ class Grace {
   #isStopped = false;
 
   constructor(guard: Guard, connection: ServerResponse | Duplex, options: ShardOptions) {
-    guardWrites(connection, guard);
+    const abortConnection = prepareAbort(connection);
+    // Each write checks the guard, because timers are late after a pause.
+    for (const method of ["flushHeaders", "write", "end"]) {
+      beforeEachCall(connection, method, () => {
+        if (!guard.isValid) abortConnection();
+      });
+    }
     this.closed =
       connection instanceof ServerResponse
         ? whenClosed(connection)
         : new Promise((resolve) => connection.once("close", resolve));
     this.over = new Promise((resolve) => {
       const abort = (): void => {
-        connection.destroy();
+        abortConnection();
         resolve();
       };
       const start = (): void => {

@@ -1,12 +1,21 @@
 /** Reads and changes the request and the response that a handler gets. */
 
-import type { IncomingMessage, ServerResponse } from "node:http";
+import { type IncomingMessage, ServerResponse } from "node:http";
+import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
-
-import type { Guard } from "./guard.js";
 
 /** In a request: the session of the member for which it is meant. In a response: `refused`. */
 export const FORWARDED = "lockring-forwarded";
+
+const ABORTED_TEXT = "this member no longer serves the key; the request may have run\n";
+const ABORTED_RESPONSE = [
+  "HTTP/1.1 502 Bad Gateway",
+  "Connection: close",
+  "Content-Type: text/plain",
+  `Content-Length: ${ABORTED_TEXT.length}`,
+  "",
+  ABORTED_TEXT,
+].join("\r\n");
 
 /** Sends a response of the wrapper itself. */
 export function answer(response: ServerResponse, status: number, text: string, headers = {}): void {
@@ -79,15 +88,32 @@ export function peekBody(request: IncomingMessage, bytesMax: number): Promise<Bu
 }
 
 /**
- * Aborts a connection instead of writing to it when the guard is not valid. Each write checks that,
- * because timers are late after a pause.
+ * Returns a function that destroys a connection. It first sends 502, or what is buffered, because
+ * curl and browsers repeat even a POST if a reused connection closes without a byte.
+ *
+ * The 502 goes directly to the socket. Otherwise, a handler that sets a header later would throw.
  */
-export function guardWrites(connection: ServerResponse | Duplex, guard: Guard): void {
-  for (const method of ["flushHeaders", "write", "end"]) {
-    beforeEachCall(connection, method, () => {
-      if (!guard.isValid) connection.destroy();
-    });
-  }
+export function prepareAbort(connection: ServerResponse | Duplex): () => void {
+  let isAborted = false;
+  let sendStatus: (() => void) | undefined;
+  const attach = (socket: Socket): void => {
+    const bytesBefore = socket.bytesWritten;
+    sendStatus = () => {
+      if (socket.writable && socket.bytesWritten === bytesBefore) socket.write(ABORTED_RESPONSE);
+      while (socket.writableCorked) socket.uncork();
+    };
+    if (isAborted) sendStatus();
+  };
+  const socket = connection instanceof ServerResponse ? connection.socket : (connection as Socket);
+  // A pipelined response gets its socket when the one before it is complete.
+  if (socket) attach(socket);
+  else connection.once("socket", attach);
+  return () => {
+    if (isAborted || connection.destroyed) return;
+    isAborted = true;
+    sendStatus?.();
+    connection.destroy();
+  };
 }
 
 /** Calls `listener` before each call of a method, if the object has that. */
