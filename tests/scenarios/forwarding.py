@@ -306,8 +306,7 @@ def long_requests_do_not_block_a_move(ring):
         stream.read()
     with connection_breaks():
         unread.answer()
-    with suppress(ConnectionError):
-        _assert_may_have_run(slow.answer())
+    _assert_may_have_run(slow.answer())
 
 
 def requests_end_when_their_member_is_cut_off(ring):
@@ -322,8 +321,7 @@ def requests_end_when_their_member_is_cut_off(ring):
         for stream in streams:
             with connection_breaks():
                 stream.read()
-        with suppress(ConnectionError):
-            _assert_may_have_run(slow.answer())
+        _assert_may_have_run(slow.answer())
 
 
 def paused_member_does_not_answer_for_a_lost_slot(ring):
@@ -338,8 +336,7 @@ def paused_member_does_not_answer_for_a_lost_slot(ring):
         ring.wait(lambda table: table.rows["a"]["state"] == "lost")
         peer.cooperate(lambda: ring.table().slots("peer") == SLOTS)
         waiting = member.send("k")
-    with suppress(ConnectionError):
-        _assert_may_have_run(running.answer())
+    _assert_may_have_run(running.answer())
     with connection_breaks():
         watching.read(1)
     peer.receive().answer()
