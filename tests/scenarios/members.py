@@ -2,6 +2,7 @@
 
 import itertools
 
+from forwarding import FIRST
 from program import until
 from ring import BATCH, SLOTS, Peer, connection_breaks
 
@@ -81,7 +82,7 @@ def member_joins_again_after_its_session_has_ended(ring):
 def session_is_lost_during_a_drain(ring):
     """The drain fails, and a request ends without the rest of its grace period."""
     member = ring.first_member()
-    stream = member.send("k", body=b"x", Do="hang").getresponse()
+    stream = member.send(FIRST, body=b"x", Do="hang").getresponse()
     member.process.terminate()
     member.wait_for("give_up")
     ring.call("DELETE", f"/sessions/{ring.table().rows['a']['session']}?reason=test")
@@ -89,14 +90,6 @@ def session_is_lost_during_a_drain(ring):
         stream.read()
     assert member.wait_for("drained") == [False]
     assert member.wait_for("left") == ["lost"]
-
-
-def last_member_saves_all_slots_at_once(ring):
-    """No member takes over, so batches would only delay it."""
-    member = ring.first_member()
-    member.process.terminate()
-    assert member.wait_for("drained") == [True]
-    assert member.said("give_up") == [SLOTS]
 
 
 def mixed_members_forward_to_each_other(ring):

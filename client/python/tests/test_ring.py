@@ -123,7 +123,7 @@ class RingTest(unittest.TestCase):
         wait_until_served(member, "k")
         with member.serve("k"):
             member.drain(timeout=0)
-            wait_until(lambda: len(member._table.moving) == 1 and not member._dirty)
+            wait_for_moves("scanned", lambda: len(member._table.moving) == 1 and not member._dirty)
             server.side_effect = member._table.server
             member._table.server = server
         member.drain()
@@ -218,7 +218,14 @@ class RingTest(unittest.TestCase):
         self.assertTrue(lost.is_set())
 
     def test_drain_fails_if_the_session_ends_while_the_last_slots_are_saved(self) -> None:
-        member = self.client.join_ring("late", "m", give_up=lambda _: run(_close(member._session)))
+        saved = []
+
+        def give_up(slots: Slots) -> None:
+            saved.append(len(slots))
+            if sum(saved) == SLOTS:
+                run(_close(member._session))
+
+        member = self.client.join_ring("late", "m", give_up=give_up)
         wait_until_served(member, "k")
         self.assertRaises(SlotsLost, member.drain)
 
