@@ -53,7 +53,7 @@ pub use release::Release;
 pub use renew::Renew;
 pub use revoke::Revoke;
 pub use ring::RingOp;
-pub use rules::{About, Repeated, Rules, Sender};
+pub use rules::{About, Dedup, Rules, Sender};
 pub use set_value::SetValue;
 
 /// One log entry: commands that arrived together, under one stamp. An entry without commands only

@@ -12,7 +12,7 @@
 //! key of the next page.
 //!
 //! *Sizes.* A page splits in the middle when it would exceed `ROWS`. There is one exception: if the
-//! new row comes after all others in the map, it begins a new page. So rising keys fill whole
+//! new row comes after all others in the map, it begins a new page. So ascending keys fill whole
 //! pages. If a page has less than a quarter of `ROWS`, it is merged with a neighbour, provided that
 //! both together have at most three quarters. An empty page is removed. The memory of a page grows
 //! in steps of a quarter of `ROWS`, so that little of it is unused.

@@ -91,11 +91,11 @@ impl SlotRange {
     }
 }
 
-/// The runs of slots for which `of` returns the same value, in order, with that value.
-pub(crate) fn runs<T: PartialEq>(of: impl Fn(usize) -> T) -> Vec<(SlotRange, T)> {
+/// The runs of slots for which `value_of` returns the same value, in order, with that value.
+pub(crate) fn runs<T: PartialEq>(value_of: impl Fn(usize) -> T) -> Vec<(SlotRange, T)> {
     let mut runs: Vec<(SlotRange, T)> = Vec::new();
     for slot in 0..SLOTS {
-        let value = of(slot);
+        let value = value_of(slot);
         let number = slot as u16;
         match runs.last_mut() {
             Some((range, same)) if *same == value => range.last = number,

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The most denied requests that are logged in a second, so that they cannot fill the disk.
+/// The maximum number of denied requests that are logged in a second, so that they cannot fill the
+/// disk.
 const LOGGED_PER_SECOND: u32 = 100;
 
 /// A token bucket that allows a burst of up to one second's requests.

@@ -1,18 +1,18 @@
-//! Divides the time of a node's threads between its clients. In this module, a *client* is all
-//! connections with one access token.
+//! Divides the time of a node's threads between its tenants. A tenant is all connections with one
+//! access token.
 //!
-//! The runtime runs ready tasks in turn, and each connection is a task. So a client with a hundred
-//! busy connections would run a hundred times before each step of another client's request, and
+//! The runtime runs ready tasks in turn, and each connection is a task. So a tenant with a hundred
+//! busy connections would run a hundred times before each step of another tenant's request, and
 //! before each step of the consensus.
 //!
-//! Here, all connections of a client share a time slice. When it is used up, they wait in a queue
+//! Here, all connections of a tenant share a time slice. When it is used up, they wait in a queue
 //! of their own until the other tasks have run once. That costs throughput, because fewer requests
 //! share a log entry. So slices are short only while clients with different tokens use the node.
 //!
-//! A thread never idles while a client has work for it. Pauses would shorten the waits of others
+//! A thread never idles while a tenant has work for it. Pauses would shorten the waits of others
 //! during an attack, but ordinary clients that send batches would pay for them all the time.
 //!
-//! A client has three queues for its slice, which take turns. Event streams and connections with
+//! A tenant has three queues for its slice, which take turns. Event streams and connections with
 //! long steps keep their queues full. With a single queue, each step of a renewal would wait for
 //! all of them.
 
@@ -32,7 +32,7 @@ const ALONE_SLICE: Duration = Duration::from_millis(10);
 /// For how long a node counts as shared after it has switched from one token to another.
 const SHARED_FOR: Duration = Duration::from_secs(1);
 
-/// The time slices of a client.
+/// The time slices of a tenant.
 #[derive(Debug, Default)]
 pub(super) struct Slices {
     current: Mutex<Slice>,
@@ -66,23 +66,23 @@ impl Default for Slice {
 
 /// Detects whether several clients share the node.
 #[derive(Debug, Default)]
-pub(super) struct Scheduler(Mutex<LastClient>);
+pub(super) struct Scheduler(Mutex<LastTenant>);
 
-/// The client that ran last.
+/// The tenant that ran last.
 #[derive(Debug, Default)]
-struct LastClient {
+struct LastTenant {
     /// The memory address of its [`Slices`].
     id: Option<usize>,
-    /// When it took over from another client.
+    /// When it took over from another tenant.
     switched_at: Option<Instant>,
 }
 
 impl Scheduler {
-    /// Records that a client uses the node. Returns whether the node is shared.
-    pub(super) fn record(&self, client: Option<&Slices>) -> bool {
+    /// Records that a tenant uses the node. Returns whether the node is shared.
+    pub(super) fn record(&self, tenant: Option<&Slices>) -> bool {
         let mut last = self.0.lock();
-        if let Some(client) = client {
-            let id = std::ptr::from_ref(client).addr();
+        if let Some(tenant) = tenant {
+            let id = std::ptr::from_ref(tenant).addr();
             if last.id.is_some_and(|last_id| last_id != id) {
                 last.switched_at = Some(Instant::now());
             }

@@ -177,6 +177,7 @@ async fn status(options: &CallOptions) -> anyhow::Result<wire::Cluster> {
             .nodes
             .iter()
             .map(|node| report_of(&node.api, options));
+        // Each check takes the whole interval, even if all nodes respond at once.
         let (reports, ()) = tokio::join!(join_all(reports), sleep(CHECK_INTERVAL));
         let mut reports = reports.into_iter().flatten();
         if let Some(report) = reports.find(|report| require_leader(report).is_ok()) {

@@ -24,7 +24,8 @@ pub struct RaftSettings {
     pub stored_bytes_max: u64,
     /// How often the replicas compare their states, in milliseconds of cluster time.
     pub compare_every_ms: u64,
-    /// A node stops if its disk does not finish a write for this long, while others go on.
+    /// A node stops if its disk does not finish a write for this long, while the other nodes commit
+    /// entries.
     pub stall_ms_max: u64,
     /// Whether this node, while it leads, automatically replaces members that have lost their data.
     pub auto_replace: bool,

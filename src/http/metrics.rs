@@ -216,7 +216,7 @@ fn encode_latencies(node: &NodeMetrics, to: &mut DescriptorEncoder<'_>) -> std::
 impl NodeCollector {
     /// Encodes what each access token uses.
     fn encode_tokens(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        // While a token is replaced, two have the same name.
+        // During a rotation, the old and the new token have the same name.
         let tokens = self.access.tokens();
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
         for tenant in tokens.all() {

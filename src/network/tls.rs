@@ -5,7 +5,7 @@
 //! to be. So a certificate that the CA has issued for another purpose is not accepted as a node's.
 //! There are two exceptions. A listener without data does not have the addresses of the members
 //! yet, so it accepts every certificate of the CA. And a dialer that is not a member yet has no
-//! address to check against. It can make a handshake, but no calls.
+//! address to check against. It can complete the handshake, but cannot send RPCs.
 
 use std::fmt;
 use std::io;

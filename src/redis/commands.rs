@@ -23,12 +23,12 @@ pub(super) struct Command {
     writes: bool,
 }
 
-/// The most arguments of a request with several keys.
+/// The maximum number of arguments of a request with several keys.
 const KEY_ARGS_MAX: usize = 1 + KEYS_MAX;
-/// The most arguments of a request with several keys and their values.
+/// The maximum number of arguments of a request with several keys and their values.
 const PAIR_ARGS_MAX: usize = 1 + 2 * KEYS_MAX;
-/// The most arguments of a request with several fields, members or items: enough for a whole
-/// collection and some options.
+/// The maximum number of arguments of a request with several fields, members or items: enough for a
+/// whole collection and some options.
 const ITEM_ARGS_MAX: usize = 8 + 2 * ITEMS_MAX;
 
 const COMMANDS: &[Command] = &[

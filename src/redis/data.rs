@@ -19,7 +19,7 @@ const COLLECTION: &str = "redis:";
 
 /// Maximum length of a stored string.
 const STRING_BYTES_MAX: usize = 8 * 1024;
-/// The most items of a collection. Commands scan them linearly.
+/// The maximum number of items of a collection. Commands scan them linearly.
 pub(super) const ITEMS_MAX: usize = 1024;
 
 /// What a key contains.

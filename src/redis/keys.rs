@@ -1,4 +1,5 @@
-//! Commands on strings, which hold a token or a number, and commands for keys of any type.
+//! Commands on strings, which hold the token of a lock's holder or a number, and commands for keys
+//! of any type.
 
 use std::borrow::Cow;
 use std::sync::Once;
@@ -213,7 +214,7 @@ pub(super) fn set(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
 fn warn_of_duplicate_acquire(transaction: &mut Transaction<'_>, key: &[u8]) -> Result<(), Error> {
     static WARNED: Once = Once::new();
     let args = transaction.args;
-    // Short tokens are often the same for all clients. Other data can be held by many.
+    // Short tokens are often the same for all clients. A collection can have many holders.
     if let Some(Data::String(token)) = transaction.get(key)?
         && (16..=256).contains(&token.len())
         && args.contains(token.as_slice())

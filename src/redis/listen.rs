@@ -48,7 +48,7 @@ const READ_BYTES: usize = 4 * 1024;
 const ROUND_BYTES: usize = 64 * 1024;
 /// Capacity that each buffer of an idle connection keeps for the next requests.
 const KEPT_BYTES: usize = 8 * 1024;
-/// The most requests of a connection that run at the same time.
+/// The maximum number of requests of a connection that run at the same time.
 const CONCURRENT_MAX: usize = 32;
 /// Timeout for authentication, and for the TLS handshake.
 const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);

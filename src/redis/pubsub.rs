@@ -17,10 +17,10 @@ use super::value::Value;
 use super::{commands, commit};
 use crate::access::Caller;
 
-/// The most channels that a connection can subscribe to, and the most patterns.
+/// The maximum number of channels that a connection can subscribe to, and of patterns.
 const CHANNELS_MAX: usize = 1024;
 const PATTERNS_MAX: usize = 32;
-/// The most lists that a request can wait for.
+/// The maximum number of lists that a request can wait for.
 const LISTS_MAX: usize = 128;
 
 impl Connection {

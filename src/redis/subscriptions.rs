@@ -106,7 +106,7 @@ struct Topics {
 
 #[derive(Debug, Default)]
 struct Tables {
-    /// For each [`Kind`], who has subscribed to a name. A hash table would stall while it resizes.
+    /// For each [`Kind`], the subscribers of each name. A hash table would stall while it resizes.
     by_name: [BTreeMap<String, Inboxes>; 3],
     /// The names of [`Kind::Prefix`].
     prefixes: PatriciaMap<()>,

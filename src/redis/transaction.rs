@@ -24,9 +24,10 @@ use crate::config::Permission;
 
 /// Prefix of the placeholder that clients read as the token if the lock is not held as a string.
 const PLACEHOLDER: &str = "lockring:held-otherwise:";
-/// The most keys of a request. Redisson renews 100 locks together, and each can have a counter.
+/// The maximum number of keys of a request. Redisson renews 100 locks together, and each can have a
+/// counter.
 pub(super) const KEYS_MAX: usize = 256;
-/// The most messages that a request can publish.
+/// The maximum number of messages that a request can publish.
 const MESSAGES_MAX: usize = 16;
 /// Each of these is enough to read a lock, because a holder needs to read its own.
 pub(super) const READ_PERMISSIONS: [Permission; 2] = [Permission::Lock, Permission::Read];

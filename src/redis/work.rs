@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 use super::error::Error;
 use crate::step::{STEP, cpu_time};
 
-/// The most steps of a request. In a script, a step is a call, the end of a loop, or an
-/// [operator](super::meter), and takes about 50 ns.
+/// The maximum number of steps of a request. In a script, a step is a call, the end of a loop, or
+/// an [operator](super::meter), and takes about 50 ns.
 const STEPS_MAX: usize = 500_000;
 /// What a command costs, and the first use of a key.
 pub(super) const COMMAND_STEPS: usize = 20;
 /// How many comparisons of collection items count as one step.
 pub(super) const ITEMS_PER_STEP: usize = 16;
-/// The most bytes that a request reads from keys, passes to commands, and gets from them.
+/// The maximum number of bytes that a request reads from keys, passes to commands, and gets from
+/// them.
 const BYTES_MAX: usize = 4 << 20;
 /// This many bytes of a key are not counted, because a script may pass a key of the maximum length
 /// to a command once for each waiter.

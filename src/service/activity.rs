@@ -16,11 +16,11 @@ use super::Service;
 const MINUTE_MS: u64 = 60_000;
 /// Complete minutes that are kept before the current one.
 const MINUTES: u64 = 5;
-/// The most locks in the table of a minute.
+/// The maximum number of locks in the table of a minute.
 const LOCKS_MAX: usize = 2048;
 /// How many locks stay in a full table for each of its three counts.
 const LOCKS_KEPT: usize = 256;
-/// The most current waits that a request reads. Meanwhile, no entry is applied.
+/// The maximum number of current waits that a request reads. Meanwhile, no entry is applied.
 const WAITS_READ_MAX: usize = 10_000;
 /// The bounds of the buckets of both histograms.
 const BUCKET_SECONDS: [f64; 14] = [
@@ -143,7 +143,7 @@ impl Statistics {
         }
     }
 
-    /// Notes that events up to this time were not counted.
+    /// Records that events up to this time were not counted.
     pub(super) fn note_missed(&self, until: ClusterTime) {
         minute(&mut self.minutes.lock(), until).is_incomplete = true;
     }

@@ -10,8 +10,8 @@ use super::{Answer, Freshness, Service, ServiceError};
 use crate::storage::history::History;
 pub use crate::storage::history::{Gap, HistoryPage};
 
-/// The most pages that are read at the same time for streams that resume. Many clients may do that
-/// at once, and the replica needs the same threads and the same disk.
+/// The maximum number of pages that are read at the same time for streams that resume. Many clients
+/// may do that at once, and the replica needs the same threads and the same disk.
 pub(super) const HISTORY_READS_MAX: usize = 2;
 
 /// See [`HistoryReader::page`].

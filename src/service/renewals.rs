@@ -28,7 +28,7 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// A batch with this many sessions does not wait for more.
 const BATCH_SESSIONS: usize = 16;
 
-/// The most sessions in one command, so that applying it does not take long.
+/// The maximum number of sessions in one command, so that applying it does not take long.
 const COMMAND_SESSIONS_MAX: usize = 512;
 
 /// How many requests to renew sessions can be pending at a node. Further ones are rejected.

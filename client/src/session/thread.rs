@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// A runtime on which no code of the program runs. Its thread ends when this is dropped.
+/// A runtime on which no application code runs. Its thread ends when this is dropped.
 #[derive(Debug)]
 pub(super) struct Background {
     pub(super) runtime: Handle,

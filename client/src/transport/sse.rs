@@ -65,9 +65,12 @@ impl Parser {
 
     /// Parses a line. Returns the event if the line ends it.
     fn parse_line(&mut self, line: &str) -> Option<ServerEvent> {
-        let mark = if self.begun { "" } else { "\u{feff}" };
+        let line = if self.begun {
+            line
+        } else {
+            line.strip_prefix('\u{feff}').unwrap_or(line)
+        };
         self.begun = true;
-        let line = line.strip_prefix(mark).unwrap_or(line);
         if line.is_empty() {
             if let Some(id) = self.id.take() {
                 self.last_id = (!id.is_empty()).then_some(id);

@@ -27,7 +27,7 @@ impl Operation for Abandon {
             about: About::Locks(vec![&self.lock]),
             cost: 1,
             is_high_priority: true,
-            repeated: Repeated::Harmless,
+            dedup: Dedup::Unneeded,
         }
     }
 

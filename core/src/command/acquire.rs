@@ -35,16 +35,16 @@ pub enum Acquirer {
 
 impl Operation for Acquire {
     fn rules(&self) -> Rules<'_> {
-        let (sender, cost, repeated) = match &self.by {
-            Acquirer::Session(session) => (Sender::Session(*session), 1, Repeated::Same),
+        let (sender, cost, dedup) = match &self.by {
+            Acquirer::Session(session) => (Sender::Session(*session), 1, Dedup::Exact),
             Acquirer::OneLease(new) => {
-                let repeated = Self {
+                let normalized = Self {
                     by: Acquirer::OneLease(new.without_id()),
                     ..self.clone()
                 };
-                let repeated = Repeated::As(Op::Acquire(repeated));
+                let dedup = Dedup::Normalized(Op::Acquire(normalized));
                 // It also opens a session.
-                (Sender::NewSession(new.token_id), 2, repeated)
+                (Sender::NewSession(new.token_id), 2, dedup)
             }
         };
         Rules {
@@ -52,7 +52,7 @@ impl Operation for Acquire {
             about: About::Locks(vec![&self.lock]),
             cost,
             is_high_priority: false,
-            repeated,
+            dedup,
         }
     }
 

@@ -47,7 +47,7 @@ impl Operation for AcquireAll {
             // This includes ending the leases, because closing the session costs only 1.
             cost: 2 * self.wants.len(),
             is_high_priority: false,
-            repeated: Repeated::Same,
+            dedup: Dedup::Exact,
         }
     }
 

@@ -23,7 +23,7 @@ impl Operation for Break {
             about: About::Locks(vec![&self.lock]),
             cost: 1,
             is_high_priority: false,
-            repeated: Repeated::Same,
+            dedup: Dedup::Exact,
         }
     }
 

@@ -41,7 +41,7 @@ impl Operation for Close {
             // Its leases were paid for when they were acquired.
             cost: 1,
             is_high_priority: true,
-            repeated: Repeated::Same,
+            dedup: Dedup::Exact,
         }
     }
 

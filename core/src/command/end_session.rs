@@ -18,7 +18,7 @@ impl Operation for EndSession {
             about: About::OtherSession(self.session),
             cost: 1,
             is_high_priority: false,
-            repeated: Repeated::Same,
+            dedup: Dedup::Exact,
         }
     }
 

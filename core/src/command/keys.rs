@@ -166,7 +166,7 @@ impl Operation for Keys {
             // A key costs 2, for its session and its lease. Its expiry is not charged separately.
             cost: 2 * self.steps.len() + seen_bytes / BYTES_PER_COST,
             is_high_priority: self.is_high_priority,
-            repeated: Repeated::As(Op::Keys(Self {
+            dedup: Dedup::Normalized(Op::Keys(Self {
                 session: SessionId::from_bits(0),
                 ..self.clone()
             })),

@@ -9,7 +9,7 @@ impl Operation for NewSession {
             about: About::Sessions,
             cost: 1,
             is_high_priority: false,
-            repeated: Repeated::As(Op::Open(self.without_id())),
+            dedup: Dedup::Normalized(Op::Open(self.without_id())),
         }
     }
 

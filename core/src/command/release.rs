@@ -28,7 +28,7 @@ impl Operation for Release {
             about: About::Locks(vec![&self.lock]),
             cost: 1,
             is_high_priority: true,
-            repeated: Repeated::Same,
+            dedup: Dedup::Exact,
         }
     }
 

@@ -21,7 +21,7 @@ impl Operation for Renew {
             about: About::Sessions,
             cost: self.sessions.len().div_ceil(SESSIONS_PER_COST),
             is_high_priority: true,
-            repeated: Repeated::Harmless,
+            dedup: Dedup::Unneeded,
         }
     }
 

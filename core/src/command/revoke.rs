@@ -31,7 +31,7 @@ impl Operation for Revoke {
             about: About::Locks(vec![&self.lock]),
             cost: 1,
             is_high_priority: false,
-            repeated: Repeated::Same,
+            dedup: Dedup::Exact,
         }
     }
 

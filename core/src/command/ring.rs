@@ -66,13 +66,13 @@ pub enum RingOp {
 impl Operation for RingOp {
     fn rules(&self) -> Rules<'_> {
         let (ring, member) = self.member();
-        let (sender, repeated) = match self {
+        let (sender, dedup) = match self {
             Self::Join { session, .. } | Self::Confirm { session, .. } => {
-                (Sender::Session(*session), Repeated::Harmless)
+                (Sender::Session(*session), Dedup::Unneeded)
             }
-            Self::Drain { .. } => (Sender::Anyone, Repeated::Same),
+            Self::Drain { .. } => (Sender::Anyone, Dedup::Exact),
             Self::Take(slots) | Self::Release(slots) => {
-                (Sender::Session(slots.session), Repeated::Harmless)
+                (Sender::Session(slots.session), Dedup::Unneeded)
             }
         };
         Rules {
@@ -80,7 +80,7 @@ impl Operation for RingOp {
             about: About::Ring(ring, Some(member)),
             cost: COST,
             is_high_priority: !matches!(self, Self::Join { .. } | Self::Take(_)),
-            repeated,
+            dedup,
         }
     }
 

@@ -25,19 +25,19 @@ pub struct Rules<'a> {
     /// the others of its access token, and an overloaded node does not refuse it.
     pub is_high_priority: bool,
     /// How its retries are deduplicated.
-    pub repeated: Repeated,
+    pub dedup: Dedup,
 }
 
 /// How an operation is deduplicated: what a retry must match besides the request id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Repeated {
+pub enum Dedup {
     /// No deduplication: the operation is safe to run again, so its outcome is not stored.
-    Harmless,
+    Unneeded,
     /// A retry must have exactly the same operation.
-    Same,
+    Exact,
     /// Attempts are compared in this normalized form. It omits the id of the session to open, which
     /// differs in each attempt.
-    As(Op),
+    Normalized(Op),
 }
 
 /// Who may send an operation.
@@ -135,12 +135,12 @@ impl Rules<'_> {
     /// deduplication.
     pub(crate) fn call(&self, op: &Op, request: Option<Request>) -> Option<CallId> {
         let request = request?;
-        let repeated = match &self.repeated {
-            Repeated::Harmless => return None,
-            Repeated::Same => op,
-            Repeated::As(repeated) => repeated,
+        let normalized = match &self.dedup {
+            Dedup::Unneeded => return None,
+            Dedup::Exact => op,
+            Dedup::Normalized(normalized) => normalized,
         };
-        let digest = postcard::to_extend(repeated, Digest::new());
+        let digest = postcard::to_extend(normalized, Digest::new());
         Some(CallId {
             key: self.sender.key(request.id),
             digest: digest.expect("an operation can be encoded").finish(),

@@ -22,7 +22,7 @@ impl Operation for SetValue {
             about: About::Locks(vec![&self.lock]),
             cost: 1,
             is_high_priority: false,
-            repeated: Repeated::Same,
+            dedup: Dedup::Exact,
         }
     }
 

@@ -90,7 +90,8 @@ impl fmt::Debug for RingTable {
 }
 
 impl RingTable {
-    /// Builds a table from all its parts, or from an earlier table and the changes.
+    /// Builds a table from the complete form that the server sends, or from an earlier table and
+    /// the changes.
     ///
     /// # Errors
     /// [`Invalid`] if a slot is missing, or the changes are those of another ring.
@@ -131,7 +132,8 @@ impl RingTable {
             epoch: parts.epoch,
             members: members.into_iter().map(|(name, _)| name.clone()).collect(),
             owner_of,
-            // Not `into_iter`, which would keep the allocation of twice the size.
+            // Not `into_iter`, with which `collect` would reuse the allocation of `epochs`. That is
+            // twice as large as needed.
             epoch_of: epochs
                 .iter()
                 .copied()

@@ -188,10 +188,11 @@ impl Table {
             if !session.has_ended() {
                 owners.insert((session.owner.clone(), *id));
             }
-            if let Some(record) = &session.opened_by
-                && openings.insert(record.call.key, *id).is_some()
-            {
-                return None;
+            if let Some(record) = &session.opened_by {
+                let is_duplicate = openings.insert(record.call.key, *id).is_some();
+                if is_duplicate {
+                    return None;
+                }
             }
         }
         Some(Self {

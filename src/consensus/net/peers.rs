@@ -74,7 +74,7 @@ pub(crate) struct Peers {
 
 /// What openraft uses a [`Peer`] for: the log and votes, or heartbeats and snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lane {
+enum Purpose {
     Log,
     Control,
 }
@@ -83,7 +83,7 @@ enum Lane {
 pub(crate) struct Peer {
     links: Arc<Links>,
     target: Target,
-    lane: Lane,
+    purpose: Purpose,
     control: Calls,
     /// A log stream without pending requests. The mutex is never locked. It only makes `Peer`
     /// `Sync`, which openraft requires.
@@ -114,11 +114,11 @@ impl ReplyTimeout {
 }
 
 impl Peers {
-    fn peer(&self, id: NodeId, member: &Member, lane: Lane) -> Peer {
+    fn peer(&self, id: NodeId, member: &Member, purpose: Purpose) -> Peer {
         Peer {
             links: Arc::clone(&self.links),
             target: target(id, member),
-            lane,
+            purpose,
             control: self.links.calls(id, member, wire::CONTROL),
             idle: Mutex::new(None),
             log_end: self.log_end.clone(),
@@ -131,15 +131,15 @@ impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, id: NodeId, member: &Member) -> Peer {
-        self.peer(id, member, Lane::Log)
+        self.peer(id, member, Purpose::Log)
     }
 
     async fn new_heartbeat_client(&mut self, id: NodeId, member: &Member) -> Peer {
-        self.peer(id, member, Lane::Control)
+        self.peer(id, member, Purpose::Control)
     }
 
     async fn new_snapshot_client(&mut self, id: NodeId, member: &Member) -> Peer {
-        self.peer(id, member, Lane::Control)
+        self.peer(id, member, Purpose::Control)
     }
 }
 
@@ -217,7 +217,7 @@ impl RaftNetworkV2<Types> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        if self.lane == Lane::Control {
+        if self.purpose == Purpose::Control {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
@@ -232,9 +232,9 @@ impl RaftNetworkV2<Types> for Peer {
     /// How long openraft pauses after a failure. For a log stream, this is short, because `dial`
     /// waits for the node. Heartbeats have no such pause.
     fn backoff(&self) -> Option<Backoff> {
-        let pause = match self.lane {
-            Lane::Log => LOG_RETRY_PAUSE,
-            Lane::Control => SNAPSHOT_RETRY_PAUSE,
+        let pause = match self.purpose {
+            Purpose::Log => LOG_RETRY_PAUSE,
+            Purpose::Control => SNAPSHOT_RETRY_PAUSE,
         };
         Some(Backoff::new(std::iter::repeat(pause)))
     }

@@ -45,8 +45,9 @@ const QUEUES_BYTES_MAX: usize = 64 << 20;
 /// Memory for the events of a group that are not in a batch yet, and for those of all groups.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 const ALL_PENDING_BYTES_MAX: usize = 64 << 20;
-/// The most prefixes that get the events of one lock. Otherwise a client could multiply the work
-/// for each event by 512. The streams for longer ones end, and resume from the history.
+/// The maximum number of prefixes that get the events of one lock. Otherwise a client could
+/// multiply the work for each event by 512. The streams for longer ones end, and resume from the
+/// history.
 const NESTED_PREFIXES_MAX: usize = 16;
 /// The approximate memory for an event, without names and values.
 const EVENT_BYTES: usize = 512;
