@@ -32,7 +32,7 @@ use lockring_load::Figures;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use machine::Floor;
 use results::{Measurement, Metric, Results};
@@ -96,6 +96,7 @@ const KILLS: usize = 3;
 /// Directory for results that are not published. It also has those of a full run until that is
 /// complete.
 const UNPUBLISHED: &str = "target/bench";
+const DISK_SETTLES_WITHIN: Duration = Duration::from_secs(2);
 /// Longer than any workload takes.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
@@ -274,6 +275,10 @@ async fn measure<C: Cluster>(
     let mut servers = Servers::new(data, workloads[0].round_trip())?;
     let cluster = C::start(&mut servers).await?;
     servers.wait(async || cluster.leader().await).await?;
+    // The data of the last cluster was just deleted. The file system frees its blocks later,
+    // which delayed all syncs on that disk by 40 ms: enough to decide the p99 of a paced workload.
+    rustix::fs::sync();
+    sleep(scale.measured.min(DISK_SETTLES_WITHIN)).await;
     let mut all = Vec::new();
     for workload in workloads {
         let run = timeout(TIMEOUT, workload.run(&cluster, &mut servers, scale)).await;
