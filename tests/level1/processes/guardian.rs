@@ -47,10 +47,12 @@ impl Drop for Exec {
 impl Exec {
     pub(crate) fn start(cluster: &Cluster, ttl: &str, script: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // `exec` does not forward signals that it ignores. The tests may run under `nohup`, which
-        // ignores SIGHUP, so `env` makes `exec` start without ignored signals.
-        let process = isolated_command("env")
-            .args(["--default-signal", env!("CARGO_BIN_EXE_lockring")])
+        let process = isolated_command("setpriv")
+            // Ctrl-C ends the tests, but does not reach the process group of `exec`.
+            .args(["--pdeathsig", "KILL"])
+            // `exec` does not forward signals that it ignores. The tests may run under `nohup`,
+            // which ignores SIGHUP, so `env` makes `exec` start without ignored signals.
+            .args(["env", "--default-signal", env!("CARGO_BIN_EXE_lockring")])
             .args(["exec", "job", "--ttl", ttl, "--endpoints"])
             .arg(cluster.endpoints().join(","))
             .args(["--", "sh", "-c", script])
