@@ -27,6 +27,9 @@ const LOST_MAX: Duration = Duration::from_secs(5);
 const REACHED_WITHIN: Duration = Duration::from_secs(15);
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
+/// How many connections may wait to be accepted. Linux lowers it to `net.core.somaxconn`. With
+/// tokio's default of 128, some clients of a burst would wait a second for TCP to retransmit.
+const BACKLOG: i32 = i32::MAX;
 
 /// The addresses at which a node listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -196,6 +199,7 @@ fn check_exposure(config: &Config) -> Result<(), String> {
 async fn bind(address: &str) -> Result<(TcpListener, SocketAddr), String> {
     let failed = |error| format!("cannot listen on {address}: {error}");
     let listener = TcpListener::bind(address).await.map_err(failed)?;
+    rustix::net::listen(&listener, BACKLOG).map_err(|errno| failed(errno.into()))?;
     let at = listener.local_addr().map_err(failed)?;
     Ok((listener, at))
 }
@@ -213,5 +217,24 @@ fn announced(config: &Config, at: SocketAddr) -> Result<String, String> {
              node with --announce"
         )),
         None => Ok(at.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn burst_of_clients_connects_before_any_is_accepted() {
+        let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let system_max: usize = system_max.trim().parse().unwrap();
+        let (_listener, address) = bind("127.0.0.1:0").await.unwrap();
+        for nth in 0..system_max.min(500) {
+            // A connection stays in the backlog after its client has closed it.
+            let connected = timeout(Duration::from_secs(30), TcpStream::connect(address)).await;
+            assert!(matches!(connected, Ok(Ok(_))), "{nth}: {connected:?}");
+        }
     }
 }

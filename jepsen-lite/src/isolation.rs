@@ -232,7 +232,10 @@ async fn use_locks(
 impl Requests {
     async fn use_node(&mut self, url: &str, session: SessionId) -> anyhow::Result<()> {
         let endpoint = Endpoint::parse_with(url, None)?;
+        let begun = Instant::now();
         let mut connection = Connection::open(&endpoint, Some(TOKEN), RESPONSE_WITHIN).await?;
+        // Connecting counts like a request, because a full listen backlog shows only here.
+        self.latencies.push(begun.elapsed());
         let renew = format!("/v1/sessions/{session}/renew");
         self.post(&mut connection, &renew, json!({})).await?;
         for _ in 0..LOCKS_PER_CONNECTION {

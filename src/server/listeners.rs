@@ -12,6 +12,12 @@ use crate::http::{self, Api};
 use crate::network::TlsSettings;
 use crate::redis::{Server, serve as serve_redis};
 
+/// How many connections may wait to be accepted. Linux lowers it to `net.core.somaxconn`.
+///
+/// If a node fails, its clients connect to the others at once. Each client that finds the backlog
+/// full waits a second or more for TCP to retransmit, so tokio's default of 128 is too small.
+const BACKLOG: i32 = i32::MAX;
+
 /// Why the node cannot listen for clients.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen for clients on {address}: {source}")]
@@ -58,7 +64,31 @@ impl Listeners {
 }
 
 async fn listen(address: SocketAddr) -> Result<TcpListener, BindError> {
-    TcpListener::bind(address)
-        .await
-        .map_err(|source| BindError { address, source })
+    let failed = |source| BindError { address, source };
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    rustix::net::listen(&listener, BACKLOG).map_err(|errno| failed(errno.into()))?;
+    Ok(listener)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::net::TcpStream;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn burst_of_clients_connects_before_any_is_accepted() {
+        let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let system_max: usize = system_max.trim().parse().unwrap();
+        let listener = listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        for nth in 0..system_max.min(500) {
+            // A connection stays in the backlog after its client has closed it.
+            let connected = timeout(Duration::from_secs(30), TcpStream::connect(address)).await;
+            assert!(matches!(connected, Ok(Ok(_))), "{nth}: {connected:?}");
+        }
+    }
 }
