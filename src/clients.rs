@@ -1,8 +1,8 @@
 //! Accepts the connections of clients, for all protocols.
 //!
 //! The number of connections is limited, in total and by address, see [`crate::access`]. If there
-//! are too many in total, a new one evicts the oldest that has not presented an access token, so
-//! that a few attackers cannot block other clients.
+//! are too many, a new one evicts the oldest that has not presented an access token, so that a few
+//! attackers cannot block other clients.
 
 use std::fmt::Display;
 use std::io;

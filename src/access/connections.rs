@@ -11,9 +11,6 @@ use super::Tenant;
 use super::budget::{ConnectionBudget, NodeBudget};
 use crate::config::Limits;
 
-/// For connections without an access token, the limit per address is divided by this.
-const ANONYMOUS_SHARE: usize = 8;
-
 /// How many connections may exceed the total limit while those that they replace are being closed.
 const REPLACED_MAX: usize = 64;
 
@@ -77,9 +74,12 @@ impl Connections {
 
     /// Counts a connection, or returns the name of the limit that is reached.
     ///
-    /// If there are too many connections, in total or without an access token from one address, the
-    /// new one replaces the oldest one without a token. Most clients send their token immediately,
-    /// so they can connect even if an attacker opens many connections, also from the same address.
+    /// If there are too many connections, in total or from one address, the new one replaces the
+    /// oldest of them without an access token. Most clients send their token immediately, so they
+    /// can connect even if an attacker opens many connections, also from the same address.
+    ///
+    /// Connections without a token have no smaller limit of their own: a burst of clients behind a
+    /// load balancer would replace each other during their TLS handshakes, again and again.
     pub(crate) fn admit(
         self: &Arc<Self>,
         from: IpAddr,
@@ -92,25 +92,19 @@ impl Connections {
             address @ IpAddr::V4(_) => address,
         };
         let mut counts = self.counts.lock();
-        let here = counts.by_address.get(&address);
-        let per_address_max = self.limits.connections_per_address_max;
-        if here.is_some_and(|here| here.open >= per_address_max) {
-            return Err("connections_per_address");
-        }
         if counts.total >= self.limits.connections_max + REPLACED_MAX {
             return Err("connections");
         }
-        let anonymous_max = per_address_max.div_ceil(ANONYMOUS_SHARE);
-        let oldest_here = match here {
-            Some(here) if !needs_no_token && here.anonymous.len() >= anonymous_max => {
-                here.anonymous.keys().next().copied()
-            }
-            _ => None,
-        };
-        let replaced = match oldest_here {
-            Some(oldest) => Some(oldest),
-            None if counts.total < self.limits.connections_max => None,
-            None => Some(*counts.anonymous.keys().next().ok_or("connections")?),
+        let replaced = if let Some(here) = counts.by_address.get(&address)
+            && here.open >= self.limits.connections_per_address_max
+        {
+            let oldest = here.anonymous.keys().next();
+            Some(*oldest.ok_or("connections_per_address")?)
+        } else if counts.total >= self.limits.connections_max {
+            let oldest = counts.anonymous.keys().next();
+            Some(*oldest.ok_or("connections")?)
+        } else {
+            None
         };
         if let Some(oldest) = replaced
             && let Some(closing) = counts.forget_anonymous(oldest)
@@ -198,8 +192,16 @@ mod tests {
     }
 
     #[test]
-    fn connections_without_a_token_cannot_block_others_from_their_address() {
+    fn burst_from_one_address_replaces_no_connection_below_the_limit() {
         let connections = with_limits(100, 16);
+        let balancer = "10.0.0.1".parse().unwrap();
+        let burst = [(); 16].map(|()| connections.admit(balancer, false).unwrap());
+        assert!(burst.iter().all(|it| !it.budget.closing.is_cancelled()));
+    }
+
+    #[test]
+    fn connections_without_a_token_cannot_block_others_from_their_address() {
+        let connections = with_limits(100, 3);
         let address = "10.0.0.1".parse().unwrap();
         let admit = || connections.admit(address, false).unwrap();
         let first = admit();
