@@ -172,9 +172,25 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<S
     let Some(tls) = tls else {
         return Ok(Either::Left(stream));
     };
+    // After a stall, the listen backlog can have thousands of clients that have given up. A
+    // signature for each of them would delay the others by seconds.
+    #[cfg(target_os = "linux")]
+    if has_hung_up(&stream) {
+        return Err(io::ErrorKind::ConnectionAborted.into());
+    }
     let handshake = TlsAcceptor::from(tls.loaded.lock().server.clone()).accept(stream);
     let stream = timeout(HANDSHAKE_WITHIN, handshake).await??;
     Ok(Either::Right(Box::new(stream.into())))
+}
+
+/// Whether the client has closed the connection, even if its data is still unread.
+#[cfg(target_os = "linux")]
+fn has_hung_up(stream: &TcpStream) -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+    let mut sockets = [PollFd::new(stream, PollFlags::RDHUP)];
+    let no_wait = Timespec::default();
+    poll(&mut sockets, Some(&no_wait)) == Ok(1)
 }
 
 /// Connects to a member.
@@ -187,4 +203,28 @@ pub(crate) async fn connect(tls: Option<&Tls>, address: &str) -> io::Result<Stre
     let connector = TlsConnector::from(tls.loaded.lock().client.clone());
     let stream = connector.connect(server_name(address)?, stream).await?;
     Ok(Either::Right(Box::new(stream.into())))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn no_handshake_begins_with_a_client_that_has_left() {
+        let own = rcgen::generate_simple_self_signed([]).unwrap();
+        let pem = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&pem, own.cert.pem() + &own.signing_key.serialize_pem()).unwrap();
+        let tls = Tls::load(pem.path(), pem.path(), pem.path()).unwrap();
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        drop(TcpStream::connect(address).await.unwrap());
+        let (stream, _) = listener.accept().await.unwrap();
+        assert_eq!(stream.peek(&mut [0]).await.unwrap(), 0);
+        let error = accept(Some(&tls), stream).await.unwrap_err();
+        // A handshake would have failed with `UnexpectedEof`.
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
+    }
 }

@@ -114,8 +114,7 @@ impl Server {
         match &self.tls {
             None => serve_requests(self, stream, peer(None)).await?,
             Some(tls) => {
-                let accepted = tls.for_clients().accept(stream);
-                let stream = timeout(HANDSHAKE_WITHIN, accepted).await??;
+                let stream = timeout(HANDSHAKE_WITHIN, tls.accept_client(stream)).await??;
                 let peer = peer(Certificate::of(&stream));
                 serve_requests(self, stream, peer).await?;
             }

@@ -20,6 +20,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::config::TlsFiles;
@@ -35,7 +37,7 @@ impl Certificate {
 
     /// The certificate of the client, if it has sent one.
     #[must_use]
-    pub fn of<S>(stream: &tokio_rustls::server::TlsStream<S>) -> Option<Self> {
+    pub fn of<S>(stream: &TlsStream<S>) -> Option<Self> {
         let chain = stream.get_ref().1.peer_certificates()?;
         Some(Self(chain.first()?.clone().into_owned()))
     }
@@ -122,11 +124,30 @@ impl TlsSettings {
         self.0.load().for_nodes.clone()
     }
 
-    /// Accepts connections of clients, with the current certificates.
-    #[must_use]
-    pub fn for_clients(&self) -> TlsAcceptor {
-        self.0.load().for_clients.clone()
+    /// Completes the handshake with a client, with the current certificates.
+    pub(crate) async fn accept_client(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        // After a stall, the listen backlog can have thousands of clients that have given up. A
+        // signature for each of them would delay the others by seconds.
+        #[cfg(target_os = "linux")]
+        if has_hung_up(&stream) {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        let acceptor = self.0.load().for_clients.clone();
+        acceptor.accept(stream).await
     }
+}
+
+/// Whether the client has closed the connection, even if its data is still unread.
+#[cfg(target_os = "linux")]
+fn has_hung_up(stream: &TcpStream) -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+    let mut sockets = [PollFd::new(stream, PollFlags::RDHUP)];
+    let no_wait = Timespec::default();
+    poll(&mut sockets, Some(&no_wait)) == Ok(1)
 }
 
 impl Loaded {

@@ -135,7 +135,7 @@ async fn serve_connection(
     let Some(tls) = tls else {
         return connection.run(stream, stop).await;
     };
-    let stream = timeout(AUTHENTICATE_WITHIN, tls.for_clients().accept(stream)).await??;
+    let stream = timeout(AUTHENTICATE_WITHIN, tls.accept_client(stream)).await??;
     connection.authenticate(Certificate::of(&stream).as_ref());
     connection.run(stream, stop).await
 }

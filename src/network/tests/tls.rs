@@ -1,6 +1,8 @@
 use std::collections::BTreeMap;
+use std::io;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
+use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::config::TlsFiles;
@@ -31,6 +33,10 @@ impl Authority {
 
     /// As [`Self::node`]. The certificate expires in this year.
     fn node_until(&self, year: i32, name: &str, trusted: &Self) -> Tcp {
+        Tcp::new(Some(self.settings(year, name, trusted)), BTreeMap::new())
+    }
+
+    fn settings(&self, year: i32, name: &str, trusted: &Self) -> TlsSettings {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         params.not_after = date_time_ymd(year, 1, 1);
@@ -46,8 +52,7 @@ impl Authority {
             certificate: write("node.pem", &certificate),
             key: write("node.key", &key.serialize_pem()),
         };
-        let settings = TlsSettings::load(&files, ClientCertificates::Unused).unwrap();
-        Tcp::new(Some(settings), BTreeMap::new())
+        TlsSettings::load(&files, ClientCertificates::Unused).unwrap()
     }
 }
 
@@ -155,4 +160,18 @@ async fn certificate_for_another_address_is_refused() {
             assert_eq!(completed, refused);
         }
     }
+}
+
+#[tokio::test]
+async fn no_handshake_begins_with_a_client_that_has_left() {
+    let ours = Authority::new();
+    let tls = ours.settings(3000, "127.0.0.1", &ours);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    drop(TcpStream::connect(address).await.unwrap());
+    let (stream, _) = listener.accept().await.unwrap();
+    assert_eq!(stream.peek(&mut [0]).await.unwrap(), 0);
+    let error = tls.accept_client(stream).await.unwrap_err();
+    // A handshake would have failed with `UnexpectedEof`.
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
 }
