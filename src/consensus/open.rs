@@ -100,6 +100,7 @@ impl Replica {
         let applier = Applier::new(Arc::clone(&applied), Arc::clone(&snapshots), history);
         let peers = Peers {
             links: Arc::clone(&links),
+            snapshots: Arc::clone(&snapshots),
             log_end: journal.end(),
         };
         let config = Arc::new(raft::config(&settings));

@@ -75,6 +75,28 @@ impl SnapshotStore {
         self.current.lock().clone()
     }
 
+    /// Opens a snapshot for another node or for a backup. If its file is damaged, this logs the
+    /// damage, and the caller must request a new snapshot.
+    pub(crate) async fn open_verified(&self, name: &SnapshotName) -> io::Result<SnapshotReader> {
+        let files = self.files.clone();
+        let wanted = name.clone();
+        let verified = offload(move || {
+            let mut reader = files.read(&wanted)?;
+            reader.check()?;
+            Ok(reader)
+        });
+        let verified = verified.await?.map_err(failed);
+
+        // The file is also missing if a newer snapshot has just replaced it.
+        let is_current = self.current().is_some_and(|(_, it)| it.name == *name);
+        if let Err(error) = &verified
+            && is_current
+        {
+            tracing::error!(%error, "own snapshot is damaged, writing a new one; check the disk");
+        }
+        verified
+    }
+
     /// Whether the disk has space for another snapshot. If not, this also logs a warning.
     pub(crate) async fn has_space(&self) -> bool {
         let Some((_, Snapshot { name, files })) = self.current() else {
@@ -154,7 +176,7 @@ impl SnapshotStore {
             name
         };
         let files = self.files.clone();
-        let removed = offload(move || files.remove_before(&name));
+        let removed = offload(move || files.remove_replaced_by(&name));
         removed.await?.map_err(failed)
     }
 }

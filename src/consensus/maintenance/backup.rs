@@ -23,17 +23,23 @@ impl Replica {
         let inner = &self.inner;
         let needed = inner.applied.progress.borrow().next_index;
         let deadline = clock::now() + within;
+        let mut damaged = None;
         loop {
             let newest = inner.snapshots.current();
             if let Some((meta, snapshot)) = newest
                 && meta
                     .last_log_id
                     .is_some_and(|last| last.index + 1 >= needed)
-                && let Ok(reader) = snapshot.files.read(&snapshot.name)
-                && let Ok(length) = reader.length()
+                && damaged.as_ref() != Some(&snapshot.name)
             {
-                return Ok(Some((length, reader.stream())));
+                if let Ok(reader) = inner.snapshots.open_verified(&snapshot.name).await
+                    && let Ok(length) = reader.length()
+                {
+                    return Ok(Some((length, reader.stream())));
+                }
+                damaged = Some(snapshot.name);
             }
+
             if inner.raft.trigger().snapshot().await.is_err() {
                 return Err(ProposeError::Stopped);
             }
@@ -47,7 +53,6 @@ impl Replica {
 
     /// Takes a snapshot, so that earlier log entries can be deleted.
     pub async fn compact(&self) {
-        // It fails only if the replica has stopped, which `on_fatal` reports.
-        let _ = self.inner.raft.trigger().snapshot().await;
+        self.inner.links.request_snapshot().await;
     }
 }

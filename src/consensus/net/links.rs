@@ -116,6 +116,14 @@ impl Links {
         assert!(set.is_ok(), "openraft is started once");
     }
 
+    /// Asks openraft to take a snapshot.
+    pub(crate) async fn request_snapshot(&self) {
+        if let Some(raft) = self.members.0.get() {
+            // It fails only if the replica has stopped, which `on_fatal` reports.
+            let _ = raft.trigger().snapshot().await;
+        }
+    }
+
     /// The positions that the members have confirmed to this node.
     pub(crate) fn confirmed(&self) -> Confirmed {
         self.members.confirmed()

@@ -36,7 +36,7 @@ use super::links::{Links, target};
 use super::pace::Pace;
 use super::snapshot_stream;
 use crate::clock;
-use crate::consensus::log::snapshot::Snapshot;
+use crate::consensus::log::snapshot::{Snapshot, SnapshotStore};
 use crate::consensus::raft::{Member, Types, Vote};
 use crate::consensus::wire;
 use crate::network::{CallError, Calls, Frame, FrameStream, Link, Target};
@@ -68,6 +68,7 @@ type Appended = Result<AppendResult<Types>, RPCError<Types>>;
 #[derive(Debug)]
 pub(crate) struct Peers {
     pub(crate) links: Arc<Links>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
     /// The index after the last log entry.
     pub(crate) log_end: watch::Receiver<u64>,
 }
@@ -82,6 +83,7 @@ enum Purpose {
 /// openraft's connection to one node.
 pub(crate) struct Peer {
     links: Arc<Links>,
+    snapshots: Arc<SnapshotStore>,
     target: Target,
     purpose: Purpose,
     control: Calls,
@@ -117,6 +119,7 @@ impl Peers {
     fn peer(&self, id: NodeId, member: &Member, purpose: Purpose) -> Peer {
         Peer {
             links: Arc::clone(&self.links),
+            snapshots: Arc::clone(&self.snapshots),
             target: target(id, member),
             purpose,
             control: self.links.calls(id, member, wire::CONTROL),
@@ -155,6 +158,29 @@ impl Peer {
         let reply = reply.map_err(rpc_error)?;
         let reply: Result<R, String> = wire::decode(&reply).and_then(|reply| reply);
         reply.map_err(|why| RPCError::Network(NetworkError::from_string(why)))
+    }
+
+    /// Sends a snapshot if its file is intact. Otherwise it requests a new one, which openraft
+    /// passes to a later attempt.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: openraft::alias::SnapshotOf<Types, Snapshot>,
+    ) -> Result<SnapshotResponse<Types>, String> {
+        let links = &self.links;
+        // Each attempt would read the whole file.
+        if links.peer(self.target.id).is_down() {
+            return Err("the node is down".to_owned());
+        }
+
+        let reader = match self.snapshots.open_verified(&snapshot.snapshot.name).await {
+            Ok(reader) => reader,
+            Err(error) => {
+                links.request_snapshot().await;
+                return Err(error.to_string());
+            }
+        };
+        snapshot_stream::send(&links.dialer, &self.target, vote, snapshot.meta, reader).await
     }
 
     /// Opens a log stream when the node is reachable.
@@ -262,7 +288,7 @@ impl RaftNetworkV2<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sent = snapshot_stream::send(&self.links.dialer, &self.target, vote, snapshot);
+        let sent = self.send_snapshot(vote, snapshot);
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -402,6 +428,8 @@ mod tests {
     use super::super::pace::tests::request;
     use super::*;
     use crate::network::{Dialer, Duplex, Identity, Memory, PeerLimits};
+    use crate::storage::disk::FaultDisk;
+    use crate::storage::snapshots::Snapshots;
 
     fn links() -> Arc<Links> {
         let identity = Arc::new(Identity::new("test", 1, 7));
@@ -485,7 +513,13 @@ mod tests {
     async fn rejected_snapshot_is_not_sent_again_at_once() {
         let (_grow, log_end) = watch::channel(0);
         let links = links();
-        let mut peers = Peers { links, log_end };
+        let files = Snapshots::open(Arc::new(FaultDisk::new()), "snapshots".as_ref()).unwrap();
+        let snapshots = Arc::new(SnapshotStore::open(files).unwrap());
+        let mut peers = Peers {
+            links,
+            snapshots,
+            log_end,
+        };
         let peer = peers.new_snapshot_client(2, &Member::default()).await;
         let pause = peer.backoff().unwrap().next().unwrap();
         assert!(pause >= Duration::from_secs(1), "{pause:?}");

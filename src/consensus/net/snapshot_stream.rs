@@ -21,7 +21,7 @@ use crate::consensus::wire;
 use crate::network::transfer::{self, Offer, SendTimeouts, TransferError};
 use crate::network::{Dialer, FrameStream, Target};
 use crate::storage::offload::offload;
-use crate::storage::snapshots::{IncomingSnapshot, SnapshotName};
+use crate::storage::snapshots::{IncomingSnapshot, SnapshotName, SnapshotReader};
 
 /// The timeout for each message of a transfer, for example a chunk.
 const STEP_WITHIN: Duration = Duration::from_secs(10);
@@ -47,18 +47,14 @@ pub(crate) async fn send(
     dialer: &Dialer,
     target: &Target,
     vote: Vote,
-    snapshot: openraft::alias::SnapshotOf<Types, Snapshot>,
+    meta: SnapshotMeta,
+    reader: SnapshotReader,
 ) -> Result<SnapshotResponse<Types>, String> {
-    let Snapshot { name, files } = snapshot.snapshot;
-    let opened = {
-        let name = name.clone();
-        offload(move || files.read(&name)).await
-    };
-    let reader = opened.map_err(text)?.map_err(text)?;
+    let name = &reader.name;
     let mut file = reader.stream();
     let description = SnapshotDescription {
         vote,
-        meta: snapshot.meta,
+        meta,
         index: name.index,
         id: name.id().to_owned(),
     };

@@ -1,5 +1,7 @@
 //! Nodes that stop, restart or lag behind.
 
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lockring_core::{
@@ -16,6 +18,7 @@ use crate::consensus::maintenance::compaction;
 use crate::consensus::net::links;
 use crate::consensus::net::snapshot_stream;
 use crate::consensus::raft::Vote;
+use crate::storage::snapshots::SnapshotReader;
 
 #[tokio::test]
 async fn another_node_takes_over_when_the_leader_stops() {
@@ -279,6 +282,70 @@ async fn snapshots_are_requested_while_the_log_is_too_long() {
     cluster.stop_all().await;
 }
 
+/// Takes a snapshot of all that is applied, and returns the path of its file.
+async fn take_snapshot(replica: &Replica) -> PathBuf {
+    let applied = replica.inner.applied.progress.borrow().next_index - 1;
+    replica.compact().await;
+    eventually("a snapshot", || {
+        (replica.metrics().snapshot_index? >= applied).then_some(())
+    })
+    .await;
+
+    let (_, snapshot) = replica.inner.snapshots.current().unwrap();
+    snapshot.files.read(&snapshot.name).unwrap().path
+}
+
+fn flip_a_bit(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    let in_last_chunk = bytes.len() - 20;
+    bytes[in_last_chunk] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+/// Regression test: the leader sent the same file again and again.
+#[tokio::test]
+async fn node_catches_up_although_the_snapshot_of_the_leader_is_damaged() {
+    let raft_settings = RaftSettings {
+        kept_entries: 0,
+        ..RaftSettings::default()
+    };
+    let delete = |path: &Path| fs::remove_file(path).unwrap();
+    for damage in [flip_a_bit, delete] {
+        let mut cluster = Cluster::begin(&[1], raft_settings).await;
+        let leader = &cluster.nodes[&1];
+        // The log is purged in batches.
+        for _ in 0..64 {
+            open_session(leader, 60_000).await;
+        }
+        damage(&take_snapshot(leader).await);
+        eventually("a purged log", || leader.metrics().purged_index).await;
+
+        cluster.start(2).await;
+        cluster.join(1, 2).await;
+        cluster.agree().await;
+        cluster.stop_all().await;
+    }
+}
+
+#[tokio::test]
+async fn backup_of_an_idle_cluster_replaces_a_damaged_snapshot() {
+    let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
+    let replica = &cluster.nodes[&1];
+    let session = open_session(replica, 3_600_000).await;
+    granted(replica, session, "kept").await;
+    let damaged = take_snapshot(replica).await;
+    flip_a_bit(&damaged);
+
+    let (_, mut stream) = replica.backup(TIMEOUT).await.unwrap().unwrap();
+    let path = cluster.directory(1).join("backup");
+    let mut file = tokio::fs::File::create(&path).await.unwrap();
+    tokio::io::copy(&mut stream, &mut file).await.unwrap();
+
+    SnapshotReader::of_file(&path).unwrap().check().unwrap();
+    eventually("no damaged file", || (!damaged.exists()).then_some(())).await;
+    cluster.stop_all().await;
+}
+
 /// Sends a node the snapshot that it already has. This happens if a node stops after it has
 /// installed a snapshot, but before it has replied.
 async fn send_again(leader: &Replica, receiver: &Replica, term: u64) -> Result<(), String> {
@@ -286,9 +353,9 @@ async fn send_again(leader: &Replica, receiver: &Replica, term: u64) -> Result<(
     let member = leader.inner.links.member(receiver.id()).unwrap();
     let target = links::target(receiver.id(), &member);
     let vote = Vote::new_committed(term, leader.id());
-    let snapshot = openraft::Snapshot { meta, snapshot };
+    let reader = snapshot.files.read(&snapshot.name).unwrap();
     let dialer = leader.inner.links.dialer.clone();
-    let sent = snapshot_stream::send(&dialer, &target, vote, snapshot).await;
+    let sent = snapshot_stream::send(&dialer, &target, vote, meta, reader).await;
     sent.map(drop)
 }
 

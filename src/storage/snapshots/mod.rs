@@ -199,13 +199,13 @@ impl Snapshots {
         Ok(latest)
     }
 
-    /// Deletes all snapshots that are older than `name`, also partly received ones.
+    /// Deletes all other snapshots that cover no more than `name`, also partly received ones.
     ///
     /// # Errors
     /// The disk failed. The next call deletes the remaining ones.
-    pub fn remove_before(&self, name: &SnapshotName) -> Result<(), SnapshotError> {
+    pub fn remove_replaced_by(&self, name: &SnapshotName) -> Result<(), SnapshotError> {
         for suffix in [COMPLETE, PART] {
-            self.remove(suffix, |old| old < name)?;
+            self.remove(suffix, |old| old.index <= name.index && old != name)?;
         }
         self.sync()
     }

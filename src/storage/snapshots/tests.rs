@@ -52,7 +52,7 @@ fn newest_snapshot_is_found_and_read() {
     assert_eq!((reader.name.index, &reader.meta[..]), (10, &b"meta 10"[..]));
     assert_eq!(read(&mut reader).unwrap(), payload(700_000));
     assert_eq!(read(&mut snapshots.read(&name(9)).unwrap()).unwrap(), b"");
-    snapshots.remove_before(&name(10)).unwrap();
+    snapshots.remove_replaced_by(&name(10)).unwrap();
     assert_eq!(open(&disk).list().unwrap(), [name(10)]);
 }
 
@@ -81,7 +81,7 @@ fn crash_leaves_the_old_snapshot_or_the_new_one() {
     let before = disk.history().len();
     write(&snapshots, 2, 600_000);
     let finished = disk.history().len();
-    snapshots.remove_before(&name(2)).unwrap();
+    snapshots.remove_replaced_by(&name(2)).unwrap();
     let history = disk.history();
     for nth in before..=history.len() {
         let tears = [
