@@ -52,8 +52,8 @@ pub use raft::Member;
 pub use replica::Replica;
 pub use settings::RaftSettings;
 pub use status::{
-    AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberRole, MemberStatus, MembershipError,
-    NodeReport, ProposeError, ReplicaMetrics, Role,
+    AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberStatus, MembershipError, NodeReport,
+    ProposeError, ReplicaMetrics, Role,
 };
 
 pub use crate::storage::disk::DiskStream;

@@ -25,8 +25,7 @@ use super::net::links::{Links, RequestHandler};
 use super::raft::Member;
 use super::settings::RaftSettings;
 use super::status::{
-    AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberRole, MemberStatus, NodeReport,
-    ReplicaMetrics, Role,
+    AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberStatus, NodeReport, ReplicaMetrics, Role,
 };
 use super::tasks::{OwnThread, Tasks};
 use super::wire::{self, ReadPoint};
@@ -159,11 +158,6 @@ impl Replica {
         let mut status = self.inner.status();
         if !self.inner.role.borrow().reaches_quorum {
             status.leader = None;
-            for member in &mut status.members {
-                if member.role == MemberRole::Leader {
-                    member.role = MemberRole::Voter;
-                }
-            }
         }
         status
     }
@@ -305,13 +299,6 @@ impl ReplicaInner {
         let leader = metrics.current_leader;
         let entries = |index: Option<u64>| index.map_or(0, |index| index + 1);
         let member = |(id, member): (&NodeId, &Member)| {
-            let role = if leader == Some(*id) {
-                MemberRole::Leader
-            } else if voters.contains(id) {
-                MemberRole::Voter
-            } else {
-                MemberRole::Learner
-            };
             let progress = metrics.replication.as_ref().and_then(|all| all.get(id));
             let matched = progress.map(|log_id| log_id.index());
             let lag = |matched| entries(metrics.last_log_index).saturating_sub(entries(matched));
@@ -319,7 +306,7 @@ impl ReplicaInner {
                 id: *id,
                 api: member.api.clone(),
                 peer: member.peer.clone(),
-                role,
+                is_voter: voters.contains(id),
                 matched: matched.flatten(),
                 lag: matched.map(lag),
             }

@@ -100,7 +100,8 @@ pub struct MemberStatus {
     pub id: NodeId,
     pub api: String,
     pub peer: String,
-    pub role: MemberRole,
+    /// Whether it has a vote. Otherwise it is a learner, even if it leads.
+    pub is_voter: bool,
     /// The last log index that this member has confirmed. Only known to the leader.
     pub matched: Option<u64>,
     /// How many log entries it lacks. Only known to the leader.
@@ -130,13 +131,6 @@ pub struct NodeReport {
     pub cannot_connect: Vec<(NodeId, String)>,
     /// A leader that answers pings, but from which this node gets no commits in time.
     pub stuck_leader: Option<NodeId>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemberRole {
-    Leader,
-    Voter,
-    Learner,
 }
 
 /// The status of the cluster, from the view of this node.

@@ -18,11 +18,12 @@ use super::success::{REVISION, Success};
 use crate::access::{Caller, Lane};
 use crate::config::is_host_and_port;
 use crate::latency::Spread;
-use crate::service::{Answer, ClusterView, MemberRole, NodeView, Service};
+use crate::service::{Answer, ClusterView, MemberStatus, NodeView, Service};
 
 /// List the nodes
 ///
-/// Returns the nodes and the leader as this node knows them. Works without a leader.
+/// Status 200 does not mean that the cluster works: read `leader`, or use `/readyz`. Returns the
+/// nodes and the leader as this node knows them.
 #[utoipa::path(
     get, path = route::CLUSTER, tag = "cluster",
     responses((status = 200, body = wire::Cluster, description = "The cluster.")),
@@ -173,16 +174,24 @@ fn latency(spread: Spread) -> wire::Latency {
     }
 }
 
+/// A leader without a vote is shown as a learner, because clients count the quorum by the roles.
+fn role(member: &MemberStatus, leader: Option<NodeId>) -> wire::NodeRole {
+    if !member.is_voter {
+        wire::NodeRole::Learner
+    } else if leader == Some(member.id) {
+        wire::NodeRole::Leader
+    } else {
+        wire::NodeRole::Voter
+    }
+}
+
 fn cluster(answer: Answer<ClusterView>) -> Success {
+    let leader = answer.body.leader;
     let node = |node: NodeView| wire::Node {
+        role: role(&node.status, leader),
         id: node.status.id,
         api: node.status.api,
         peer: node.status.peer,
-        role: match node.status.role {
-            MemberRole::Leader => wire::NodeRole::Leader,
-            MemberRole::Voter => wire::NodeRole::Voter,
-            MemberRole::Learner => wire::NodeRole::Learner,
-        },
         matched: node.status.matched,
         lag: node.status.lag,
         reachable: node.unreachable_reason.is_none(),
@@ -203,4 +212,37 @@ fn cluster(answer: Answer<ClusterView>) -> Success {
         nodes: cluster.nodes.into_iter().map(node).collect(),
         unlisted: cluster.unlisted,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_without_a_vote_is_shown() {
+        let status = MemberStatus {
+            id: 1,
+            api: String::new(),
+            peer: String::new(),
+            is_voter: false,
+            matched: None,
+            lag: None,
+        };
+        assert_eq!(role(&status, Some(1)), wire::NodeRole::Learner);
+
+        let cluster = ClusterView {
+            cluster: String::new(),
+            leader: Some(1),
+            term: 1,
+            nodes: vec![NodeView {
+                status,
+                unreachable_reason: None,
+                unreachable_for: None,
+                round_trip: None,
+                report: None,
+            }],
+            unlisted: Vec::new(),
+        };
+        assert!(cluster.obstacles()[0].starts_with("node 1 leads without a vote"));
+    }
 }

@@ -9,7 +9,7 @@ use tracing::{info, warn};
 
 use crate::clock;
 use crate::consensus::{JoinStatus, ProposeError, Replica, Role};
-use crate::service::{ClusterView, MemberRole, NodeView, Service};
+use crate::service::{ClusterView, NodeView, Service};
 
 /// Time between two checks whether a leader can be reached.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -78,7 +78,7 @@ pub(super) async fn log_outages(replica: Replica, service: Service) {
 
 fn log_outage(cluster: &ClusterView) {
     let voters = cluster.nodes.iter();
-    let voters = voters.filter(|node| node.status.role != MemberRole::Learner);
+    let voters = voters.filter(|node| node.status.is_voter);
     let (reachable, unreachable): (Vec<_>, Vec<_>) =
         voters.partition(|node| node.unreachable_reason.is_none());
     let has_majority = reachable.len() > unreachable.len();

@@ -26,13 +26,23 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Describes the problems of the reachable nodes: broken links, a stuck leader, slow disks and
-    /// long round trips.
+    /// Describes the problems of the reachable nodes: broken links, a leader that is stuck or has
+    /// no vote, slow disks and long round trips.
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
         let reports = self.nodes.iter();
         let reports = reports.filter_map(|node| Some((node.status.id, node.report.as_ref()?)));
         let mut obstacles = Vec::new();
+
+        let mut voters = self.nodes.iter().filter(|node| node.status.is_voter);
+        if let Some(id) = self.leader
+            && !voters.any(|node| node.status.id == id)
+        {
+            obstacles.push(format!(
+                "node {id} leads without a vote, so it does not count for the quorum"
+            ));
+        }
+
         for (id, report) in reports.clone() {
             for (to, why) in &report.cannot_connect {
                 if reports.clone().any(|(other, _)| other == *to) {

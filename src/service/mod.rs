@@ -43,7 +43,7 @@ use crate::storage::reserve::DiskSpace;
 
 pub(crate) use crate::random::draw;
 
-pub use crate::consensus::{AppliedEvents, MemberRole, MemberStatus, ReplicaMetrics, Role};
+pub use crate::consensus::{AppliedEvents, MemberStatus, ReplicaMetrics, Role};
 
 pub use acquire::Acquired;
 pub use activity::{Activity, RecentActivity, Statistics};

@@ -81,7 +81,7 @@ pub struct Latency {
 
 /// Role of a node in the cluster.
 ///
-/// - `leader`: takes all writes.
+/// - `leader`: takes all writes, and votes.
 /// - `voter`: follows the leader and votes in elections.
 /// - `learner`: receives the log but does not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

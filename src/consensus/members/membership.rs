@@ -11,6 +11,9 @@
 //! committed entry depends on the lost disk, and the node joins like any other. `join` does all
 //! this, and can be retried after a failure. `repair.rs` does it without an operator.
 //!
+//! **A leader never removes itself,** because openraft would let it go on leading without a vote.
+//! It transfers leadership, and its successor makes the change.
+//!
 //! **Without a majority**, a change would wait in the log, and take effect much later. So
 //! `majority.rs` checks first that a majority of the voters replies, before and after the change.
 //!
@@ -32,7 +35,7 @@ use super::transfer::TRANSFER_WITHIN;
 use crate::clock::now;
 use crate::consensus::raft::{Addresses, Member};
 use crate::consensus::replica::{Replica, ReplicaInner};
-use crate::consensus::status::{MemberRole, MembershipError};
+use crate::consensus::status::MembershipError;
 use crate::consensus::wire::{self, Change};
 use crate::network::{CallError, Target, Welcome};
 use crate::planted::{self, Plant};
@@ -117,9 +120,9 @@ impl ReplicaInner {
             self.check_majority().await?;
         }
         match change {
-            Change::Join { id: new, api, peer } => self.join(new, api, peer).await.map(|()| id),
+            Change::Join { id: new, api, peer } => self.join(new, api, peer).await,
             Change::Remove { id: removed } if removed == id => {
-                self.exclusively(self.remove_self()).await
+                self.exclusively(self.delegate(change)).await
             }
             Change::Remove { id: removed } => {
                 self.exclusively(self.remove(removed)).await.map(|()| id)
@@ -173,7 +176,8 @@ impl ReplicaInner {
         }
     }
 
-    async fn join(&self, id: NodeId, api: String, peer: String) -> Result<(), MembershipError> {
+    /// Returns the leader after the change.
+    async fn join(&self, id: NodeId, api: String, peer: String) -> Result<NodeId, MembershipError> {
         let target = Target {
             id,
             address: peer.clone(),
@@ -192,13 +196,25 @@ impl ReplicaInner {
             }
         };
         let welcome = welcome.map_err(|error| cannot_join(id, &peer, &error))?;
+
+        if id == self.id {
+            let is_unchanged = self.links.member(id).is_some_and(|own| {
+                own.api == api && own.peer == peer && own.incarnation == welcome.incarnation
+            });
+            if !is_unchanged {
+                let change = Change::Join { id, api, peer };
+                return self.exclusively(self.delegate(change)).await;
+            }
+        }
+
         let add_learner = async {
             self.check_level(id, &welcome)?;
             self.add_learner(id, Addresses { api, peer }, welcome.incarnation)
                 .await
         };
         self.exclusively(add_learner).await?;
-        self.promote_when_caught_up(id, &target.address).await
+        self.promote_when_caught_up(id, &target.address).await?;
+        Ok(self.id)
     }
 
     async fn promote_when_caught_up(&self, id: NodeId, peer: &str) -> Result<(), MembershipError> {
@@ -224,7 +240,7 @@ impl ReplicaInner {
         let mut members = self.status().members.into_iter();
         let member = members.find(|member| member.id == id && member.peer == peer);
         let member = member.ok_or(MembershipError::NotFound(id))?;
-        if member.role != MemberRole::Learner {
+        if member.is_voter {
             return Ok(true);
         }
         if !member.has_caught_up() {
@@ -346,22 +362,23 @@ impl ReplicaInner {
         self.drop_member(id, rejoins_at).await
     }
 
-    /// Transfers leadership first, so that clients do not have to wait for an election. Then the
-    /// new leader removes this node.
-    async fn remove_self(&self) -> Result<NodeId, MembershipError> {
+    /// Transfers leadership, and asks the new leader for a change that removes this node.
+    async fn delegate(&self, change: Change) -> Result<NodeId, MembershipError> {
         let id = self.id;
         if self.links.voters().len() == 1 {
             let why = format!("node {id} is the only voter, and a cluster needs one");
             return Err(MembershipError::Refused(why));
         }
+        self.check_majority_without(id).await?;
+
         let leader = self.transfer(None).await?;
-        let removal = Change::Remove { id };
+
         // The new leader may not accept changes at once.
         let deadline = self.deadline(TRANSFER_WITHIN);
         while now() < deadline {
             let result = self
                 .links
-                .ask(leader, wire::CHANGE, &removal, CHANGE_WITHIN)
+                .ask(leader, wire::CHANGE, &change, CHANGE_WITHIN)
                 .await;
             let result: Result<NodeId, MembershipError> =
                 result.map_err(|error| MembershipError::Indeterminate(error.to_string()))?;

@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use crate::consensus::net::health::PeerState;
 use crate::consensus::raft::Addresses;
 use crate::consensus::replica::ReplicaInner;
-use crate::consensus::status::{MemberRole, MembershipError};
+use crate::consensus::status::MembershipError;
 use crate::network::{CallError, Rejection, Target};
 
 /// The pause between two steps.
@@ -58,7 +58,7 @@ impl ReplicaInner {
             permit.filter(|_| self.links.membership() == before && can_commit)
         };
         // A learner that lags does not delay the others: it may never catch up.
-        let mut learners = members.iter().filter(|it| it.role == MemberRole::Learner);
+        let mut learners = members.iter().filter(|it| !it.is_voter);
         if let Some(learner) = learners.find(|it| self.links.is_up(it.id) && it.has_caught_up())
             && let Some(_permit) = permit()
         {

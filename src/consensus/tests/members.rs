@@ -10,16 +10,16 @@ use openraft::{EntryPayload, RaftLogReader};
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, TIMEOUT, certificate, eventually, granted, open_session, peer};
-use crate::consensus::{JoinStatus, MemberRole, MembershipError, RaftSettings};
+use crate::consensus::{JoinStatus, MembershipError, RaftSettings};
 use crate::network::{
     CallError, Certificate, Confirmed, ConnectedPeer, Dialer, FrameStream, Hello, Identity,
     Listener, PeerHandler, PeerLimits, Purpose, Rejection, Target,
 };
 
-/// The members and their roles, according to the node `by`.
-fn roles(cluster: &Cluster, by: u64) -> Vec<(u64, MemberRole)> {
+/// The members and whether they vote, according to the node `by`.
+fn members(cluster: &Cluster, by: u64) -> Vec<(u64, bool)> {
     let members = cluster.nodes[&by].status().members.into_iter();
-    members.map(|member| (member.id, member.role)).collect()
+    members.map(|member| (member.id, member.is_voter)).collect()
 }
 
 /// Waits until a node reports that it is not a member, with this in the reason.
@@ -43,8 +43,8 @@ async fn nodes_join_and_leave() {
     }
     let all = [1, 2, 3, 4];
     let voters = |cluster: &Cluster, by| {
-        let members = roles(cluster, by).into_iter();
-        let voters = members.filter(|(_, role)| *role != MemberRole::Learner);
+        let members = members(cluster, by).into_iter();
+        let voters = members.filter(|(_, is_voter)| *is_voter);
         voters.map(|(id, _)| id).collect::<Vec<u64>>()
     };
     eventually("four voters everywhere", || {
@@ -143,7 +143,24 @@ async fn removed_leader_transfers_leadership_first() {
     let replica = &cluster.nodes[&next];
     let session = open_session(replica, 60_000).await;
     granted(replica, session, "after").await;
-    assert!(roles(&cluster, next).iter().all(|(id, _)| *id != leader));
+    assert!(members(&cluster, next).iter().all(|(id, _)| *id != leader));
+    cluster.stop_all().await;
+}
+
+/// Regression test: the leader removed itself, and went on leading as a learner.
+#[tokio::test]
+async fn leader_that_gets_a_new_address_votes_again() {
+    let mut cluster = Cluster::three().await;
+    let leader = cluster.leader().await;
+    let replica = &cluster.nodes[&leader];
+    let api = "http://renamed";
+
+    let joined = replica.join(leader, api.into(), peer(leader)).await;
+    joined.unwrap();
+
+    replica.read_barrier(TIMEOUT).await.unwrap();
+    assert_eq!(replica.api_of(leader).unwrap(), api);
+    assert_eq!(replica.inner.links.voters().len(), 3);
     cluster.stop_all().await;
 }
 
@@ -235,7 +252,7 @@ async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_ef
     }
     cluster.start(down).await;
     eventually("the node is removed", || {
-        (roles(&cluster, down).len() == 2).then_some(())
+        (members(&cluster, down).len() == 2).then_some(())
     })
     .await;
     cluster.stop_all().await;
@@ -436,8 +453,8 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
     .unwrap();
     let transfer = async {
         eventually("the new learner", || {
-            let members = roles(&cluster, leader);
-            members.contains(&(4, MemberRole::Learner)).then_some(())
+            let members = members(&cluster, leader);
+            members.contains(&(4, false)).then_some(())
         })
         .await;
         // Once this entry is committed, so is the earlier one that adds the learner.

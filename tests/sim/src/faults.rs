@@ -8,7 +8,6 @@
 //! its node has caught up. So no entry ever loses its last copy. Power cuts and failed flushes do
 //! not count, because they lose only unsynced writes, which are never acknowledged.
 
-use lockring::service::MemberRole;
 use lockring::storage::disk::Tear;
 use lockring_core::NodeId;
 
@@ -369,7 +368,7 @@ fn all_founders_vote(world: &World) -> bool {
     world.founders().all(|at| {
         let id = world.nodes[at].id;
         let row = status.members.iter().find(|row| row.id == id);
-        row.is_some_and(|row| row.role != MemberRole::Learner)
+        row.is_some_and(|row| row.is_voter)
     })
 }
 
@@ -394,7 +393,7 @@ pub fn add_again(world: &mut World) {
     let voter = [by, process].iter().all(|process| {
         let status = process.replica.status();
         let row = status.members.iter().find(|row| row.id == lost);
-        row.is_some_and(|row| row.role != MemberRole::Learner)
+        row.is_some_and(|row| row.is_voter)
     });
     if join_status == lockring::consensus::JoinStatus::Member && voter && (caught_up || leads) {
         world.damaged_node = None;

@@ -12,6 +12,7 @@
 //!   recovered, and can be reached.
 //! - *members come back*: an empty member becomes a voter again, even if the leader dies meanwhile.
 //! - *removed nodes stay out*, with or without their data.
+//! - *all members vote*, after the leader was replaced, and at the end.
 
 mod disks;
 
@@ -132,6 +133,7 @@ pub fn operate(seed: u64) -> Operated {
         let pause_ms = operator.rng.between(500, 6_000);
         operator.run_for(pause_ms);
     }
+    operator.check_votes();
     operator.result
 }
 
@@ -319,6 +321,7 @@ impl Operator {
         let is_member = leader.is_some_and(|leader| self.members(leader).contains(&id));
         match (self.rng.between(0, 13), leader) {
             (0..4, Some(leader)) if leader != at => self.add(at, leader),
+            (0..4, Some(leader)) => self.replace_leader(leader),
             (4, Some(leader)) if is_member => self.remove(at, leader),
             (5..7, Some(_)) => self.lose_disk(),
             (7, _) if self.nodes[at].process.is_some() => {

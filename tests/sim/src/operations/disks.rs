@@ -1,9 +1,10 @@
-//! Operations in which a member loses its disk, or another process takes its place.
+//! Operations in which a member loses its disk or gets a new address, or another process takes its
+//! place.
 
-use lockring::consensus::MemberRole;
 use tokio::task::JoinHandle;
 
 use super::{COARSE_STEP_MS, NODES, Operator};
+use crate::net::address;
 
 /// The index of the process to which no address leads.
 const TWIN: usize = NODES as usize;
@@ -20,13 +21,12 @@ impl Operator {
     fn healthy_followers(&self, leader: usize) -> Option<Vec<usize>> {
         let replica = self.replica(leader)?;
         let status = replica.status();
-        // A leader that cannot reach a quorum knows no leader, and shows itself as a voter.
+        // A leader that cannot reach a quorum knows no leader.
         let leader_id = status.leader?;
         let mut members = status.members;
         members.retain(|member| member.id != leader_id);
         let is_healthy = members.iter().all(|member| {
-            let is_voter = member.role == MemberRole::Voter;
-            is_voter && replica.is_up(member.id) && member.lag.is_some_and(|lag| lag < 10)
+            member.is_voter && replica.is_up(member.id) && member.lag.is_some_and(|lag| lag < 10)
         });
         let followers: Vec<_> = members.iter().map(|it| it.id as usize - 1).collect();
         let all_run = followers.iter().all(|at| self.replica(*at).is_some());
@@ -77,6 +77,50 @@ impl Operator {
         self.run_for(2_000);
         if is_member(self) == Some(true) {
             self.violate("removed nodes stay out", at);
+        }
+    }
+
+    /// Gives the running leader a new address for clients.
+    pub(super) fn replace_leader(&mut self, leader: usize) {
+        if self.healthy_followers(leader).is_none() {
+            return;
+        }
+
+        let id = self.nodes[leader].id;
+        let api = format!("http://node-{id}-{}", self.now_ms);
+        self.change(leader, "replace the leader", move |replica| async move {
+            let _ = replica.join(id, api, address(id)).await;
+        });
+
+        let votes = |it: &Self| it.is_back(leader) && it.reachable_learner().is_none();
+        if !self.until(|it| !it.is_changing() && votes(it)) {
+            self.violate("all members vote", leader);
+        }
+    }
+
+    /// A member without a vote that a leader with a quorum can reach.
+    fn reachable_learner(&self) -> Option<usize> {
+        let replica = self.replica(self.leader()?)?;
+        let status = replica.status();
+        status.leader?;
+
+        let mut members = status.members.iter();
+        let learner = members.find(|it| !it.is_voter && replica.is_up(it.id))?;
+        Some(learner.id as usize - 1)
+    }
+
+    /// Retries the joins that faults have interrupted, and checks that no learner is left.
+    pub(super) fn check_votes(&mut self) {
+        for _ in 0..NODES {
+            let (Some(at), Some(leader)) = (self.reachable_learner(), self.leader()) else {
+                return;
+            };
+            self.add(at, leader);
+            self.until(|it| !it.is_changing());
+        }
+
+        if let Some(at) = self.reachable_learner() {
+            self.violate("all members vote", at);
         }
     }
 

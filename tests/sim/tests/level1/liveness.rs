@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::FutureExt;
-use lockring::consensus::{MemberRole, MembershipError, RaftSettings, Replica};
+use lockring::consensus::{MembershipError, RaftSettings, Replica};
 use lockring_sim::faults::links_where;
 use lockring_sim::liveness::{GRANT_MS_MAX, live};
 use lockring_sim::net::{LinkFault, address};
@@ -176,9 +176,9 @@ fn restart_without_data(world: &mut World, at: usize) {
     world.nodes[at].wipe(&mut Rng::of(at as u64, "disk"));
 }
 
-fn roles(world: &World) -> Vec<MemberRole> {
+fn votes(world: &World) -> Vec<bool> {
     let members = replica(world, 0).status().members;
-    members.iter().map(|member| member.role).collect()
+    members.iter().map(|member| member.is_voter).collect()
 }
 
 /// Regression test: the removal waited in the log, and took effect when the volume was back.
@@ -192,7 +192,7 @@ fn member_is_not_replaced_without_a_majority() {
     world.kill(1, 100);
     (world.nodes[1].disk, world.nodes[1].incarnation) = volume;
     world.run_coarsely_for(4_000);
-    assert_eq!(roles(&world).len(), 2);
+    assert_eq!(votes(&world).len(), 2);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn learner_that_never_catches_up_does_not_block_the_repair_of_others() {
         restart_without_data(&mut world, at);
         world.run_coarsely_for(3_000);
     }
-    assert_eq!(roles(&world)[3..], [MemberRole::Learner, MemberRole::Voter]);
+    assert_eq!(votes(&world)[3..], [false, true]);
     assert!(world.grant_ms(&[5], GRANT_MS_MAX).is_some());
 }
 
@@ -227,7 +227,7 @@ fn join_that_cannot_finish_delays_no_other_change() {
     restart_without_data(&mut world, 4);
     world.run_coarsely_for(3_000);
     assert!(world.grant_ms(&[5], 100).is_some());
-    assert_eq!(roles(&world)[3..], [MemberRole::Learner, MemberRole::Voter]);
+    assert_eq!(votes(&world)[3..], [false, true]);
 
     let leader = replica(&world, 0);
     process(&world, 0)
