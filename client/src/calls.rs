@@ -16,10 +16,10 @@ use crate::transport::connection::{Connection, Method};
 use crate::transport::request::to_json;
 use crate::wire::{
     Acquire, AcquireAll, AddNode, Break, Broken, ChangeSlots, Check, Closed, Cluster, ConfirmSlots,
-    DrainMember, Granted, GrantedAll, HistoryPage, HistoryQuery, InitCluster, JoinRing, Lock,
-    LockPage, LocksQuery, Lookup, LookupQuery, NewLeader, OpenSession, Opened, Release, Released,
-    Renewed, Revoke, Revoking, Ring, RingChanged, RingList, Session, SessionPage, SessionsQuery,
-    SetValue, Top, TopQuery, TransferLeader, ValueSet, Why, WhyQuery, route,
+    DrainMember, ErrorCode, Granted, GrantedAll, HistoryPage, HistoryQuery, InitCluster, JoinRing,
+    Lock, LockPage, LocksQuery, Lookup, LookupQuery, NewLeader, OpenSession, Opened, Release,
+    Released, Renewed, Revoke, Revoking, Ring, RingChanged, RingList, Session, SessionPage,
+    SessionsQuery, SetValue, Top, TopQuery, TransferLeader, ValueSet, Why, WhyQuery, route,
 };
 
 /// The administrative calls, see [`Client::admin`].
@@ -94,9 +94,6 @@ calls! {
 
     /// Lists the locks in use, one page at a time.
     fn list_locks(filter: &LocksQuery) -> LockPage = Get(query(route::LOCKS, filter));
-
-    /// Checks whether a current lease of the lock has this fence.
-    fn check_fence(lock: &str, fence: Fence) -> Check = Get(route::check(valid(lock)?, fence));
 
     /// Changes the value shown with a lease. Fails with `fence_stale` if the lease has ended.
     #[doc(hidden)]
@@ -219,6 +216,25 @@ impl Client {
             .transport()
             .request_without_key(Method::Post, route::renew(session));
         Ok(self.transport().call(&mut request, from_json).await?.body)
+    }
+
+    /// Checks whether a current lease of the lock has this fence.
+    ///
+    /// # Errors
+    /// [`Error`]. A stale fence is no error: read [`Check::current`].
+    pub async fn check_fence(&self, lock: &str, fence: Fence) -> Result<Check, Error> {
+        self.sessions().check_open()?;
+        let path = route::check(valid(lock)?, fence);
+        let mut request = self.transport().request(Method::Get, path, Vec::new());
+
+        match self.transport().call(&mut request, from_json).await {
+            Ok(answer) => Ok(answer.body),
+            Err(error) if error.code() == Some(ErrorCode::FenceStale) => Ok(Check {
+                current: false,
+                highest_fence: error.problem().and_then(|it| it.highest_fence).flatten(),
+            }),
+            Err(error) => Err(error),
+        }
     }
 
     /// Acquires a lock, and waits in its queue for up to `acquire.wait_ms`. If the future is

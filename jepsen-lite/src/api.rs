@@ -119,7 +119,7 @@ impl Api {
         self.send(Method::Put, path, None, body).await
     }
 
-    /// Sends a POST request with an `Idempotency-Key`.
+    /// Sends a POST request with an `Idempotency-Key`. An acquire that waits can get status 202.
     ///
     /// # Errors
     /// If there is no response.
@@ -156,6 +156,7 @@ impl Api {
         let call = Call {
             method,
             key,
+            prefers_async: key.is_some(),
             body: body.as_bytes(),
             ..Call::get(path)
         };

@@ -9,7 +9,7 @@ use lockring_client::{Call, Connection, Endpoint, Method, Response, SessionId};
 use crate::Client;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const WAIT_MS: u64 = 30_000;
+const WAIT_MS: u64 = wire::POLL_WINDOW_MS;
 
 /// A client with its own connection and session. It does not renew the session.
 #[derive(Debug)]

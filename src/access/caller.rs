@@ -14,7 +14,7 @@ use super::budget::WORK_BYTES_MAX;
 use super::{AccessError, AccessScope, Charge, ConnectionBudget, Tenant};
 use crate::config::Permission;
 use crate::service::{
-    Acquired, Answer, Freshness, Key, Proposer, RenewedSession, Service, ServiceError,
+    Acquired, Answer, Freshness, Key, Polling, Proposer, RenewedSession, Service, ServiceError,
 };
 
 /// The number of copies of an operation that exist until it is committed, for retries and in the
@@ -28,8 +28,6 @@ pub(crate) struct Caller {
     pub(crate) tenant: Tenant,
     /// The budget of its connection.
     pub(crate) budget: Arc<ConnectionBudget>,
-    /// Whether an acquire may wait for its lock before it responds.
-    pub(crate) may_wait: bool,
 }
 
 impl Caller {
@@ -49,9 +47,10 @@ impl Caller {
         &self,
         key: Key,
         acquire: Acquire,
+        polling: Polling,
     ) -> Result<Answer<Acquired>, AccessError> {
         let (proposer, _charge) = self.admit(&Op::Acquire(acquire.clone())).await?;
-        let acquired = self.service.acquire(proposer, key, acquire, self.may_wait);
+        let acquired = self.service.acquire(proposer, key, acquire, polling);
         self.count_if_over_quota(acquired.await)
     }
 

@@ -1,13 +1,13 @@
 //! Requests that acquire locks.
 
-use axum::http::{HeaderName, StatusCode};
-use lockring_client::wire::{self, header, route};
+use axum::http::StatusCode;
+use lockring_client::wire::{self, route};
 use lockring_core::{Acquire, AcquireAll, Acquirer, LockName, Op, Outcome, Queued, limits};
 
 use super::check::{text, within};
 use super::error::Failure;
 use super::error_sets;
-use super::extract::{Json, Path, RequestKey};
+use super::extract::{Json, Path, Prefer, RequestKey};
 use super::sessions::new_session;
 use super::success::{FENCE, Success};
 use crate::access::Caller;
@@ -15,31 +15,35 @@ use crate::service::{Acquired, outcome};
 
 /// Acquire a lock
 ///
+/// Success means that you have the lock, unless you ask for status 202 with `Prefer`.
+///
 /// Without `session`, a session is opened for this lease only and ends with it. With `session`,
 /// that session holds the lock; acquiring it again in the same mode returns the same lease.
 ///
 /// If the lock is held, the request fails at once, or waits in the queue for up to `wait_ms`. The
-/// queue is first come, first served and survives the failure of any node. After a wait of 25 s,
-/// and when it stops or loses the other nodes, the server responds with 202: retry the request
-/// with the same `Idempotency-Key` to continue to wait. If you sent no key, the response has one.
-/// The request keeps its position in the queue until `wait_ms` has passed. Closing the connection
-/// before a response cancels the wait: use an HTTP timeout of 30 s or more.
+/// queue is first come, first served and survives the failure of any node. A request can wait for
+/// 25 s. Closing the connection cancels the wait, so use an HTTP timeout of 30 s or more. If the
+/// node stops or loses the others, a request with an `Idempotency-Key` gets `indeterminate`, and
+/// keeps its position: retry it at another node.
+///
+/// To wait for longer, send `Prefer: respond-async` and an `Idempotency-Key`. The server then
+/// responds with 202 after 25 s, or when it stops. Retry the request with the same key: it keeps
+/// its position until `wait_ms` has passed.
 #[utoipa::path(
     post, path = route::LOCK_ACQUIRE, tag = "locks",
-    params(RequestKey), request_body = wire::Acquire,
+    params(RequestKey, Prefer), request_body = wire::Acquire,
     responses(
         (status = 200, body = wire::Granted, description = "The lock was acquired.",
             headers(("lockring-fence" = String, description = "Fencing token of the lease."))),
         (status = 202, body = wire::Queued,
-            description = "Still waiting: retry the request with the same key.",
-            headers(("idempotency-key" = String,
-                description = "The key to retry the request with, if you sent none."))),
+            description = "Not acquired yet: retry with the same key. Only with `Prefer`."),
         error_sets::Acquires
     ),
 )]
 pub(super) async fn acquire(
     caller: Caller,
     RequestKey(key): RequestKey,
+    Prefer(polling): Prefer,
     Path(lock): Path<LockName>,
     Json(body): Json<wire::Acquire>,
 ) -> Result<Success, Failure> {
@@ -67,22 +71,26 @@ pub(super) async fn acquire(
         max_hold_ms: within("max_hold_ms", body.max_hold_ms, 1..=limits::HOLD_MS_MAX)?,
         value: text("value", body.value, limits::VALUE_BYTES_MAX)?,
     };
-    let answer = caller.acquire(key, acquire).await?;
+    let answer = caller.acquire(key, acquire, polling).await?;
     let now = caller.service.now();
     Ok(match answer.body {
         Acquired::Granted(grant) => {
+            // The outcome of a retry does not show what has happened to the lease since.
+            let end = caller
+                .service
+                .view(|machine| machine.lease_end(&lock, grant.fence));
             let granted = wire::Granted {
                 lock,
                 session: grant.session,
                 mode: grant.mode,
                 fence: grant.fence,
-                expires_in_ms: grant.expires_at.ms_left(now),
+                expires_in_ms: end.ms_left(now),
                 hold_ends_in_ms: grant.hold_until.map(|until| until.ms_since(now)),
                 replayed: answer.replayed,
             };
             Success::json(answer.revision, &granted).header(FENCE, grant.fence.number())
         }
-        Acquired::Queued { wait, key } => queued(answer.revision, &wait, key),
+        Acquired::Queued(wait) => queued(answer.revision, &wait),
     })
 }
 
@@ -114,10 +122,16 @@ pub(super) async fn acquire_all(
     let take = outcome!(Outcome::GrantedAll(all) => all);
     let answer = caller.commit(key, op, take).await?;
     let now = caller.service.now();
+    let end = caller.service.view(|machine| {
+        let leases = answer.body.leases.iter();
+        let ends = leases.map(|lease| machine.lease_end(&lease.lock, lease.fence));
+        ends.fold(answer.body.expires_at, Ord::min)
+    });
+
     Ok(Success::answer(answer, |all, replayed| wire::GrantedAll {
         session: all.session,
         leases: all.leases,
-        expires_in_ms: all.expires_at.ms_left(now),
+        expires_in_ms: end.ms_left(now),
         hold_ends_in_ms: all.hold_until.map(|until| until.ms_since(now)),
         replayed,
     }))
@@ -128,15 +142,11 @@ fn wait_ms(wait_ms: Option<u64>) -> Result<u64, Failure> {
 }
 
 /// 202: the client has to retry the request.
-fn queued(revision: u64, wait: &Queued, key: Option<String>) -> Success {
+fn queued(revision: u64, wait: &Queued) -> Success {
     let queued = wire::Queued {
         ticket: wait.ticket,
         position: wait.position,
         retry_after_ms: 0,
     };
-    let reply = Success::json(revision, &queued).status(StatusCode::ACCEPTED);
-    match key {
-        Some(key) => reply.text_header(HeaderName::from_static(header::IDEMPOTENCY_KEY), &key),
-        None => reply,
-    }
+    Success::json(revision, &queued).status(StatusCode::ACCEPTED)
 }

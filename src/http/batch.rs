@@ -16,7 +16,7 @@ use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::response::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use axum::{Extension, Router};
 use bytes::Bytes;
@@ -48,12 +48,16 @@ const RENDERED_BYTES_MAX: usize = 512 * 1024;
 
 /// Send several requests at once
 ///
+/// Status 200 does not mean that the requests have succeeded: read the `status` of each response.
+///
 /// For programs with many tasks: one request for all of them takes a fraction of the CPU time. It
-/// can have any requests about locks and sessions, except lists and event streams. Each has its own
-/// status, and does not depend on the others. An acquire that has to wait responds at once with
-/// 202: retry it alone and with the same key to wait for the lock. If the responses that are
-/// longer than 64 KiB have more than 16 MiB together, some of them are replaced by the error
-/// `indeterminate`. Retry these requests alone, too.
+/// can have any requests about locks and sessions, except lists and event streams. They do not
+/// depend on each other, so each has its own `idempotency_key`, and the batch must have none.
+///
+/// An acquire with `wait_ms` needs a key. If it has to wait, it responds at once with 202: retry it
+/// alone, with the same key and `Prefer: respond-async`. If the responses that are longer than
+/// 64 KiB have more than 16 MiB together, some of them are replaced by the error `indeterminate`.
+/// Retry these requests alone, too.
 #[utoipa::path(
     post, path = route::BATCH, tag = "sessions", request_body = wire::Batch,
     responses(
@@ -68,6 +72,11 @@ pub(super) async fn batch(
     headers: HeaderMap,
     Json(body): Json<wire::Batch>,
 ) -> Result<Success, Failure> {
+    if let Some(key) = headers.get(header::IDEMPOTENCY_KEY) {
+        let key = String::from_utf8_lossy(key.as_bytes());
+        let bound = "omitted for a batch (give each entry its own `idempotency_key`)";
+        return Err(Failure::invalid("Idempotency-Key", key, bound));
+    }
     let most = limits::REQUESTS_PER_BATCH_MAX;
     let count = body.requests.len();
     if !(1..=most).contains(&count) {
@@ -178,14 +187,8 @@ fn render(responses: Vec<(Parts, Bytes)>) -> Result<Success, Failure> {
 }
 
 fn read(parts: &Parts, body: Bytes) -> Result<wire::BatchResponse, Failure> {
-    let key = HeaderName::from_static(header::IDEMPOTENCY_KEY);
-    let text = |name| {
-        parts
-            .headers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-    };
-    let revision = text(REVISION).and_then(|revision| revision.parse().ok());
+    let revision = parts.headers.get(REVISION);
+    let revision = revision.and_then(|revision| revision.to_str().ok()?.parse().ok());
     let body = if body.is_empty() {
         // Some responses have no body, for example those to `OPTIONS`.
         Some("null".to_owned())
@@ -196,7 +199,6 @@ fn read(parts: &Parts, body: Bytes) -> Result<wire::BatchResponse, Failure> {
     Ok(wire::BatchResponse {
         status: parts.status.as_u16(),
         revision: revision.unwrap_or_default(),
-        idempotency_key: text(key).map(str::to_owned),
         body: body.ok_or_else(|| bug("a response in a batch is not JSON"))?,
     })
 }

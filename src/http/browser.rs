@@ -5,7 +5,7 @@
 //! page cannot read the response. So three kinds of requests are rejected:
 //!
 //! - requests that change something and come from another site, which browsers declare in a header;
-//! - bodies of the content types that an HTML form can have;
+//! - POST requests with the content type of an HTML form, for browsers that lack that header;
 //! - if there are no access tokens, requests for a host name that is not a name of this cluster.
 //!   The owner of a domain can point it to a node, and the browser then treats the node as part of
 //!   that site (DNS rebinding).
@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderName, ORIGIN};
 use axum::http::{HeaderMap, Method};
-use lockring_client::wire::ErrorCode;
+use lockring_client::wire::{ErrorCode, route};
 
 use super::api::Api;
 use super::error::Failure;
@@ -28,8 +28,9 @@ const FORMS: [&str; 3] = [
     "text/plain",
 ];
 
-/// Rejects a request that a web page of another site may have caused.
-pub(super) fn check(request: &Request, api: &Api) -> Result<(), Failure> {
+/// Rejects a request that a web page of another site may have caused. `route` is the template of
+/// its path.
+pub(super) fn check(request: &Request, route: &str, api: &Api) -> Result<(), Failure> {
     let headers = request.headers();
     let host = text(headers, &HOST).or(request.uri().authority().map(|host| host.as_str()));
     if let Some(host) = host
@@ -52,6 +53,12 @@ pub(super) fn check(request: &Request, api: &Api) -> Result<(), Failure> {
     if is_cross_origin {
         let why = "a web page of another site must not change anything";
         return Err(Failure::new(ErrorCode::Forbidden, why));
+    }
+
+    // Some HTTP libraries send the type of a form even without a body. A real form can only POST,
+    // and its page does not know the secret id in the path of a renewal.
+    if request.method() != Method::POST || route == route::SESSION_RENEW {
+        return Ok(());
     }
     let media_type = text(headers, &CONTENT_TYPE).and_then(|types| types.split(';').next());
     if let Some(media_type) = media_type

@@ -269,7 +269,7 @@ const STALE_REQUEST: &str =
 fn fence_stale(highest_fence: Option<Fence>) -> ErrorReply {
     let detail = match highest_fence {
         Some(fence) => {
-            format!("the session does not hold the lock with this fence; the newest is {fence}")
+            format!("the caller does not hold the lock with this fence; the newest is {fence}")
         }
         None => "the lock is free".to_owned(),
     };

@@ -27,6 +27,7 @@ macro_rules! errors {
 errors! {
     Reads: Unready;
     ReadsASession: SessionGone Unready;
+    ReadsALease: FenceStale Unready;
     Changes: Unready Indeterminate;
     ChangesASession: SessionGone Unready Indeterminate;
     Closes: SessionGone NotFound Unready Indeterminate;

@@ -43,6 +43,8 @@ const EVENT_ID: &str = "the id of an event: a revision, or revision.number";
 
 /// Read the history of a lock
 ///
+/// Status 200 does not mean that the history is complete: read `gaps` and `next`.
+///
 /// Returns who held the lock and why each lease ended, oldest first. Events are deleted when they
 /// are too old, or when there are too many.
 #[utoipa::path(
@@ -61,6 +63,8 @@ pub(super) async fn lock_history(
 }
 
 /// Search the history of all locks
+///
+/// Status 200 does not mean that the history is complete: read `gaps` and `next`.
 ///
 /// Returns the events of the locks that the token may read, oldest first. Continue with `next`
 /// until a page has none: a page can be empty although later events match.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::{HeaderMap, Uri, header, request::Parts};
-use lockring_client::wire::header::{IDEMPOTENCY_KEY, LAST_EVENT_ID, SEEN};
+use lockring_client::wire::header::{IDEMPOTENCY_KEY, LAST_EVENT_ID, PREFER, RESPOND_ASYNC, SEEN};
 use lockring_client::wire::{Consistency, ErrorCode, route};
 use lockring_core::{
     Invalid, LockName, MemberName, NodeId, RequestId, RingName, SessionId, limits,
@@ -26,7 +26,7 @@ use super::error::Failure;
 use super::fields::{Fields, Name};
 use super::peer::Peer;
 use crate::access::{Caller, ConnectionBudget, Lane};
-use crate::service::{self, Freshness, Key};
+use crate::service::{self, Freshness, Key, Polling};
 
 impl FromRequestParts<Api> for Caller {
     type Rejection = Failure;
@@ -37,7 +37,6 @@ impl FromRequestParts<Api> for Caller {
             service: api.service.clone(),
             tenant: tenant.expect("the router adds it to each request"),
             budget: Arc::clone(budget_of(parts)),
-            may_wait: !api.in_batch,
         })
     }
 }
@@ -63,6 +62,9 @@ pub(super) struct Nothing {}
 
 /// The `Idempotency-Key`.
 pub(super) struct RequestKey(pub(super) Key);
+
+/// Whether the client asks for status 202, with the header `Prefer` or with a batch.
+pub(super) struct Prefer(pub(super) Polling);
 
 /// The id of the event after which a stream continues.
 pub(super) struct LastEventId(pub(super) Option<String>);
@@ -166,6 +168,26 @@ impl FromRequestParts<Api> for RequestKey {
             id,
             seen: seen.transpose()?,
         }))
+    }
+}
+
+impl FromRequestParts<Api> for Prefer {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Failure> {
+        if api.in_batch {
+            return Ok(Self(Polling::Short));
+        }
+
+        // Each line is a list of preferences, which can have parameters (RFC 7240).
+        let lines = parts.headers.get_all(PREFER).iter();
+        let preferences = lines.flat_map(|line| line.to_str().unwrap_or_default().split(','));
+        let mut names = preferences.filter_map(|preference| preference.split(';').next());
+        if names.any(|name| name.trim().eq_ignore_ascii_case(RESPOND_ASYNC)) {
+            Ok(Self(Polling::Long))
+        } else {
+            Ok(Self(Polling::Off))
+        }
     }
 }
 

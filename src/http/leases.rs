@@ -76,6 +76,8 @@ pub(super) async fn set_value(
 
 /// Ask the holders to release a lock
 ///
+/// Status 200 does not mean that the lock is free: read `deadline_in_ms`.
+///
 /// The holders receive a `revoke_requested` event with the reason and the deadline, and learn the
 /// same when they renew their sessions. Leases that are still held at the deadline are ended. A
 /// holder that has not been reached may still use the lock until its session would expire, so its

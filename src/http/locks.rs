@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use axum::extract::State;
 use lockring_client::wire::{self, TopOrder, route};
-use lockring_core::{LockName, LockView};
+use lockring_core::{LockName, LockView, Refusal};
 
 use super::error::Failure;
 use super::error_sets;
@@ -20,7 +20,8 @@ const LISTED_PER_PAGE_MAX: usize = 1_000;
 
 /// Get a lock
 ///
-/// Returns its holders and its queue. For a free lock, `state` is `free`.
+/// Status 200 does not mean that the lock is held: read `state`, or check a fence. Returns the
+/// holders and the queue.
 #[utoipa::path(
     get, path = route::LOCK, tag = "inspect", params(wire::ReadQuery),
     responses((status = 200, body = wire::Lock, description = "The lock."), error_sets::Reads),
@@ -146,12 +147,16 @@ pub(super) async fn top_locks(
 
 /// Check a fence
 ///
-/// Tells a service whether the sender of a request still holds the lock. It is safer to remember
-/// the highest fence and to reject lower ones: that needs no request, and the lock cannot expire
-/// between the check and the write.
+/// Succeeds if a current lease of the lock has this fence, and otherwise fails with `fence_stale`.
+/// So a service can ask whether the sender of a request still holds the lock. It is safer to
+/// remember the highest fence and to reject lower ones: that needs no request, and the lock cannot
+/// expire between the check and the write.
 #[utoipa::path(
     get, path = route::LOCK_CHECK, tag = "sessions", params(wire::CheckQuery),
-    responses((status = 200, body = wire::Check, description = "The result."), error_sets::Reads),
+    responses(
+        (status = 200, body = wire::Check, description = "The lease is in force."),
+        error_sets::ReadsALease
+    ),
 )]
 pub(super) async fn check_fence(
     State(service): State<Service>,
@@ -159,12 +164,18 @@ pub(super) async fn check_fence(
     Query(query): Query<wire::CheckQuery>,
 ) -> Result<Success, Failure> {
     let freshness = freshness(query.consistency, query.min_revision);
-    let read = service.read(freshness, |machine, _| wire::Check {
+    let read = service.read(freshness, |machine, _| {
+        let highest_fence = machine.lock(&lock).and_then(|view| view.highest_fence);
         // `is_in_force` knows all holders. The view lists only the first ones.
-        current: machine.is_in_force(&lock, query.fence),
-        highest_fence: machine.lock(&lock).and_then(|view| view.highest_fence),
+        if !machine.is_in_force(&lock, query.fence) {
+            return Err(Refusal::FenceStale { highest_fence });
+        }
+        Ok(wire::Check {
+            current: true,
+            highest_fence,
+        })
     });
-    Ok(Success::answer(read.await?, |check, _| check))
+    Ok(Success::answer(read.await?.accepted()?, |check, _| check))
 }
 
 #[cfg(test)]

@@ -50,6 +50,8 @@ pub(super) async fn list_rings(
 
 /// Get a ring
 ///
+/// Status 200 does not mean that the ring exists: read `members`.
+///
 /// Returns the members, and the table with the owner of each of the 16384 slots. Clients that keep
 /// the table can look up keys without a request. A ring exists while it has members.
 #[utoipa::path(
@@ -71,7 +73,8 @@ pub(super) async fn get_ring(
 
 /// Look up a key
 ///
-/// Returns the member that may serve the key now.
+/// Status 200 does not mean that the key is served: read `member`, the only one that may serve it
+/// now.
 #[utoipa::path(
     get, path = route::RING_LOOKUP, tag = "rings", params(wire::LookupQuery),
     responses((status = 200, body = wire::Lookup, description = "The member."), error_sets::Reads),
@@ -207,6 +210,8 @@ pub(super) async fn join_ring(
 
 /// Drain a member
 ///
+/// Status 200 means that the drain has begun: watch the ring for its end.
+///
 /// Moves its slots in batches of 128, so that each is unavailable only briefly. The member leaves
 /// the ring when it has released the last one.
 #[utoipa::path(
@@ -234,12 +239,12 @@ pub(super) async fn drain_member(
 
 /// Take slots
 ///
-/// A member takes the slots that it owns and that no other member serves. After that, it may serve
-/// them, and the table has their new epoch.
+/// Status 200 does not mean that the member may serve all of these slots: read the table of the
+/// returned `epoch`. The member takes only those that it owns and that no other member serves.
 #[utoipa::path(
     post, path = route::RING_TAKE, tag = "rings", request_body = wire::ChangeSlots,
     responses(
-        (status = 200, body = wire::RingChanged, description = "The member may serve the slots."),
+        (status = 200, body = wire::RingChanged, description = "The table shows what it has taken."),
         error_sets::ChangesSlots
     ),
 )]
@@ -280,6 +285,8 @@ pub(super) async fn confirm_slots(
 }
 
 /// Release slots
+///
+/// Status 200 does not mean that all of these slots were released: those that do not move stay.
 ///
 /// A member reports that it has stopped serving slots that are moving away from it, so that their
 /// new owners can take them.

@@ -169,7 +169,7 @@ impl Endpoint {
     fn admit(&self, request: &Request, audited: &mut Audited) -> Result<(), Failure> {
         if let Some(mut permission) = self.operation.permission {
             let mut scope = self.operation.scope;
-            browser::check(request, &self.api)?;
+            browser::check(request, &self.operation.path, &self.api)?;
             if scope == Scope::Session {
                 let id = segment(request.uri(), "id", 3).unwrap_or_default();
                 if let Ok(SessionRef::Prefix(_)) = SessionRef::parse(&id) {

@@ -70,8 +70,14 @@ pub(super) fn new_session(
 
 /// Keep a lock
 ///
-/// Renews the session and with it all locks that it holds: they last for another TTL. Renew after a
-/// third of the TTL, so that there is time to retry.
+/// For a session that you have opened yourself, status 200 does not mean that its locks are still
+/// held. A lease can be broken or revoked, or reach its `max_hold_ms`, while the session lives on:
+/// read `leases` and `revoked`, and keep to the `hold_ends_in_ms` of each grant.
+///
+/// If an acquire has opened the session, 200 means that you have that lock for `expires_in_ms`.
+/// This is less than the TTL after a revocation, and near `max_hold_ms`.
+///
+/// Renew after a third of the TTL, so that there is time to retry.
 #[utoipa::path(
     post, path = route::SESSION_RENEW, tag = "locks",
     responses(
@@ -119,8 +125,9 @@ fn revoked(leases: Vec<RevokedLease>, now: ClusterTime) -> Vec<wire::RevokedLeas
 
 /// Renew several sessions
 ///
-/// Sessions that have ended, or belong to another token, are reported with the reason, and do not
-/// affect the others.
+/// Status 200 does not mean that the sessions were renewed: read the result of each. Those that
+/// have ended, or belong to another token, have a `cause` or an `error`, and do not affect the
+/// others. Also see "Keep a lock".
 #[utoipa::path(
     post, path = route::SESSIONS_RENEW, tag = "sessions", request_body = wire::RenewSessions,
     responses(
@@ -176,7 +183,7 @@ pub(super) async fn renew_sessions(
 
 /// Get a session
 ///
-/// Returns the locks that the session holds and waits for.
+/// Status 200 only means that the session is alive: read `leases` and `waits` for its locks.
 #[utoipa::path(
     get, path = route::SESSION, tag = "sessions", params(wire::ReadQuery),
     responses(
@@ -257,7 +264,8 @@ pub(super) async fn list_sessions(
 
 /// Close a session
 ///
-/// Releases all locks of the session and cancels its waits.
+/// Status 200 does not mean that the session still had its locks: read `released`. Releases all
+/// locks of the session and cancels its waits.
 ///
 /// With `died=true`, its locks are lost instead of released: a program reports that another process
 /// on its machine, which used the session, is dead. The same holds for `expired=true`, with which

@@ -181,7 +181,6 @@ impl Connection {
             service: self.server.service.clone(),
             tenant: self.tenant.clone().ok_or(Error::NoToken)?,
             budget: Arc::clone(&self.admitted.budget),
-            may_wait: false,
         })
     }
 

@@ -4,17 +4,18 @@
 //! the *wait*, which is a replicated entry in the queue of the lock and survives a failure of this
 //! node; and the *call*, a client's open request to this node.
 //!
-//! If the wait takes longer than a request may, the client gets status 202 and an idempotency key,
-//! with which it can continue to wait. The wait goes on until its deadline, even without a call.
+//! A client that polls (see [`Polling`]) can get the response that it is still queued. Its wait
+//! goes on until its deadline, even without a call. All other clients get the lock or an error, so
+//! their wait must fit into one call.
 //!
 //! If the client disconnects before it has a response, [`AcquireCall`] ends the wait. It also ends
 //! a lease that certainly comes from this call, unless the client has sent a key: then the client
 //! can ask for the outcome again.
 //!
-//! When this node stops or cannot reach a quorum, waiting clients get 202, too, with one exception:
-//! if a client has sent no key, and its wait is shorter than a request may take, the wait is ended.
-//! The call then fails with [`ServiceError::Unready`] if it certainly had no effect, and otherwise
-//! with [`ServiceError::Indeterminate`].
+//! When this node stops or cannot reach a quorum, all calls end. A wait with a key keeps its
+//! position, and one without a key is undone. Unless the client polls, the call fails: with
+//! [`ServiceError::Unready`] if it certainly had no effect, and otherwise with
+//! [`ServiceError::Indeterminate`].
 
 use std::future::Future;
 use std::pin::Pin;
@@ -23,19 +24,29 @@ use std::time::{Duration, Instant};
 
 use lockring_core::{
     Acquire, Acquirer, Command, Grant, NewSession, Op, Outcome, Queued, Refusal, Reply, Request,
-    RequestId,
 };
 use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
 use super::waiters::Waiter;
-use super::{Answer, COMMIT_WITHIN, Key, Proposer, Service, ServiceError, new_session_id, outcome};
+use super::{Answer, COMMIT_WITHIN, Key, Proposer, Service, ServiceError, outcome};
 use crate::clock;
 use crate::consensus::ProposeError;
 
 /// How many times a call may propose its command. It proposes the command again if the wait has
 /// ended and the call has missed the outcome.
 const PROPOSALS_MAX: usize = 8;
+
+/// Whether a client accepts [`Acquired::Queued`], and when. It needs a key to poll again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Polling {
+    /// Never.
+    Off,
+    /// After [`super::Settings::poll_window`].
+    Long,
+    /// As soon as the request is in the queue.
+    Short,
+}
 
 /// The result of an acquire that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,64 +55,61 @@ pub enum Acquired {
     Granted(Grant),
     /// The lock is still held. To continue to wait, the client retries the request with the same
     /// key.
-    Queued {
-        /// The entry in the queue.
-        wait: Queued,
-        /// A new key, if the client sent none.
-        key: Option<String>,
-    },
+    Queued(Queued),
 }
 
 impl Service {
-    /// Commits an acquire, and waits for the lock as long as the operation requests. If that is
-    /// longer than [`super::Settings::poll_window`], the call ends after the window with
-    /// [`Acquired::Queued`], and the client retries it. Without `may_wait`, it returns
-    /// [`Acquired::Queued`] as soon as the request is in the queue.
+    /// Commits an acquire, and waits for the lock as long as the operation and `polling` allow.
     ///
     /// Dropping the future means that the client has disconnected.
     ///
     /// # Errors
-    /// As [`Service::commit`].
+    /// [`ServiceError::Invalid`] if the client could not wait for so long, and as
+    /// [`Service::commit`].
     pub async fn acquire(
         &self,
         proposer: Proposer,
         key: Key,
         acquire: Acquire,
-        may_wait: bool,
+        polling: Polling,
     ) -> Result<Answer<Acquired>, ServiceError> {
-        let poll_window = if may_wait {
-            self.inner.settings.poll_window
+        let poll_window = self.inner.settings.poll_window;
+        let has_client_key = matches!(key, Key::Client { .. });
+        let polls = has_client_key && polling != Polling::Off;
+
+        let wait = Duration::from_millis(acquire.wait_ms);
+        if !polls && polling == Polling::Short && !wait.is_zero() {
+            let bound = "0 in an entry of a batch without an `idempotency_key`";
+            return Err(ServiceError::invalid("wait_ms", acquire.wait_ms, bound));
+        }
+        if !polls && wait > poll_window {
+            let bound = format!(
+                "at most {} (to wait for longer, repeat the request after status 408; or send \
+                 `Prefer: respond-async` and a random `Idempotency-Key`, and repeat it after \
+                 status 202)",
+                poll_window.as_millis()
+            );
+            return Err(ServiceError::invalid("wait_ms", acquire.wait_ms, bound));
+        }
+
+        let window = if !polls {
+            // The wait fits into the window, but the commit and a change of the leader take time,
+            // too.
+            poll_window + COMMIT_WITHIN + self.inner.replica.timeout_margin()
+        } else if polling == Polling::Long {
+            poll_window
         } else {
             Duration::ZERO
         };
-        let has_client_key = matches!(key, Key::Client { .. });
-        let wait = Duration::from_millis(acquire.wait_ms);
-        let exceeds_window = !wait.is_zero() && wait >= poll_window;
-        let new_key = if !has_client_key && exceeds_window {
-            Some(new_session_id().to_string())
-        } else {
-            None
-        };
-        let key = new_key.as_ref().map_or(key, |new| Key::Client {
-            id: RequestId::of_key(new).expect("a key can consist of hexadecimal digits"),
-            seen: None,
-        });
         let call = AcquireCall {
             service: self,
             request: self.request(key),
             acquire,
             is_new: !has_client_key,
             has_client_key,
-            new_key,
+            polls,
             proposer,
             stage: Stage::Done,
-        };
-        // Without any key, the client cannot continue to wait. Its wait is shorter than the window,
-        // but the commit and a change of the leader take time, too.
-        let window = if has_client_key || exceeds_window {
-            poll_window
-        } else {
-            poll_window + COMMIT_WITHIN + self.inner.replica.timeout_margin()
         };
         call.run(window).await
     }
@@ -128,8 +136,8 @@ struct AcquireCall<'a> {
     is_new: bool,
     /// Whether the client sent a key.
     has_client_key: bool,
-    /// The key for a client that sent none and may have to retry the request.
-    new_key: Option<String>,
+    /// Whether the client accepts [`Acquired::Queued`].
+    polls: bool,
     proposer: Proposer,
     stage: Stage,
 }
@@ -272,13 +280,13 @@ impl AcquireCall<'_> {
 
     /// Ends the call. With a key, the client can continue to wait; otherwise, the wait ends too.
     async fn end_while_queued(&mut self, wait: Queued) -> CallResult {
-        if self.has_client_key || self.new_key.is_some() {
-            let key = self.new_key.clone();
-            return Ok(Answer::new(
-                self.service.revision(),
-                Acquired::Queued { wait, key },
-            ));
+        if self.polls {
+            return Ok(Answer::new(self.service.revision(), Acquired::Queued(wait)));
         }
+        if self.has_client_key {
+            return Err(ServiceError::Indeterminate);
+        }
+
         let undone = self.undo();
         // If this node is not stopping, the call has run out of time, usually because there is no
         // leader. Then the undo can take long, so the client gets its response before the undo

@@ -45,7 +45,7 @@ pub(crate) use crate::random::draw;
 
 pub use crate::consensus::{AppliedEvents, MemberStatus, ReplicaMetrics, Role};
 
-pub use acquire::Acquired;
+pub use acquire::{Acquired, Polling};
 pub use activity::{Activity, RecentActivity, Statistics};
 pub use cluster::{ClusterView, NodeView};
 pub use commit::Proposer;

@@ -61,6 +61,8 @@ pub struct Call<'a> {
     /// The `Lockring-Seen` header: the highest `Lockring-Revision` that the client had received
     /// before the first attempt of this request.
     pub seen: Option<u64>,
+    /// Whether to send `Prefer: respond-async`. The caller must then handle status 202.
+    pub prefers_async: bool,
     /// The body, as JSON. Empty: no body.
     pub body: &'a [u8],
 }
@@ -74,6 +76,7 @@ impl<'a> Call<'a> {
             path,
             key: None,
             seen: None,
+            prefers_async: false,
             body: &[],
         }
     }
@@ -313,6 +316,9 @@ fn write_request(
     if let Some(seen) = call.seen {
         write!(out, "lockring-seen: {seen}\r\n")?;
     }
+    if call.prefers_async {
+        out.extend_from_slice(b"prefer: respond-async\r\n");
+    }
     if !body.is_empty() {
         out.extend_from_slice(b"content-type: application/json\r\n");
     }
@@ -350,6 +356,7 @@ mod tests {
             path: "/x",
             key: Some("k"),
             seen: Some(42),
+            prefers_async: false,
             body: b"",
         };
         assert!(

@@ -6,7 +6,7 @@ use super::Transport;
 use super::answer::{Answer, Decode, no_answer, read};
 use super::connection::{Call, Connection};
 use super::endpoints::Server;
-use super::request::Request;
+use super::request::{Request, Wait};
 use super::token::Token;
 use crate::countdown::BootTime;
 use crate::error::{Error, Source};
@@ -66,6 +66,7 @@ impl Transport {
             path: &request.path,
             key: request.key.as_deref(),
             seen: request.seen,
+            prefers_async: request.wait != Wait::No,
             body: &request.body,
         };
         let token = self.token.as_ref();

@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use lockring_core::{Fence, LeaseRow, LockName, Mode, Owner, SessionId, Wants};
 
-/// How long the server keeps one acquire request open. If the request still waits then, the server
-/// responds with 202, and the client retries the request with the same `Idempotency-Key`. Proxies
-/// commonly close requests that are silent for 30 s.
+/// How long one acquire request can wait, because proxies commonly close requests that are silent
+/// for 30 s. For a longer wait, the client asks for status 202 with `Prefer: respond-async`, and
+/// then retries the request with the same `Idempotency-Key`.
 pub const POLL_WINDOW_MS: u64 = 25_000;
 
 /// Body of `POST /v1/locks/{name}/acquire`. Every field is optional.
@@ -34,7 +34,8 @@ pub struct Acquire {
     /// Default: `exclusive`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
-    /// How long to wait in the queue if the lock is held. Default: 0, do not wait.
+    /// How long to wait in the queue if the lock is held. More than 25000 needs the headers
+    /// `Prefer: respond-async` and `Idempotency-Key`. Default: 0, do not wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
     /// Maximum duration of the lease. It ends then even if the session is renewed. Default:
@@ -76,10 +77,10 @@ pub struct Granted {
     /// Fencing token: higher than that of every earlier grant in the cluster. Send it with every
     /// write, so that the receiver can reject writes from an expired holder.
     pub fence: Fence,
-    /// Milliseconds until the session expires, unless it is renewed. Start to count before you send
-    /// the request: if you start when the response arrives, you trust the lock for too long. If the
-    /// request had to wait, this time may be over already. Then renew the session at once.
-    /// `null` if it does not expire.
+    /// Milliseconds for which you can use the lock without a renewal. Start to count before you
+    /// send the request: if you start when the response arrives, you trust the lock for too long.
+    /// If the request had to wait, this time may be over already. Then renew the session at once.
+    /// `null` if there is no limit.
     pub expires_in_ms: Option<u64>,
     /// Milliseconds until the lease ends even if the session is renewed. Only set with
     /// `max_hold_ms`. Start to count before you send the request.
@@ -97,10 +98,9 @@ pub struct GrantedAll {
     pub session: SessionId,
     /// The leases, ordered by lock name.
     pub leases: Vec<LeaseRow>,
-    /// Milliseconds until the session expires, unless it is renewed. Start to count before you send
-    /// the request: if you start when the response arrives, you trust the lock for too long. If the
-    /// request had to wait, this time may be over already. Then renew the session at once.
-    /// `null` if it does not expire.
+    /// Milliseconds for which you can use all of the locks without a renewal. Start to count before
+    /// you send the request: if you start when the response arrives, you trust them for too long.
+    /// `null` if there is no limit.
     pub expires_in_ms: Option<u64>,
     /// Milliseconds until the new leases end even if the session is renewed. Only set with
     /// `max_hold_ms`. Start to count before you send the request.

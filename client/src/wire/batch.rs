@@ -22,7 +22,8 @@ pub struct BatchRequest {
     pub method: Option<String>,
     /// Path and query, such as `/v1/locks/db/acquire`.
     pub path: String,
-    /// The header `Idempotency-Key`.
+    /// The header `Idempotency-Key`. It must be random: two clients with the same key would get
+    /// the same lease. Required for an acquire with `wait_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_key: Option<String>,
     /// The header `Lockring-Seen`.
@@ -50,9 +51,6 @@ pub struct BatchResponse {
     pub status: u16,
     /// The header `Lockring-Revision`.
     pub revision: u64,
-    /// With status 202, if the request had no key: the key to retry it with.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub idempotency_key: Option<String>,
     /// The body: the result, or a `Problem`. `null` if there is none.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     pub body: Box<RawValue>,

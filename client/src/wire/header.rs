@@ -1,8 +1,13 @@
 //! Names of the headers that lockring adds to HTTP, in lower case.
 
 /// Request: identifies a write, 1–64 visible ASCII characters. Retrying the request with the same
-/// key has no further effect.
+/// key has no further effect. It must be random: two clients with the same key would get the same
+/// lease.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// Request: preferences, as in [RFC 7240](https://www.rfc-editor.org/rfc/rfc7240).
+pub const PREFER: &str = "prefer";
+/// The preference with which an acquire that has a key asks for status 202 while it waits.
+pub const RESPOND_ASYNC: &str = "respond-async";
 /// Request: revision that the client knew before its first attempt of a write, the same in every
 /// attempt. With it the cluster detects a request that is too old to be recognized as a retry.
 pub const SEEN: &str = "lockring-seen";

@@ -170,7 +170,7 @@ pub struct CheckQuery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Check {
-    /// Whether a current lease has this fencing token.
+    /// Whether a current lease has this fencing token. Always `true` with status 200.
     pub current: bool,
     /// Fencing token of the lock's newest lease. Null if the lock is free.
     pub highest_fence: Option<Fence>,

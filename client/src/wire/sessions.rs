@@ -52,7 +52,7 @@ pub struct Opened {
 pub struct Renewed {
     /// Milliseconds until the session expires, unless it is renewed again. Start to count before
     /// you send the request: if you start when the response arrives, you trust its locks for too
-    /// long.
+    /// long. A session that was opened for one lease has no more time than that lease.
     /// `null` if it does not expire.
     pub expires_in_ms: Option<u64>,
     /// Number of leases that the session has. If the holder knew of more when it sent the request,

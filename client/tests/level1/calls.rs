@@ -180,6 +180,18 @@ async fn stale_call_is_not_repeated_if_it_may_have_had_an_effect() {
 }
 
 #[tokio::test]
+async fn stale_fence_is_a_result_of_a_check_and_no_error() {
+    let newest = lockring_client::Fence::claimed(9);
+    let mut stale = Problem::new(ErrorCode::FenceStale, "the newest is 9");
+    stale.highest_fence = Some(Some(newest));
+    let fake = Fake::script([Act::problem(&stale)]).await;
+
+    let check = client(&fake).check_fence("a", newest).await.unwrap();
+    assert!(!check.current);
+    assert_eq!(check.highest_fence, Some(newest));
+}
+
+#[tokio::test]
 async fn queued_acquire_is_repeated_with_the_same_key() {
     let body = r#"{"ticket":5,"position":1,"retry_after_ms":0}"#;
     let queued = || Act::Reply(202, String::new(), body.to_owned());

@@ -6,7 +6,8 @@ use crate::outcome::Renewal;
 /// This many renewals take about as long as an acquire.
 const SESSIONS_PER_COST: usize = 2;
 
-/// Renews several sessions: each lives for its TTL from this entry's stamp.
+/// Renews several sessions: each lives for its TTL from this entry's stamp. For one that was
+/// opened for a lease, the outcome has the end of that lease if it is earlier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renew {
     /// The sessions. For each one that has ended, the outcome says why it ended.
@@ -51,7 +52,7 @@ fn renew(machine: &mut Machine, id: SessionId) -> Renewal {
     }
     // A session that was opened for a wait ends with this wait, even if it is renewed.
     if waiting || before == after {
-        return Renewal::Until(before);
+        return Renewal::Until(machine.session_end(id));
     }
     machine.set_expiry(id, after);
     if planted::is(Plant::RenewalsMoveRevocations) {
@@ -60,5 +61,5 @@ fn renew(machine: &mut Machine, id: SessionId) -> Renewal {
             machine.set_revocation(&lease.lock, lease.fence, after, &lease.reason);
         }
     }
-    Renewal::Until(after)
+    Renewal::Until(machine.session_end(id))
 }

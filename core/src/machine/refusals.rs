@@ -151,7 +151,7 @@ impl Machine {
                 mode: lease.mode(),
                 fence: lease.fence,
                 since: lease.since(),
-                expires_at: session.expires_at,
+                expires_at: self.session_end(lease.session),
                 hold_until: lease.hold_until(),
                 revoked: lease.revoked().cloned(),
                 value: lease.shown_value().cloned(),

@@ -8,11 +8,11 @@ use super::Machine;
 use super::grants::grant_of;
 use crate::fence::Fence;
 use crate::limits::LISTED_MAX;
-use crate::lock::{Lock, Waiter, as_count};
+use crate::lock::{Lease, Lock, Waiter, as_count};
 use crate::name::{LockName, Owner, SessionId, TokenId};
 use crate::outcome::{Grant, LeaseRow, Queued, SessionEndCause};
-use crate::session::Session;
-use crate::time::ClusterTime;
+use crate::session::{Session, State};
+use crate::time::{ClusterTime, Deadline};
 use crate::usage::Usage;
 use crate::view::{Counts, LockView, RevokedLease, SessionView, WaitRow, WaiterView};
 
@@ -107,14 +107,18 @@ impl Machine {
             let from = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let all = self.sessions.rows.from(from);
             let live = all.filter(|(_, row)| !row.has_ended()).take(rows);
-            return live.map(|(id, row)| session_summary(*id, row)).collect();
+            return live
+                .map(|(id, row)| self.session_summary(*id, row))
+                .collect();
         };
         // An invalid owner has no sessions.
         let Ok(owner) = Owner::parse(owner) else {
             return Vec::new();
         };
         let of_owner = self.sessions.of_owner(&owner, after).take(rows);
-        of_owner.map(|(id, row)| session_summary(id, row)).collect()
+        of_owner
+            .map(|(id, row)| self.session_summary(id, row))
+            .collect()
     }
 
     /// Of the remembered ended sessions with an id from `from` to `to`, the one that ended last.
@@ -150,6 +154,30 @@ impl Machine {
     pub fn is_in_force(&self, lock: &LockName, fence: Fence) -> bool {
         let row = self.locks.get(lock);
         row.is_some_and(|row| row.lease(fence).is_some())
+    }
+
+    /// When the lease with this fence ends, unless its session is renewed. If it has ended, this is
+    /// the time of the machine.
+    #[must_use]
+    pub fn lease_end(&self, lock: &LockName, fence: Fence) -> Deadline {
+        let Some(lease) = self.locks.get(lock).and_then(|row| row.lease(fence)) else {
+            return self.clock;
+        };
+        let hold_until = lease.hold_until().unwrap_or(Deadline::NEVER);
+        self.session_end(lease.session).min(hold_until)
+    }
+
+    /// When a session ends, unless it is renewed. One that was opened for a lease ends with it,
+    /// which can be before its TTL has passed.
+    pub(crate) fn session_end(&self, id: SessionId) -> Deadline {
+        let session = self.sessions.row(id).expect("the caller has found it");
+        let (State::Holding(lock) | State::Key(lock)) = &session.state else {
+            return session.expires_at;
+        };
+        let hold_until = self.locks.lease_of(id, lock).and_then(Lease::hold_until);
+        session
+            .expires_at
+            .min(hold_until.unwrap_or(Deadline::NEVER))
     }
 
     /// How much state there is.
@@ -216,21 +244,21 @@ impl Machine {
         SessionView {
             leases: leases.collect(),
             waits: waits.collect(),
-            ..session_summary(id, row)
+            ..self.session_summary(id, row)
         }
     }
-}
 
-fn session_summary(id: SessionId, row: &Session) -> SessionView {
-    SessionView {
-        session: id,
-        owner: row.owner.clone(),
-        ttl: row.ttl,
-        lock_delay_ms: u64::from(row.lock_delay_ms),
-        expires_at: row.expires_at,
-        leases: Vec::new(),
-        leases_total: row.leases,
-        waits: Vec::new(),
-        waits_total: row.waits,
+    fn session_summary(&self, id: SessionId, row: &Session) -> SessionView {
+        SessionView {
+            session: id,
+            owner: row.owner.clone(),
+            ttl: row.ttl,
+            lock_delay_ms: u64::from(row.lock_delay_ms),
+            expires_at: self.session_end(id),
+            leases: Vec::new(),
+            leases_total: row.leases,
+            waits: Vec::new(),
+            waits_total: row.waits,
+        }
     }
 }

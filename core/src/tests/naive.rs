@@ -312,6 +312,16 @@ impl Naive {
         wait.map_or(session.expires_at, |wait| wait.until)
     }
 
+    /// The end that clients are told: not after that of the lease which the session was opened for.
+    fn promised_end(&self, session: &Session) -> Deadline {
+        let lock = session.opened_for.as_ref();
+        let lease = lock.and_then(|lock| self.lease(session.id, lock));
+        match lease.and_then(|lease| lease.hold_until) {
+            Some(until) if session.ended.is_none() => until.min(self.ends_at(session)),
+            _ => self.ends_at(session),
+        }
+    }
+
     fn has_expired(&self, id: SessionId) -> bool {
         let session = self.row(id);
         session.is_none_or(|session| self.ends_at(session) <= self.clock)

@@ -255,10 +255,10 @@ fn check_fence(call: &Call, log: &Log<'_>, findings: &mut Findings) {
                 None => true,
             })
         }
+        Some(at) if call.is_ok() => is_held(at),
+        // A check has no session.
+        Some(at) if call.failed_with("fence_stale") && call.f == "check" => !is_held(at),
         Some(at) if call.failed_with("fence_stale") => !(is_own && is_held(at)),
-        Some(at) if call.f == "check" && call.is_ok() => {
-            call.value == Some(Value::Bool(is_held(at)))
-        }
         _ => return,
     };
     findings.checked += 1;

@@ -40,9 +40,8 @@ fn read(revision: u64, holders: Value) -> TestCall {
         .returned(returned)
 }
 
-fn check_of(fence: u64, revision: u64, held: bool) -> TestCall {
-    let check = call("check", "a", "").fence(fence).revision(revision);
-    check.returned(json!(held))
+fn check_of(fence: u64, revision: u64) -> TestCall {
+    call("check", "a", "").fence(fence).revision(revision)
 }
 
 /// `executed` means that the response is not a replay of an earlier one.
@@ -61,14 +60,14 @@ fn answers_that_the_log_explains_are_right() {
         .ok(1, 6, call("open", "", "s2"))
         .ok(10, 20, call("acquire", "a", "s1").fence(1).revision(3))
         .fail(21, 25, call("acquire", "a", "s2").error("held").revision(3))
-        .ok(30, 40, check_of(1, 3, true))
+        .ok(30, 40, check_of(1, 3))
         .ok(41, 45, read(3, json!([{"session": "s1", "fence": 1}])))
         .ok(50, 60, release("s1", 1, 4, true))
         .ok(61, 62, release("s1", 1, 4, false))
         .ok(63, 64, read(4, json!([])))
         // A call through the client crate has no revision.
         .ok(70, 80, call("acquire", "a", "s2").fence(2))
-        .ok(82, 84, check_of(1, 5, false))
+        .fail(82, 84, check_of(1, 5).error("fence_stale"))
         .fail(
             85,
             90,
@@ -91,8 +90,7 @@ fn answers_that_contradict_the_log_are_found() {
             read(5, json!([])),
             "shows the fences {} at revision 5, where {2}",
         ),
-        (check_of(1, 3, false), "the answer to the check of fence 1"),
-        (check_of(1, 4, true), "the answer to the check of fence 1"),
+        (check_of(1, 4), "the answer to the check of fence 1"),
         (
             release("s1", 1, 6, true),
             "the answer to the release of fence 1",
@@ -125,6 +123,10 @@ fn answers_that_contradict_the_log_are_found() {
     let mut denied = record();
     denied.fail(10, 20, stale.error("fence_stale"));
     denied.violates(&answers::RULE, "by session \"s2\": fence_stale");
+
+    let mut denied = record();
+    denied.fail(10, 20, check_of(1, 3).error("fence_stale"));
+    denied.violates(&answers::RULE, "the answer to the check of fence 1");
 }
 
 #[test]

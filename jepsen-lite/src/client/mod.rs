@@ -304,8 +304,7 @@ impl Client {
             ..draft("check", key, None)
         };
         let request = Request::get(route::check(key, fence));
-        self.call(draft, &request, |body| body.get("current").cloned())
-            .await
+        self.call(draft, &request, |_| None).await
     }
 
     /// Reads the holders and waiters of a lock, with a linearizable read.
@@ -359,10 +358,6 @@ fn judge(
         CallResult::Unknown(why) => return (unknown, with(why), Outcome::Nothing),
         CallResult::Response(answer) => answer,
     };
-    if answer.status == 202 {
-        // The request got a position in the queue, but this client does not poll for the result.
-        return (unknown, with("queued".to_owned()), Outcome::Nothing);
-    }
     if (200..300).contains(&answer.status) {
         let session = answer.body["session"].as_str();
         let session = session.map(|id| id.chars().take(8).collect());

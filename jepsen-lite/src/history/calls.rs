@@ -68,8 +68,7 @@ impl Call {
     }
 
     /// Whether the response replays the outcome of an earlier call with the same idempotency key.
-    /// `None` if the response does not say. Only for calls that acquire or release: the value of a
-    /// `check` is also a boolean.
+    /// `None` if the response does not say. Only for calls that acquire or release.
     #[must_use]
     pub fn replayed(&self) -> Option<bool> {
         let value = self.value.as_ref()?;

@@ -8,8 +8,7 @@ use lockring_client::wire::ErrorCode;
 
 use crate::client::{Client, Outcome};
 
-/// The longest wait of one request. After 25 s, the server would respond with status 202 instead of
-/// the outcome.
+/// The longest wait of one request. The server allows 25 s.
 const WAIT_MS_MAX: u64 = 20_000;
 
 pub(super) async fn run(mut client: Client) {

@@ -10,8 +10,7 @@ use crate::client::{Client, Outcome};
 
 /// The TTL of the lease. It is long enough for a change of the leader after a quiet time.
 const TTL_MS: u64 = 10_000;
-/// How long to wait for the lock. After 25 s, the server would respond with status 202 instead of
-/// the outcome.
+/// How long to wait for the lock. The server allows 25 s.
 const WAIT_MS: u64 = 20_000;
 /// The pause between two reads.
 const READ_EVERY: Duration = Duration::from_millis(500);

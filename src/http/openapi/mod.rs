@@ -14,7 +14,7 @@ use utoipa::openapi::path::{Parameter, ParameterIn};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use super::error_sets;
-use super::extract::{LastEventId, RequestKey};
+use super::extract::{LastEventId, Prefer, RequestKey};
 use super::operation::Operation;
 use super::success::Success;
 
@@ -286,7 +286,14 @@ fn in_header(name: &str, description: &str, schema: Value) -> Parameter {
 
 /// Description of the `Idempotency-Key` header.
 const KEY: &str = "Identifies this request. If you retry it with the same key, it takes effect \
-    once and you get the first outcome. Retry it soon: old keys are forgotten.";
+    once and you get the first outcome. Retry it soon: old keys are forgotten. It must be random, \
+    such as a UUID, and not the name of a job: two clients with the same key count as one, and \
+    both get the lock.";
+
+/// Description of the `Prefer` header.
+const PREFER: &str = "`respond-async`, together with an `Idempotency-Key`, allows a `wait_ms` of \
+    more than 25000. The response can then be 202, which means that you do not have the lock yet. \
+    Proxies must pass this header on.";
 
 /// Description of the `Lockring-Seen` header.
 const SEEN: &str = "The highest `Lockring-Revision` that you had received before the first attempt \
@@ -310,6 +317,12 @@ impl IntoParams for RequestKey {
             in_header("Idempotency-Key", KEY, key),
             in_header("Lockring-Seen", SEEN, seen),
         ]
+    }
+}
+
+impl IntoParams for Prefer {
+    fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
+        vec![in_header("Prefer", PREFER, json!({ "type": "string" }))]
     }
 }
 

@@ -4,6 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::node::{Node, Port, Request};
 use super::sizes::{REQUEST_BYTES, Sizes};
+use crate::support::calls::fresh_key;
 
 /// A method, a path with its query, and a body.
 type Call = (String, String, String);
@@ -34,7 +35,9 @@ fn pipeline(calls: impl IntoIterator<Item = Call>) -> Request {
 fn batch(calls: impl IntoIterator<Item = Call>) -> Call {
     let part = |(method, path, body): Call| {
         let body = if body.is_empty() { "null" } else { &body };
-        format!(r#"{{"method":"{method}","path":"{path}","body":{body}}}"#)
+        // An entry that waits needs a key.
+        let key = json!(body.contains("wait_ms").then(fresh_key));
+        format!(r#"{{"method":"{method}","path":"{path}","idempotency_key":{key},"body":{body}}}"#)
     };
     let parts: Vec<_> = calls.into_iter().map(part).collect();
     let body = format!(r#"{{"requests":[{}]}}"#, parts.join(","));
@@ -56,7 +59,7 @@ pub(crate) fn preparation(session: &Value) -> Request {
         })
     };
     let shared = |body| batch(vec![post("/v1/locks/shared/acquire", &body); 100]);
-    let mut calls = vec![shared(lease("shared", 0)); 10];
+    let mut calls = Vec::from_iter((0..10).map(|_| shared(lease("shared", 0))));
     calls.push(shared(lease("exclusive", 3_600_000)));
     let held = json!({"session": session, "value": value});
     let acquire = |nth| post(&format!("/v1/locks/{}/acquire", long_name(nth)), &held);

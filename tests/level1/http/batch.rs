@@ -57,15 +57,23 @@ async fn wait_of_a_batch_is_continued_by_a_single_request() {
     let request = json!({ "path": path, "idempotency_key": "k", "body": { "wait_ms": 20_000 } });
     let without_key = json!({ "path": path, "body": { "wait_ms": 20_000 } });
     let responses = send(&node, json!([request, without_key])).await;
-    for (position, response) in responses.iter().enumerate() {
-        assert_eq!(response["status"], 202);
-        assert_eq!(response["body"]["position"], position);
-    }
-    // The node has generated a key for the request without one.
-    assert!(responses[1]["idempotency_key"].is_string(), "{responses:?}");
+    assert_eq!(responses[0]["status"], 202);
+    assert_eq!(responses[1]["body"]["code"], "invalid");
+    assert_eq!(node.get("/v1/locks/l").await.success(200)["queue_total"], 1);
+
     node.release("l", &holder, fence).await.success(200);
     let granted = node.keyed("POST", path, "k", r#"{"wait_ms":20000}"#).await;
     assert_eq!(granted.success(200)["lock"], "l");
+    node.stop().await;
+}
+
+/// Regression test: the key was ignored, so a retry of the batch took effect again.
+#[tokio::test]
+async fn key_of_a_whole_batch_is_invalid() {
+    let node = Node::alone().await;
+    let body = json!({ "requests": [{ "path": "/v1/sessions" }] }).to_string();
+    let refused = node.keyed("POST", "/v1/batch", "k", &body).await;
+    assert_eq!(refused.problem(422, "invalid")["field"], "Idempotency-Key");
     node.stop().await;
 }
 

@@ -1,7 +1,7 @@
 //! Requests that a browser sends because of a web page of another site.
 
 use super::node::Node;
-use super::raw::{Response, raw};
+use super::raw::{Response, raw, request};
 
 async fn post(node: &Node, headers: &str) -> Response {
     let head = format!("POST /v1/sessions HTTP/1.1\r\nconnection: close\r\n{headers}");
@@ -23,6 +23,24 @@ async fn forms_are_rejected() {
     }
     // Without a body, curl sends no content type.
     post(&node, "host: 127.0.0.1\r\n").await.success(201);
+    node.stop().await;
+}
+
+/// Regression test: Ruby, PHP and wget send this type even without a body.
+#[tokio::test]
+async fn session_is_renewed_and_closed_with_the_content_type_of_a_form() {
+    let node = Node::alone().await;
+    let session = format!("/v1/sessions/{}", node.session("ruby").await);
+    let renew = format!("{session}/renew");
+    let send = async |method, path: &str, headers: &str| {
+        let headers = format!("content-type: application/x-www-form-urlencoded\r\n{headers}");
+        raw(node.at, &request(method, path, &headers, "")).await
+    };
+
+    let from_a_page = send("POST", &renew, "origin: https://evil.example\r\n").await;
+    from_a_page.problem(403, "forbidden");
+    send("POST", &renew, "").await.success(200);
+    send("DELETE", &session, "").await.success(200);
     node.stop().await;
 }
 

@@ -155,14 +155,15 @@ async fn lock_is_acquired_read_checked_and_released() {
         (&current["current"], &current["highest_fence"]),
         (&true.into(), &fence.into())
     );
-    assert_eq!(check(fence + 1).await.success(200)["current"], false);
+    let stale = check(fence + 1).await.problem(412, "fence_stale");
+    assert_eq!(stale["highest_fence"], fence);
 
     let released = node.release("db%2Fprimary", &session, fence).await;
     assert_eq!(released.success(200)["released"], true);
     let free = node.get(path).await.success(200);
     assert_eq!(free["state"], "free");
     assert!(free["highest_fence"].is_null());
-    assert!(check(fence).await.success(200)["highest_fence"].is_null());
+    assert!(check(fence).await.problem(412, "fence_stale")["highest_fence"].is_null());
     node.stop().await;
 }
 

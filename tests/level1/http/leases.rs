@@ -200,3 +200,73 @@ async fn operator_ends_a_session_by_its_first_digits() {
     assert_eq!(page["events"][1]["reason"], "gone mad");
     node.stop().await;
 }
+
+fn assert_promises_at_most(ms: u64, response: &Value) {
+    let promised = response["expires_in_ms"].as_u64();
+    assert!(promised.is_some_and(|it| it <= ms), "{response}");
+}
+
+/// Regression test: a holder that trusted `expires_in_ms` overlapped the next one.
+#[tokio::test]
+async fn session_for_one_lease_is_promised_no_more_time_than_that_lease() {
+    let node = Node::alone().await;
+    let limited = json!({"ttl_ms": 600_000, "max_hold_ms": 300_000});
+    for (lock, body) in [
+        ("limited", limited),
+        ("revoked", json!({"no_expiry": true})),
+    ] {
+        let path = format!("/v1/locks/{lock}");
+        let take = async || {
+            let path = format!("{path}/acquire");
+            node.keyed("POST", &path, lock, &body.to_string()).await
+        };
+        let id = take().await.success(200)["session"].take();
+        let session = format!("/v1/sessions/{}", id.as_str().unwrap());
+        let revocation = r#"{"reason":"test","deadline_ms":300000}"#;
+        let revoked = node.post("/v1/locks/revoked/revoke", revocation).await;
+        revoked.success(200);
+
+        let sessions = json!({"sessions": [id]}).to_string();
+        let further = json!({"session": id, "mode": "shared"});
+        let several = json!({"session": id, "locks": [{"lock": "b", "mode": "shared"}]});
+        for (response, part) in [
+            (take().await, ""),
+            (node.post(&format!("{session}/renew"), "").await, ""),
+            (
+                node.post("/v1/sessions/renew", &sessions).await,
+                "/sessions/0",
+            ),
+            (node.get(&session).await, ""),
+            (node.get(&path).await, "/holders/0"),
+            (acquire(&node, "a", &further).await, ""),
+            (acquire_all(&node, &several).await, ""),
+        ] {
+            assert_promises_at_most(300_000, response.success(200).pointer(part).unwrap());
+        }
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn grant_in_a_lasting_session_promises_no_more_time_than_its_lease() {
+    let node = Node::alone().await;
+    let opened = node.post("/v1/sessions", r#"{"no_expiry":true}"#).await;
+    let id = opened.success(201)["session"].take();
+    let one = json!({"session": id}).to_string();
+    let all = json!({"session": id, "locks": [{"lock": "a"}, {"lock": "b"}]}).to_string();
+    let requests = [("/v1/locks/a/acquire", one), ("/v1/acquire", all)];
+    for (path, body) in &requests {
+        node.keyed("POST", path, path, body).await.success(200);
+    }
+
+    let revocation = r#"{"reason":"test","deadline_ms":300000}"#;
+    let revoked = node.post("/v1/locks/a/revoke", revocation).await;
+    revoked.success(200);
+
+    for (path, body) in &requests {
+        let retried = node.keyed("POST", path, path, body).await;
+        assert_promises_at_most(300_000, &retried.success(200));
+        assert_promises_at_most(300_000, &node.post(path, body).await.success(200));
+    }
+    node.stop().await;
+}

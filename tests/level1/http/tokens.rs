@@ -1,7 +1,5 @@
 //! Tokens with rules and quotas: a client sees and changes only what belongs to it.
 
-use std::time::Duration;
-
 use lockring::access::Tokens;
 use lockring::config::{Pattern, Permission, Quotas, Rule, Token};
 use lockring_core::Usage;
@@ -209,38 +207,6 @@ async fn error_names_the_exceeded_quota() {
     call(&node, "b", "POST", "/v1/sessions", json!({}))
         .await
         .success(201);
-    node.stop().await;
-}
-
-#[tokio::test]
-async fn wait_repeated_with_the_key_of_the_response_keeps_its_position() {
-    let options = Options {
-        tokens: Tokens::new(vec![token("a", Quotas::default())]),
-        ..Options::default()
-    };
-    let node = Node::with(options, Duration::from_millis(50)).await;
-    let path = "/v1/locks/a%2F1/acquire";
-    let held = call(&node, "a", "POST", path, json!({})).await;
-    held.success(200);
-
-    // The client sends no key, so the response has a new one.
-    let wait = json!({"wait_ms": 20_000});
-    let alone = call(&node, "a", "POST", path, wait.clone()).await;
-    let batch = json!({"requests": [{"path": path, "body": wait}]});
-    let batch = call(&node, "a", "POST", "/v1/batch", batch).await;
-    let batched = &batch.success(200)["responses"][0];
-    let keys = [
-        alone.header("idempotency-key"),
-        batched["idempotency_key"].as_str(),
-    ];
-    let tickets = [&alone.success(202)["ticket"], &batched["body"]["ticket"]];
-    for (key, ticket) in keys.into_iter().zip(tickets) {
-        let key = key.unwrap();
-        let headers = format!("authorization: Bearer a\r\nidempotency-key: {key}\r\n");
-        let again = request("POST", path, &headers, &wait.to_string());
-        let again = raw(node.at, &again).await.success(202);
-        assert_eq!(again["ticket"], *ticket);
-    }
     node.stop().await;
 }
 

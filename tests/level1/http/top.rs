@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use super::node::Node;
 use super::raw::TIMEOUT;
+use super::raw::{raw, request};
 
 #[tokio::test]
 async fn top_counts_ended_and_current_waits_grants_and_expiries() {
@@ -51,8 +52,10 @@ async fn top_counts_ended_and_current_waits_grants_and_expiries() {
     };
     let wait = async {
         // The node answers with status 202 after a while, and keeps the wait.
-        node.post("/v1/locks/stuck/acquire", r#"{"wait_ms":600000}"#)
-            .await;
+        let headers = "prefer: respond-async\r\nidempotency-key: k\r\n";
+        let body = r#"{"wait_ms":600000}"#;
+        let acquire = request("POST", "/v1/locks/stuck/acquire", headers, body);
+        raw(node.at, &acquire).await;
         std::future::pending().await
     };
     let metrics = async {

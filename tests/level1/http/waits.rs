@@ -1,5 +1,5 @@
-//! Requests that wait for a lock. If the wait is longer than the `poll_window` of the node, the
-//! response has status 202, and the client repeats the request.
+//! Requests that wait for a lock. A wait can be longer than the `poll_window` of the node only if
+//! the client asks for status 202, and then repeats the request.
 
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -9,9 +9,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::node::{Node, Options, POLL_WINDOW};
-use super::raw::{read, request};
+use super::raw::{Response, read, request};
 use lockring::network::Memory;
-use lockring::service::{Key, Proposer, new_session_id};
+use lockring::service::{Key, Polling, Proposer, new_session_id};
 use lockring_core::{
     Acquire, Acquirer, Fence, LockName, Mode, NewSession, Op, Owner, Release, SessionId, TokenId,
     Ttl,
@@ -19,12 +19,29 @@ use lockring_core::{
 
 const WAIT: &str = r#"{"wait_ms":20000}"#;
 
+/// Headers that do not suffice to ask for status 202.
+const NOT_POLLING: [&str; 4] = [
+    "",
+    "idempotency-key: a\r\n",
+    "prefer: respond-async\r\n",
+    "prefer: return=minimal\r\nidempotency-key: b\r\n",
+];
+
 /// Sends a request. The caller can read the response later, or close the connection.
 async fn begin(node: &Node, path: &str, headers: &str, body: &str) -> TcpStream {
     let mut stream = TcpStream::connect(node.at).await.unwrap();
     let request = request("POST", path, headers, body);
     stream.write_all(&request).await.unwrap();
     stream
+}
+
+/// The headers with which a client asks for status 202.
+fn polling(key: &str) -> String {
+    format!("prefer: respond-async\r\nidempotency-key: {key}\r\n")
+}
+
+async fn send(node: &Node, path: &str, headers: &str, body: &str) -> Response {
+    read(&mut begin(node, path, headers, body).await).await
 }
 
 fn queued(lock: &serde_json::Value) -> u64 {
@@ -103,14 +120,16 @@ async fn wait_for_a_lock_in_a_delay_times_out_without_a_holder() {
 }
 
 #[tokio::test]
-async fn wait_that_is_almost_too_long_for_one_request_times_out() {
+async fn wait_as_long_as_the_window_times_out() {
     let poll_window = Duration::from_millis(200);
     let node = Node::with(Options::default(), poll_window).await;
     node.hold("a").await;
     // The wait begins when it is committed, so it can end after the `poll_window`. The response
     // still has status 408, not 202.
-    let late = node.post("/v1/locks/a/acquire", r#"{"wait_ms":199}"#).await;
-    late.problem(408, "wait_timeout");
+    for headers in NOT_POLLING {
+        let late = send(&node, "/v1/locks/a/acquire", headers, r#"{"wait_ms":200}"#).await;
+        late.problem(408, "wait_timeout");
+    }
     node.stop().await;
 }
 
@@ -154,18 +173,19 @@ async fn wait_ends_although_the_majority_is_lost() {
     let path = "/v1/locks/l/acquire";
     let wait = r#"{"wait_ms":3000}"#;
     let mut keyed = begin(&leader, path, "idempotency-key: k\r\n", wait).await;
+    let mut polled = begin(&leader, path, &polling("p"), wait).await;
     let mut bare = begin(&leader, path, "", wait).await;
     let session = leader.session("s").await;
     let body = format!(r#"{{"session":"{session}","wait_ms":3000}}"#);
     let mut in_session = begin(&leader, path, "", &body).await;
-    leader.lock_until("l", |lock| queued(lock) == 3).await;
+    leader.lock_until("l", |lock| queued(lock) == 4).await;
     other.stop_replica().await;
     let ended = async { tokio::join!(read(&mut keyed), read(&mut bare), read(&mut in_session)) };
     let ended = timeout(Duration::from_secs(15), ended).await;
     let (keyed, bare, in_session) = ended.expect("they wait for 3 s, and 5 s for a leader");
-    // Only a client with a key can continue to wait. The waits of the other two should end, but the
-    // node cannot commit that without a majority.
-    keyed.success(202);
+    read(&mut polled).await.success(202);
+    keyed.problem(504, "indeterminate");
+    // The waits without a key should end, but the node cannot commit that without a majority.
     bare.problem(504, "indeterminate");
     in_session.problem(504, "indeterminate");
     leader.stop().await;
@@ -177,34 +197,35 @@ async fn repeated_wait_keeps_its_position() {
     let node = Node::with(Options::default(), poll_window).await;
     let (session, fence) = node.hold("w").await;
     let acquire = "/v1/locks/w/acquire";
-    let first = node.keyed("POST", acquire, "mine", WAIT).await;
-    let ticket = first.success(202);
+    let poll = async |key| send(&node, acquire, &polling(key), WAIT).await;
+    let ticket = poll("mine").await.success(202);
     assert_eq!(ticket["position"], 0);
     assert!(ticket["retry_after_ms"].is_u64());
-    assert_eq!(first.header("idempotency-key"), None);
 
-    node.post(acquire, WAIT).await.success(202);
-    let again = node.keyed("POST", acquire, "mine", WAIT).await.success(202);
+    let among_others = "prefer: a\r\nprefer: wait=9, Respond-Async; b\r\nidempotency-key: k\r\n";
+    send(&node, acquire, among_others, WAIT).await.success(202);
+    let again = poll("mine").await.success(202);
     assert_eq!(again["ticket"], ticket["ticket"], "the old position");
     assert_eq!(again["position"], 0);
 
     node.release("w", &session, fence).await.success(200);
-    let granted = node.keyed("POST", acquire, "mine", WAIT).await.success(200);
+    let granted = poll("mine").await.success(200);
     assert_eq!(granted["replayed"], true);
     assert!(granted["fence"].as_u64().unwrap() > fence);
     node.stop().await;
 }
 
+/// Regression test: it got status 202, which `curl -f` takes for success.
 #[tokio::test]
-async fn wait_without_a_key_gets_one() {
-    let poll_window = Duration::from_millis(50);
-    let node = Node::with(Options::default(), poll_window).await;
-    node.hold("k").await;
-    let first = node.post("/v1/locks/k/acquire", WAIT).await;
-    let ticket = first.success(202);
-    let key = first.header("idempotency-key").unwrap();
-    let again = node.keyed("POST", "/v1/locks/k/acquire", key, WAIT).await;
-    assert_eq!(again.success(202)["ticket"], ticket["ticket"]);
+async fn wait_beyond_the_window_is_invalid_even_if_the_lock_is_free() {
+    let node = Node::alone().await;
+    for headers in NOT_POLLING {
+        let long = r#"{"wait_ms":25001}"#;
+        let refused = send(&node, "/v1/locks/k/acquire", headers, long).await;
+        let problem = refused.problem(422, "invalid");
+        assert_eq!(problem["field"], "wait_ms");
+        assert!(refused.body.contains("Prefer: respond-async"), "{problem}");
+    }
     node.stop().await;
 }
 
@@ -243,10 +264,11 @@ async fn acquire_and_disconnect(node: &Node, by: Acquirer, lock: &str, wait_ms: 
         max_hold_ms: None,
         value: String::new(),
     };
-    let mut call = Box::pin(
-        node.service
-            .acquire(Proposer::default(), Key::Absent, acquire, true),
-    );
+    let mut call =
+        Box::pin(
+            node.service
+                .acquire(Proposer::default(), Key::Absent, acquire, Polling::Off),
+        );
     let once = std::future::poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx).is_pending()));
     assert!(once.await, "its command is under way");
 }
@@ -366,13 +388,15 @@ async fn waiter_with_a_key_keeps_its_position_if_the_node_stops() {
     let key = "idempotency-key: stays\r\n";
     let mut keyed = begin(&node, "/v1/locks/stop/acquire", key, WAIT).await;
     let mut bare = begin(&node, "/v1/locks/stop/acquire", "", WAIT).await;
-    node.lock_until("stop", |lock| queued(lock) == 2).await;
+    let mut polled = begin(&node, "/v1/locks/stop/acquire", &polling("p"), WAIT).await;
+    node.lock_until("stop", |lock| queued(lock) == 3).await;
     node.service.begin_stop();
-    read(&mut keyed).await.success(202);
+    read(&mut polled).await.success(202);
+    read(&mut keyed).await.problem(504, "indeterminate");
     read(&mut bare).await.problem(503, "unready");
     // The request without a key had no effect: its queue entry is gone.
     let lock = node.get("/v1/locks/stop").await.success(200);
-    assert_eq!(queued(&lock), 1);
+    assert_eq!(queued(&lock), 2);
     node.stop().await;
 }
 

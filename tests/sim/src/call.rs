@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lockring::consensus::{ProposeError, Replica};
 use lockring::service::{
-    Acquired, Answer, Consistency, Freshness, Key, Proposer, Service, ServiceError,
+    Acquired, Answer, Consistency, Freshness, Key, Polling, Proposer, Service, ServiceError,
 };
 use lockring_core::{
     Acquire, Command, EndSession, LockName, Machine, Op, Outcome, Renew, Reply, RequestId,
@@ -131,16 +131,15 @@ async fn call_service(
     };
     match op {
         Op::Acquire(acquire) => {
-            let may_wait = true;
-            match service.acquire(proposer, key, acquire, may_wait).await {
+            match service.acquire(proposer, key, acquire, Polling::Long).await {
                 Ok(Answer {
-                    body: Acquired::Queued { .. },
+                    body: Acquired::Queued(_),
                     ..
                 }) => Response::Queued,
                 answer => to_response(answer.map(|answer| {
                     answer.map(|acquired| match acquired {
                         Acquired::Granted(grant) => Outcome::Granted(grant),
-                        Acquired::Queued { .. } => unreachable!("handled above"),
+                        Acquired::Queued(_) => unreachable!("handled above"),
                     })
                 })),
             }

@@ -372,7 +372,7 @@ impl Naive {
         }
         let until = self.clock.plus_ms(session.ttl.ms());
         self.row_mut(id).unwrap().expires_at = until;
-        Renewal::Until(until)
+        Renewal::Until(self.promised_end(self.row(id).unwrap()))
     }
 
     /// The leases of a session, in the order of the lock names.

@@ -29,7 +29,7 @@ impl Naive {
                 mode: lease.mode,
                 fence: Fence::claimed(lease.fence),
                 since: lease.since,
-                expires_at: self.ends_at(session),
+                expires_at: self.promised_end(session),
                 hold_until: lease.hold_until,
                 revoked: lease.revoked.clone(),
                 value,
