@@ -161,6 +161,9 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	// Without a value, this header is not sent. But it still lets net/http repeat the request if
 	// the node has just closed an idle connection.
 	request.Header["Idempotency-Key"] = strings.Fields(r.key)
+	if strings.HasSuffix(r.path, "/acquire") {
+		request.Header.Set("Prefer", "respond-async")
+	}
 	if token := c.token.get(); token != "" {
 		request.Header.Set("Authorization", "Bearer "+token)
 	}

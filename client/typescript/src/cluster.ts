@@ -228,6 +228,7 @@ export class Cluster {
 
   #compose({ method, path, waitMs, once, body }: Call, signals: Signals): Request {
     const headers: Request["headers"] = {};
+    if (path.endsWith("/acquire")) headers.prefer = "respond-async";
     if (once) {
       headers["idempotency-key"] = randomUUID();
       // With this header, the cluster rejects a repetition that it may not recognize.

@@ -6,6 +6,7 @@ from urllib.parse import quote
 
 from ._background import Call, can_wait, keep, run, soon
 from ._election import Observer
+from ._errors import Refused
 from ._hold import Terms, path_of
 from ._lock import Lock
 from ._ring import Member
@@ -124,7 +125,13 @@ class Client:
 
     def is_current(self, name: str, fence: int) -> bool:
         """Whether the lease with this fence is still in force."""
-        return bool(self._get(f"{path_of(name)}/check?fence={fence}")["current"])
+        try:
+            self._get(f"{path_of(name)}/check?fence={fence}")
+        except Refused as refused:
+            if refused.code == "fence_stale":
+                return False
+            raise
+        return True
 
     def join_ring(
         self,

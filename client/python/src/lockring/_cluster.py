@@ -122,8 +122,10 @@ class Cluster:
         """
         # A session with a repeated request serves no other acquisition. So it would do no harm if
         # the cluster had forgotten this key and ran the request again.
-        key = {"idempotency-key": uuid.uuid4().hex} if once else {}
-        request = Request(method, path, key, "" if body is None else json.dumps(body))
+        headers = {"idempotency-key": uuid.uuid4().hex} if once else {}
+        if path.endswith("/acquire"):
+            headers["prefer"] = "respond-async"
+        request = Request(method, path, headers, "" if body is None else json.dumps(body))
         if wait > 0.0:
             self.waits += 1
         try:

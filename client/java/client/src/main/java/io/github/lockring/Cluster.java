@@ -70,6 +70,9 @@ final class Cluster {
     if (request.idempotencyKey() != null) {
       http.header("Idempotency-Key", request.idempotencyKey());
     }
+    if (request.path().endsWith("/acquire")) {
+      http.header("Prefer", "respond-async");
+    }
     if (request.body() == null) {
       return http.method(request.method(), BodyPublishers.noBody()).build();
     }
