@@ -55,7 +55,8 @@
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `tls` | connections with TLS, see [`Tls`] |
+//! | `tls` | [`Tls`], with the provider of rustls that is installed, or else with aws-lc-rs |
+//! | `tls-no-provider` | the same without aws-lc-rs, for programs that install another provider |
 //! | `redis` | [`fence::redis`]: fenced commands with the crate redis |
 //! | `tower` | `ShardLayer`, which forwards HTTP requests to the ring member with their key |
 //! | `openapi` | OpenAPI schemas of the types in [`wire`], for servers |

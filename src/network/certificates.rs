@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::ring;
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use x509_parser::certificate::X509Certificate;
@@ -63,7 +63,7 @@ fn check_signature(files: &TlsFiles, chain: &[CertificateDer<'_>]) -> Result<(),
     let path = &files.certificate;
     let ca = files.ca.display();
     let verified = ParsedCertificate::try_from(&chain[0]).and_then(|leaf| {
-        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
         let roots = roots(&files.ca).map_err(|why| rustls::Error::General(why.to_string()))?;
         let intermediates = &chain[1..];
         let now = UnixTime::now();

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rustls::client::verify_server_name;
-use rustls::crypto::ring;
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -152,7 +152,7 @@ fn has_hung_up(stream: &TcpStream) -> bool {
 
 impl Loaded {
     fn read(files: &TlsFiles, clients: ClientCertificates) -> Result<Self, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(aws_lc_rs::default_provider());
         let chain = certificates(&files.certificate)?;
         let key = private_key(files)?;
         let certificate = CertifiedKey::from_der(chain, key, &provider).map_err(invalid)?;

@@ -33,7 +33,7 @@ impl Drop for Traces {
 /// Starts to send traces to the collector at this URL.
 pub(super) fn start(url: &str) -> Result<(Traces, SdkTracer), String> {
     let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .root_certs(RootCerts::PlatformVerifier);
     let agent = Agent::config_builder().tls_config(tls.build());
     let collector = Collector {

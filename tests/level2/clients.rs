@@ -84,3 +84,30 @@ async fn run_python(file: String) {
     let errors = String::from_utf8_lossy(&tests.stderr);
     assert!(tests.status.success(), "{file}: {errors}");
 }
+
+/// Cargo unifies features, so these would change what the rest of a program does.
+#[test]
+fn rust_client_forces_no_behaviour_on_its_host() {
+    let tree = isolated_command(env!("CARGO"))
+        .args(["tree", "--locked", "--package", "lockring-client"])
+        .args(["--features", "openapi,redis,tls-no-provider,tower"])
+        .args([
+            "--edges",
+            "normal",
+            "--prefix",
+            "none",
+            "--format",
+            "{lib} {f}",
+        ])
+        .output()
+        .unwrap();
+    assert!(tree.status.success(), "{tree:?}");
+
+    let tree = String::from_utf8(tree.stdout).unwrap();
+    for expected in ["rustls std", "serde_json default,raw_value,std"] {
+        assert!(tree.lines().any(|line| line == expected), "{tree}");
+    }
+    for feature in ["max_level", "test-util"] {
+        assert!(!tree.contains(feature), "{tree}");
+    }
+}

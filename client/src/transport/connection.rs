@@ -173,9 +173,9 @@ impl Connection {
         let tcp = connect_tcp(addresses).await?;
         match endpoint.tls() {
             None => Ok(Box::new(tcp)),
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-no-provider")]
             Some(tls) => Ok(Box::new(tls.connect(endpoint.host(), tcp).await?)),
-            #[cfg(not(feature = "tls"))]
+            #[cfg(not(feature = "tls-no-provider"))]
             Some(never) => match *never {},
         }
     }

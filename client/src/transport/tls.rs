@@ -1,14 +1,14 @@
-//! TLS, with the cargo feature `tls`. Without the feature, [`Tls`] is uninhabited.
+//! TLS, with the cargo feature `tls` or `tls-no-provider`. Without them, [`Tls`] is uninhabited.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use crate::error::Error;
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 pub use enabled::Tls;
 
 /// TLS settings. They need the cargo feature `tls`.
-#[cfg(not(feature = "tls"))]
+#[cfg(not(feature = "tls-no-provider"))]
 #[derive(Clone, Debug)]
 pub enum Tls {}
 
@@ -38,7 +38,10 @@ pub struct TlsBuilder {
 }
 
 #[derive(Clone)]
-#[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "nothing reads it"))]
+#[cfg_attr(
+    not(feature = "tls-no-provider"),
+    expect(dead_code, reason = "nothing reads it")
+)]
 enum Pem {
     File(PathBuf),
     Bytes(Vec<u8>),
@@ -79,7 +82,8 @@ impl TlsBuilder {
     /// Reads the certificates and the key.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if one of them cannot be used, or without the cargo feature `tls`.
+    /// [`Error::Invalid`] if one of them cannot be used, without a cargo feature for TLS, or with
+    /// `tls-no-provider` if the process has not installed a `CryptoProvider` of rustls.
     pub fn build(self) -> Result<Tls, Error> {
         let (cert, key) = self.identity.unzip();
         Tls::open([self.ca, cert, key])
@@ -89,7 +93,7 @@ impl TlsBuilder {
 /// The CA, the client certificate and its key.
 type PemSet<T> = [Option<T>; 3];
 
-#[cfg(not(feature = "tls"))]
+#[cfg(not(feature = "tls-no-provider"))]
 impl Tls {
     fn open(_: PemSet<Pem>) -> Result<Self, Error> {
         Err(Error::invalid(
@@ -99,12 +103,13 @@ impl Tls {
     }
 }
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 mod enabled {
     use std::io;
     use std::sync::{Arc, Mutex, PoisonError};
 
     use rustls::RootCertStore;
+    use rustls::crypto::CryptoProvider;
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
     use tokio::net::TcpStream;
@@ -151,6 +156,21 @@ mod enabled {
         Error::invalid(what, format_args!("cannot be used: {error}"))
     }
 
+    /// Never installs a provider: the program may still want to install its own.
+    fn provider() -> Result<Arc<CryptoProvider>, Error> {
+        match CryptoProvider::get_default() {
+            Some(installed) => Ok(Arc::clone(installed)),
+            #[cfg(feature = "tls")]
+            None => Ok(Arc::new(rustls::crypto::aws_lc_rs::default_provider())),
+            #[cfg(not(feature = "tls"))]
+            None => Err(Error::invalid(
+                "TLS provider",
+                "is not installed: call `CryptoProvider::install_default` of rustls before you \
+                 create the client, or use the cargo feature `tls` of lockring-client",
+            )),
+        }
+    }
+
     fn roots_in(ca: &[u8]) -> Result<RootCertStore, Error> {
         let what = "CA certificate";
         let mut roots = RootCertStore::empty();
@@ -193,8 +213,7 @@ mod enabled {
 
         fn connector([ca, cert, key]: &PemSet<Vec<u8>>) -> Result<TlsConnector, Error> {
             let roots = ca.as_deref().map_or_else(roots_of_the_system, roots_in)?;
-            let crypto = Arc::new(rustls::crypto::ring::default_provider());
-            let builder = rustls::ClientConfig::builder_with_provider(crypto)
+            let builder = rustls::ClientConfig::builder_with_provider(provider()?)
                 .with_safe_default_protocol_versions()
                 .map_err(|error| invalid("TLS provider", &error))?
                 .with_root_certificates(roots);
@@ -247,6 +266,7 @@ mod enabled {
     }
 
     #[cfg(test)]
+    #[cfg(feature = "tls")]
     mod tests {
         use std::time::Duration;
 
@@ -262,7 +282,7 @@ mod enabled {
             let reply = format!("HTTP/1.1 200 OK\r\n{headers}content-length: 2\r\n\r\n{{}}");
             let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
             let key = PrivateKeyDer::from_pem_slice(made.signing_key.serialize_pem().as_bytes());
-            let crypto = Arc::new(rustls::crypto::ring::default_provider());
+            let crypto = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
             let config = rustls::ServerConfig::builder_with_provider(crypto)
                 .with_safe_default_protocol_versions()
                 .unwrap()
