@@ -50,7 +50,7 @@ pub enum Error {
     /// The client was closed.
     #[error("the client was closed")]
     Closed,
-    /// The response does not come from lockring, but from a proxy or another service.
+    /// No node responded in time. The last response came from a proxy or another service.
     #[error("unexpected response with status {status}, check the endpoint: {}", &**.source)]
     Foreign {
         /// HTTP status.
@@ -146,8 +146,7 @@ impl Error {
                     ErrorCode::StaleRequest | ErrorCode::LeaseEnded
                 ) || problem.retry() != Retry::Never
             }
-            Self::Foreign { status, .. } => matches!(status, 502..=504),
-            Self::NoAnswer { .. } => true,
+            Self::NoAnswer { .. } | Self::Foreign { .. } => true,
             Self::Lost(cause) => *cause != LostCause::Closed,
             Self::Distrusted { .. } | Self::Closed | Self::Invalid { .. } => false,
         }

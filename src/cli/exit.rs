@@ -69,7 +69,7 @@ pub(super) fn report(result: anyhow::Result<()>, endpoints: Option<&Endpoints>) 
 fn code_of_call(error: &Error) -> u8 {
     match error {
         Error::Invalid { .. } => 2,
-        Error::NoAnswer { .. } | Error::Distrusted { .. } => 5,
+        Error::NoAnswer { .. } | Error::Distrusted { .. } | Error::Foreign { .. } => 5,
         Error::Lost(_) => 4,
         #[deny(clippy::wildcard_enum_match_arm)]
         Error::Refused { problem, certainty } => match problem.code {

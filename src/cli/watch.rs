@@ -105,15 +105,19 @@ mod tests {
     use super::super::options::Endpoints;
     use super::*;
 
-    /// Accepts a request, responds without a body, and returns the time of the request.
-    async fn respond(listener: &TcpListener, status: &str) -> Instant {
+    const FORBIDDEN: &str = r#"{"type": "", "title": "", "status": 403, "detail": "",
+        "code": "forbidden", "certainty": "no_effect"}"#;
+
+    /// Accepts a request, responds, and returns the time of the request.
+    async fn respond(listener: &TcpListener, status: &str, body: &str) -> Instant {
         let (mut connection, _) = listener.accept().await.unwrap();
         let at = Instant::now();
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
             assert!(connection.read_buf(&mut request).await.unwrap() > 0);
         }
-        let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
+        let head = format!("HTTP/1.1 {status}\r\nlockring-revision: 1\r\n");
+        let response = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
         connection.write_all(response.as_bytes()).await.unwrap();
         at
     }
@@ -136,9 +140,9 @@ mod tests {
         };
         let server = async {
             // The first stream is accepted, and ends at once.
-            respond(&listener, "200 OK").await;
-            let rejected = respond(&listener, "403 Forbidden").await;
-            respond(&listener, "403 Forbidden").await - rejected
+            respond(&listener, "200 OK", "").await;
+            let rejected = respond(&listener, "403 Forbidden", FORBIDDEN).await;
+            respond(&listener, "403 Forbidden", FORBIDDEN).await - rejected
         };
         tokio::select! {
             ended = watch.run() => panic!("the command has ended: {ended:?}"),

@@ -173,7 +173,7 @@ impl Renewals {
             }
         };
         match error {
-            Error::Refused { .. } | Error::Foreign { .. } => endpoints.skip(&server),
+            Error::Refused { .. } => endpoints.skip(&server),
             _ => endpoints.failed(&server),
         }
         self.record_failure(&sessions, begun, &error);

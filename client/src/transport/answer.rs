@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use super::endpoints::Server;
+use super::response::Response;
 use crate::countdown::BootTime;
 use crate::error::{Error, Source};
 use crate::wire::{Certainty, Problem};
@@ -38,13 +39,23 @@ pub(crate) fn no_answer(
     }
 }
 
-/// The error for a body that does not come from lockring, but for example from a proxy.
-fn foreign(status: u16, error: serde_json::Error) -> Error {
+/// The error for a response that does not come from lockring, but for example from a proxy.
+fn foreign(status: u16, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     Error::Foreign {
         status,
         source: Source::new(error),
         certainty: Certainty::Unknown,
     }
+}
+
+/// Fails for a success that does not come from a node, even if its body looks right. A node that
+/// is not in a cluster yet sends only its revision.
+pub(crate) fn check_sender(response: &Response<'_>) -> Result<(), Error> {
+    let is_from_a_node = response.cluster.is_some() || response.revision.is_some();
+    if (200..300).contains(&response.status) && !is_from_a_node {
+        return Err(foreign(response.status, "it lacks the headers of lockring"));
+    }
+    Ok(())
 }
 
 /// Parses the body of a response.

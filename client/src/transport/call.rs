@@ -64,17 +64,13 @@ impl Transport {
                 Error::Refused { problem, .. } => {
                     self.prepare_retry(&server, problem, request, certainty)
                 }
-                Error::Foreign { status, .. } => {
-                    endpoints.skip(&server);
-                    matches!(status, 502..=504)
-                }
                 // Another server may have a certificate that is trusted.
                 Error::Distrusted { .. } => {
                     endpoints.failed(&server);
                     untrusted += 1;
                     untrusted < endpoints.len()
                 }
-                Error::NoAnswer { .. } => {
+                Error::NoAnswer { .. } | Error::Foreign { .. } => {
                     endpoints.failed(&server);
                     true
                 }

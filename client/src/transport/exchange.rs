@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Transport;
-use super::answer::{Answer, Decode, no_answer, read};
+use super::answer::{Answer, Decode, check_sender, no_answer, read};
 use super::connection::{Call, Connection};
 use super::endpoints::Server;
 use super::request::{Request, Wait};
@@ -77,6 +77,8 @@ impl Transport {
         let response = connection.call(call).await;
         let response = response
             .map_err(|error| no_answer(server, request.timeout, error, Certainty::Unknown))?;
+        check_sender(&response)?;
+
         let status = response.status;
         let revision = response.revision;
         let known = self.endpoints.responded(server, response.cluster);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Transport;
-use super::answer::{no_answer, rejection};
+use super::answer::{check_sender, no_answer, rejection};
 use super::connection::{Call, Connection};
 use super::endpoints::Server;
 use super::retry::Backoff;
@@ -138,6 +138,7 @@ impl Transport {
             let mut connection = self.connect(server).await?;
             let head = connection.open_stream(Call::get(path)).await;
             let head = head.map_err(failed)?;
+            check_sender(&head)?;
             let known = self.endpoints.responded(server, head.cluster);
             known.map_err(|why| failed(io::Error::other(why)))?;
             let status = head.status;
@@ -154,7 +155,7 @@ impl Transport {
         let opened = opened.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())));
         match &opened {
             Ok(_) => {}
-            Err(Error::NoAnswer { .. }) => self.endpoints.failed(server),
+            Err(Error::NoAnswer { .. } | Error::Foreign { .. }) => self.endpoints.failed(server),
             Err(_) => self.endpoints.skip(server),
         }
         opened

@@ -279,6 +279,7 @@ mod enabled {
         /// Starts a TLS server for `localhost`. Its responses have these header lines. Returns its
         /// URL and its certificate.
         async fn server(headers: &str) -> (String, String) {
+            let headers = format!("lockring-revision: 1\r\n{headers}");
             let reply = format!("HTTP/1.1 200 OK\r\n{headers}content-length: 2\r\n\r\n{{}}");
             let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
             let key = PrivateKeyDer::from_pem_slice(made.signing_key.serialize_pem().as_bytes());

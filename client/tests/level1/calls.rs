@@ -421,19 +421,17 @@ async fn error_says_whether_the_request_may_have_had_an_effect() {
 }
 
 #[tokio::test]
-async fn response_of_another_service_is_foreign() {
-    let fake = Fake::script([Act::ok("<html>welcome</html>")]).await;
-    let error = client(&fake).admin().cluster().await.unwrap_err();
-    assert!(
-        matches!(error, Error::Foreign { status: 200, .. }),
-        "{error}"
-    );
-    assert_eq!(fake.seen().requests.len(), 1);
+async fn response_of_another_service_is_a_failed_attempt() {
+    for (status, body) in [(200, CLUSTER), (404, "{}"), (502, "<html>")] {
+        let no_revision = "lockring-revision: none\r\n".to_owned();
+        let stranger = Fake::script([Act::Reply(status, no_revision, body.to_owned())]).await;
+        let node = Fake::script([Act::ok(CLUSTER)]).await;
 
-    // The error of a gateway is temporary, so the request is repeated.
-    let gateway = Act::Reply(502, String::new(), "<html>bad gateway</html>".to_owned());
-    let fake = Fake::script([gateway, Act::ok(CLUSTER)]).await;
-    client(&fake).admin().cluster().await.unwrap();
+        let client = Client::new([&stranger.url, &node.url]).unwrap();
+        client.admin().cluster().await.unwrap();
+        assert_eq!(stranger.seen().requests.len(), 1, "{status}");
+        assert_eq!(node.seen().requests.len(), 1, "{status}");
+    }
 }
 
 #[tokio::test]

@@ -172,7 +172,9 @@ async fn serve(
             }
         };
         let length = body.len();
-        let reply = format!("HTTP/1.1 {status} X\r\n{lines}content-length: {length}\r\n\r\n{body}");
+        let reply = format!(
+            "HTTP/1.1 {status} X\r\n{OF_A_NODE}{lines}content-length: {length}\r\n\r\n{body}"
+        );
         if stream.write_all(reply.as_bytes()).await.is_err() || closes {
             return;
         }
@@ -180,9 +182,12 @@ async fn serve(
     log.send_modify(|seen| seen.closed_idle.push(connection));
 }
 
+/// The header by which a client recognizes a node. A later line replaces it.
+const OF_A_NODE: &str = "lockring-revision: 0\r\n";
+
 /// The start of a stream, in one chunk.
 fn streamed(lines: &str, body: &str) -> String {
-    let head = format!("HTTP/1.1 200 X\r\n{lines}content-type: text/event-stream\r\n");
+    let head = format!("HTTP/1.1 200 X\r\n{OF_A_NODE}{lines}content-type: text/event-stream\r\n");
     let chunk = format!("{:x}\r\n{body}\r\n", body.len());
     let chunk = if body.is_empty() { "" } else { &chunk };
     format!("{head}transfer-encoding: chunked\r\n\r\n{chunk}")
