@@ -9,7 +9,7 @@ use super::Transport;
 use super::answer::{Answer, Decode, no_answer};
 use super::endpoints::Server;
 use super::request::{Request, Wait};
-use super::retry::{Backoff, certainty_after};
+use super::retry::{Backoff, certainty_after, jittered, new_key};
 use crate::error::Error;
 use crate::log::log;
 use crate::wire::{Certainty, ErrorCode, Problem, Retry};
@@ -83,7 +83,7 @@ impl Transport {
                 _ => problem.retry_after_ms,
             });
             let retry_after = Duration::from_millis(retry_after.unwrap_or(0));
-            let pause = self.keys.jittered(backoff.next()).max(retry_after);
+            let pause = jittered(backoff.next()).max(retry_after);
             if !may_retry || Instant::now() + pause >= deadline {
                 return Err(cause.unwrap_or(error).with_certainty(certainty));
             }
@@ -121,7 +121,7 @@ impl Transport {
             }
         };
         if needs_new_key && request.key.is_some() {
-            request.key = Some(self.keys.key());
+            request.key = Some(new_key());
             request.seen = self.revision();
         }
         true

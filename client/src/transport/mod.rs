@@ -37,7 +37,6 @@ use crate::error::Error;
 use connection::Method;
 use endpoints::Endpoints;
 use request::{Pool, Request, Wait};
-use retry::KeyGenerator;
 use token::Token;
 
 /// Sends requests to one cluster.
@@ -45,7 +44,6 @@ pub(crate) struct Transport {
     pub(crate) endpoints: Endpoints,
     pub(crate) timeouts: Timeouts,
     token: Option<Token>,
-    keys: KeyGenerator,
     /// The highest revision in any response.
     revision: AtomicU64,
 }
@@ -77,7 +75,6 @@ impl Transport {
             endpoints,
             timeouts,
             token,
-            keys: KeyGenerator::random()?,
             revision: AtomicU64::new(0),
         }))
     }
@@ -87,7 +84,7 @@ impl Transport {
     pub(crate) fn request(&self, method: Method, path: String, body: Vec<u8>) -> Request {
         let is_write = method != Method::Get;
         let key = if is_write {
-            Some(self.keys.key())
+            Some(retry::new_key())
         } else {
             None
         };

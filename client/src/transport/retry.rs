@@ -5,59 +5,33 @@
 //! connection, when the client does not know whether the first attempt arrived: it takes effect at
 //! most once. [`ErrorCode::retry`] says which errors allow a retry.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::error::Error;
 use crate::wire::{Certainty, ErrorCode};
 
-/// Generates idempotency keys, and jitter.
-#[derive(Debug)]
-pub(crate) struct KeyGenerator {
-    /// A random number, different for each client.
-    client: u128,
-    counter: AtomicU64,
+/// A new idempotency key.
+pub(crate) fn new_key() -> String {
+    format!("{:032x}", u128::from_le_bytes(random_bytes()))
 }
 
-impl KeyGenerator {
-    /// A generator whose keys differ from those of all other clients.
-    pub(crate) fn random() -> Result<Self, Error> {
-        let mut random = [0; 16];
-        fill_random(&mut random).map_err(|error| {
-            let why = format!("cannot be read: {error}");
-            Error::invalid("random number generator of the system", why)
-        })?;
-        Ok(Self {
-            client: u128::from_le_bytes(random),
-            counter: AtomicU64::new(0),
-        })
-    }
-
-    /// A new key.
-    pub(crate) fn key(&self) -> String {
-        let count = self.counter.fetch_add(1, Ordering::Relaxed);
-        format!("{:032x}-{count:x}", self.client)
-    }
-
-    /// Shortens a pause by up to a half, at random, so that clients that failed together do not
-    /// retry together.
-    pub(crate) fn jittered(&self, pause: Duration) -> Duration {
-        // SplitMix64
-        let count = self.counter.fetch_add(1, Ordering::Relaxed);
-        let mut mixed = count.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ self.client as u64;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        let jitter = u32::try_from(mixed >> 56).expect("8 bits fit into 32");
-        pause / 2 + pause / 2 * jitter / 255
-    }
+/// Shortens a pause by up to a half, at random, so that clients that failed together do not retry
+/// together.
+pub(crate) fn jittered(pause: Duration) -> Duration {
+    let [share] = random_bytes();
+    pause - pause / 2 * u32::from(share) / u32::from(u8::MAX)
 }
 
-fn fill_random(random: &mut [u8]) -> Result<(), getrandom::Error> {
+/// Asks the kernel each time. Processes that start from one snapshot of memory would share the
+/// state of any other generator, and so their keys and their leases.
+fn random_bytes<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
     #[cfg(test)]
-    if crate::tests::simulated_random(random) {
-        return Ok(());
+    if crate::tests::simulated_random(&mut bytes) {
+        return bytes;
     }
-    getrandom::fill(random)
+    getrandom::fill(&mut bytes).expect("even a `HashMap` needs the random numbers of the system");
+    bytes
 }
 
 /// Exponential backoff: pauses that double up to a maximum.
@@ -113,21 +87,9 @@ mod tests {
         let mut backoff = Backoff::new(ms(10), ms(50));
         let pauses = [(); 5].map(|()| backoff.next());
         assert_eq!(pauses, [10, 20, 40, 50, 50].map(ms));
-        let keys = KeyGenerator::random().unwrap();
         for _ in 0..100 {
-            let jittered = keys.jittered(ms(50));
+            let jittered = jittered(ms(50));
             assert!(ms(25) <= jittered && jittered <= ms(50), "{jittered:?}");
-        }
-    }
-
-    #[test]
-    fn keys_are_unique_and_valid() {
-        let one = KeyGenerator::random().unwrap();
-        let other = KeyGenerator::random().unwrap();
-        let keys = [one.key(), one.key(), other.key()];
-        for (at, key) in keys.iter().enumerate() {
-            assert!(lockring_core::RequestId::of_key(key).is_ok(), "{key}");
-            assert!(!keys[..at].contains(key), "{key}");
         }
     }
 

@@ -179,6 +179,24 @@ async fn stale_call_is_not_repeated_if_it_may_have_had_an_effect() {
     assert_eq!(fake.seen().requests.len(), 2);
 }
 
+/// Regression test: keys had a prefix and a counter, which all clones of a process share.
+#[tokio::test]
+async fn keys_of_one_client_have_nothing_in_common() {
+    let fake = Fake::script([Act::ok(GRANTED)]).await;
+    let client = client(&fake);
+    for lock in ["a", "b"] {
+        client
+            .acquire_lock(lock, &Acquire::default())
+            .await
+            .unwrap();
+    }
+
+    let seen = fake.seen();
+    let [first, second] = [0, 1].map(|nth| seen.requests[nth].key.as_deref().unwrap());
+    assert_ne!(first[..16], second[..16]);
+    assert_ne!(first[16..], second[16..]);
+}
+
 #[tokio::test]
 async fn stale_fence_is_a_result_of_a_check_and_no_error() {
     let newest = lockring_client::Fence::claimed(9);
