@@ -26,7 +26,8 @@ const OBSERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Waits until this process is the leader, also through outages. This is [`Self::lock`] with a
-    /// `value` that is shown to others, at most 1 KiB. To resign, release the guard.
+    /// `value` that is shown to others, at most 1 KiB. To resign, release the guard. Unlike a
+    /// wait for a lock, a campaign goes on if an operator ends its session.
     ///
     /// ```no_run
     /// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
@@ -41,7 +42,7 @@ impl Client {
     /// # async fn lead(_: lockring_client::Fence) {}
     /// ```
     pub fn campaign(&self, election: impl Into<String>, value: impl Into<String>) -> LockRequest {
-        self.lock(election).value(value)
+        self.lock(election).value(value).into_campaign()
     }
 
     /// The current leader of an election.

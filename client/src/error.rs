@@ -147,7 +147,7 @@ impl Error {
                 ) || problem.retry() != Retry::Never
             }
             Self::NoAnswer { .. } | Self::Foreign { .. } => true,
-            Self::Lost(cause) => *cause != LostCause::Closed,
+            Self::Lost(cause) => *cause != LostCause::Closed && !self.is_ended_by_operator(),
             Self::Distrusted { .. } | Self::Closed | Self::Invalid { .. } => false,
         }
     }
@@ -158,6 +158,13 @@ impl Error {
     pub fn is_held(&self) -> bool {
         use ErrorCode::{Delayed, Held, WaitTimeout};
         matches!(self.code(), Some(Held | Delayed | WaitTimeout))
+    }
+
+    pub(crate) fn is_ended_by_operator(&self) -> bool {
+        let Some(LostCause::Gone { cause, .. }) = self.session_lost() else {
+            return false;
+        };
+        cause == SessionEndCause::EndedByOperator
     }
 
     /// If the cluster rejected the request because the session has ended: why it has ended.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockring_core::SessionId;
+use lockring_core::{SessionId, Want};
 use tokio::time::{sleep, timeout};
 
 use super::validity::Validity;
@@ -43,6 +43,8 @@ pub(super) struct Options {
     pub(super) value: Option<String>,
     pub(super) max_hold: Option<Duration>,
     pub(super) follows_events: bool,
+    /// A campaign begins again even if an operator has ended its session.
+    pub(super) is_campaign: bool,
 }
 
 /// The locks that the program has requested, and its options.
@@ -100,10 +102,17 @@ impl Acquisition {
         let mut idle = self.pool.take(&self.options.session);
         let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         loop {
-            let error = match self.attempt(idle.take(), end).await {
+            let mut may_have_ended_idle = idle.is_some();
+            let attempt = self.attempt(idle.take(), end, &mut may_have_ended_idle);
+            let error = match attempt.await {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => error,
             };
+
+            // A cancelled job must not join the queue again, and run after a newer one.
+            if error.is_ended_by_operator() && !self.options.is_campaign && !may_have_ended_idle {
+                return Err(error);
+            }
             // Retry this only once: the maximum hold time may be shorter than a round trip.
             if self.may_have_reached_max_hold(&error) {
                 if has_ended_early {
@@ -165,11 +174,12 @@ impl Acquisition {
             .await;
     }
 
-    /// Acquires the locks in one session.
+    /// Acquires the locks in one session. Clears `may_have_ended_idle` before it waits.
     async fn attempt(
         &self,
         idle: Option<LockSession>,
         end: BootTime,
+        may_have_ended_idle: &mut bool,
     ) -> Result<(LockSession, Acquired), Error> {
         let mut session = match idle {
             Some(idle) => idle,
@@ -185,7 +195,7 @@ impl Acquisition {
         };
         let requested = tokio::select! {
             biased;
-            requested = self.request_all(&mut acquired, end) => requested,
+            requested = self.request_all(&mut acquired, end, may_have_ended_idle) => requested,
             cause = validity.renew(&mut session, &self.wants) => Err(Error::Lost(cause)),
         };
         let error = match (requested, validity.loss()) {
@@ -209,34 +219,25 @@ impl Acquisition {
 
     /// Requests several locks together if they are free. Otherwise waits for them in the order of
     /// their names, so that two acquisitions cannot deadlock.
-    async fn request_all(&self, acquired: &mut Acquired, end: BootTime) -> Result<(), Error> {
-        let max_hold_ms = self.options.max_hold.map(millis);
-        if self.wants.len() > 1 {
-            let body = to_json(&AcquireAll {
-                session: acquired.session,
-                locks: self.wants.clone(),
-                max_hold_ms,
-            });
-            let path = route::ACQUIRE.to_owned();
-            match self
-                .request::<GrantedAll>(acquired, path, body, Duration::ZERO)
-                .await
-            {
+    ///
+    /// A reused session first tries without a wait, too. If it is gone then, it has ended while it
+    /// was idle. If it is gone later, an operator may have cancelled the wait.
+    async fn request_all(
+        &self,
+        acquired: &mut Acquired,
+        end: BootTime,
+        may_have_ended_idle: &mut bool,
+    ) -> Result<(), Error> {
+        if self.wants.len() > 1 || *may_have_ended_idle {
+            match self.try_all(acquired).await {
                 Err(error) if error.is_held() && BootTime::now() < end => {}
                 requested => return requested,
             }
         }
+        *may_have_ended_idle = false;
+
         for want in self.wants.iter() {
             let wait = BootTime::now().until(end).min(WAIT_MAX);
-            let body = to_json(&Acquire {
-                session: Some(acquired.session),
-                mode: (want.mode != Mode::Exclusive).then_some(want.mode),
-                wait_ms: Some(millis(wait)),
-                max_hold_ms,
-                value: self.options.value.clone(),
-                ..Acquire::default()
-            });
-            let path = route::acquire(want.lock.as_str());
             let log_holder = async {
                 sleep(LONG_WAIT).await;
                 Box::pin(self.log_holder(want.lock.to_string())).await;
@@ -244,11 +245,44 @@ impl Acquisition {
             };
             tokio::select! {
                 biased;
-                requested = self.request::<Granted>(acquired, path, body, wait) => requested?,
+                requested = self.request_one(acquired, want, wait) => requested?,
                 () = log_holder, if wait > LONG_WAIT => {}
             }
         }
         Ok(())
+    }
+
+    async fn try_all(&self, acquired: &mut Acquired) -> Result<(), Error> {
+        if let [want] = &self.wants[..] {
+            return self.request_one(acquired, want, Duration::ZERO).await;
+        }
+
+        let body = to_json(&AcquireAll {
+            session: acquired.session,
+            locks: self.wants.clone(),
+            max_hold_ms: self.options.max_hold.map(millis),
+        });
+        let path = route::ACQUIRE.to_owned();
+        self.request::<GrantedAll>(acquired, path, body, Duration::ZERO)
+            .await
+    }
+
+    async fn request_one(
+        &self,
+        acquired: &mut Acquired,
+        want: &Want,
+        wait: Duration,
+    ) -> Result<(), Error> {
+        let body = to_json(&Acquire {
+            session: Some(acquired.session),
+            mode: (want.mode != Mode::Exclusive).then_some(want.mode),
+            wait_ms: Some(millis(wait)),
+            max_hold_ms: self.options.max_hold.map(millis),
+            value: self.options.value.clone(),
+            ..Acquire::default()
+        });
+        let path = route::acquire(want.lock.as_str());
+        self.request::<Granted>(acquired, path, body, wait).await
     }
 
     async fn request<G: Grant>(

@@ -108,6 +108,11 @@ impl LockRequest {
         self.options.value = Some(value.into());
         self
     }
+
+    pub(crate) const fn into_campaign(mut self) -> Self {
+        self.options.is_campaign = true;
+        self
+    }
 }
 
 impl<G> LockRequest<G> {

@@ -105,3 +105,36 @@ async fn idle_sessions_never_make_an_acquisition_fail() {
     let _guard = client.try_lock("db").owner("b").await.unwrap();
     assert_eq!(sessions(), 1);
 }
+
+/// Regression test: a cancelled deployment joined the queue again, and ran after a newer one.
+#[tokio::test(start_paused = true)]
+async fn operator_cancels_a_wait_in_a_new_or_reused_session() {
+    let client = start();
+    let _holder = client.lock("db").await.unwrap();
+    for is_reused in [false, true] {
+        if is_reused {
+            client.try_lock("db").await.unwrap_err();
+        }
+        let waiter = tokio::spawn(client.lock("db").into_future());
+        pass(100).await;
+
+        end_sessions_without_leases();
+        pass(5_000).await;
+        assert!(waiter.is_finished());
+        assert!(!waiter.await.unwrap().unwrap_err().is_temporary());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn operator_cancels_neither_a_campaign_nor_a_later_acquisition() {
+    let client = start();
+    client.lock("db").await.unwrap().release().await.unwrap();
+    end_sessions_without_leases();
+    let holder = client.lock("db").await.unwrap();
+
+    let candidate = tokio::spawn(client.campaign("db", "me").into_future());
+    pass(100).await;
+    end_sessions_without_leases();
+    drop(holder);
+    assert!(candidate.await.unwrap().unwrap().is_valid());
+}

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use lockring_core::{Break, LockName, Op, Reason, Revoke};
+use lockring_core::{Break, EndSession, LockName, Op, Reason, Revoke};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{Instant, sleep};
 
@@ -123,6 +123,17 @@ pub(super) fn break_lock() {
     let lock = LockName::parse("db").unwrap();
     let reason = Reason::parse("why").unwrap();
     apply(Op::Break(Break { lock, reason }));
+}
+
+/// An operator ends the sessions that hold no lock.
+pub(super) fn end_sessions_without_leases() {
+    let all = with(|script| script.cluster.machine.sessions(None, None, 100));
+    for view in all.iter().filter(|view| view.leases_total == 0) {
+        apply(Op::EndSession(EndSession {
+            session: view.session,
+            reason: Reason::parse("why").unwrap(),
+        }));
+    }
 }
 
 /// Serves the new connections, if this thread has a script.
