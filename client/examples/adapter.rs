@@ -78,7 +78,10 @@ async fn main() -> Result<(), AnyError> {
     }
     drop(locks);
     tasks.join_all().await;
-    client.close().await;
+    // A busy machine can need longer for thousands of sessions.
+    if client.close().await.is_err() {
+        let _ = client.close().await;
+    }
     Ok(())
 }
 
@@ -112,7 +115,7 @@ async fn run_other(client: Client, command: Command) -> Result<Value, Error> {
             let overlaps: Result<u32, _> = tasks.join_all().await.into_iter().sum();
             return Ok(json!({ "overlaps": overlaps? }));
         }
-        _ => client.close().await,
+        _ => client.close().await?,
     }
     Ok(json!({}))
 }

@@ -27,8 +27,8 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 /// work with any async runtime, or without one. All other calls need a tokio runtime.
 ///
 /// Dropping the last clone and the last guard closes the client. That blocks until the cluster has
-/// confirmed it, for at most a second, so that a program that ends leaves no lock behind. After
-/// [`Self::close`], it does not block.
+/// confirmed it, for at most a second, so that a program that ends leaves no lock behind. If that
+/// fails, it logs a warning. After [`Self::close`], it does not block.
 ///
 /// ```no_run
 /// use lockring_client::Client;
@@ -245,8 +245,13 @@ impl Client {
     ///
     /// So the calling task should first drop its own slot guards, and the futures of this client
     /// that it no longer polls. Otherwise, this can wait for the whole timeout.
-    pub async fn close(&self) {
-        self.sessions().close().await;
+    ///
+    /// # Errors
+    /// If the cluster has not confirmed the end of all sessions. Their locks may then stay held
+    /// until they expire. After a timeout, the client goes on trying: call this again to wait for
+    /// longer.
+    pub async fn close(&self) -> Result<(), Error> {
+        self.sessions().close().await
     }
 
     pub(crate) fn pool(&self) -> &Arc<SessionPool> {

@@ -66,7 +66,10 @@ impl MultiGuard {
 
 impl Client {
     /// As [`Self::close`], but blocks. Ring members cannot leave while this blocks their runtime.
-    pub fn blocking_close(&self) {
-        block_on(self.close());
+    ///
+    /// # Errors
+    /// As [`Self::close`].
+    pub fn blocking_close(&self) -> Result<(), Error> {
+        block_on(self.close())
     }
 }

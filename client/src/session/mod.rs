@@ -8,7 +8,7 @@ mod pool;
 pub(crate) mod renewals;
 pub(crate) mod thread;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lockring_core::{Owner, SessionId};
@@ -18,16 +18,18 @@ use tokio::time::{sleep, timeout};
 use crate::countdown::{BootTime, countdown_end, lifetime, millis};
 use crate::error::Error;
 use crate::transport::Transport;
-use crate::transport::answer::from_json;
+use crate::transport::answer::{from_json, no_answer};
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
-use crate::wire::{Closed, OpenSession, Opened, route};
+use crate::wire::{Certainty, Closed, OpenSession, Opened, route};
 use life::{Life, LifeRegistry};
 pub(crate) use pool::{LockSession, SessionPool};
 use thread::{Background, block_for};
 
 /// The pause after a call that could not close a session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+const NOT_CLOSED: &str = "not all sessions are closed, so locks may stay held until they expire";
 
 /// The settings of a session. `None`: the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +49,8 @@ pub(crate) struct Sessions {
     life_registry: LifeRegistry,
     is_closed: watch::Sender<bool>,
     closing: Notify,
+    /// Why a session could not be ended while the client was being closed.
+    close_error: OnceLock<Error>,
 }
 
 /// A guard for work that may still have to close a session, as in a wait group: closing the client
@@ -71,6 +75,7 @@ impl Sessions {
             life_registry: LifeRegistry::default(),
             is_closed: watch::Sender::new(false),
             closing: Notify::new(),
+            close_error: OnceLock::new(),
         }))
     }
 
@@ -110,26 +115,38 @@ impl Sessions {
         self.background.runtime.spawn(task);
     }
 
-    pub(crate) async fn close(&self) {
-        if self.check_process().is_err() {
-            return;
-        }
+    pub(crate) async fn close(&self) -> Result<(), Error> {
+        self.check_process()?;
         self.is_closed.send_replace(true);
         self.closing.notify_waiters();
+
         // This needs a timeout: the session of a ring member does not end while its runtime or a
         // request hangs.
         let work = self.is_closed.clone();
         let within = self.transport.timeouts.call;
         let ended = async move { timeout(within, work.closed()).await };
-        let _ = self.background.runtime.spawn(ended).await;
+        let Ok(Ok(())) = self.background.runtime.spawn(ended).await else {
+            let server = self.transport.endpoints.pick();
+            return Err(no_answer(&server, within, NOT_CLOSED, Certainty::Unknown));
+        };
+
+        match self.close_error.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Blocks for at most `time`. Closing then continues in the background.
     pub(crate) fn close_within(&self, time: Duration) {
         #[cfg(test)]
         let time = crate::tests::simulated_nanos().map_or(time, |_| Duration::ZERO);
-        if self.check_open().is_ok() {
-            block_for(time, self.close());
+        if self.check_open().is_err() {
+            return;
+        }
+
+        if !matches!(block_for(time, self.close()), Some(Ok(()))) {
+            // Not through the queue of the log, because the process may be about to end.
+            tracing::warn!("{NOT_CLOSED}");
         }
     }
 
@@ -247,9 +264,14 @@ impl Drop for Session {
         let expiry = BootTime::now().plus(self.ttl);
         self.sessions.spawn(async move {
             while let Err(error) = sessions.send_end(path.clone(), life.as_deref()).await
-                && error.is_temporary()
-                && BootTime::now() < expiry
+                && error.session_lost().is_none()
             {
+                if !error.is_temporary() || BootTime::now() >= expiry {
+                    if *sessions.is_closed.borrow() {
+                        sessions.close_error.get_or_init(|| error);
+                    }
+                    break;
+                }
                 sleep(RETRY_DELAY).await;
             }
             drop(work);

@@ -268,7 +268,10 @@ async fn waits_that_cannot_succeed_end() {
     let too_short = client.lock("db").max_hold(SECOND / 1_000);
     assert!(timeout(SECOND, too_short).await.unwrap().is_err());
     let _hanging_member = client.sessions().begin_work();
-    timeout(11 * SECOND, client.close()).await.unwrap();
+    timeout(11 * SECOND, client.close())
+        .await
+        .unwrap()
+        .unwrap_err();
     assert!(matches!(
         client.observe("db").next().await,
         Some(Err(Error::Closed))
@@ -279,7 +282,7 @@ async fn waits_that_cannot_succeed_end() {
 async fn closed_client_sends_nothing() {
     let client = start();
     let session = client.lock("db").await.unwrap().session();
-    client.close().await;
+    client.close().await.unwrap();
     let errors = [
         client.follow_ring("r").await.err(),
         client.events().subscribe().await.err(),
@@ -300,8 +303,20 @@ async fn closing_after_an_outage_waits_for_the_release() {
     drop(guard);
     pass(60_000).await;
     heal();
-    client.close().await;
+    client.close().await.unwrap();
     assert_eq!(sessions(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_fails_if_a_lock_stays_held() {
+    for code in [ErrorCode::Unready, ErrorCode::Unauthenticated] {
+        for ttl in [SECOND, 600 * SECOND] {
+            let client = start();
+            let _guard = client.lock("db").ttl(ttl).await.unwrap();
+            inject(ALWAYS, "", Refuse(code));
+            client.close().await.unwrap_err();
+        }
+    }
 }
 
 /// Each write waits until the test reads it.

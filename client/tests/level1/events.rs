@@ -134,7 +134,7 @@ async fn stream_ends_with_its_client_and_does_not_delay_that() {
     let client = client.build().unwrap();
     let mut events = client.events().subscribe().await.unwrap();
     assert!(events.next().now_or_never().is_none());
-    timeout(TIMEOUT, client.close()).await.unwrap();
+    timeout(TIMEOUT, client.close()).await.unwrap().unwrap();
     let rest: Vec<_> = timeout(TIMEOUT, events.collect()).await.unwrap();
     assert!(matches!(rest[..], [Err(Error::Closed)]), "{rest:?}");
 }

@@ -135,7 +135,7 @@ async fn closing_waits_for_a_session_that_a_request_still_uses() {
         drop(guard);
     };
     let close = async {
-        client.close().await;
+        client.close().await.unwrap();
         assert_ne!(fake.seen().count(CLOSE), 0, "the session is still open");
     };
     tokio::join!(request, close);
@@ -185,7 +185,7 @@ async fn upgraded_connection_is_closed_when_its_slot_is_lost() {
         while !response.ends_with(b"\r\n\r\nhello") {
             response.push(socket.read_u8().await.unwrap());
         }
-        client.close().await;
+        client.close().await.unwrap();
         socket.read_u8().await.unwrap_err();
     };
     timeout(TIMEOUT, talk).await.unwrap();
@@ -205,7 +205,7 @@ async fn closing_ends_a_join_that_waits_for_its_table() {
     let ring = client.follow_ring("r").await.unwrap();
     let close = async {
         fake.until("the join", |seen| seen.count(JOIN) > 0).await;
-        client.close().await;
+        client.close().await.unwrap();
         assert_ne!(fake.seen().count(CLOSE), 0, "the session is still open");
     };
     let (joined, ()) = tokio::join!(timeout(TIMEOUT, ring.member("m").join(())), close);

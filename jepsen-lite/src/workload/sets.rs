@@ -50,7 +50,8 @@ async fn with_client(client: &mut Client, nth: &mut u64) -> anyhow::Result<()> {
         }
         client.pause().await;
     }
-    lockring.close().await;
+    // Sessions that a fault keeps open expire.
+    let _ = lockring.close().await;
     Ok(())
 }
 

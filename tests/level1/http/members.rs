@@ -157,7 +157,7 @@ async fn slot_is_released_after_its_last_request() {
     assert_eq!(calls.slots("give_up"), calls.slots("take_over"));
     assert_eq!(calls.slots("lose"), 0);
     drop(first);
-    client.close().await;
+    client.close().await.unwrap();
     node.stop().await;
 }
 
@@ -178,7 +178,7 @@ async fn member_whose_session_was_ended_loses_its_slots_and_comes_back() {
     assert!(again.epoch() > before, "{} after {before}", again.epoch());
     assert_eq!((calls.slots("lose"), calls.slots("give_up")), (16_384, 0));
     drop((again, member));
-    client.close().await;
+    client.close().await.unwrap();
     node.stop().await;
 }
 
@@ -204,7 +204,7 @@ async fn member_loses_its_slots_if_its_session_is_ended_during_a_drain() {
     assert!(lost > 0);
     assert_eq!(calls.slots("take_over"), given_up + lost);
     drop(member);
-    client.close().await;
+    client.close().await.unwrap();
     node.stop().await;
 }
 
@@ -225,7 +225,7 @@ async fn request_for_a_key_of_another_member_names_that_member() {
         drop(served(owner, &key).await);
     }
     drop((first, second));
-    client.close().await;
+    client.close().await.unwrap();
     node.stop().await;
 }
 

@@ -213,7 +213,7 @@ async fn closing_is_final_while_workers_acquire_again() {
         })
     });
     wait_settled(&client, "c", 1).await;
-    timeout(TIMEOUT, client.close()).await.unwrap();
+    timeout(TIMEOUT, client.close()).await.unwrap().unwrap();
     let left = self::client(&cluster)
         .admin()
         .list_sessions(&Default::default())

@@ -172,7 +172,7 @@ async fn pause_holders(cluster: &Cluster, round: usize) {
         );
     });
     futures_util::future::join_all(runs).await;
-    next.close().await;
+    next.close().await.unwrap();
 }
 
 /// Kills all nodes. The guards must not be valid for longer than one TTL after that.
@@ -194,5 +194,5 @@ async fn kill_cluster(cluster: &mut Cluster, round: usize) {
     for holder in &holders {
         acquire_next(&next, &holder.lock).await;
     }
-    next.close().await;
+    next.close().await.unwrap();
 }
