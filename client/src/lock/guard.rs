@@ -32,6 +32,24 @@ use crate::wire::{LeaseRow, Mode, SetValue};
 /// #     Ok(())
 /// # }
 /// ```
+///
+/// # Work that cannot be cancelled
+///
+/// A web server drops a handler whose caller hangs up, and with it the guard. But a thread or a
+/// task that the handler has started goes on, beside the next holder. So move the guard into it:
+///
+/// ```no_run
+/// # async fn example(client: lockring_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let guard = client.lock("reports/nightly").await?;
+/// tokio::task::spawn_blocking(move || {
+///     write_report(guard.fence());
+///     guard.blocking_release()
+/// })
+/// .await??;
+/// # Ok(())
+/// # }
+/// # fn write_report(_: lockring_client::Fence) {}
+/// ```
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     pub(super) held: Held,
@@ -108,7 +126,7 @@ impl LockGuard {
 
     /// Runs `work` while the lock is held, and drops it when the lock is lost. The lease is checked
     /// before each poll of the work, and after the last one. Tasks that it has spawned keep
-    /// running.
+    /// running: [move the guard into them](Self#work-that-cannot-be-cancelled).
     ///
     /// # Errors
     /// [`Error::Lost`] if the lock was not held for the whole time.
