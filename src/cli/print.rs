@@ -13,7 +13,7 @@ use super::exit::Exit;
 /// returns an error that ends the command with exit code 0.
 pub(super) fn line(text: impl Display) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
-    let written = writeln!(out, "{text}").and_then(|()| out.flush());
+    let written = write_line(&mut out, text).and_then(|()| out.flush());
     written.map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => Exit::silent(0).into(),
         _ => error.into(),
@@ -27,7 +27,12 @@ pub(super) fn json(value: &impl Serialize) -> anyhow::Result<()> {
 
 /// Prints a message to standard error, and ignores failures to do so.
 pub(super) fn message(text: impl Display) {
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = write_line(&mut io::stderr(), text);
+}
+
+/// Writes a line in one piece, so that other processes cannot write into the middle of it.
+fn write_line(out: &mut impl Write, text: impl Display) -> io::Result<()> {
+    out.write_all(format!("{text}\n").as_bytes())
 }
 
 /// Shows a spinner with the elapsed time and a message, if standard error is a terminal. Drop the

@@ -176,7 +176,9 @@ fn show_progress(doing: String) {
 }
 
 fn print_error(text: &str) {
-    let _ = PROGRESS.suspend(|| writeln!(std::io::stderr(), "{text}"));
+    // In one piece, because other processes write there, too.
+    let line = format!("{text}\n");
+    let _ = PROGRESS.suspend(|| std::io::stderr().write_all(line.as_bytes()));
 }
 
 fn say_faults(faults: &[Fault]) {

@@ -51,7 +51,7 @@ pub(super) enum ToGuardian {
 }
 
 /// Messages from the guardian to `exec`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum FromGuardian {
     /// The command runs, in the process group with this ID.
     Started(i32),
@@ -59,6 +59,8 @@ pub(super) enum FromGuardian {
     Stopped(i32),
     /// SIGINT has ended the command. `Exited` follows.
     Interrupted,
+    /// The command has exited, and these processes of it are being killed. `Exited` follows.
+    LeftBehind(String),
     /// The command and everything that it started are dead.
     Exited {
         /// The exit code, as a shell would return it.
@@ -69,7 +71,7 @@ pub(super) enum FromGuardian {
 }
 
 /// The longest message in bytes.
-const MESSAGE_MAX: usize = 64;
+const MESSAGE_MAX: usize = 512;
 /// The same for the first message.
 const START_MAX: usize = 64 << 10;
 

@@ -52,6 +52,26 @@ pub(super) fn reap(options: WaitOptions, mut reaped: impl FnMut(Pid, WaitStatus)
     }
 }
 
+/// Names the first children of this process, as in `nginx (pid 7), sleep (pid 9)`. `None` if there
+/// are none.
+pub(super) fn describe_children() -> Option<String> {
+    const NAMED_MAX: usize = 3;
+    let children = children();
+    if children.is_empty() {
+        return None;
+    }
+
+    let mut names = Vec::new();
+    for pid in children.iter().take(NAMED_MAX) {
+        let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        names.push(format!("{} (pid {pid})", name.trim_end()));
+    }
+    if children.len() > NAMED_MAX {
+        names.push(format!("and {} more", children.len() - NAMED_MAX));
+    }
+    Some(names.join(", "))
+}
+
 /// The children of this process.
 fn children() -> Vec<Pid> {
     let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten();

@@ -90,16 +90,16 @@ impl GuardedCommand {
     /// Cancellation-safe.
     pub(super) async fn next(&mut self) -> Option<FromGuardian> {
         let message = self.channel.next().await.ok()??;
-        let signal = match (message, &mut self.terminal) {
+        let signal = match (&message, &mut self.terminal) {
             (FromGuardian::Started(group), terminal) => {
-                *terminal = Terminal::open(group);
+                *terminal = Terminal::open(*group);
                 let is_lent = match terminal {
                     Some(terminal) => terminal.lend(),
                     None => false,
                 };
                 is_lent.then_some(Signal::CONT)
             }
-            (FromGuardian::Stopped(signal), Some(terminal)) => terminal.stopped(signal),
+            (FromGuardian::Stopped(signal), Some(terminal)) => terminal.stopped(*signal),
             (FromGuardian::Interrupted, Some(terminal)) => {
                 terminal.interrupted();
                 None

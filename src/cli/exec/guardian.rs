@@ -184,7 +184,10 @@ impl Watch {
     fn finish(mut self) -> bool {
         if self.exit_code.is_none() {
             self.signal(Signal::KILL);
+        } else if let Some(children) = descendants::describe_children() {
+            self.channel.send(&FromGuardian::LeftBehind(children));
         }
+
         let command = self.command;
         let exit_code = &mut self.exit_code;
         let is_all_dead = descendants::kill_all(|pid, status| {

@@ -104,7 +104,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 ///
 /// If the lock can no longer be renewed, the command receives SIGTERM and then SIGKILL. It is dead
 /// before another client can acquire the lock, even if this process is stopped or killed.
-/// Background processes that the command leaves behind are killed as well.
+/// Background processes that the command leaves behind are killed as well, with a message.
 ///
 /// After a pause of the whole machine, the command can run for a moment before it is killed,
 /// although another client may have the lock. To be safe against this and against delayed writes,
@@ -371,6 +371,7 @@ impl Exec {
                         return Ok(Ended::Exited(code));
                     }
                     Some(FromGuardian::Interrupted) => interrupted = true,
+                    Some(FromGuardian::LeftBehind(processes)) => self.report_killed(&processes),
                     Some(_) => {}
                     // The guardian was killed.
                     None => {
@@ -405,6 +406,15 @@ impl Exec {
             self.name, revocation.reason
         ));
         command.forward(Signal::TERM);
+    }
+
+    fn report_killed(&self, processes: &str) {
+        print::message(format_args!(
+            "lockring: killing what the command has left running, because nothing may outlive \
+             lock {}: {}. Start daemons through a service manager, such as systemctl",
+            self.name,
+            print::printable(processes)
+        ));
     }
 
     fn report_step(&self, step: Step, guard: &LockGuard) {

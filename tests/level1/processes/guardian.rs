@@ -4,6 +4,8 @@
 //! `exec` starts a second process, the *guardian*, which runs the command and kills it in time. See
 //! `src/cli/exec/mod.rs`.
 
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
@@ -266,6 +268,29 @@ async fn background_processes_are_killed_before_the_release() {
     ];
     acquire_after_end(&Caller::of(&cluster), &left).await;
     assert_eq!(exec.ended().await.code(), Some(7));
+}
+
+/// Regression test: a restarted daemon was killed in silence, and messages were written in pieces.
+#[tokio::test]
+async fn killed_daemon_is_named_in_one_write() {
+    let cluster = three_nodes().await;
+    // Each write is a datagram.
+    let (messages, stderr) = UnixDatagram::pair().unwrap();
+    let output = crate::support::lockring_command()
+        .args(["exec", "job", "--quiet", "--ttl", "10m", "--endpoints"])
+        .arg(cluster.endpoints().join(","))
+        .args(["--", "sh", "-c", "setsid sleep 600 & printf '(pid %s)' $!"])
+        .stderr(OwnedFd::from(stderr))
+        .output()
+        .unwrap();
+    assert!(output.status.success());
+
+    let mut message = [0; 1024];
+    messages.set_nonblocking(true).unwrap();
+    let length = messages.recv(&mut message).unwrap();
+    let message = str::from_utf8(&message[..length]).unwrap();
+    assert!(message.contains(str::from_utf8(&output.stdout).unwrap()));
+    assert!(message.ends_with('\n'), "{message}");
 }
 
 #[tokio::test]
