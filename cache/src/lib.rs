@@ -13,6 +13,7 @@
 //! `values.rs`. A file imports only from those before it in this list.
 
 mod reply;
+mod entries;
 mod store;
 mod command;
 mod values;

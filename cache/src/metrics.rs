@@ -50,7 +50,7 @@ fn answer(node: &Node, path: &str) -> Response<Full<Bytes>> {
 
 fn metrics(node: &Node) -> String {
     let (keys, bytes, stats) = {
-        let store = node.store.lock();
+        let store = node.store();
         (store.len() as u64, store.bytes(), store.stats)
     };
     let count = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);

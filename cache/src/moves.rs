@@ -14,11 +14,11 @@ use lockring_client::wire::MemberState;
 use lockring_client::{SlotHandler, SlotSet};
 use tokio::time::sleep;
 
-use crate::node::{Node, wall_millis};
+use crate::node::Node;
 use crate::peer::{MovingEntry, MovingSlot, Peer, REACH_WITHIN, Request, Response};
-use crate::store::{Key, NEVER};
+use crate::store::NEVER;
 
-/// A request has about this many bytes.
+/// The entries of a request take about this much memory.
 const REQUEST_BYTES: usize = 1 << 20;
 /// Timeout for one request to the new owner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,9 +35,11 @@ impl SlotHandler for Mover {
         let Some(node) = self.0.get().and_then(Weak::upgrade) else {
             return;
         };
-        for (slot, before) in slots.iter() {
-            node.store.lock().set_epoch(slot, before, slots.epoch());
-        }
+        node.for_each_slot(slots.iter().collect(), |store, (slot, before)| {
+            store.set_epoch(slot, before, slots.epoch());
+        })
+        .await;
+
         // An unreachable node must get no more slots. It stalls here, and leaves the ring.
         let got_no_values = node.awaits_values.swap(false, Ordering::Relaxed);
         if got_no_values {
@@ -116,12 +118,10 @@ impl Node {
             // The new owner may be dead. Then the slots soon get another one.
             sleep(PAUSE).await;
         }
-        let mut store = self.store.lock();
-        let mut dropped = 0_u64;
-        for slot in &slots {
-            dropped += store.entries(*slot, None, wall_millis()).count() as u64;
-            store.clear(*slot);
-        }
+
+        let mut dropped = 0;
+        let clear = self.for_each_slot(slots, |store, slot| dropped += store.clear(slot) as u64);
+        clear.await;
         self.counters.dropped.fetch_add(dropped, Ordering::Relaxed);
         tracing::warn!(dropped, "could not send all values to their new nodes");
     }
@@ -129,7 +129,7 @@ impl Node {
     /// Sends the values of slots to one node. Returns the slots for which this has failed.
     async fn send_to(&self, peer: &Peer, mut slots: Vec<u16>) -> Vec<u16> {
         slots.reverse();
-        // The last key that was sent, if its slot is not complete.
+        // The index of the last entry that was sent, if its slot is not complete.
         let mut sent = None;
         while !slots.is_empty() {
             let before = slots.clone();
@@ -147,30 +147,33 @@ impl Node {
     }
 
     /// The next values to send, and their number. Removes the slots that are complete.
-    fn next_values(&self, slots: &mut Vec<u16>, sent: &mut Option<Key>) -> (Vec<MovingSlot>, u64) {
-        let now = wall_millis();
-        let store = self.store.lock();
+    fn next_values(
+        &self,
+        slots: &mut Vec<u16>,
+        sent: &mut Option<usize>,
+    ) -> (Vec<MovingSlot>, u64) {
+        let store = self.store();
         let mut moving = Vec::new();
         let mut keys = 0;
         let mut bytes = 0;
         while let Some(slot) = slots.last().copied() {
             let mut entries = Vec::new();
-            let after = sent.take();
-            for (key, value, expires) in store.entries(slot, after.as_ref(), now) {
-                let ttl_ms = if expires == NEVER {
-                    NEVER
-                } else {
-                    expires - now
+            let end = sent.take().unwrap_or(usize::MAX);
+            for (index, entry) in store.below(slot, end) {
+                let ttl_ms = match entry.expires {
+                    NEVER => NEVER,
+                    expires => expires - store.now(),
                 };
-                bytes += key.len() + value.len();
                 entries.push(MovingEntry {
-                    key: Bytes::copy_from_slice(key),
-                    value: value.clone(),
+                    key: Bytes::copy_from_slice(entry.key()),
+                    value: entry.value(),
                     ttl_ms,
-                    uses: store.uses(key),
+                    rank: store.rank(entry),
                 });
+
+                bytes += entry.bytes();
                 if bytes > REQUEST_BYTES {
-                    *sent = Some(key.clone());
+                    *sent = Some(index);
                     break;
                 }
             }
@@ -192,24 +195,21 @@ impl Node {
     /// Stores the values of slots that are moving to this node.
     pub(crate) fn store_moved(&self, slots: Vec<MovingSlot>) {
         self.awaits_values.store(false, Ordering::Relaxed);
-        let now = wall_millis();
         for MovingSlot {
             slot,
             epoch,
             entries,
         } in slots
         {
-            let mut store = self.store.lock();
+            let mut store = self.store();
             // A delayed request carries stale values.
             if store.epoch(slot) > epoch {
                 continue;
             }
             store.set_epoch(slot, epoch, epoch);
             for entry in entries {
-                let expires = now.saturating_add(entry.ttl_ms);
-                // If this node has less memory than the other one, a value can be too large.
-                let _ = store.put(slot, &entry.key, entry.value, expires);
-                store.add_uses(&entry.key, entry.uses);
+                let expires = store.now().saturating_add(entry.ttl_ms);
+                store.put_moved(slot, &entry.key, &entry.value, expires, entry.rank);
             }
         }
     }

@@ -1,14 +1,15 @@
 //! What all connections of a node share, and how it runs commands for its own slots.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use hashbrown::HashMap;
 use lockring_client::{Membership, MembershipState, RingView, SlotGuard};
 use lockring_core::SLOTS;
 use lockring_core::planted::{self, Plant};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::command::{Part, Slots, merge};
@@ -16,7 +17,7 @@ use crate::config::Config;
 use crate::origin::Origin;
 use crate::peer::{PartResult, Peer, Peers};
 use crate::reply::Reply;
-use crate::store::{Absence, Store};
+use crate::store::{Absence, KEYS_PER_STEP, Store};
 use crate::values::Runner;
 
 /// When replies have this size, they are sent before others are collected.
@@ -24,12 +25,6 @@ pub(crate) const REPLY_FLUSH_BYTES: usize = 1 << 20;
 /// Maximum size of the reply to one request.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 pub(crate) const TOO_LARGE: &str = "ERR the reply is too large";
-/// How long a command about all keys can lock the store.
-const LOCKED_MAX: Duration = Duration::from_millis(2);
-/// Such a command handles this many non-empty slots regardless of [`LOCKED_MAX`], because a busy
-/// machine can need longer than that for one slot, and each further attempt costs time for all
-/// slots that remain.
-const SLOTS_MIN: usize = 100;
 /// How long expired values are kept as a fallback if the origin fails, in milliseconds.
 const KEEPS_EXPIRED_MS: u64 = 60_000;
 
@@ -45,7 +40,7 @@ pub(crate) struct Node {
     pub(crate) address: String,
     /// Set once the node has joined the ring.
     pub(crate) member: OnceLock<Membership>,
-    pub(crate) store: Mutex<Store>,
+    store: Mutex<Store>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) origin: Option<Origin>,
     pub(crate) counters: Counters,
@@ -73,7 +68,7 @@ pub(crate) struct Counters {
 }
 
 /// The wall clock, in milliseconds. Clients set the expiry of keys in this time.
-pub(crate) fn wall_millis() -> u64 {
+fn wall_millis() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     let millis = since.unwrap_or(Duration::ZERO).as_millis();
     // Always before `store::NEVER`, which is `u64::MAX`.
@@ -126,13 +121,20 @@ impl Node {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Locks the store, and sets its time.
+    pub(crate) fn store(&self) -> MutexGuard<'_, Store> {
+        let mut store = self.store.lock();
+        store.set_time(self.clock(), wall_millis());
+        store
+    }
+
     /// An estimate of the number of keys at all nodes, for `SCAN`.
     pub(crate) fn keys_total(&self) -> usize {
         let slots = self.ring.look(|ring| {
             let row = ring.member(self.config.member.as_str());
             row.map_or(0, |row| row.slots as usize)
         });
-        self.store.lock().len() * SLOTS / slots.max(1)
+        self.store().len() * SLOTS / slots.max(1)
     }
 
     /// Runs parts for the slots that this node serves. `epoch` is that of the ring table that
@@ -142,9 +144,9 @@ impl Node {
     /// A write is also refused if its slot was changed at `until` or later. By then, its client may
     /// have got an error, and may have written a newer value.
     pub(crate) fn execute(&self, epoch: u64, until: u64, parts: &[Part]) -> Vec<PartResult> {
-        let mut store = self.store.lock();
+        let mut store = self.store();
         // Decided once for each slot, so that all parts for it are run, or none.
-        let mut guards: HashMap<u16, Option<SlotGuard>> = HashMap::new();
+        let mut guards: HashMap<u16, Option<SlotGuard>> = HashMap::with_capacity(parts.len());
         for slot in late_slots(&store, until, parts) {
             guards.insert(slot, None);
         }
@@ -155,16 +157,13 @@ impl Node {
             });
             guard.is_some()
         };
-        store.clock = self.clock();
-        let mut runner = Runner {
-            store: &mut store,
-            now: wall_millis(),
-        };
-        // When the replies are large, or the store was locked for long, the remaining parts are
+        let mut runner = Runner { store: &mut store };
+
+        // When the replies are large, or many keys were visited, the remaining parts are
         // left for another call. All of them, so that they stay in order.
-        let begun = Instant::now();
+        let mut visited = 0;
         let mut size = 0;
-        let mut results = Vec::new();
+        let mut results = Vec::with_capacity(parts.len());
         let mut must_yield = false;
         for (nth, part) in parts.iter().enumerate() {
             let is_continued = nth > 0 && part.is_same_transaction(&parts[nth - 1]);
@@ -191,19 +190,15 @@ impl Node {
                 Slots::Whole(slots) => {
                     let mut other_slots = Vec::new();
                     let mut done = None;
-                    let mut with_keys = 0;
                     for slot in slots {
                         if must_yield || !serves(*slot) {
                             other_slots.push(*slot);
                             continue;
                         }
-                        if runner.store.entries(*slot, None, 0).next().is_some() {
-                            with_keys += 1;
-                        }
+                        visited += runner.store.len_of(*slot);
                         let reply = runner.run(part, *slot);
                         size += reply.size();
-                        let is_late = with_keys >= SLOTS_MIN && begun.elapsed() >= LOCKED_MAX;
-                        must_yield = size >= REPLY_FLUSH_BYTES || is_late;
+                        must_yield = size >= REPLY_FLUSH_BYTES || visited >= KEYS_PER_STEP;
                         done = Some(match done {
                             None => reply,
                             Some(done) => merge(done, reply),
@@ -231,7 +226,7 @@ impl Node {
         let mut epoch = 0;
         loop {
             sleep(SWEEP_EVERY).await;
-            next = self.store.lock().sweep(next, wall_millis());
+            next = self.store().sweep(next);
             let ring = self.ring.now();
             if ring.epoch() == epoch {
                 continue;
@@ -243,12 +238,33 @@ impl Node {
                 self.awaits_values.store(true, Ordering::Relaxed);
             }
             let other_slots = (0..SLOTS as u16).filter(|slot| ring.table.server(*slot) != me);
-            for slot in other_slots {
-                let mut store = self.store.lock();
+            self.for_each_slot(other_slots.collect(), |store, slot| {
                 if store.epoch(slot) < ring.table.slot_epoch(slot) {
                     store.set_epoch(slot, u64::MAX, ring.table.slot_epoch(slot));
                 }
+            })
+            .await;
+        }
+    }
+
+    /// Changes one slot after the other, and lets other tasks run whenever many keys were removed.
+    pub(crate) async fn for_each_slot<S>(
+        &self,
+        slots: Vec<S>,
+        mut change: impl FnMut(&mut Store, S),
+    ) {
+        let mut slots = slots.into_iter().peekable();
+        while slots.peek().is_some() {
+            {
+                let mut store = self.store();
+                let len_before = store.len();
+                while store.len() + KEYS_PER_STEP > len_before
+                    && let Some(slot) = slots.next()
+                {
+                    change(&mut store, slot);
+                }
             }
+            yield_now().await;
         }
     }
 }
@@ -271,7 +287,7 @@ fn late_slots<'a>(store: &'a Store, until: u64, parts: &'a [Part]) -> impl Itera
 
 /// The result of a `get` that has missed, if there is an origin.
 fn missing(runner: &Runner<'_>, part: &Part, slot: u16) -> PartResult {
-    match runner.store.absence(&part.args[1], runner.now) {
+    match runner.store.absence(slot, &part.args[1]) {
         Absence::Known => PartResult::Done(Reply::Null),
         Absence::Unknown(old) => PartResult::Missing {
             version: runner.store.version(slot),

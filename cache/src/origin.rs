@@ -230,7 +230,7 @@ mod tests {
         store.set_epoch(5, u64::MAX, epoch);
         let fill = fill(&get, store.version(5), Some("v".into()), u64::MAX);
         meanwhile(store);
-        let mut runner = Runner { store, now: 1 };
+        let mut runner = Runner { store };
         runner.run(&fill, 5);
         runner.run(&get, 5) != Reply::Null
     }
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn loaded_value_is_not_stored_after_a_change_or_a_move() {
         let mut store = Store::new(1 << 20, 0);
-        let delete = |store: &mut Store| drop(store.remove(5, b"k", 1));
+        let delete = |store: &mut Store| _ = store.remove(5, b"k");
         assert!(!is_stored(&mut store, 7, delete));
         assert!(!is_stored(&mut store, 8, |store| store.set_epoch(5, 8, 9)));
     }

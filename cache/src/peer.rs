@@ -39,6 +39,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::codec::{Decoder, FramedWrite, LengthDelimitedCodec};
 
 use crate::command::Part;
+use crate::entries::Rank;
 use crate::reply::Reply;
 use crate::store::SlotVersion;
 use crate::tls::{self, Stream, Tls};
@@ -46,7 +47,7 @@ use crate::tls::{self, Stream, Tls};
 /// The name under which cache nodes publish their address on the ring.
 pub(crate) const ADDRESS: &str = "redis";
 /// The version of this protocol.
-pub(crate) const VERSION: &str = "8";
+pub(crate) const VERSION: &str = "9";
 /// Longer than the longest request of a client.
 const FRAME_BYTES_MAX: usize = 128 << 20;
 /// Maximum number of requests that wait for one node.
@@ -145,8 +146,7 @@ pub(crate) struct MovingEntry {
     pub(crate) value: Bytes,
     /// The remaining TTL, or `u64::MAX` if the key does not expire.
     pub(crate) ttl_ms: u64,
-    /// The access count, for the eviction policy.
-    pub(crate) uses: u8,
+    pub(crate) rank: Rank,
 }
 
 /// Why there is no response.

@@ -339,7 +339,7 @@ fn settings(node: &Node, patterns: &[Bytes]) -> Reply {
         ("appendonly", "no".to_owned()),
         ("databases", "1".to_owned()),
         ("maxmemory", node.config.memory.to_string()),
-        ("maxmemory-policy", "allkeys-s3fifo".to_owned()),
+        ("maxmemory-policy", "allkeys-lru".to_owned()),
         ("proto-max-bulk-len", BULK_BYTES_MAX.to_string()),
         ("save", String::new()),
         ("timeout", "0".to_owned()),
@@ -355,7 +355,7 @@ fn settings(node: &Node, patterns: &[Bytes]) -> Reply {
 
 fn info(node: &Node) -> String {
     let (keys, bytes, stats) = {
-        let store = node.store.lock();
+        let store = node.store();
         (store.len(), store.bytes(), store.stats)
     };
     let counters = &node.counters;

@@ -1,82 +1,30 @@
 //! The cached values, in a limited amount of memory.
 //!
-//! quick_cache decides what to evict. It uses S3-FIFO with a ghost list, so that a scan of many
-//! keys does not evict the keys that are read often. This module adds what the commands need: an
-//! expiry, and the keys of each slot in order.
+//! `entries.rs` holds them, and decides what to evict. This module adds what the commands need: the
+//! limits, the expiry, and the version of each slot.
 //!
 //! *Epochs.* Each slot has the epoch under which its values were stored last. If the ring shows the
 //! same epoch when a node takes the slot, no other node has changed the values since, and they are
 //! up to date. Otherwise, they are removed. So no old value ever comes back.
 
-use std::cell::Cell;
-use std::collections::BTreeSet;
-use std::mem::take;
-use std::ops::Bound;
-use std::sync::Arc;
-
 use bytes::Bytes;
 use lockring_core::SLOTS;
-use parking_lot::Mutex;
-use quick_cache::unsync::Cache;
-use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 use serde::{Deserialize, Serialize};
+
+use crate::entries::{Entries, Entry, OVERHEAD_BYTES, Rank};
 
 /// The expiry of a value that does not expire.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// The memory of an entry without its key and value.
-const ENTRY_BYTES: u64 = 200;
 /// Maximum length of a key and its value together.
 const LENGTH_MAX: u64 = 8 << 20;
 /// A key and its value can take at most the memory limit divided by this.
 const MEMORY_DIVISOR: u64 = 4;
 
-/// The access count of a key saturates at this value, as in quick_cache.
-const USES_MAX: u8 = 2;
+/// How many entries are looked at to evict one.
+const SAMPLES: usize = 16;
 
-/// After this number of keys, a sweep pauses, so that others can use the store.
-const KEYS_PER_SWEEP: usize = 5_000;
-
-pub(crate) type Key = Arc<[u8]>;
-
-/// A key with its value.
-#[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    slot: u16,
-    /// `None` if the origin has no value for the key.
-    value: Option<Bytes>,
-    /// When it expires, in milliseconds of the wall clock, or [`NEVER`].
-    pub(crate) expires: u64,
-    /// How often it was read or replaced. The count moves to a new owner with the entry, so that a
-    /// hot key is not evicted first there.
-    uses: Cell<u8>,
-}
-
-impl Entry {
-    fn incremented_uses(&self) -> u8 {
-        USES_MAX.min(self.uses.get() + 1)
-    }
-}
-
-#[derive(Clone, Debug)]
-struct Weight;
-
-impl Weighter<Key, Entry> for Weight {
-    fn weight(&self, key: &Key, entry: &Entry) -> u64 {
-        (key.len() + entry.value.as_ref().map_or(0, Bytes::len)) as u64 + ENTRY_BYTES
-    }
-}
-
-/// Collects evicted keys with their slots.
-#[derive(Clone, Debug, Default)]
-struct Evicted(Arc<Mutex<Vec<(u16, Key)>>>);
-
-impl Lifecycle<Key, Entry> for Evicted {
-    type RequestState = ();
-
-    fn on_evict(&self, (): &mut (), key: Key, entry: Entry) {
-        self.0.lock().push((entry.slot, key));
-    }
-}
+/// After this number of keys, work on many slots pauses, so that others can use the store.
+pub(crate) const KEYS_PER_STEP: usize = 5_000;
 
 /// Counters since the start of the process.
 #[derive(Clone, Copy, Debug, Default)]
@@ -115,14 +63,16 @@ struct SlotChanges {
 /// See the documentation of this module.
 #[derive(Debug)]
 pub(crate) struct Store {
-    cache: Cache<Key, Entry, Weight, DefaultHashBuilder, Evicted>,
-    evicted: Evicted,
-    /// All keys, by slot.
-    keys: BTreeSet<(u16, Key)>,
+    entries: Entries,
+    bytes_max: u64,
     epochs: Vec<u64>,
     changes: Vec<SlotChanges>,
     /// The time of the current commands, on the clock of the node.
-    pub(crate) clock: u64,
+    clock: u64,
+    /// The same in microseconds. It also advances with each use, so that these have an order.
+    time_us: u64,
+    /// The time of the current commands, in milliseconds of the wall clock.
+    now: u64,
     /// How long expired values are kept, in milliseconds.
     keeps_expired_ms: u64,
     pub(crate) stats: Stats,
@@ -131,46 +81,62 @@ pub(crate) struct Store {
 impl Store {
     /// An empty store for about `bytes_max` bytes.
     pub(crate) fn new(bytes_max: u64, keeps_expired_ms: u64) -> Self {
-        let evicted = Evicted::default();
-        let entries = usize::try_from(bytes_max / (ENTRY_BYTES + 64)).unwrap_or(usize::MAX);
-        let hasher = DefaultHashBuilder::default();
         Self {
-            cache: Cache::with(entries, bytes_max, Weight, hasher, evicted.clone()),
-            evicted,
-            keys: BTreeSet::new(),
+            entries: Entries::new(),
+            bytes_max,
             epochs: vec![0; SLOTS],
             changes: vec![SlotChanges::default(); SLOTS],
             clock: 0,
+            time_us: 0,
+            now: 0,
             keeps_expired_ms,
             stats: Stats::default(),
         }
     }
 
-    /// The entry of a key, without counting the read.
-    pub(crate) fn peek(&self, key: &[u8], now: u64) -> Option<(&Bytes, u64)> {
-        let entry = self.cache.peek(key).filter(|entry| now < entry.expires)?;
-        Some((entry.value.as_ref()?, entry.expires))
+    /// Sets the time of the next calls, in milliseconds of the node's clock and of the wall clock.
+    pub(crate) fn set_time(&mut self, clock: u64, now: u64) {
+        self.clock = clock;
+        self.time_us = self.time_us.max(clock * 1_000);
+        self.now = now;
     }
 
-    /// Reads a key, and counts a hit or a miss. After a hit, the key is less likely to be evicted.
-    pub(crate) fn get(&mut self, key: &[u8], now: u64) -> Option<Bytes> {
-        let entry = self.cache.get(key).filter(|entry| now < entry.expires);
-        if let Some(entry) = entry {
-            entry.uses.set(entry.incremented_uses());
+    pub(crate) const fn now(&self) -> u64 {
+        self.now
+    }
+
+    /// The entry of a key that has a value, without counting the read.
+    pub(crate) fn peek(&self, slot: u16, key: &[u8]) -> Option<&Entry> {
+        self.entries
+            .get(slot, key)
+            .filter(|entry| entry.is_live(self.now))
+    }
+
+    /// When a key expires, if it has a value.
+    pub(crate) fn expires(&self, slot: u16, key: &[u8]) -> Option<u64> {
+        self.peek(slot, key).map(|entry| entry.expires)
+    }
+
+    /// Reads a key, and counts a hit or a miss. The key is then less likely to be evicted.
+    pub(crate) fn get(&mut self, slot: u16, key: &[u8]) -> Option<Bytes> {
+        if let Some(entry) = self.entries.get_mut(slot, key) {
+            self.time_us += 1;
+            entry.count_use(self.time_us);
+            if entry.is_live(self.now) {
+                self.stats.hits += 1;
+                return Some(entry.value());
+            }
         }
-        let value = entry.and_then(|entry| entry.value.clone());
-        match value {
-            Some(_) => self.stats.hits += 1,
-            None => self.stats.misses += 1,
-        }
-        value
+        self.stats.misses += 1;
+        None
     }
 
     /// What is known about a key that [`Self::get`] has not found.
-    pub(crate) fn absence(&self, key: &[u8], now: u64) -> Absence {
-        match self.cache.peek(key) {
-            Some(entry) if entry.value.is_none() && now < entry.expires => Absence::Known,
-            entry => Absence::Unknown(entry.and_then(|entry| entry.value.clone())),
+    pub(crate) fn absence(&self, slot: u16, key: &[u8]) -> Absence {
+        match self.entries.get(slot, key) {
+            Some(entry) if entry.has_value => Absence::Unknown(Some(entry.value())),
+            Some(entry) if self.now < entry.expires => Absence::Known,
+            _ => Absence::Unknown(None),
         }
     }
 
@@ -191,39 +157,35 @@ impl Store {
         self.changes[usize::from(slot)].last_at
     }
 
-    pub(crate) fn uses(&self, key: &[u8]) -> u8 {
-        self.cache.peek(key).map_or(0, |entry| entry.uses.get())
-    }
-
-    /// Counts the uses that a key has had at another node.
-    pub(crate) fn add_uses(&self, key: &[u8], uses: u8) {
-        for _ in 0..uses {
-            // Each `get` also counts as an access in quick_cache.
-            if let Some(entry) = self.cache.get(key) {
-                entry.uses.set(entry.incremented_uses());
-            }
-        }
-    }
-
     /// Stores a value, and replaces the previous one. After an error, the previous one remains.
     pub(crate) fn put(
         &mut self,
         slot: u16,
         key: &[u8],
-        value: Bytes,
+        value: &[u8],
         expires: u64,
     ) -> Result<(), String> {
-        let length = (key.len() + value.len()) as u64;
-        let max = self.length_max();
-        if length > max {
-            return Err(format!(
-                "ERR the value is too large: it has {length} bytes with its key, the maximum is \
-                 {max}"
-            ));
-        }
+        self.insert(slot, key, Some(value), expires, None)?;
         self.note_change(slot);
-        self.insert(slot, key, Some(value), expires);
         Ok(())
+    }
+
+    /// Stores a value that has moved here, with the [rank](Self::rank) that it had.
+    pub(crate) fn put_moved(
+        &mut self,
+        slot: u16,
+        key: &[u8],
+        value: &[u8],
+        expires: u64,
+        rank: Rank,
+    ) {
+        // If this node has less memory than the other one, the value can be too large.
+        let _ = self.insert(slot, key, Some(value), expires, Some(rank));
+        self.note_change(slot);
+    }
+
+    pub(crate) const fn rank(&self, entry: &Entry) -> Rank {
+        entry.rank(self.time_us)
     }
 
     /// Stores what the origin has for a key. `version` is from before it was asked: if the keys of
@@ -232,89 +194,93 @@ impl Store {
         &mut self,
         slot: u16,
         key: &[u8],
-        value: Option<Bytes>,
+        value: Option<&[u8]>,
         expires: u64,
         version: SlotVersion,
     ) {
-        let length = (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-        if self.version(slot) == version && length <= self.length_max() {
-            self.insert(slot, key, value, expires);
+        if self.version(slot) == version {
+            // A value that is too large is loaded each time.
+            let _ = self.insert(slot, key, value, expires, None);
         }
     }
 
-    fn length_max(&self) -> u64 {
-        LENGTH_MAX.min(self.cache.capacity() / MEMORY_DIVISOR)
+    /// Without a `rank`, the write counts as a use.
+    fn insert(
+        &mut self,
+        slot: u16,
+        key: &[u8],
+        value: Option<&[u8]>,
+        expires: u64,
+        rank: Option<Rank>,
+    ) -> Result<(), String> {
+        let length = key.len() + value.unwrap_or_default().len();
+        let max = LENGTH_MAX.min(self.bytes_max / MEMORY_DIVISOR);
+        if length as u64 > max {
+            return Err(format!(
+                "ERR the value is too large: it has {length} bytes with its key, the maximum is \
+                 {max}"
+            ));
+        }
+
+        let entry = self.entries.insert(slot, Entry::new(key, value, expires));
+        if let Some(rank) = rank {
+            entry.set_rank(rank, self.time_us);
+        } else {
+            self.time_us += 1;
+            entry.count_use(self.time_us);
+        }
+
+        self.make_room_for(length);
+        Ok(())
     }
 
-    fn insert(&mut self, slot: u16, key: &[u8], value: Option<Bytes>, expires: u64) {
-        let key: Key = key.into();
-        let mut is_replaced = !self.keys.insert((slot, key.clone()));
-        let entry = Entry {
-            slot,
-            value,
-            expires,
-            uses: Cell::new(self.cache.peek(&key).map_or(0, Entry::incremented_uses)),
-        };
-        self.cache.insert(key.clone(), entry);
-        for (evicted_slot, evicted_key) in take(&mut *self.evicted.0.lock()) {
-            // A replaced entry is also reported as evicted.
-            if is_replaced && evicted_key == key {
-                is_replaced = false;
+    /// Evicts entries until the memory suffices, after one of this length was added.
+    fn make_room_for(&mut self, length: usize) {
+        // A large value first looks at as many entries as it could displace. Otherwise, it would
+        // evict small ones that are in use until the hand happens to find a large one that is not.
+        let mut samples = SAMPLES.max(length / OVERHEAD_BYTES);
+        while self.bytes() > self.bytes_max {
+            let evicted = self.entries.evict(samples, self.now, self.time_us);
+            if evicted.expires <= self.now {
+                self.stats.expiries += 1;
             } else {
-                self.keys.remove(&(evicted_slot, evicted_key));
                 self.stats.evictions += 1;
             }
+            samples = SAMPLES;
         }
     }
 
-    /// Sets when an existing key expires.
+    /// Sets when an existing key expires. This counts as a use.
     pub(crate) fn expire(&mut self, slot: u16, key: &[u8], expires: u64) {
         self.note_change(slot);
-        if let Some(mut entry) = self.cache.get_mut(key) {
+        if let Some(entry) = self.entries.get_mut(slot, key) {
             entry.expires = expires;
+            entry.count_use(self.time_us);
         }
     }
 
-    /// Removes a key. Returns its value, if it had one.
-    pub(crate) fn remove(&mut self, slot: u16, key: &[u8], now: u64) -> Option<Bytes> {
+    /// Removes a key. Returns whether it had a value.
+    pub(crate) fn remove(&mut self, slot: u16, key: &[u8]) -> bool {
         self.note_change(slot);
-        let (key, entry) = self.cache.remove(key)?;
-        self.keys.remove(&(slot, key));
-        entry.value.filter(|_| now < entry.expires)
+        let removed = self.entries.remove(slot, key);
+        removed.is_some_and(|entry| entry.is_live(self.now))
     }
 
-    /// The keys of a slot in order, beginning after this one.
-    fn range(&self, slot: u16, after: Option<&Key>) -> impl Iterator<Item = &Key> {
-        let first = match after {
-            None => Bound::Included((slot, Key::default())),
-            Some(key) => Bound::Excluded((slot, key.clone())),
-        };
-        let keys = self.keys.range((first, Bound::Unbounded));
-        let keys = keys.take_while(move |(of, _)| *of == slot);
-        keys.map(|(_, key)| key)
+    /// The keys of a slot that have a value.
+    pub(crate) fn keys(&self, slot: u16) -> impl Iterator<Item = &[u8]> {
+        self.below(slot, usize::MAX).map(|(_, entry)| entry.key())
     }
 
-    /// The keys of a slot that have a value, with the value and the expiry. In order, beginning
-    /// after the given one.
-    pub(crate) fn entries(
-        &self,
-        slot: u16,
-        after: Option<&Key>,
-        now: u64,
-    ) -> impl Iterator<Item = (&Key, &Bytes, u64)> {
-        self.range(slot, after).filter_map(move |key| {
-            let (value, expires) = self.peek(key, now)?;
-            Some((key, value, expires))
-        })
+    /// As [`Entries::below`], but only those that have a value.
+    pub(crate) fn below(&self, slot: u16, end: usize) -> impl Iterator<Item = (usize, &Entry)> {
+        let entries = self.entries.below(slot, end);
+        entries.filter(|(_, entry)| entry.is_live(self.now))
     }
 
-    /// Removes all keys of a slot.
-    pub(crate) fn clear(&mut self, slot: u16) {
+    /// Removes all keys of a slot, and returns their number.
+    pub(crate) fn clear(&mut self, slot: u16) -> usize {
         self.note_change(slot);
-        for key in self.range(slot, None).cloned().collect::<Vec<_>>() {
-            self.cache.remove(&*key);
-            self.keys.remove(&(slot, key));
-        }
+        self.entries.remove_if(slot, |_| true)
     }
 
     /// The epoch under which the values of a slot were stored.
@@ -331,24 +297,16 @@ impl Store {
     }
 
     /// Removes the expired keys of some slots from this one on. Returns where to continue.
-    pub(crate) fn sweep(&mut self, mut slot: u16, now: u64) -> u16 {
-        let until = now.saturating_sub(self.keeps_expired_ms);
+    pub(crate) fn sweep(&mut self, mut slot: u16) -> u16 {
+        let until = self.now.saturating_sub(self.keeps_expired_ms);
         let mut seen = 0;
         for _ in 0..SLOTS {
-            let mut expired = Vec::new();
-            for key in self.range(slot, None) {
-                seen += 1;
-                let entry = self.cache.peek(&**key);
-                if entry.is_some_and(|entry| entry.expires <= until) {
-                    expired.push(key.clone());
-                }
-            }
-            for key in expired {
-                self.remove(slot, &key, now);
-                self.stats.expiries += 1;
-            }
+            seen += self.len_of(slot);
+            let expired = self.entries.remove_if(slot, |entry| entry.expires <= until);
+            self.stats.expiries += expired as u64;
+
             slot = (slot + 1) % SLOTS as u16;
-            if seen >= KEYS_PER_SWEEP {
+            if seen >= KEYS_PER_STEP {
                 break;
             }
         }
@@ -356,87 +314,154 @@ impl Store {
     }
 
     /// The number of keys, including those that have expired and are not removed yet.
-    pub(crate) fn len(&self) -> usize {
-        self.keys.len()
+    pub(crate) const fn len(&self) -> usize {
+        self.entries.len()
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
-        self.cache.weight()
+    /// The same for one slot.
+    pub(crate) fn len_of(&self, slot: u16) -> usize {
+        self.entries.len_of(slot)
+    }
+
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.entries.bytes() as u64
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
 
-    fn keys(store: &Store, slot: u16) -> usize {
-        store.entries(slot, None, 0).count()
+    /// How many of the values of [`put_all`] fit into a [`small`] store.
+    const FIT: u32 = 8_000;
+
+    fn small() -> Store {
+        Store::new(u64::from(FIT) * (OVERHEAD_BYTES as u64 + 4), 0)
+    }
+
+    /// With so few slots, the tables are as long as those of a node with 16 million keys.
+    fn slot(key: u32) -> u16 {
+        (key % 8 * 2_000) as u16
+    }
+
+    fn put_all(store: &mut Store, keys: Range<u32>, expires: u64) {
+        for key in keys {
+            store
+                .put(slot(key), &key.to_be_bytes(), b"", expires)
+                .unwrap();
+        }
+    }
+
+    /// Returns how many have a value.
+    fn read_all(store: &mut Store, keys: Range<u32>) -> usize {
+        keys.filter_map(|key| store.get(slot(key), &key.to_be_bytes()))
+            .count()
+    }
+
+    /// Regression test: it kept none of the new values, and all of the old ones.
+    #[test]
+    fn full_store_keeps_new_values_and_evicts_old_ones() {
+        let mut store = small();
+        put_all(&mut store, 0..FIT + 2_000, NEVER);
+        assert_eq!(store.len(), FIT as usize);
+        assert_eq!(store.stats.evictions, 2_000);
+        assert!(read_all(&mut store, FIT - 2_000..FIT + 2_000) >= 3_980);
+        assert!(read_all(&mut store, 0..500) < 100);
     }
 
     #[test]
-    fn memory_is_limited_and_evicted_keys_are_forgotten() {
-        let mut store = Store::new(1 << 20, 0);
-        for n in 0..10_000_u16 {
-            let key = format!("key-{n}");
-            store
-                .put(n % 7, key.as_bytes(), vec![0; 100].into(), NEVER)
-                .unwrap();
+    fn scan_does_not_evict_values_that_are_read_often() {
+        let mut store = small();
+        put_all(&mut store, 0..500, NEVER);
+        for _ in 0..8 {
+            read_all(&mut store, 0..500);
         }
-        assert!(store.bytes() <= 1 << 20, "{}", store.bytes());
-        assert_eq!(
-            (0..7).map(|slot| keys(&store, slot)).sum::<usize>(),
-            store.len()
-        );
-        assert_eq!(store.len() as u64 + store.stats.evictions, 10_000);
-        let error = store
-            .put(0, b"k", vec![0; 300_000].into(), NEVER)
-            .unwrap_err();
+        put_all(&mut store, 500..2 * FIT, NEVER);
+        assert!(read_all(&mut store, 0..500) >= 495);
+    }
+
+    #[test]
+    fn expired_values_are_evicted_before_older_ones() {
+        let mut store = small();
+        put_all(&mut store, 0..2_000, NEVER);
+        put_all(&mut store, 2_000..FIT, 100);
+        store.set_time(0, 100);
+        put_all(&mut store, FIT..FIT + 1_000, NEVER);
+        assert!(read_all(&mut store, 0..2_000) >= 1_990);
+    }
+
+    #[test]
+    fn value_keeps_its_rank_at_a_younger_node() {
+        let mut old = small();
+        put_all(&mut old, 0..1, NEVER);
+        read_all(&mut old, 0..1);
+        old.set_time(3_600_000, 0);
+        let rank = old.rank(old.peek(0, &[0; 4]).unwrap());
+
+        let mut young = small();
+        young.put_moved(0, b"k", b"v", NEVER, rank);
+        assert_eq!(young.rank(young.peek(0, b"k").unwrap()), rank);
+    }
+
+    #[test]
+    fn large_value_is_limited_and_not_copied_for_a_read() {
+        let mut store = Store::new(1 << 20, 0);
+        store.put(0, b"k", &[0; 200_000], NEVER).unwrap();
+        let error = store.put(0, b"k", &[0; 300_000], NEVER).unwrap_err();
         assert!(error.contains("too large"), "{error}");
+
+        let [first, second] = [(); 2].map(|()| store.get(0, b"k").unwrap());
+        assert_eq!(first.as_ptr(), second.as_ptr());
     }
 
     #[test]
     fn replaced_and_removed_keys_are_counted_once() {
-        let mut store = Store::new(1 << 20, 0);
+        let mut store = small();
         for length in 1..100 {
-            store.put(3, b"k", vec![0; length].into(), NEVER).unwrap();
+            store.put(3, b"k", &vec![0; length], NEVER).unwrap();
         }
-        assert_eq!((store.len(), keys(&store, 3)), (1, 1));
-        assert_eq!(store.stats.evictions, 0);
-        assert_eq!(store.remove(3, b"k", 0).map(|value| value.len()), Some(99));
+        assert_eq!((store.len(), store.keys(3).count()), (1, 1));
+        assert!(store.remove(3, b"k"));
         assert_eq!((store.len(), store.bytes()), (0, 0));
     }
 
     #[test]
     fn new_expiry_makes_earlier_writes_late() {
-        let mut store = Store::new(1 << 20, 0);
-        store.put(5, b"k", "v".into(), NEVER).unwrap();
-        store.clock = 7;
+        let mut store = small();
+        store.put(5, b"k", b"v", NEVER).unwrap();
+        store.set_time(7, 0);
         store.expire(5, b"k", 100);
         assert_eq!(store.changed_at(5), 7);
     }
 
     #[test]
     fn values_of_another_epoch_are_removed() {
-        let mut store = Store::new(1 << 20, 0);
+        let mut store = small();
         store.set_epoch(5, 0, 7);
-        store.put(5, b"k", "v".into(), NEVER).unwrap();
+        store.put(5, b"k", b"v", NEVER).unwrap();
         store.set_epoch(5, 7, 9);
-        assert_eq!(keys(&store, 5), 1);
+        assert_eq!(store.len(), 1);
         store.set_epoch(5, 8, 10);
-        assert_eq!(keys(&store, 5), 0);
+        assert_eq!(store.len(), 0);
     }
 
     #[test]
     fn expired_values_are_kept_for_a_while_if_there_is_an_origin() {
         let mut store = Store::new(1 << 20, 1_000);
-        store.put(5, b"k", "v".into(), 100).unwrap();
-        assert_eq!(store.get(b"k", 99).as_deref(), Some(&b"v"[..]));
-        assert_eq!(store.get(b"k", 100), None);
-        let old = Absence::Unknown(Some(Bytes::from_static(b"v")));
-        assert_eq!(store.absence(b"k", 100), old);
-        store.sweep(0, 1_099);
-        assert_eq!(store.len(), 1);
-        store.sweep(0, 1_100);
-        assert_eq!(store.len(), 0);
+        store.put(5, b"k", b"v", 100).unwrap();
+        store.set_time(0, 99);
+        assert_eq!(store.get(5, b"k").as_deref(), Some(&b"v"[..]));
+
+        store.set_time(0, 100);
+        assert_eq!(store.get(5, b"k"), None);
+        assert_eq!(store.absence(5, b"k"), Absence::Unknown(Some("v".into())));
+
+        for (now, len) in [(1_099, 1), (1_100, 0)] {
+            store.set_time(0, now);
+            store.sweep(0);
+            assert_eq!(store.len(), len);
+        }
     }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use lockring_resp::{Glob, integer};
 
 use crate::command::Part;
+use crate::entries::Entry;
 use crate::reply::{NO_INTEGER, Refusal, Reply, SYNTAX};
 use crate::store::{NEVER, SlotVersion, Store};
 
@@ -11,8 +12,6 @@ use crate::store::{NEVER, SlotVersion, Store};
 #[derive(Debug)]
 pub(crate) struct Runner<'a> {
     pub(crate) store: &'a mut Store,
-    /// The wall clock, in milliseconds.
-    pub(crate) now: u64,
 }
 
 impl Runner<'_> {
@@ -23,64 +22,62 @@ impl Runner<'_> {
     }
 
     fn try_run(&mut self, slot: u16, args: &[Bytes]) -> Result<Reply, Refusal> {
-        let key = args.get(1).cloned().unwrap_or_default();
+        let key = args.get(1).map_or(&[][..], |key| key);
         Ok(match &*args[0] {
-            b"get" => bulk(self.store.get(&key, self.now)),
-            b"set" => return self.set(slot, &key, args),
+            b"get" => bulk(self.store.get(slot, key)),
+            b"set" => return self.set(slot, key, args),
             b"setex" => {
                 let expires = self.expiry("setex", b"ex", &args[2], 1)?;
-                self.put(slot, &key, args[3].clone(), expires)?
+                self.put(slot, key, &args[3], expires)?
             }
             b"psetex" => {
                 let expires = self.expiry("psetex", b"px", &args[2], 1)?;
-                self.put(slot, &key, args[3].clone(), expires)?
+                self.put(slot, key, &args[3], expires)?
             }
-            b"setnx" if self.store.peek(&key, self.now).is_some() => Reply::Integer(0),
+            b"setnx" if self.store.peek(slot, key).is_some() => Reply::Integer(0),
             b"setnx" => {
-                self.put(slot, &key, args[2].clone(), NEVER)?;
+                self.put(slot, key, &args[2], NEVER)?;
                 Reply::Integer(1)
             }
             b"getset" => {
-                let old = self.store.get(&key, self.now);
-                self.put(slot, &key, args[2].clone(), NEVER)?;
+                let old = self.store.get(slot, key);
+                self.put(slot, key, &args[2], NEVER)?;
                 bulk(old)
             }
             b"getdel" => {
-                let old = self.store.get(&key, self.now);
-                self.store.remove(slot, &key, self.now);
+                let old = self.store.get(slot, key);
+                self.store.remove(slot, key);
                 bulk(old)
             }
-            b"getex" => return self.getex(slot, &key, args),
+            b"getex" => return self.getex(slot, key, args),
             b"append" => {
-                let (old, expires) = self.old(&key);
-                let value = [&*old, &*args[2]].concat();
-                let length = value.len();
-                self.put(slot, &key, value.into(), expires)?;
-                Reply::count(length)
+                let old = self.store.peek(slot, key);
+                let expires = old.map_or(NEVER, |old| old.expires);
+                let value = [&*old.map(Entry::value).unwrap_or_default(), &*args[2]].concat();
+                self.put(slot, key, &value, expires)?;
+                Reply::count(value.len())
             }
-            b"strlen" => Reply::count(self.store.get(&key, self.now).map_or(0, |it| it.len())),
-            b"incr" => return self.add(slot, &key, 1),
-            b"decr" => return self.add(slot, &key, -1),
-            b"incrby" => return self.add(slot, &key, integer(&args[2]).ok_or(NO_INTEGER)?),
+            b"strlen" => Reply::count(self.store.get(slot, key).map_or(0, |it| it.len())),
+            b"incr" => return self.add(slot, key, 1),
+            b"decr" => return self.add(slot, key, -1),
+            b"incrby" => return self.add(slot, key, integer(&args[2]).ok_or(NO_INTEGER)?),
             b"decrby" => {
                 let by = integer(&args[2]).ok_or(NO_INTEGER)?.checked_neg();
-                return self.add(slot, &key, by.ok_or("ERR decrement would overflow")?);
+                return self.add(slot, key, by.ok_or("ERR decrement would overflow")?);
             }
-            b"del" | b"unlink" => {
-                Reply::Integer(self.store.remove(slot, &key, self.now).is_some().into())
-            }
-            b"exists" | b"touch" => Reply::Integer(self.store.get(&key, self.now).is_some().into()),
-            b"type" => Reply::Simple(match self.store.peek(&key, self.now) {
+            b"del" | b"unlink" => Reply::Integer(self.store.remove(slot, key).into()),
+            b"exists" | b"touch" => Reply::Integer(self.store.get(slot, key).is_some().into()),
+            b"type" => Reply::Simple(match self.store.peek(slot, key) {
                 Some(_) => "string".into(),
                 None => "none".into(),
             }),
-            b"ttl" => self.ttl(&key, 1000),
-            b"pttl" => self.ttl(&key, 1),
+            b"ttl" => self.ttl(slot, key, 1000),
+            b"pttl" => self.ttl(slot, key, 1),
             b"persist" => {
-                let expires = self.store.peek(&key, self.now).map(|(_, expires)| expires);
+                let expires = self.store.expires(slot, key);
                 let has_expiry = expires.is_some_and(|expires| expires != NEVER);
                 if has_expiry {
-                    self.store.expire(slot, &key, NEVER);
+                    self.store.expire(slot, key, NEVER);
                 }
                 Reply::Integer(has_expiry.into())
             }
@@ -88,14 +85,14 @@ impl Runner<'_> {
             b"pexpire" => return self.expire(slot, "pexpire", b"px", args),
             b"expireat" => return self.expire(slot, "expireat", b"exat", args),
             b"pexpireat" => return self.expire(slot, "pexpireat", b"pxat", args),
-            b"fill" => self.fill(slot, &key, args),
+            b"fill" => self.fill(slot, key, args),
             _ => return self.run_for_all_keys(slot, args),
         })
     }
 
     fn run_for_all_keys(&mut self, slot: u16, args: &[Bytes]) -> Result<Reply, Refusal> {
         Ok(match &*args[0] {
-            b"dbsize" => Reply::count(self.store.entries(slot, None, self.now).count()),
+            b"dbsize" => Reply::count(self.store.keys(slot).count()),
             b"flushall" | b"flushdb" => {
                 self.store.clear(slot);
                 Reply::OK
@@ -106,27 +103,19 @@ impl Runner<'_> {
         })
     }
 
-    fn put(&mut self, slot: u16, key: &[u8], value: Bytes, expires: u64) -> Result<Reply, Refusal> {
+    fn put(&mut self, slot: u16, key: &[u8], value: &[u8], expires: u64) -> Result<Reply, Refusal> {
         self.store.put(slot, key, value, expires)?;
         Ok(Reply::OK)
     }
 
-    /// The value and the expiry of a key. An absent one is empty.
-    fn old(&self, key: &[u8]) -> (Bytes, u64) {
-        let entry = self.store.peek(key, self.now);
-        entry.map_or((Bytes::new(), NEVER), |(value, expires)| {
-            (value.clone(), expires)
-        })
-    }
-
     fn set(&mut self, slot: u16, key: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
-        let value = args[2].clone();
+        let value = &args[2];
         if args.len() == 3 {
             return self.put(slot, key, value, NEVER);
         }
         let options = Options::parse(&args[3..], &[b"nx", b"xx", b"get", b"keepttl"])?;
         let mut expires = self.expiry("set", &options.expiry, options.number, 1)?;
-        let before = self.store.peek(key, self.now).map(|(_, expires)| expires);
+        let before = self.store.expires(slot, key);
         if let Some(kept) = before
             && options.expiry == b"keepttl"
         {
@@ -137,7 +126,7 @@ impl Runner<'_> {
             .is_none_or(|exists| exists == before.is_some());
         // Only with `GET`, the command reads the value, which counts as a hit or a miss.
         let reply = if options.returns_old {
-            bulk(self.store.get(key, self.now))
+            bulk(self.store.get(slot, key))
         } else if is_set {
             Reply::OK
         } else {
@@ -151,7 +140,7 @@ impl Runner<'_> {
 
     fn getex(&mut self, slot: u16, key: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
         let options = Options::parse(&args[2..], &[b"persist"])?;
-        let value = self.store.get(key, self.now);
+        let value = self.store.get(slot, key);
         if value.is_some() && !options.expiry.is_empty() {
             let expires = self.expiry("getex", &options.expiry, options.number, 1)?;
             self.store.expire(slot, key, expires);
@@ -160,16 +149,12 @@ impl Runner<'_> {
     }
 
     fn add(&mut self, slot: u16, key: &[u8], by: i64) -> Result<Reply, Refusal> {
-        let (old, expires) = self.old(key);
-        let before =
-            if old.is_empty() && expires == NEVER && self.store.peek(key, self.now).is_none() {
-                Some(0)
-            } else {
-                integer(&old)
-            };
+        let old = self.store.peek(slot, key);
+        let expires = old.map_or(NEVER, |old| old.expires);
+        let before = old.map_or(Some(0), |old| integer(&old.value()));
         let after = before.ok_or(NO_INTEGER)?.checked_add(by);
         let after = after.ok_or("ERR increment or decrement would overflow")?;
-        self.put(slot, key, after.to_string().into(), expires)?;
+        self.put(slot, key, after.to_string().as_bytes(), expires)?;
         Ok(Reply::Integer(after))
     }
 
@@ -177,7 +162,7 @@ impl Runner<'_> {
     /// least 1. `number` has the unit `ex`, `px`, `exat` or `pxat`, and must be at least `min`.
     /// For any other unit, the result is [`NEVER`].
     fn expiry(&self, name: &str, unit: &[u8], number: &[u8], min: i64) -> Result<u64, Refusal> {
-        let now = i64::try_from(self.now).unwrap_or(i64::MAX);
+        let now = i64::try_from(self.store.now()).unwrap_or(i64::MAX);
         let (scale, start) = match unit {
             b"ex" => (1000, now),
             b"px" => (1, now),
@@ -201,13 +186,10 @@ impl Runner<'_> {
     ) -> Result<Reply, Refusal> {
         let allows = conditions(&args[3..])?;
         let expires = self.expiry(name, unit, &args[2], i64::MIN)?;
-        let before = self
-            .store
-            .peek(&args[1], self.now)
-            .map(|(_, expires)| expires);
+        let before = self.store.expires(slot, &args[1]);
         let is_changed = before.is_some_and(|before| allows(before, expires));
-        if is_changed && expires <= self.now {
-            self.store.remove(slot, &args[1], self.now);
+        if is_changed && expires <= self.store.now() {
+            self.store.remove(slot, &args[1]);
         } else if is_changed {
             self.store.expire(slot, &args[1], expires);
         }
@@ -215,12 +197,12 @@ impl Runner<'_> {
     }
 
     /// The remaining time, in units of this many milliseconds.
-    fn ttl(&self, key: &[u8], unit: i64) -> Reply {
-        Reply::Integer(match self.store.peek(key, self.now) {
+    fn ttl(&self, slot: u16, key: &[u8], unit: i64) -> Reply {
+        Reply::Integer(match self.store.expires(slot, key) {
             None => -2,
-            Some((_, NEVER)) => -1,
-            Some((_, expires)) => {
-                let left = i64::try_from(expires - self.now).unwrap_or(i64::MAX);
+            Some(NEVER) => -1,
+            Some(expires) => {
+                let left = i64::try_from(expires - self.store.now()).unwrap_or(i64::MAX);
                 left.saturating_add(unit / 2) / unit
             }
         })
@@ -228,11 +210,7 @@ impl Runner<'_> {
 
     fn keys(&self, slot: u16, pattern: Option<&Bytes>) -> Result<Reply, Refusal> {
         let pattern = pattern.map_or(Ok(Glob::ALL), |pattern| Glob::parse(pattern))?;
-        let keys = self
-            .store
-            .entries(slot, None, self.now)
-            .map(|(key, ..)| key);
-        let keys = keys.filter(|key| pattern.matches(key));
+        let keys = self.store.keys(slot).filter(|key| pattern.matches(key));
         let keys = keys.map(|key| Reply::Bulk(Bytes::copy_from_slice(key)));
         Ok(Reply::Array(keys.collect()))
     }
@@ -265,8 +243,8 @@ impl Runner<'_> {
         let [Some(epoch), Some(changes), Some(ttl_ms)] = numbers else {
             return Reply::Error(NO_INTEGER.into());
         };
-        let value = args.get(5).cloned();
-        let expires = self.now.saturating_add(ttl_ms);
+        let value = args.get(5).map(|value| &**value);
+        let expires = self.store.now().saturating_add(ttl_ms);
         let version = SlotVersion { epoch, changes };
         self.store.fill(slot, key, value, expires, version);
         Reply::OK

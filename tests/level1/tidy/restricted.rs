@@ -31,7 +31,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("clap_complete", &["src/cli/"]),
     ("openraft", &["src/consensus/"]),
-    ("quick_cache", &["cache/src/store.rs"]),
+    ("indexmap", &["cache/src/entries.rs"]),
     ("redis", &["client/src/fence/", "tests/", "bench/"]),
     (
         "redis_protocol",
