@@ -4,6 +4,8 @@
 //! or for several whole slots. Each part is run by the node that serves its slots (`values.rs`),
 //! and the replies are combined.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use lockring_core::{SLOTS, slot_of};
 use lockring_resp::integer;
@@ -11,14 +13,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::reply::{INVALID_CURSOR, Refusal, Reply, SYNTAX};
 
+/// A command with its arguments. Its name is in lower case.
+pub(crate) type Args = Arc<[Bytes]>;
+
+/// Copies a command from the input of a connection.
+pub(crate) fn copy_args<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> Args {
+    let name = words.next().map(|name| name.to_ascii_lowercase().into());
+    name.into_iter()
+        .chain(words.map(Bytes::copy_from_slice))
+        .collect()
+}
+
 /// What one node does for a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Part {
     /// The number of its transaction, or 0. A node runs all parts of a transaction together.
     pub(crate) transaction: u32,
     pub(crate) slots: Slots,
-    /// The command, with its name in lower case.
-    pub(crate) args: Vec<Bytes>,
+    pub(crate) args: Args,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,9 +128,8 @@ const COMMANDS: [(&str, i32, Keys); 34] = {
 
 /// Divides a command into parts. `None` if it is not a command on keys. `keys_total` is an
 /// estimate, with which `SCAN` finds about as many keys as the client asks for.
-pub(crate) fn plan(args: &[Bytes], keys_total: usize) -> Result<Option<Plan>, Refusal> {
-    let name = args[0].to_ascii_lowercase();
-    let has_name = |(known, ..): &&(&str, i32, Keys)| known.as_bytes() == name;
+pub(crate) fn plan(args: &Args, keys_total: usize) -> Result<Option<Plan>, Refusal> {
+    let has_name = |(known, ..): &&(&str, i32, Keys)| args[0] == *known;
     let Some((known, arity, keys)) = COMMANDS.iter().find(has_name) else {
         return Ok(None);
     };
@@ -130,10 +141,19 @@ pub(crate) fn plan(args: &[Bytes], keys_total: usize) -> Result<Option<Plan>, Re
     let part = |name: &'static str, args: &[Bytes]| Part {
         transaction: 0,
         slots: Slots::One(slot_of(&args[0])),
-        args: [&[Bytes::from_static(name.as_bytes())], args].concat(),
+        args: [&[Bytes::from_static(name.as_bytes())], args]
+            .concat()
+            .into(),
     };
     let (parts, combine) = match (*keys, *known) {
-        (Keys::One, name) => (vec![part(name, &args[1..])], Combine::Single),
+        (Keys::One, _) => {
+            let whole = Part {
+                transaction: 0,
+                slots: Slots::One(slot_of(&args[1])),
+                args: Arc::clone(args),
+            };
+            (vec![whole], Combine::Single)
+        }
         (Keys::Each, "mget") => {
             let parts = args[1..].chunks(1).map(|key| part("get", key));
             (parts.collect(), Combine::List)
@@ -154,13 +174,11 @@ pub(crate) fn plan(args: &[Bytes], keys_total: usize) -> Result<Option<Plan>, Re
                 }
                 _ => (0..SLOTS, Combine::Sum),
             };
-            let mut args = args.to_vec();
-            args[0] = Bytes::from_static(name.as_bytes());
             let slots = slots.map(|slot| slot as u16).collect();
             let part = Part {
                 transaction: 0,
                 slots: Slots::Whole(slots),
-                args,
+                args: Arc::clone(args),
             };
             (vec![part], combine)
         }
@@ -272,10 +290,8 @@ impl Part {
 mod tests {
     use super::*;
 
-    fn args(line: &str) -> Vec<Bytes> {
-        let args = line.split(' ');
-        args.map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
-            .collect()
+    fn args(line: &str) -> Args {
+        copy_args(line.split(' ').map(str::as_bytes))
     }
 
     fn planned(line: &str) -> Plan {

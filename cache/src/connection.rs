@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::answer;
 use crate::batch::Batch;
+use crate::command::copy_args;
 use crate::node::Node;
 use crate::reply::Reply;
 use crate::session::{REQUEST_BYTES_MAX, Session, Step};
@@ -130,8 +131,7 @@ impl Connection {
             let input = &self.input.bytes;
             let step = match self.parser.step(input) {
                 Ok(Parsed::Command(length)) => {
-                    let args = self.parser.args(&input[..length]).iter();
-                    let args: Vec<Bytes> = args.map(Bytes::copy_from_slice).collect();
+                    let args = copy_args(self.parser.args(&input[..length]).iter());
                     self.input.bytes.advance(length);
                     bytes += length;
                     args_total += args.len();
@@ -167,13 +167,14 @@ impl Connection {
 
     /// Runs the requests together, and sends the replies, in several pieces if they are large.
     async fn answer(&mut self, steps: Vec<(Step, Proto)>) -> io::Result<()> {
-        let mut part_counts = Vec::new();
-        let mut all = Vec::new();
+        let mut part_counts = Vec::with_capacity(steps.len());
+        let mut all = Vec::with_capacity(steps.len());
         for (number, (step, _)) in (1..).zip(&steps) {
-            let parts = step.parts(number);
-            part_counts.push(parts.len());
-            all.extend(parts);
+            let before = all.len();
+            step.add_parts(number, &mut all);
+            part_counts.push(all.len() - before);
         }
+
         let mut batch = Batch::new(all);
         let mut steps = part_counts.into_iter().zip(steps).peekable();
         while let Some((parts, _)) = steps.peek() {

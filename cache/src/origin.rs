@@ -160,7 +160,7 @@ pub(crate) fn fill(get: &Part, version: SlotVersion, value: Option<Bytes>, ttl_m
     Part {
         transaction: 0,
         slots: get.slots.clone(),
-        args,
+        args: args.into(),
     }
 }
 
@@ -225,7 +225,7 @@ mod tests {
         let get = Part {
             transaction: 0,
             slots: Slots::One(5),
-            args: vec!["get".into(), "k".into()],
+            args: ["get".into(), "k".into()].into(),
         };
         store.set_epoch(5, u64::MAX, epoch);
         let fill = fill(&get, store.version(5), Some("v".into()), u64::MAX);

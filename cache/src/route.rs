@@ -1,12 +1,12 @@
 //! Sends the parts of commands to the nodes that serve their slots, and retries if the slots move.
 
-use std::collections::HashMap;
 use std::mem::take;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use hashbrown::HashMap;
 use lockring_client::{MembershipState, RingSnapshot};
 use tokio::task::yield_now;
 use tokio::time::timeout;

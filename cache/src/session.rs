@@ -6,7 +6,7 @@ use bytes::Bytes;
 use lockring_resp::{BULK_BYTES_MAX, Glob, Proto, integer};
 use subtle::ConstantTimeEq;
 
-use crate::command::{self, Part, Plan, wrong_arity};
+use crate::command::{self, Args, Part, Plan, wrong_arity};
 use crate::node::Node;
 use crate::peer::VERSION;
 use crate::reply::{NO_INTEGER, Refusal, Reply};
@@ -54,18 +54,20 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// The parts that have to be run. Those of a transaction are tagged with `number`.
-    pub(crate) fn parts(&self, number: u32) -> Vec<Part> {
+    /// Adds the parts that have to be run. Those of a transaction are tagged with `number`.
+    pub(crate) fn add_parts(&self, number: u32, parts: &mut Vec<Part>) {
         match self {
-            Self::Run(plan) => plan.parts.clone(),
+            Self::Run(plan) => parts.extend_from_slice(&plan.parts),
             Self::Transaction(steps) => {
-                let mut parts: Vec<Part> = steps.iter().flat_map(|it| it.parts(number)).collect();
-                for part in &mut parts {
+                let first = parts.len();
+                for step in steps {
+                    step.add_parts(number, parts);
+                }
+                for part in &mut parts[first..] {
                     part.transaction = number;
                 }
-                parts
             }
-            Self::Reply(_) | Self::Close(_) | Self::Peer(_) => Vec::new(),
+            Self::Reply(_) | Self::Close(_) | Self::Peer(_) => {}
         }
     }
 
@@ -95,7 +97,7 @@ impl Session {
     }
 
     /// Decides what to do with a request.
-    pub(crate) fn next(&mut self, node: &Node, args: &[Bytes]) -> Step {
+    pub(crate) fn next(&mut self, node: &Node, args: &Args) -> Step {
         let step = self.step(node, args);
         let step = step.unwrap_or_else(|refusal| Step::Reply(Reply::Error(refusal)));
         let Some(transaction) = &mut self.transaction else {
@@ -123,9 +125,9 @@ impl Session {
         }
     }
 
-    fn step(&mut self, node: &Node, args: &[Bytes]) -> Result<Step, Refusal> {
-        let name = args[0].to_ascii_lowercase();
-        match (name.as_slice(), args.len()) {
+    fn step(&mut self, node: &Node, args: &Args) -> Result<Step, Refusal> {
+        let name = &*args[0];
+        match (name, args.len()) {
             (b"lockring.peer", 3) if args[1] == VERSION => {
                 return Ok(Step::Peer(args[2].clone()));
             }
@@ -159,10 +161,10 @@ impl Session {
             }
             _ => {}
         }
-        if let Some(plan) = command::plan(args, node.keys_total_for(&name))? {
+        if let Some(plan) = command::plan(args, node.keys_total_for(name))? {
             return Ok(Step::Run(plan));
         }
-        self.keyless_command(node, &name, args).map(Step::Reply)
+        self.keyless_command(node, name, args).map(Step::Reply)
     }
 
     fn exec(&mut self) -> Result<Step, Refusal> {
