@@ -37,11 +37,22 @@ const IDLE_MAX: usize = 64;
 /// How long the node remembers that there is no value, in milliseconds.
 const ABSENT_FOR_MS: u64 = 5_000;
 
-/// A value, and how long it may be stored, in milliseconds. `None`: there is no value.
-type Found = (Option<Bytes>, u64);
-/// A key, and the version of its slot. After a change, the value in an older response may be
-/// outdated.
-type Version = (Bytes, Option<SlotVersion>);
+/// What the origin has for a key.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    pub(crate) value: Option<Bytes>,
+    /// How long it may be stored.
+    pub(crate) ttl_ms: u64,
+}
+
+/// What clients have in common if they can share a request.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Version {
+    key: Bytes,
+    /// After a change, the value in an older response may be outdated.
+    slot: Option<SlotVersion>,
+}
+
 /// The result of a request to the origin, for all clients that wait for it.
 type Loaded = Arc<OnceCell<Result<Found, String>>>;
 
@@ -114,7 +125,7 @@ impl Origin {
     }
 
     pub(crate) fn wait_for(&self, key: Bytes, version: Option<SlotVersion>) -> Waiting<'_> {
-        let version = (key, version);
+        let version = Version { key, slot: version };
         let cell = (self.loading.lock().entry(version.clone()))
             .or_default()
             .clone();
@@ -127,6 +138,13 @@ impl Origin {
 
     /// Loads the value of a key.
     pub(crate) async fn load(&self, key: &[u8]) -> Result<Found, String> {
+        if has_parent_segment(key) {
+            return Ok(Found {
+                value: None,
+                ttl_ms: 0,
+            });
+        }
+
         let loaded = timeout(TIMEOUT, async {
             let _permit = self.calls.acquire().await;
             self.request(key).await
@@ -143,8 +161,14 @@ impl Origin {
         let body = Limited::new(body, BULK_BYTES_MAX).collect().await;
         let value = body.map_err(|error| describe(&*error))?.to_bytes();
         match head.status {
-            StatusCode::OK => Ok((Some(value), lifetime(&head.headers))),
-            StatusCode::NOT_FOUND | StatusCode::GONE => Ok((None, ABSENT_FOR_MS)),
+            StatusCode::OK => Ok(Found {
+                value: Some(value),
+                ttl_ms: lifetime(&head.headers),
+            }),
+            StatusCode::NOT_FOUND | StatusCode::GONE => Ok(Found {
+                value: None,
+                ttl_ms: ABSENT_FOR_MS,
+            }),
             other => Err(format!("status {other}")),
         }
     }
@@ -193,8 +217,20 @@ fn lifetime(headers: &HeaderMap) -> u64 {
     shortest.map_or(u64::MAX, |seconds| seconds.saturating_mul(1000))
 }
 
-/// Percent-encodes a key as one segment of a path. Dots are encoded, too, because the segment `..`
-/// means the parent folder.
+/// Whether a key could lead out of the path of the origin. Encoding does not prevent that: nginx
+/// decodes a path, and then resolves `..`. Other servers also split at a backslash, or ignore what
+/// follows in the segment, as Tomcat does after a semicolon.
+fn has_parent_segment(key: &[u8]) -> bool {
+    let mut segments = key.split(|byte| matches!(byte, b'/' | b'\\'));
+    segments.any(|segment| {
+        matches!(
+            segment,
+            b".." | [b'.', b'.', b';' | b'?' | b'#' | 0..=b' ', ..]
+        )
+    })
+}
+
+/// Percent-encodes a key as one segment of a path.
 fn encoded(key: &[u8]) -> String {
     let mut out = String::with_capacity(key.len());
     for byte in key {
@@ -288,6 +324,27 @@ mod tests {
         }
     }
 
+    /// Regression test: nginx returned a file outside of the path.
+    #[tokio::test]
+    async fn key_with_a_parent_segment_is_not_requested() {
+        // Each request to this port fails.
+        let origin = Origin::parse("http://127.0.0.1:1/values").unwrap();
+        for key in [
+            "..",
+            "../a",
+            "user:1/../../a",
+            "a/..",
+            "a\\..\\b",
+            "..;/a",
+            ".. /a",
+        ] {
+            assert_eq!(origin.load(key.as_bytes()).await.unwrap().value, None);
+        }
+        for key in ["a/b", "1..9", "a../..b", "..."] {
+            assert!(origin.load(key.as_bytes()).await.is_err(), "{key}");
+        }
+    }
+
     #[test]
     fn key_is_encoded() {
         assert_eq!(encoded(b"a/b c\xff."), "a%2Fb%20c%FF%2E");
@@ -303,15 +360,16 @@ mod tests {
             ("max-age=600", 60_000),
             ("max-age=\"30\"", 30_000),
             ("max-age=-1", 0),
-            ("no-store", 0),
         ] {
             headers.append(header::CACHE_CONTROL, HeaderValue::from_static(line));
             assert_eq!(lifetime(&headers), expected, "{line}");
         }
-        // The defaults of Ruby on Rails and Spring Security.
+
+        // Each line is alone. The last one is the default of Ruby on Rails.
         for line in [
+            "no-store",
+            "No-Cache, max-age=60",
             "max-age=0, private, must-revalidate",
-            "no-cache, no-store, max-age=0, must-revalidate",
         ] {
             headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(line));
             assert_eq!(lifetime(&headers), 0, "{line}");

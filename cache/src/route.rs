@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::batch::{Batch, Pending};
 use crate::command::{Part, Slots};
 use crate::node::{Node, REPLY_BYTES_MAX, REPLY_FLUSH_BYTES, TOO_LARGE};
-use crate::origin::fill;
+use crate::origin::{Found, fill};
 use crate::peer::{CallError, PartResult, Peer, Request, Response};
 use crate::reply::Reply;
 use crate::store::SlotVersion;
@@ -261,7 +261,7 @@ impl Node {
         // The client that has loaded the value stores it. Until then, others need not load it
         // again.
         if is_first
-            && let Ok((value, ttl_ms)) = &loaded
+            && let Ok(Found { value, ttl_ms }) = &loaded
             && let Some(version) = version
             && *ttl_ms > 0
         {
@@ -274,7 +274,7 @@ impl Node {
             waiting.remove();
         }
         match (loaded, old) {
-            (Ok((value, _)), _) => value.map_or(Reply::Null, Reply::Bulk),
+            (Ok(found), _) => found.value.map_or(Reply::Null, Reply::Bulk),
             (Err(error), Some(old)) => {
                 tracing::debug!(error, "the origin has failed, using an old value");
                 Reply::Bulk(old)
