@@ -39,8 +39,13 @@ pub struct Config {
 }
 
 impl Config {
-    /// After this time without any response, another node counts as dead: 0.19 s by default.
+    /// After this time without any response, another node counts as dead: 1 s by default.
     pub(crate) fn silence_max(&self) -> Duration {
-        self.ttl / 16
+        (self.ttl / 3).min(Duration::from_secs(2))
+    }
+
+    /// A call whose connection breaks fails this long after the last byte: 0.19 s by default.
+    pub(crate) fn grace(&self) -> Duration {
+        (self.ttl / 16).min(Duration::from_secs(1))
     }
 }

@@ -3,6 +3,9 @@
 //! *Long pipelines.* Many clients read no reply before they have sent their last request. So this
 //! node keeps receiving while it sends, and answers the new requests when it has sent the earlier
 //! replies.
+//!
+//! *Stopping.* Clients send unanswered commands again. So a node that stops answers all that it has
+//! begun, begins no others, and then closes the connection.
 
 use std::io;
 use std::pin::pin;
@@ -38,6 +41,8 @@ const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
 const STALLED_MAX: Duration = Duration::from_secs(60);
 /// How long a client may go on sending after the last reply.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+/// The same for a client that is silent. An idle one in a pool never closes its side.
+const LINGER: Duration = Duration::from_secs(1);
 /// Maximum number of clients with more than [`KEPT_BYTES`] of requests that are not answered yet.
 static LARGE_INPUTS: Semaphore = Semaphore::const_new(16);
 /// Buffer capacity that is kept for the next request.
@@ -102,20 +107,30 @@ pub(crate) async fn serve(node: Arc<Node>, stream: TcpStream) {
 
 impl Connection {
     async fn run(mut self) -> io::Result<()> {
-        loop {
+        let node = Arc::clone(&self.node);
+        let as_client = node.clients.token();
+        let mut stopping = pin!(node.stopping.cancelled());
+
+        while !node.stopping.is_cancelled() {
             let (steps, next) = self.batch();
             self.answer(steps).await?;
             match next {
                 Next::Continue => {}
-                Next::Read => {
-                    if self.read().await? == 0 {
+                Next::Read => tokio::select! {
+                    biased;
+                    read = self.read() => if read? == 0 {
                         return Ok(());
-                    }
+                    },
+                    () = &mut stopping => {}
+                },
+                Next::Close => break,
+                Next::Peer(nonce) => {
+                    drop(as_client);
+                    return answer::serve(&node, self.stream, &nonce).await;
                 }
-                Next::Close => return self.close().await,
-                Next::Peer(nonce) => return answer::serve(&self.node, self.stream, &nonce).await,
             }
         }
+        self.close().await
     }
 
     /// Takes the requests that have arrived, each with the protocol version for its reply.
@@ -242,9 +257,11 @@ impl Connection {
         let closed = async {
             // With TLS, this sends a message, and may wait for a client that does not read.
             self.stream.shutdown().await?;
-            tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await
+            let mut ignored = vec![0; READ_BYTES];
+            while timeout(LINGER, self.stream.read(&mut ignored)).await?? > 0 {}
+            Ok(())
         };
-        timeout(CLOSE_WITHIN, closed).await?.map(drop)
+        timeout(CLOSE_WITHIN, closed).await?
     }
 }
 

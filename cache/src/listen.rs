@@ -7,6 +7,7 @@ use rustix::net::sockopt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 /// Maximum number of connections to one listener.
 const CONNECTIONS_MAX: usize = 10_000;
@@ -16,9 +17,13 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// idle timeout, because clients keep connections open without using them.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 
-/// Serves each connection in a task. Dropping the future closes them all.
-pub(crate) async fn serve<F>(listener: TcpListener, serve: impl Fn(TcpStream) -> F)
-where
+/// Serves each connection in a task, and accepts new ones until `stop`. Dropping the future closes
+/// them all.
+pub(crate) async fn serve<F>(
+    listener: TcpListener,
+    stop: CancellationToken,
+    serve: impl Fn(TcpStream) -> F,
+) where
     F: Future<Output = ()> + Send + 'static,
 {
     let mut connections = JoinSet::new();
@@ -26,6 +31,7 @@ where
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
+            () = stop.cancelled() => break,
         };
         match accepted {
             Ok((mut stream, _)) if connections.len() >= CONNECTIONS_MAX => {
@@ -46,6 +52,9 @@ where
             }
         }
     }
+
+    drop(listener);
+    while connections.join_next().await.is_some() {}
 }
 
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {
@@ -78,7 +87,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (sender, mut accepted) = mpsc::unbounded_channel();
-        let served = serve(listener, |stream| {
+        let served = serve(listener, CancellationToken::new(), |stream| {
             sender.send(stream).unwrap();
             ready(())
         });

@@ -11,6 +11,8 @@ use lockring_core::planted::{self, Plant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::yield_now;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::command::{Part, Slots, merge};
 use crate::config::Config;
@@ -50,6 +52,10 @@ pub(crate) struct Node {
     pub(crate) awaits_values: AtomicBool,
     /// Since when sending values to other nodes has been failing.
     pub(crate) failing_since: Mutex<Option<Instant>>,
+    /// Cancelled when the node begins no more commands of clients.
+    pub(crate) stopping: CancellationToken,
+    /// The connections of clients, without those of other nodes.
+    pub(crate) clients: TaskTracker,
 }
 
 /// Counters since the start of the process.
@@ -85,7 +91,7 @@ impl Node {
                 config.ring.as_str(),
                 config.password.as_deref(),
                 config.tls.clone(),
-                config.silence_max(),
+                config.grace(),
             )),
             origin,
             ring,
@@ -95,6 +101,8 @@ impl Node {
             started: Instant::now(),
             awaits_values: AtomicBool::new(false),
             failing_since: Mutex::default(),
+            stopping: CancellationToken::new(),
+            clients: TaskTracker::new(),
             config,
         })
     }

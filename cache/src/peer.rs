@@ -35,7 +35,7 @@ use sha2::Sha256;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::codec::{Decoder, FramedWrite, LengthDelimitedCodec};
 
 use crate::command::Part;
@@ -52,10 +52,6 @@ pub(crate) const VERSION: &str = "9";
 const FRAME_BYTES_MAX: usize = 128 << 20;
 /// Maximum number of requests that wait for one node.
 const WAITING_MAX: usize = 1024;
-/// After a timeout, calls to that node fail at once for this long.
-const SUSPECT_FOR: Duration = Duration::from_millis(500);
-/// The longest time for which a caller waits after its connection has broken.
-const GRACE_MAX: Duration = Duration::from_secs(1);
 /// How long a node tries to connect for [`Request::Reach`].
 pub(crate) const REACH_WITHIN: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 16 << 10;
@@ -165,7 +161,6 @@ struct Link {
     requests: mpsc::Sender<(Request, Caller)>,
     /// When the last byte has arrived.
     last_received: Arc<Mutex<Instant>>,
-    suspect_until: Instant,
     task: AbortHandle,
 }
 
@@ -181,18 +176,17 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// After `silence_max` without any response, a node counts as dead.
     pub(crate) fn new(
         ring: &str,
         password: Option<&str>,
         tls: Option<Tls>,
-        silence_max: Duration,
+        grace: Duration,
     ) -> Self {
         Self {
             ring: ring.to_owned(),
             password: password.unwrap_or_default().to_owned(),
             tls,
-            grace: silence_max.min(GRACE_MAX),
+            grace,
             links: Mutex::default(),
         }
     }
@@ -205,51 +199,48 @@ impl Peers {
         request: Request,
         within: Duration,
     ) -> Result<Response, CallError> {
-        // Connecting gets less time, so that the call knows that it was not sent.
-        let link = self.link(peer, within * 3 / 4).ok_or(CallError::NotSent)?;
+        let link = self.link(peer, connect_within(within));
         let (caller, answered) = oneshot::channel();
         let mut called = pin!(async {
             let sent = link.requests.send((request, caller)).await;
             sent.map_err(|_| CallError::NotSent)?;
             answered.await.unwrap_or(Err(CallError::Unanswered))
         });
+
+        let mut silent_since = Instant::now();
         loop {
-            let since = Instant::now();
-            match timeout(within, &mut called).await {
+            match timeout_at(silent_since + within, &mut called).await {
                 Ok(Err(CallError::Unanswered)) => break,
                 Ok(called) => return called,
-                Err(_) if *link.last_received.lock() > since => continue,
                 Err(_) => {}
             }
-            if let Some(link) = self.links.lock().get_mut(peer) {
-                link.suspect_until = Instant::now() + SUSPECT_FOR;
+            let last_received = *link.last_received.lock();
+            if last_received <= silent_since {
+                // The next request gets another connection, because this one may be broken.
+                link.task.abort();
+                link.requests.closed().await;
+                break;
             }
-            // The next request gets another connection, because this one may be broken.
-            link.task.abort();
-            break;
+            silent_since = last_received;
         }
+
         let grace_end = *link.last_received.lock() + self.grace;
         sleep_until(grace_end).await;
         Err(CallError::Unanswered)
     }
 
-    /// The connection to a node. `None` if a call to it has timed out recently.
-    fn link(self: &Arc<Self>, peer: &Peer, connect_within: Duration) -> Option<Link> {
+    /// The connection to a node.
+    fn link(self: &Arc<Self>, peer: &Peer, connect_within: Duration) -> Link {
         let mut links = self.links.lock();
-        let now = Instant::now();
-        if let Some(link) = links.get(peer) {
-            if now < link.suspect_until {
-                return None;
-            }
-            if !link.requests.is_closed() {
-                return Some(link.clone());
-            }
+        if let Some(link) = links.get(peer)
+            && !link.requests.is_closed()
+        {
+            return link.clone();
         }
-        links.retain(|other, link| {
-            other.member != peer.member && (!link.requests.is_closed() || now < link.suspect_until)
-        });
+
+        links.retain(|other, link| other.member != peer.member && !link.requests.is_closed());
         let (requests, receiver) = mpsc::channel(WAITING_MAX);
-        let last_received = Arc::new(Mutex::new(now));
+        let last_received = Arc::new(Mutex::new(Instant::now()));
         let task = run_link(
             self.clone(),
             peer.clone(),
@@ -260,11 +251,10 @@ impl Peers {
         let link = Link {
             requests,
             last_received,
-            suspect_until: now,
             task: tokio::spawn(task).abort_handle(),
         };
         links.insert(peer.clone(), link.clone());
-        Some(link)
+        link
     }
 
     /// Connects to a node. Also returns its clock.
@@ -311,6 +301,11 @@ impl Peers {
         let proof = key.expect("any key is valid").chain_update(text);
         proof.finalize().into_bytes().into()
     }
+}
+
+/// Connecting gets less time than a call, so that the call knows that it was not sent.
+pub(crate) fn connect_within(call_within: Duration) -> Duration {
+    call_within * 9 / 10
 }
 
 fn nonce() -> String {

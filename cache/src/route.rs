@@ -15,7 +15,7 @@ use crate::batch::{Batch, Pending};
 use crate::command::{Part, Slots};
 use crate::node::{Node, REPLY_BYTES_MAX, REPLY_FLUSH_BYTES, TOO_LARGE};
 use crate::origin::{Found, fill};
-use crate::peer::{CallError, PartResult, Peer, Request, Response};
+use crate::peer::{CallError, PartResult, Peer, Request, Response, connect_within};
 use crate::reply::Reply;
 use crate::store::SlotVersion;
 
@@ -54,14 +54,20 @@ impl Node {
             };
             let ring = self.ring.now();
             let left = batch.left();
+            let begun = Instant::now();
             self.attempt(&ring, batch).await;
+
             if batch.left() < left {
                 last_progress = Instant::now();
                 backoff = Duration::ZERO;
                 // Others can use the store between two attempts.
                 yield_now().await;
-                continue;
+                // Do not wait a second time for a node that is silent.
+                if last_progress - begun < connect_within(self.config.silence_max()) {
+                    continue;
+                }
             }
+
             // Without the cluster, this node may know only a stale ring table.
             let is_lost = self.state() == Some(MembershipState::Lost);
             let gives_up = is_lost || last_progress.elapsed() >= wait_max;

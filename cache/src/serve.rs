@@ -23,6 +23,8 @@ use crate::{connection, listen, metrics};
 const STALLED_MAX: Duration = Duration::from_secs(15);
 /// The same timeout while the cluster does not respond. It is long enough for an election.
 const LOST_MAX: Duration = Duration::from_secs(5);
+/// How long a node that stops waits until its clients have their last replies.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 /// How long to wait until other nodes can reach this one.
 const REACHED_WITHIN: Duration = Duration::from_secs(15);
 /// Pause between two attempts.
@@ -73,11 +75,11 @@ pub async fn run(
         let node = Arc::new(Node::new(config, ring, address)?);
         let served = node.clone();
         let serve = move |stream| connection::serve(served.clone(), stream);
-        tasks.spawn(listen::serve(listener, serve));
+        tasks.spawn(listen::serve(listener, node.stopping.clone(), serve));
         if let Some((listener, _)) = metrics {
             let served = node.clone();
             let serve = move |stream| metrics::serve(served.clone(), stream);
-            tasks.spawn(listen::serve(listener, serve));
+            tasks.spawn(listen::serve(listener, node.stopping.clone(), serve));
         }
         let swept = node.clone();
         tasks.spawn(async move { swept.sweep().await });
@@ -97,6 +99,16 @@ pub async fn run(
         () = stop => drain(&node, member).await,
         cause = member.left() => Some(cause),
     };
+
+    node.stopping.cancel();
+    node.clients.close();
+    if timeout(ANSWERED_WITHIN, node.clients.wait()).await.is_err() {
+        tracing::warn!(
+            clients = node.clients.len(),
+            "closing connections with unread replies"
+        );
+    }
+
     // Wait until the session is closed, but not for long.
     let _ = timeout(Duration::from_secs(2), node.config.client.close()).await;
     match left {

@@ -27,6 +27,8 @@ use crate::wait::wait_for;
 
 /// Time limit for a node to join the ring or to leave it, and for the ring to settle.
 const MOVED_WITHIN: Duration = Duration::from_secs(180);
+/// A cache node waits at most this long for a silent one. Only a longer stall makes a write fail.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 const MEMORY_MIB: usize = 16;
 /// So many that each batch of slots has some.
 const COUNTERS: usize = 1_000;
@@ -135,7 +137,7 @@ impl Faults<'_> {
         let before = node.link.affected();
         for _ in 0..3 {
             node.link.change(|it| it.there = Flow::Stalled);
-            sleep(hold / 4).await;
+            sleep(SILENCE_MAX + hold / 4).await;
             node.link.change(|it| it.there = Flow::Clear);
             sleep(hold / 8).await;
         }

@@ -1,19 +1,20 @@
 //! Faults on the link between two cache nodes.
 
 use std::net::TcpListener;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jepsen_lite::link::{Connections, Flow, Proxy};
 use jepsen_lite::{ReservedPort, wait_for};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, RedisResult};
 use rustix::process::Signal;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::support::cache::{CacheNode, Setup, TIMEOUT, connect, ring, settled};
 use crate::support::metrics;
 
-/// After a sixteenth of this time without a byte, a node counts as dead.
+/// With this TTL, a node counts as dead after 2 s without a byte.
 const TTL: &str = "32s";
 
 /// The node `near` reaches the node `far` through a proxy.
@@ -85,6 +86,45 @@ async fn write_that_has_failed_does_not_replace_a_later_one() {
         sleep(Duration::from_secs(1)).await;
         let value: Option<String> = direct.get(&pair.key).await.unwrap();
         assert_eq!(value.as_deref(), expected);
+    }
+}
+
+/// Regression test: after a sixteenth of the TTL, the other node answered that there is no value.
+#[tokio::test(flavor = "multi_thread")]
+async fn read_waits_for_a_silent_node() {
+    let mut pair = Pair::start("9s").await;
+    pair.set(b"alice").await;
+
+    pair.far.signal(Signal::STOP);
+    let read = pair.client.get::<_, Option<String>>(&pair.key);
+    let begun = Instant::now();
+    assert_eq!(read.await, Ok(None));
+    assert!(begun.elapsed() >= Duration::from_secs(2));
+}
+
+/// Regression test: the command had run, and a client that sent it again counted twice.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_stops_answers_the_commands_that_it_has_begun() {
+    let mut pair = Pair::start("1h").await;
+    let mut counters = JoinSet::new();
+    for key in 0..16 {
+        let mut client = connect(&pair.far.address).await.unwrap();
+        counters.spawn(async move {
+            let mut replies = 0;
+            loop {
+                match client.incr::<_, _, u64>(key, 1).await {
+                    Err(error) if error.is_io_error() => return (key, replies),
+                    _ => replies += 1,
+                }
+            }
+        });
+    }
+
+    pair.far.signal(Signal::TERM);
+    pair.far.drained(&pair.setup.cluster).await;
+    for (key, replies) in counters.join_all().await {
+        let counted: u64 = pair.client.incr(key, 0).await.unwrap();
+        assert!(counted <= replies, "{counted} for {replies} replies");
     }
 }
 
