@@ -76,13 +76,23 @@ impl Node {
         {
             let name = &other.member;
             let at = &other.address;
+            // A call would not say why it cannot connect.
+            if let Err(error) = self.peers.connect(&other, within).await {
+                result = Err(format!(
+                    "cannot connect to the cache node {name} at {at}: {error}"
+                ));
+                continue;
+            }
+
             let answer = self.peers.call(&other, Request::Reach(me.clone()), within);
             result = Err(match answer.await {
                 Ok(Response::Reached(Ok(()))) => return Ok(()),
-                Ok(Response::Reached(Err(error))) => {
-                    format!("{name} cannot connect to {}: {error}", me.address)
-                }
-                _ => format!("cannot connect to the cache node {name} at {at} with this password"),
+                Ok(Response::Reached(Err(error))) => format!(
+                    "{name} cannot connect to {}: {error}; all cache nodes must reach each other, \
+                     see --announce",
+                    me.address
+                ),
+                _ => format!("the cache node {name} at {at} does not respond"),
             });
         }
         result

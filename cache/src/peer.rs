@@ -55,7 +55,8 @@ const WAITING_MAX: usize = 1024;
 /// How long a node tries to connect for [`Request::Reach`].
 pub(crate) const REACH_WITHIN: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 16 << 10;
-const HANDSHAKE_FAILED: &str = "another process answers there, or it has another password";
+const HANDSHAKE_FAILED: &str = "it has another password, or another process answers there. To \
+    change the password, stop all cache nodes, and then start them with the new one";
 
 /// A node. The session distinguishes it from one with the same name in another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -173,9 +173,7 @@ async fn check_address(node: &Node) -> Result<(), String> {
     let deadline = Instant::now() + REACHED_WITHIN;
     while let Err(problem) = node.is_reached().await {
         if Instant::now() > deadline {
-            return Err(format!(
-                "{problem}; all cache nodes must reach each other, see --announce"
-            ));
+            return Err(problem);
         }
         tracing::warn!(problem, "waiting until all cache nodes reach each other");
         sleep(PAUSE).await;

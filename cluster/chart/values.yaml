@@ -54,8 +54,10 @@ redis:
 
 cache:
   # The number of cache nodes, at NAME-cache:6379. They use no TLS with their clients or with
-  # each other. Their password is `cache-password` in the Secret NAME. Restart them if you
-  # replace it. Replacing the token `cache` interrupts the cache until all pods have the new one.
+  # each other. Their password is `cache-password` in the Secret NAME. To replace it,
+  # scale deploy/NAME-cache to 0, wait until its pods are gone, change the Secret, and scale it back.
+  # This empties the cache. A rolling restart never ends, because the new pods cannot join the old.
+  # Replacing the token `cache` interrupts the cache until all pods have the new one.
   nodes: 0
   memory: 256MiB
   # The limit must be at least twice `memory`.

@@ -4,6 +4,7 @@
 //! another session and joins again. So a process that was paused or disconnected becomes a member
 //! again by itself, and never serves slots that another member has got in the meantime.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -173,16 +174,23 @@ impl<H: SlotHandler> Keeper<H> {
         }
     }
 
-    /// Runs until the member has been drained or is stalled, or the handler has panicked.
+    /// Runs until the member leaves the ring, see [`LeftCause`].
     pub(super) async fn run(mut self, session: Arc<Heartbeat>) {
         let ring = self.joining.ring.clone();
         let shared = self.shared.clone();
         self.joined(session);
+        let mut other_cluster = pin!(wait_for_other_cluster(&shared));
+
         while !self.has_left() {
             let stalled = sleep_until(self.stall_deadline.unwrap_or_else(Instant::now));
             tokio::select! {
                 () = stalled, if self.stall_deadline.is_some() => {
                     let cause = shared.left.get_or_init(|| LeftCause::Stalled);
+                    tracing::error!(ring = ring.name(), %cause, "leaving the ring");
+                    break;
+                }
+                () = &mut other_cluster => {
+                    let cause = shared.left.get_or_init(|| LeftCause::OtherCluster);
                     tracing::error!(ring = ring.name(), %cause, "leaving the ring");
                     break;
                 }
@@ -389,6 +397,18 @@ impl<H: SlotHandler> Keeper<H> {
             }
             Done::Nothing
         });
+    }
+}
+
+/// Waits until the member has no valid session, and cannot get one any more.
+async fn wait_for_other_cluster(shared: &Shared) {
+    let mut state = shared.state.subscribe();
+    loop {
+        let _ = state.wait_for(|it| *it == MembershipState::Lost).await;
+        if shared.ring.client().transport().endpoints.are_all_foreign() {
+            return;
+        }
+        sleep(PAUSE).await;
     }
 }
 

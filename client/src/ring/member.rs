@@ -278,6 +278,9 @@ pub enum LeftCause {
     /// A call of its [`SlotHandler`] has panicked.
     #[error("the slot handler has panicked")]
     Panicked,
+    /// All endpoints belong to another cluster than the one that it has joined.
+    #[error("the lock cluster was created again: restart this process to join the new one")]
+    OtherCluster,
     /// Its client was closed.
     #[error("the client was closed")]
     Closed,

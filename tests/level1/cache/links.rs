@@ -187,3 +187,23 @@ async fn node_stops_although_the_lock_cluster_is_silent() {
     let ended = wait_for("the end", TIMEOUT * 3 / 4, async || node.status()).await;
     assert!(ended.unwrap().success());
 }
+
+/// Regression test: it refused all writes for ever.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_exits_if_the_lock_cluster_is_created_again() {
+    let mut setup = Setup::new().await;
+    let mut nodes = setup.start(&["a"], &["--ttl", "5s"]).await;
+
+    let cluster = &mut setup.cluster;
+    for id in cluster.ids() {
+        cluster.kill(id).unwrap();
+        cluster.wipe(id).unwrap();
+    }
+    for id in cluster.ids() {
+        cluster.restart(id).unwrap();
+    }
+    cluster.api(1).init().await.unwrap();
+
+    assert!(!nodes[0].ended(cluster).await.success());
+    assert!(setup.log("a").contains("created again"));
+}

@@ -195,6 +195,25 @@ async fn node_that_others_cannot_reach_gets_no_keys() {
     settled(&setup.cluster.api(1), &["a"]).await;
 }
 
+/// Regression test: the message blamed `--announce`.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_a_new_password_says_how_to_change_it() {
+    let setup = Setup::new().await;
+    let mut old = setup.start(&["a"], &["--password", "old"]).await;
+    let mut new = command(&setup.cluster, "b");
+    new.args(["--password", "new", "--ttl", "1h"]);
+    let mut new = new.stderr(Stdio::piped()).spawn().unwrap();
+    let log = BufReader::new(new.stderr.take().unwrap()).lines();
+    let mut lines = log.map_while(Result::ok);
+    assert!(lines.any(|line| line.contains("stop all cache nodes")));
+    new.kill().unwrap();
+    new.wait().unwrap();
+
+    old[0].signal(Signal::TERM);
+    old[0].drained(&setup.cluster).await;
+    setup.start(&["b"], &["--password", "new"]).await;
+}
+
 /// Regression test: the second node waited without a message.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_reports_that_another_one_has_its_name() {

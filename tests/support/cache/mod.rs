@@ -163,6 +163,10 @@ impl Setup {
         CacheNode::start(&self.cluster, self.dir.path(), member, more)
     }
 
+    pub(crate) fn log(&self, member: &str) -> String {
+        std::fs::read_to_string(self.dir.path().join(format!("{member}.log"))).unwrap()
+    }
+
     pub(crate) async fn has_members(&self, count: usize) {
         let look = async || {
             let ring = ring(&self.cluster.api(1)).await?;
