@@ -313,6 +313,18 @@ mod tests {
     }
 
     #[test]
+    fn readme_lists_each_command() {
+        let (_, list) = include_str!("../README.md")
+            .split_once("## Commands")
+            .unwrap();
+        let (list, _) = list.split_once("##").unwrap();
+        for (name, ..) in COMMANDS {
+            let is_listed = list.contains(&format!("`{}`", name.to_uppercase()));
+            assert_eq!(is_listed, name != "fill", "{name}");
+        }
+    }
+
+    #[test]
     fn a_scan_visits_each_slot_once() {
         let mut cursor = 0;
         let mut visited = Vec::new();
