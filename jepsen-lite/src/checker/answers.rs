@@ -11,12 +11,24 @@ use super::{Findings, Rule, waits};
 use crate::clock::MS;
 use crate::history::{Call, CallEnd, History, Log, Row};
 
+const REAL_TIME: &str = "calls are linearizable in the order of their revisions: each reflects \
+    all that was acknowledged before it began";
+const MATCHES_LOG: &str = "a response shows what the service's own log has at its revision";
+const AT_MOST_ONCE: &str = "a repeated request has one effect and one outcome";
+const FINAL: &str = "what has ended or was refused does not return";
+const DURABLE: &str = "an acknowledged change is durable";
+
 pub(super) const RULE: Rule = Rule {
-    name: "answers-match-log",
-    promise: "a response reflects everything that was acknowledged before the call, and shows what \
-              the service's own log contains at its revision; a repeated request has one effect \
-              and one outcome; what has ended or was refused does not return; a change is on disk \
-              before it is acknowledged",
+    name: "linearizability",
+    promises: &[
+        REAL_TIME,
+        MATCHES_LOG,
+        AT_MOST_ONCE,
+        FINAL,
+        DURABLE,
+        waits::KEEPS_POSITION,
+        waits::ENDS,
+    ],
     check,
 };
 
@@ -115,7 +127,7 @@ fn check_order(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
         findings.checked += 1;
         if let Some(end) = end.filter(|end| revision > end.revision) {
             let what = format!("revision {revision} was acknowledged but is lost");
-            findings.report_events(what, call.events.iter().chain([end.event]));
+            findings.report_events(DURABLE, what, call.events.iter().chain([end.event]));
         }
         let Some((seen, before)) = newest else {
             continue;
@@ -127,7 +139,7 @@ fn check_order(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
                 "node {node} answered {f} with revision {revision} after {seen} had been \
                  acknowledged"
             );
-            findings.report_calls(what, [before, call]);
+            findings.report_calls(REAL_TIME, what, [before, call]);
         }
     }
 }
@@ -150,7 +162,7 @@ fn check_reads(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
                 "{}: a session waits, although no session holds the lock",
                 read.key()
             );
-            findings.report_calls(what, [read]);
+            findings.report_calls(MATCHES_LOG, what, [read]);
         }
     }
     let by_lock = log.by_lock();
@@ -178,7 +190,7 @@ fn check_reads(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
                      {held:?} were in force"
                 );
                 let last = last.map(|row| row.event).into_iter();
-                findings.report_events(what, last.chain(&read.events));
+                findings.report_events(MATCHES_LOG, what, last.chain(&read.events));
             }
         }
     }
@@ -197,7 +209,11 @@ fn check_grant(call: &Call, is_only_request: bool, log: &Log<'_>, findings: &mut
     let granted = grants_of(call);
     let is_missing = |lock: &&str| granted.iter().all(|(key, _)| key != lock);
     if let Some(lock) = wanted(call).find(is_missing) {
-        findings.report_calls(format!("{lock} is missing in the response"), [call]);
+        findings.report_calls(
+            MATCHES_LOG,
+            format!("{lock} is missing in the response"),
+            [call],
+        );
     }
     let mut revisions = BTreeSet::new();
     for (lock, fence) in granted.iter().filter(|(lock, _)| log.is_complete(lock)) {
@@ -206,7 +222,7 @@ fn check_grant(call: &Call, is_only_request: bool, log: &Log<'_>, findings: &mut
         let row = row.filter(|row| (row.lock, row.session) == (*lock, call.session()));
         let Some(row) = row else {
             let what = format!("{lock}: its log does not contain fence {fence}");
-            findings.report_calls(what, [call]);
+            findings.report_calls(MATCHES_LOG, what, [call]);
             continue;
         };
         if call
@@ -214,18 +230,18 @@ fn check_grant(call: &Call, is_only_request: bool, log: &Log<'_>, findings: &mut
             .is_some_and(|returned| returned < row.revision)
         {
             let what = format!("{lock}: fence {fence} was acknowledged before its revision");
-            findings.report_events(what, call.events.iter().chain([row.event]));
+            findings.report_events(MATCHES_LOG, what, call.events.iter().chain([row.event]));
         }
         let has_ended = |end: &&Row<'_>| call.is_replayed() && Some(end.revision) <= call.revision;
         if let Some(end) = log.ended(*fence).filter(has_ended) {
             let what = format!("{lock}: a repeated request got fence {fence} after its end");
-            findings.report_events(what, call.events.iter().chain([end.event]));
+            findings.report_events(FINAL, what, call.events.iter().chain([end.event]));
         }
         revisions.insert(row.revision);
     }
     if revisions.len() > 1 && is_only_request {
         let what = format!("several locks were granted at the revisions {revisions:?}");
-        findings.report_calls(what, [call]);
+        findings.report_calls(MATCHES_LOG, what, [call]);
     }
 }
 
@@ -270,7 +286,7 @@ fn check_fence(call: &Call, log: &Log<'_>, findings: &mut Findings) {
             call.f
         );
         let rows = [grant, end].into_iter().flatten().map(|row| row.event);
-        findings.report_events(what, rows.chain(&call.events));
+        findings.report_events(MATCHES_LOG, what, rows.chain(&call.events));
     }
 }
 
@@ -304,7 +320,7 @@ fn check_refusals(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
                 "{}: fence {} was granted after a refusal",
                 row.lock, row.fence
             );
-            findings.report_events(what, call.events.iter().chain([row.event]));
+            findings.report_events(FINAL, what, call.events.iter().chain([row.event]));
         }
     }
 }
@@ -330,7 +346,7 @@ fn check_ended_sessions(calls: &[Call], findings: &mut Findings) {
         for session in listed.chain(used) {
             if let Some(end) = gone.get(session).filter(|end| call.start >= end.stop) {
                 let what = format!("{} succeeded for session {session}, which is gone", call.f);
-                findings.report_calls(what, [*end, call]);
+                findings.report_calls(FINAL, what, [*end, call]);
             }
         }
     }
@@ -359,9 +375,13 @@ fn check_repetitions(calls: &[Call], findings: &mut Findings) {
         let was_executed = |call: &Call| call.replayed() == Some(false);
         if outcome(first) != outcome(call) {
             let what = format!("request {key} had two different outcomes");
-            findings.report_calls(what, [first, call]);
+            findings.report_calls(AT_MOST_ONCE, what, [first, call]);
         } else if was_executed(first) && was_executed(call) {
-            findings.report_calls(format!("request {key} was executed twice"), [first, call]);
+            findings.report_calls(
+                AT_MOST_ONCE,
+                format!("request {key} was executed twice"),
+                [first, call],
+            );
         }
     }
 }
@@ -416,7 +436,7 @@ fn check_synced(history: &History, findings: &mut Findings) {
                 let what = format!(
                     "{f} was acknowledged after {took} ms while each flush took {delay} ms"
                 );
-                findings.report_calls(what, [call]);
+                findings.report_calls(DURABLE, what, [call]);
             }
         }
     }

@@ -12,11 +12,15 @@ use super::{Findings, Rule, Seen};
 use crate::clock::MS;
 use crate::history::{CLOCK, Call, History, Log, NEMESIS, Row, UNLED};
 
+const NOT_EARLY: &str =
+    "no session expires before its TTL has passed since the last acknowledged renewal";
+const REVOKED: &str = "no revoked lease ends before its holder has stopped using it";
+const NOT_LATE: &str =
+    "only time without a leader, and changes of the leader, make a lease more than 2.5 s longer";
+
 pub(super) const RULE: Rule = Rule {
-    name: "holds-end-in-time",
-    promise: "no session ends before the TTL has passed since the last acknowledged renewal, no \
-              revoked lease ends before its holder has stopped using it, and only time without a \
-              leader and changes of the leader make a lease longer",
+    name: "lease-duration",
+    promises: &[NOT_EARLY, REVOKED, NOT_LATE],
     check,
 };
 
@@ -42,7 +46,7 @@ fn check(history: &History, findings: &mut Findings) {
             let session = call.session();
             let early = (lifetime.until() - call.stop) / MS;
             let what = format!("session {session} was gone {early} ms before its time");
-            findings.report_calls(what, [call]);
+            findings.report_calls(NOT_EARLY, what, [call]);
         }
     }
     let seen = Seen::by(calls);
@@ -62,7 +66,11 @@ fn check(history: &History, findings: &mut Findings) {
                 .filter(|call| call.is_ok() && call.session() == session);
             let renewed = renewals.filter(renews).max_by_key(|call| call.start);
             let calls = renewed.into_iter().chain(response);
-            findings.report_events(what, calls.flat_map(|call| &call.events).chain([row.event]));
+            findings.report_events(
+                NOT_EARLY,
+                what,
+                calls.flat_map(|call| &call.events).chain([row.event]),
+            );
         }
     }
     check_revoked(calls, &log, &seen, findings);
@@ -90,7 +98,7 @@ fn check(history: &History, findings: &mut Findings) {
                 "{lock}: fence {fence} was held {late} ms after its session should have expired, \
                  and {explained} ms are explained by the leader"
             );
-            findings.report_rows(what, [grant].into_iter().chain(end));
+            findings.report_rows(NOT_LATE, what, [grant].into_iter().chain(end));
         }
     }
 }
@@ -122,7 +130,7 @@ fn check_revoked(calls: &[Call], log: &Log<'_>, seen: &Seen<'_>, findings: &mut 
             let fence = row.fence;
             let early = (until - at) / MS;
             let what = format!("{lock}: fence {fence} ended {early} ms before its holder stopped");
-            findings.report_rows(what, grant.into_iter().chain([row]));
+            findings.report_rows(REVOKED, what, grant.into_iter().chain([row]));
         }
     }
 }

@@ -9,11 +9,15 @@ use super::lifetimes::expired;
 use super::{Findings, Rule};
 use crate::history::{Call, History, Log, Row};
 
+const EXCLUSION: &str = "the service's own log never has incompatible leases at the same time";
+const MONOTONIC: &str = "fences and revisions increase";
+const LIVE_SESSION: &str = "no ended session gets a lease";
+const DEADLINE: &str = "a lease that is revoked, or has a maximum hold time, ends at its deadline";
+const LOCK_DELAY: &str = "no lock is granted during its lock delay";
+
 pub(super) const RULE: Rule = Rule {
-    name: "log-is-legal",
-    promise: "in the service's own log fences increase, leases that are held at the same time are \
-              compatible, no ended session gets a lease, a revoked lease ends at its deadline, and \
-              maximum hold times and lock delays are not shortened",
+    name: "mutual-exclusion",
+    promises: &[EXCLUSION, MONOTONIC, LIVE_SESSION, DEADLINE, LOCK_DELAY],
     check,
 };
 
@@ -27,7 +31,7 @@ fn check(history: &History, findings: &mut Findings) {
         for row in rows {
             if row.revision < revision && row.kind != "gap" {
                 let what = format!("revision {revision} is followed by {}", row.revision);
-                findings.report_rows(what, [row]);
+                findings.report_rows(MONOTONIC, what, [row]);
             }
             revision = revision.max(row.revision);
             lock.replay(row, &delays, findings);
@@ -105,7 +109,7 @@ impl<'a> Lock<'a> {
         if !are_compatible(&held) {
             let others: Vec<u64> = self.held.iter().map(|row| row.fence).collect();
             let what = format!("{lock}: fence {fence} is granted while {others:?} are held");
-            findings.report_rows(what, held);
+            findings.report_rows(EXCLUSION, what, held);
         }
         // Only the first grant in this revision replaces the old lease, and needs no delay.
         if self.replaced.take() == Some(grant.revision) {
@@ -120,7 +124,7 @@ impl<'a> Lock<'a> {
                 until - grant.at_ms(),
                 lost.fence
             );
-            findings.report_rows(what, [lost, grant]);
+            findings.report_rows(LOCK_DELAY, what, [lost, grant]);
         }
     }
 
@@ -144,7 +148,7 @@ impl<'a> Lock<'a> {
             let lock = row.lock;
             let fence = row.fence;
             let what = format!("{lock}: fence {fence} was released after its revocation deadline");
-            findings.report_rows(what, [&grant, row]);
+            findings.report_rows(DEADLINE, what, [&grant, row]);
         }
         // The earliest time at which the lease may end for this reason.
         let due = match row.value["cause"].as_str() {
@@ -160,7 +164,7 @@ impl<'a> Lock<'a> {
             let fence = row.fence;
             let kind = row.kind;
             let what = format!("{lock}: fence {fence} was {kind} too early");
-            findings.report_rows(what, [&grant, row]);
+            findings.report_rows(DEADLINE, what, [&grant, row]);
         }
     }
 }
@@ -181,7 +185,7 @@ fn check_fences(log: &Log<'_>, findings: &mut Findings) {
                     "fence {} at revision {} is followed by fence {} at revision {}",
                     before.fence, before.revision, row.fence, row.revision
                 );
-                findings.report_rows(what, [before, row]);
+                findings.report_rows(MONOTONIC, what, [before, row]);
             }
             highest = Some(row);
         }
@@ -200,10 +204,10 @@ fn check_sessions(log: &Log<'_>, findings: &mut Findings) {
             let expires_at = row.number("expires_at_ms");
             if let Some(end) = ended.get(row.session) {
                 let what = format!("{lock}: fence {fence} was granted to an ended session");
-                findings.report_rows(what, [*end, row]);
+                findings.report_rows(LIVE_SESSION, what, [*end, row]);
             } else if expires_at.is_some_and(|at| at <= row.at_ms()) {
                 let what = format!("{lock}: fence {fence} was granted to an expired session");
-                findings.report_rows(what, [row]);
+                findings.report_rows(LIVE_SESSION, what, [row]);
             }
         }
     }
@@ -216,7 +220,7 @@ fn check_expiries(log: &Log<'_>, findings: &mut Findings) {
         let fence = end.fence;
         if let Some(grant) = log.granted(fence).filter(|it| end.at_ms() <= it.at_ms()) {
             let what = format!("{lock}: fence {fence} expired as soon as it was granted");
-            findings.report_rows(what, [grant, end]);
+            findings.report_rows(LIVE_SESSION, what, [grant, end]);
         }
     }
 }

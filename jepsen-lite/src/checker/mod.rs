@@ -25,12 +25,14 @@ mod waits;
 mod watched;
 
 use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
 
 use crate::history::{Call, Event, History, Row};
 use crate::workload::Workload;
 
 /// The result of a check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// There was nothing to check.
     Unchecked,
@@ -47,10 +49,21 @@ pub enum Verdict {
 pub struct Rule {
     /// Its name.
     pub name: &'static str,
-    /// A one-sentence description of what must be true.
-    pub promise: &'static str,
+    /// What must be true, in one sentence each.
+    pub promises: &'static [&'static str],
     /// Checks a history.
     pub check: fn(&History, &mut Findings),
+}
+
+/// A broken promise.
+#[derive(Clone, Debug)]
+pub struct Violation {
+    /// One of the promises of its rule.
+    pub promise: &'static str,
+    /// What has happened instead.
+    pub what: String,
+    /// The events that show it.
+    pub events: Vec<Event>,
 }
 
 /// What a check has found.
@@ -58,37 +71,60 @@ pub struct Rule {
 pub struct Findings {
     /// The number of cases that were checked.
     pub checked: u64,
-    /// The violations, each with its events.
-    pub violations: Vec<(String, Vec<Event>)>,
+    /// The violations.
+    pub violations: Vec<Violation>,
     /// The reason, if the result is unknown.
     pub unsure: Option<String>,
 }
 
 impl Findings {
     /// Reports a violation, with the events of these calls.
-    pub fn report_calls<'a>(&mut self, what: String, calls: impl IntoIterator<Item = &'a Call>) {
-        self.report_events(what, calls.into_iter().flat_map(|call| &call.events));
+    pub fn report_calls<'a>(
+        &mut self,
+        promise: &'static str,
+        what: String,
+        calls: impl IntoIterator<Item = &'a Call>,
+    ) {
+        self.report_events(
+            promise,
+            what,
+            calls.into_iter().flat_map(|call| &call.events),
+        );
     }
 
     /// Reports a violation, with these events from the service's own log.
-    pub fn report_rows<'a>(&mut self, what: String, rows: impl IntoIterator<Item = &'a Row<'a>>) {
-        self.report_events(what, rows.into_iter().map(|row| row.event));
+    pub fn report_rows<'a>(
+        &mut self,
+        promise: &'static str,
+        what: String,
+        rows: impl IntoIterator<Item = &'a Row<'a>>,
+    ) {
+        self.report_events(promise, what, rows.into_iter().map(|row| row.event));
     }
 
     /// Reports a violation, with these events.
-    pub fn report_events<'a>(&mut self, what: String, events: impl IntoIterator<Item = &'a Event>) {
-        let events = events.into_iter().cloned();
-        self.violations.push((what, events.collect()));
+    pub fn report_events<'a>(
+        &mut self,
+        promise: &'static str,
+        what: String,
+        events: impl IntoIterator<Item = &'a Event>,
+    ) {
+        let events = events.into_iter().cloned().collect();
+        self.violations.push(Violation {
+            promise,
+            what,
+            events,
+        });
     }
 }
 
 /// The result for one rule.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Property {
     /// The name of the rule.
-    pub name: &'static str,
-    /// What must be true.
-    pub promise: &'static str,
+    pub name: String,
+    /// The promise that the first violation has broken. Without one, all promises of the rule.
+    pub promise: String,
     /// The result.
     pub verdict: Verdict,
     /// The number of cases that were checked.
@@ -100,42 +136,50 @@ pub struct Property {
 }
 
 impl Property {
-    pub(crate) fn of(name: &'static str, promise: &'static str, findings: Findings) -> Self {
-        let count = findings.violations.len();
-        let first = findings.violations.into_iter().next();
-        let (verdict, found, counterexample) = match (first, findings.unsure) {
-            (Some((what, events)), _) => (
-                Verdict::Invalid,
-                format!("{what} ({count} in total)"),
-                events,
-            ),
-            (None, Some(why)) => (Verdict::Unknown, why, Vec::new()),
-            (None, None) if findings.checked == 0 => {
-                (Verdict::Unchecked, String::new(), Vec::new())
-            }
-            (None, None) => (Verdict::Valid, String::new(), Vec::new()),
-        };
-        Self {
-            name,
-            promise,
-            verdict,
+    pub(crate) fn of(name: &str, promises: &[&str], findings: Findings) -> Self {
+        let mut property = Self {
+            name: name.to_owned(),
+            promise: promises.join("; "),
+            verdict: Verdict::Valid,
             checked: findings.checked,
-            found,
-            counterexample,
+            found: String::new(),
+            counterexample: Vec::new(),
+        };
+
+        let count = findings.violations.len();
+        if let Some(first) = findings.violations.into_iter().next() {
+            property.verdict = Verdict::Invalid;
+            property.promise = first.promise.to_owned();
+            property.found = format!("{} ({count} in total)", first.what);
+            property.counterexample = first.events;
+        } else if let Some(why) = findings.unsure {
+            property.verdict = Verdict::Unknown;
+            property.found = why;
+        } else if findings.checked == 0 {
+            property.verdict = Verdict::Unchecked;
         }
+        property
+    }
+
+    /// The event that records a result which needs the running cluster.
+    pub(crate) fn event(&self, t: u64) -> Event {
+        Event::observed(t, CHECKED, serde_json::json!(self))
     }
 }
+
+/// The function name of [`Property::event`].
+const CHECKED: &str = "checked";
 
 /// The rules for all workloads.
 const RULES: [Rule; 4] = [legal::RULE, answers::RULE, holds::RULE, told::RULE];
 
-/// Checks all rules that apply to this history.
+/// Checks all rules that apply to this history, and adds the results that its run has recorded.
 #[must_use]
 pub fn check(history: &History) -> Vec<Property> {
     let judge = |rule: &Rule, history: &History| {
         let mut findings = Findings::default();
         (rule.check)(history, &mut findings);
-        Property::of(rule.name, rule.promise, findings)
+        Property::of(rule.name, rule.promises, findings)
     };
     let mut properties: Vec<Property> = RULES.iter().map(|rule| judge(rule, history)).collect();
     for workload in Workload::value_variants() {
@@ -145,6 +189,8 @@ pub fn check(history: &History) -> Vec<Property> {
             properties.extend(workload.rules().iter().map(|rule| judge(rule, &part)));
         }
     }
+
+    properties.extend(history.recorded(CHECKED));
     properties
 }
 

@@ -18,11 +18,12 @@ use super::{Findings, Rule, Seen, watched};
 use crate::clock::MS;
 use crate::history::{Call, Event, History, Log, Row};
 
+const IN_TIME: &str = "when any client has seen a revision, every waiting call and every \
+    stream shows it within 5 s, or ends";
+
 pub(super) const RULE: Rule = Rule {
-    name: "told-in-time",
-    promise: "event streams have every event once and in order, or report a gap, and when any \
-              client has seen a revision, every waiting call and every stream shows it within 5 s \
-              or ends",
+    name: "event-delivery",
+    promises: &[watched::COMPLETE, IN_TIME],
     check,
 };
 
@@ -44,7 +45,7 @@ fn check(history: &History, findings: &mut Findings) {
     let calls = history.calls();
     let log = history.log();
     let seen = Seen::by(calls);
-    let end = history.events().last().map_or(0, |event| event.t);
+    let end = history.end();
     let of_clients = excuses(history, &OF_CLIENTS);
     let pauses = excuses(history, &PAUSES);
     for call in calls.iter().filter(|call| call.f == "watch") {
@@ -124,7 +125,7 @@ fn check_waits(
                 let fence = grant.fence;
                 let what =
                     format!("{lock}: a waiting call did not learn that it had fence {fence}");
-                findings.report_events(what, call.events.iter().chain([grant.event]));
+                findings.report_events(IN_TIME, what, call.events.iter().chain([grant.event]));
             }
         }
     }
@@ -180,7 +181,7 @@ fn check_stream(
             if shown_at(told_by) < row.revision {
                 let revision = row.revision;
                 let what = format!("{}: did not show revision {revision}", call.session());
-                findings.report_events(what, call.events.iter().chain([row.event]));
+                findings.report_events(IN_TIME, what, call.events.iter().chain([row.event]));
             }
         }
     }

@@ -6,6 +6,9 @@ use std::collections::{HashMap, HashSet};
 use super::Findings;
 use crate::history::{Call, CallEnd, Log, Row};
 
+pub(super) const KEEPS_POSITION: &str = "a repeated wait keeps its position";
+pub(super) const ENDS: &str = "a wait that has ended gets no lease";
+
 /// A position in a queue, as reported to the client. Only the simulation records it.
 struct Wait<'a> {
     call: &'a Call,
@@ -72,7 +75,7 @@ fn check_positions<'a>(waits: &[Wait<'a>], log: &Log<'_>, findings: &mut Finding
                 "request {request} had ticket {}, and ticket {} when it was repeated",
                 before.ticket, wait.ticket
             );
-            findings.report_calls(what, [before.call, wait.call]);
+            findings.report_calls(KEEPS_POSITION, what, [before.call, wait.call]);
         }
     }
 }
@@ -103,7 +106,7 @@ fn check_ends(calls: &[Call], waits: &[Wait<'_>], log: &Log<'_>, findings: &mut 
                 row.lock, row.fence
             );
             let events = wait.call.events.iter().chain([row.event]);
-            findings.report_events(what, events);
+            findings.report_events(ENDS, what, events);
         }
     }
 }

@@ -12,6 +12,8 @@ use super::Findings;
 use super::answers::rows;
 use crate::history::{Call, Log};
 
+pub(super) const COMPLETE: &str = "a stream has every event once and in order, or reports a gap";
+
 /// Position of an event: its revision, and its index among the events of that revision. The ID of
 /// the last event of a revision has no index. Here, its index is `u64::MAX`.
 type Position = (u64, u64);
@@ -62,14 +64,14 @@ impl<'a> View<'a> {
             }
             findings.checked += 1;
             let Some(position) = position(row) else {
-                findings.report_calls(format!("an event has no valid ID: {row}"), [call]);
+                findings.report_calls(COMPLETE, format!("an event has no valid ID: {row}"), [call]);
                 continue;
             };
             if let Some((last, (_, before))) = self.events.last_key_value()
                 && position <= *last
             {
                 let what = format!("{}: event {position:?} came after {last:?}", call.session());
-                findings.report_calls(what, [*before, call]);
+                findings.report_calls(COMPLETE, what, [*before, call]);
             }
             self.events.insert(position, (row, call));
         }
@@ -115,7 +117,7 @@ fn check_against_log(view: &View<'_>, log: &Log<'_>, findings: &mut Findings) {
                     "a watcher did not receive the event {:?} of revision {}",
                     row.kind, row.revision
                 );
-                findings.report_events(what, [row.event]);
+                findings.report_events(COMPLETE, what, [row.event]);
             }
         }
         known.insert(key);
@@ -124,7 +126,7 @@ fn check_against_log(view: &View<'_>, log: &Log<'_>, findings: &mut Findings) {
         let lock = row["lock"].as_str().unwrap_or_default();
         if log.is_complete(lock) && !known.contains(&key(position.0, row)) {
             let what = format!("a watcher received {row}, which is not in the log");
-            findings.report_calls(what, [*call]);
+            findings.report_calls(COMPLETE, what, [*call]);
         }
     }
 }

@@ -17,12 +17,12 @@ use clap::{Parser, Subcommand, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::checker::{self, Property, Verdict};
+use crate::checker::{Property, Verdict};
 use crate::client;
 use crate::history::{History, porcupine};
 use crate::nemesis::Fault;
-use crate::report::words;
-use crate::run::worst;
+use crate::report::{self, words};
+use crate::run::{Results, worst};
 
 /// The exit code if the tool itself failed, which says nothing about the cluster.
 const FAILED: u8 = 3;
@@ -54,6 +54,9 @@ enum Command {
     Run(run::Args),
     /// Check a recorded history again
     Check {
+        /// Also write the report to this file (HTML)
+        #[arg(long, value_name = "FILE")]
+        report: Option<PathBuf>,
         /// History file (JSON lines)
         history: PathBuf,
     },
@@ -113,10 +116,15 @@ fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Plant(args) => runtime.block_on(until_interrupted(plant::run(args))),
         Command::Host(args) => runtime.block_on(host::run(args)),
         Command::Isolation(args) => runtime.block_on(until_interrupted(isolation::run(args))),
-        Command::Check { history } => {
-            let properties = checker::check(&History::read(&history)?);
-            say_properties(&properties);
-            Ok(worst(&properties))
+        Command::Check { report, history } => {
+            let history = History::read(&history)?;
+            let results = Results::of(&history);
+            run::say_results(&results);
+            if let Some(path) = report {
+                report::write(&path, &history, &results)?;
+                say(&format!("report: {}", path.display()));
+            }
+            Ok(worst(&results.properties))
         }
         Command::Export { workload, history } => {
             let history = History::read(&history)?;
@@ -203,7 +211,7 @@ fn say_properties(properties: &[Property]) {
             Verdict::Unknown => "unknown",
             Verdict::Unchecked => "-      ",
         };
-        let name = property.name;
+        let name = &property.name;
         let checked = property.checked;
         let found = &property.found;
         say(&format!("{sign} {name} ({checked} checked) {found}"));

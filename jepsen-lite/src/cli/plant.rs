@@ -34,23 +34,23 @@ pub(super) struct Args {
 /// simulation finds others. Each line has the name of the bug, the workloads, the faults and the
 /// duration in seconds of the run that finds it, and the rules of which it must violate one.
 const BUGS: [&str; 17] = [
-    "no-fence-check lock none 10 answers-match-log",
-    "no-owner-check lock none 10 answers-match-log",
-    "wall-clock-fence lock clock 15 log-is-legal",
-    "grant-to-expired queue stutter 60 log-is-legal",
-    "holders-totals-ignored modes kill,partition 40 log-is-legal",
-    "corrupt-suffix-cut lock corrupt 40 damage-is-refused",
-    "ack-before-sync lock disk 25 answers-match-log",
-    "stale-leader-read lock comeback 40 answers-match-log",
-    "replays-not-in-snapshot retry kill 40 answers-match-log,replicas-agree",
-    "kept-anchor lease,lock kill,transfer 60 holds-end-in-time",
-    "no-term-guard lease,lock comeback 70 holds-end-in-time",
-    "keeps-clients queue,watch partition 60 told-in-time",
-    "idle-time-lost quiet transfer 60 holds-end-in-time",
-    "ring-epoch-not-bumped ring none 15 epochs-rise,joins-show",
-    "two-owners-in-a-move ring none 30 one-owner-per-slot",
-    "late-cache-write cache cache-link 40 never-older",
-    "destination-changes cache cache-restart 120 counters-stay",
+    "no-fence-check lock none 10 linearizability",
+    "no-owner-check lock none 10 linearizability",
+    "wall-clock-fence lock clock 15 mutual-exclusion",
+    "grant-to-expired queue stutter 60 mutual-exclusion",
+    "holders-totals-ignored modes kill,partition 40 mutual-exclusion",
+    "corrupt-suffix-cut lock corrupt 40 fail-stop",
+    "ack-before-sync lock disk 25 linearizability",
+    "stale-leader-read lock comeback 40 linearizability",
+    "replays-not-in-snapshot retry kill 40 linearizability,convergence",
+    "kept-anchor lease,lock kill,transfer 60 lease-duration",
+    "no-term-guard lease,lock comeback 70 lease-duration",
+    "keeps-clients queue,watch partition 60 event-delivery",
+    "idle-time-lost quiet transfer 60 lease-duration",
+    "ring-epoch-not-bumped ring none 15 monotonic-epochs,join-visibility",
+    "two-owners-in-a-move ring none 30 single-ownership",
+    "late-cache-write cache cache-link 40 no-stale-reads",
+    "destination-changes cache cache-restart 120 no-lost-counters",
 ];
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
@@ -77,14 +77,15 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         let took = began.elapsed().as_secs();
         let rules: Vec<&str> = rules.split(',').collect();
         let mut broken = results.properties.iter();
-        match broken.find(|it| it.verdict == Verdict::Invalid && rules.contains(&it.name)) {
+        match broken.find(|it| it.verdict == Verdict::Invalid && rules.contains(&it.name.as_str()))
+        {
             Some(rule) => say(&format!(
                 "found {bug} in {took} s: {}: {}",
                 rule.name, rule.found
             )),
             None => {
                 say(&format!("NOT FOUND {bug} in {took} s"));
-                say_results(&results, args.seed);
+                say_results(&results);
                 failed += 1;
             }
         }
@@ -94,7 +95,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     let results = attempt(&args, "none", [workloads, nemeses], 60).await?;
     if worst(&results.properties) == Verdict::Invalid {
         say("FALSE ALARM without a bug:");
-        say_results(&results, args.seed);
+        say_results(&results);
         failed += 1;
     }
     say(&format!("{tested} bugs, {failed} unexpected results"));

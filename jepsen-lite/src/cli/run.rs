@@ -81,7 +81,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     };
     show_progress(format!("testing for {:?}, then checking", plan.time));
     let results = run::run(&plan).await?;
-    say_results(&results, seed);
+    say_results(&results);
     say(&format!(
         "report: {}",
         plan.out.join("report.html").display()
@@ -89,17 +89,20 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     Ok(worst(&results.properties))
 }
 
-pub(super) fn say_results(results: &Results, seed: u64) {
+pub(super) fn say_results(results: &Results) {
     say_faults(&results.faults);
     say_properties(&results.properties);
+    say(&results.summary.sentences().join("\n"));
+
     let verdict = match worst(&results.properties) {
         Verdict::Valid => "no violation found in",
         Verdict::Unchecked | Verdict::Unknown => "INCONCLUSIVE, see `unknown` above:",
         Verdict::Invalid => "VIOLATED, see `BROKEN` above:",
     };
-    let calls = results.calls;
+    let calls = results.summary.calls();
     let faults = results.faults.len();
-    say(&format!(
-        "{verdict} {calls} successful calls under {faults} faults, with seed {seed}"
-    ));
+    say(&format!("{verdict} {calls} calls under {faults} faults"));
+    if let Some(origin) = &results.origin {
+        say(&format!("to run it again: {}", origin.command));
+    }
 }

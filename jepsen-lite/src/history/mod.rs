@@ -20,6 +20,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use anyhow::Context;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -143,6 +144,19 @@ impl History {
     pub fn observed<'a>(&'a self, f: &'a str) -> impl Iterator<Item = &'a Event> + Clone {
         let events = self.events.iter();
         events.filter(move |event| event.process == NEMESIS && event.f == f)
+    }
+
+    /// The values of the [`Self::observed`] events that have this type.
+    pub(crate) fn recorded<T: DeserializeOwned>(&self, f: &str) -> Vec<T> {
+        let values = self.observed(f).filter_map(|event| event.value.as_ref());
+        values
+            .filter_map(|value| T::deserialize(value).ok())
+            .collect()
+    }
+
+    /// The time of the last event.
+    pub(crate) fn end(&self) -> u64 {
+        self.events.last().map_or(0, |event| event.t)
     }
 
     /// Adds events.

@@ -53,6 +53,21 @@ impl Fault {
         });
         Event::observed(self.from, "fault", value)
     }
+
+    /// The inverse of [`Self::event`].
+    pub(crate) fn of(event: &Event) -> Option<Self> {
+        let value = event.value.as_ref()?;
+        let text = |field: &str| value[field].as_str().map(str::to_owned);
+        Some(Self {
+            kind: text("kind")?,
+            what: match text("failed") {
+                Some(why) => Err(why),
+                None => Ok(text("what").unwrap_or_default()),
+            },
+            from: event.t,
+            until: value["until"].as_u64()?.max(event.t),
+        })
+    }
 }
 
 /// A kind of fault. The descriptions are shown by `--help`.

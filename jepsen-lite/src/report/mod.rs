@@ -1,8 +1,13 @@
-//! The report of a run: the verdict, a counterexample, and a timeline. It is a single file without
-//! scripts or external resources.
+//! The report of a run: the verdict, a counterexample, two plots and a timeline. It is a single
+//! file without scripts or external resources.
 
+pub(crate) mod summary;
 pub(crate) mod timeline;
+mod plots;
 pub(crate) mod words;
+
+#[cfg(test)]
+mod tests;
 
 use std::fs;
 use std::path::Path;
@@ -15,36 +20,59 @@ use crate::run::Results;
 
 const STYLE: &str = include_str!("report.css");
 
-/// Writes `report.html` for `run`.
-pub(crate) fn write(out: &Path, history: &History, results: &Results) -> anyhow::Result<()> {
+const ABOUT_PLOTS: &str = "Faults are shaded. A refusal, such as <code>held</code>, is a correct \
+    answer, and counts as ok here. The latency omits event streams, calls that may wait for a \
+    lock, and calls of the external set. It includes the time for which the fault \
+    <code>holder</code> has paused a client.";
+
+const ABOUT_TIMELINE: &str = "Faults, the leader that each node sees, and when clients assumed \
+    that they held each lock. An <b>overlap</b> with an exclusive lease need not be a violation: \
+    one client may have been paused past its TTL. A resource that checks fences is protected \
+    against this.";
+
+/// Writes the report of `run` or `check`.
+pub(crate) fn write(path: &Path, history: &History, results: &Results) -> anyhow::Result<()> {
     let broken = worst(&results.properties).filter(|it| it.verdict == Verdict::Invalid);
     let events = broken.map_or(&[][..], |broken| &broken.counterexample);
-    let steps = broken.filter(|_| !events.is_empty());
-    let steps = steps.map(|broken| counterexample(broken.name, words::sentences(events)));
-    let about = "Faults, the leader that each node sees, and the leases of each lock. Where \
-                 leases are <b>darker</b>, two clients may have assumed at the same time that they \
-                 held the lock, for example because one was paused past its TTL. A resource that \
-                 checks fences is protected against this.";
-    let body = format!(
-        "{}<h2>Timeline</h2><p>{about}</p>{}",
-        steps.unwrap_or_default(),
-        timeline::render(history, &results.faults, events),
-    );
-    let calls = results.calls;
-    let faults = results.faults.len();
-    let note = format!("The run had {calls} successful calls and {faults} faults.");
-    write_page(out, &results.properties, &[note], &body)
+    let shown = timeline::period(history, events);
+    let faults = &results.faults;
+
+    let mut body = String::new();
+    if let Some(origin) = &results.origin {
+        body += &format!(
+            "<p>{}, seed {}. To run it again: <code>{}</code></p>",
+            text(&origin.versions),
+            origin.seed,
+            text(&origin.command)
+        );
+    }
+    if let Some(broken) = broken
+        && !events.is_empty()
+    {
+        body += &counterexample(&broken.name, words::sentences(events));
+    }
+    body += &format!("<h2>Calls</h2><p>{ABOUT_PLOTS}</p>");
+    body += &plots::render(history, faults, &shown)?;
+    body += &format!("<h2>Timeline</h2><p>{ABOUT_TIMELINE}</p>");
+    body += &timeline::render(history, faults, shown);
+
+    write_page(
+        path,
+        &results.properties,
+        &results.summary.sentences(),
+        &body,
+    )
 }
 
-/// Writes `report.html`: the verdict with some notes, the HTML in `body`, and all rules.
+/// Writes a report: the verdict with some notes, the HTML in `body`, and all rules.
 pub(crate) fn write_page(
-    out: &Path,
+    path: &Path,
     properties: &[Property],
     notes: &[String],
     body: &str,
 ) -> anyhow::Result<()> {
     let worst = worst(properties).context("no rules were checked")?;
-    let promise = text(worst.promise);
+    let promise = text(&worst.promise);
     let found = text(&worst.found);
     let (class, _) = label(worst.verdict);
     let headline = match worst.verdict {
@@ -67,26 +95,29 @@ pub(crate) fn write_page(
         notes.concat(),
         rules.concat(),
     );
-    let path = out.join("report.html");
-    fs::write(&path, html).with_context(|| format!("cannot write {}", path.display()))
+    fs::write(path, html).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// The section with the steps that violate a rule.
 pub(crate) fn counterexample(rule: &str, steps: impl IntoIterator<Item = String>) -> String {
     let steps = steps.into_iter().map(|step| format!("<li>{}", text(&step)));
     let steps: String = steps.collect();
-    format!("<h2>Counterexample for {rule}</h2><ol>{steps}</ol>")
+    format!("<h2>Counterexample for {}</h2><ol>{steps}</ol>", text(rule))
 }
 
+/// The first of the properties with the worst verdict.
 fn worst(properties: &[Property]) -> Option<&Property> {
-    properties.iter().max_by_key(|property| property.verdict)
+    properties
+        .iter()
+        .rev()
+        .max_by_key(|property| property.verdict)
 }
 
 fn table_row(property: &Property) -> String {
-    let name = property.name;
+    let name = text(&property.name);
     let checked = property.checked;
     let (class, result) = label(property.verdict);
-    let promise = text(property.promise);
+    let promise = text(&property.promise);
     let found = text(&property.found);
     format!("<tr><td>{name}<td class={class}>{result}<td>{checked}<td>{promise}<br><i>{found}</i>")
 }

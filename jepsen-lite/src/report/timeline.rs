@@ -1,28 +1,31 @@
 //! The timeline of a run as an SVG chart: faults, the leader that each node sees, and leases. After
 //! a violation, it shows only the time around the counterexample.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Write;
 use std::ops::Range;
 
+use plotters::coord::ranged1d::Ranged;
+use plotters::coord::types::RangedCoordf64;
 use serde::Deserialize;
 
+use super::summary::seconds;
 use super::text;
 use crate::checker::lifetimes::{Lifetime, lifetimes};
 use crate::clock::MS;
-use crate::history::{Event, History, LOGGED};
+use crate::history::{Event, History, LOGGED, NEMESIS};
 use crate::nemesis::Fault;
 
 /// The width of the chart, and of the column for the names of its rows.
-const WIDTH: f64 = 1_160.0;
-const LEFT: f64 = 170.0;
+pub(super) const WIDTH: f64 = 1_160.0;
+pub(super) const LEFT: f64 = 170.0;
 const ROW: f64 = 18.0;
-/// A bar is omitted if it ends less than this after the start of the last one of its class.
-/// Otherwise, the report of a long run would be too large for a browser.
-const STEP_MIN: f64 = 1.0;
+pub(super) const TICKS_MAX: usize = 14;
+/// Bars are merged until there are at most this many, which limits the size of the report.
+const BARS_MAX: usize = 5_000;
 
 /// The CSS classes of bars, and what they mean.
-const LEGEND: [(&str, &str); 12] = [
+const LEGEND: [(&str, &str); 14] = [
     ("fault", "fault"),
     ("weak", "fault without an effect"),
     ("l1", "node 1 leads"),
@@ -31,6 +34,8 @@ const LEGEND: [(&str, &str); 12] = [
     ("l4", "node 4 leads"),
     ("l5", "node 5 or a higher one leads"),
     ("lease", "lease"),
+    ("shared", "shared lease, or permits"),
+    ("overlap", "overlap with an exclusive lease"),
     ("lost", "lease that expired"),
     ("enter", "lockring.enter"),
     ("write", "write"),
@@ -49,19 +54,30 @@ pub(crate) struct Bar {
     pub(crate) about: String,
 }
 
-pub(super) fn render(history: &History, faults: &[Fault], counterexample: &[Event]) -> String {
-    let end = history.events().last().map_or(1, |event| event.t);
+pub(super) fn render(history: &History, faults: &[Fault], shown: Range<u64>) -> String {
+    let mut leases = leases(history);
+    leases.extend(overlaps(&leases));
+    draw(faults, &[&leaders(history, history.end()), &leases], shown)
+}
+
+/// The time around a counterexample, or else that of all calls.
+pub(super) fn period(history: &History, counterexample: &[Event]) -> Range<u64> {
     // Ignore events from the service's own log: it was read after the run.
     let observed = counterexample.iter().filter(|event| event.f != LOGGED);
     let times: Vec<u64> = observed.map(|event| event.t).collect();
-    let shown = match (times.iter().min(), times.iter().max()) {
+    match (times.iter().min(), times.iter().max()) {
         (Some(first), Some(last)) => {
             let margin = ((last - first) / 4).max(1_000 * MS);
             first.saturating_sub(margin)..last + margin
         }
-        _ => 0..end,
-    };
-    draw(faults, &[&leaders(history, end), &leases(history)], shown)
+        _ => {
+            let last = history
+                .events()
+                .iter()
+                .rfind(|event| event.process != NEMESIS);
+            0..last.map_or(1_000 * MS, |event| event.t + 1)
+        }
+    }
 }
 
 fn leaders(history: &History, end: u64) -> Vec<Bar> {
@@ -88,22 +104,56 @@ fn leaders(history: &History, end: u64) -> Vec<Bar> {
 fn leases(history: &History) -> Vec<Bar> {
     let calls = history.calls();
     let lifetimes = lifetimes(history);
-    let releases = calls.iter().filter(|call| call.f == "release");
+    // In reverse, so that the first release of each lease counts.
+    let releases = calls.iter().rev().filter(|call| call.f == "release");
     let releases = releases.map(|call| ((call.session(), call.fence), call.start));
     let released: HashMap<_, u64> = releases.collect();
-    let grants = calls.iter().filter(|it| it.f == "acquire" && it.is_ok());
-    let bars = grants.map(|call| {
-        let released = released.get(&(call.session(), call.fence)).copied();
+
+    let mut fences = HashSet::new();
+    let mut bars = Vec::new();
+    for call in calls.iter().filter(|it| it.f == "acquire" && it.is_ok()) {
+        let lease = (call.session(), call.fence);
+        // A repeated request gets the same lease.
+        if !fences.insert(lease) {
+            continue;
+        }
+
         let alive_until = lifetimes.get(call.session()).map(Lifetime::until);
-        Bar {
+        let until = released.get(&lease).copied().or(alive_until);
+        let mode = call.sent.as_ref().and_then(|sent| sent.get("mode"));
+        let is_exclusive = mode.is_none_or(|mode| mode == "exclusive");
+        bars.push(Bar {
             row: call.key().to_owned(),
             from: call.stop,
-            until: released.or(alive_until).unwrap_or(0).max(call.stop),
-            class: "lease".to_owned(),
+            until: until.unwrap_or(0).max(call.stop),
+            class: if is_exclusive { "lease" } else { "shared" }.to_owned(),
             about: format!("fence {} of {}", call.fence.unwrap_or(0), call.session()),
+        });
+    }
+
+    bars.sort_by_key(|bar| bar.from);
+    bars
+}
+
+/// The times in which an exclusive lease overlaps another one.
+fn overlaps(leases: &[Bar]) -> Vec<Bar> {
+    let mut overlaps = Vec::new();
+    let mut held: Vec<&Bar> = Vec::new();
+    for lease in leases {
+        held.retain(|other| other.until > lease.from);
+        for other in held.iter().filter(|other| other.row == lease.row) {
+            if lease.class == "lease" || other.class == "lease" {
+                overlaps.push(Bar {
+                    until: lease.until.min(other.until),
+                    class: "overlap".to_owned(),
+                    about: format!("{} and {}", other.about, lease.about),
+                    ..lease.clone()
+                });
+            }
         }
-    });
-    bars.collect()
+        held.push(lease);
+    }
+    overlaps
 }
 
 fn fault_bar(fault: &Fault) -> Bar {
@@ -121,26 +171,31 @@ fn fault_bar(fault: &Fault) -> Bar {
 }
 
 /// Draws the faults and the groups of bars within a period, and a legend. The rows of each group
-/// are sorted by name. The bars of a row must be in the order of their starts.
-pub(crate) fn draw(
-    faults: &[Fault],
-    groups: &[&[Bar]],
-    Range { start, end }: Range<u64>,
-) -> String {
+/// are sorted by name. The bars of a class in a row must be in the order of their starts.
+pub(crate) fn draw(faults: &[Fault], groups: &[&[Bar]], shown: Range<u64>) -> String {
     let faults: Vec<Bar> = faults.iter().map(fault_bar).collect();
-    let mut rows: BTreeMap<(usize, &str), Vec<&Bar>> = BTreeMap::new();
+    let mut rows: BTreeMap<(usize, &str), Vec<Bar>> = BTreeMap::new();
     for (group, bars) in [&faults[..]].iter().chain(groups).enumerate() {
-        for bar in bars.iter().filter(|it| it.from <= end && it.until >= start) {
-            rows.entry((group, &bar.row)).or_default().push(bar);
+        for bar in *bars {
+            if bar.from <= shown.end && bar.until >= shown.start {
+                rows.entry((group, &bar.row)).or_default().push(bar.clone());
+            }
         }
     }
-    let x = |t: u64| {
-        let part = (t.clamp(start, end) - start) as f64 / (end - start).max(1) as f64;
-        LEFT + part * (WIDTH - LEFT)
-    };
+
+    // Begin with the time of a pixel.
+    let length = shown.end - shown.start;
+    let mut step = length / (WIDTH - LEFT) as u64 + 1;
+    while step < length && rows.values().map(Vec::len).sum::<usize>() > BARS_MAX {
+        for bars in rows.values_mut() {
+            *bars = merged(bars, step);
+        }
+        step *= 2;
+    }
+
     let height = rows.len() as f64 * ROW;
     let mut out = format!(
-        "<svg viewBox=\"0 0 {WIDTH} {0:.0}\" width={WIDTH} height={0:.0} role=img \
+        "<svg class=timeline viewBox=\"0 0 {WIDTH} {0:.0}\" width={WIDTH} height={0:.0} role=img \
          aria-label=Timeline>",
         height + ROW
     );
@@ -148,37 +203,34 @@ pub(crate) fn draw(
     for (nth, ((_, row), bars)) in rows.iter().enumerate() {
         let y = nth as f64 * ROW;
         let _ = write!(out, "<text x=0 y={:.1}>{}</text>", y + 13.0, text(row));
-        let mut last = (0.0, "");
         for bar in bars {
-            let from = x(bar.from);
-            let until = x(bar.until);
-            let class = &*bar.class;
-            if until < last.0 + STEP_MIN && class == last.1 {
-                continue;
-            }
-            last = (from, class);
+            let from = x_of(bar.from, &shown);
+            let until = x_of(bar.until, &shown);
+            let class = &bar.class;
             let about = text(&bar.about);
             let ms = (bar.until - bar.from) / MS;
             let _ = write!(
                 out,
-                "<rect class={class} x={from:.1} y={:.1} width={:.1} height=14>\
+                "<rect class={class} x={from:.1} y={} width={:.1} height=14>\
                  <title>{about}, {ms} ms</title></rect>",
                 y + 2.0,
                 (until - from).max(1.0),
             );
         }
     }
-    for nth in 0..10 {
-        let at = start + (end - start) * nth / 10;
-        let x = x(at);
-        let seconds = at as f64 / 1e9;
+
+    let axis = RangedCoordf64::from(seconds(shown.start)..seconds(shown.end));
+    for at in axis.key_points(TICKS_MAX) {
+        let x = x_of((at * 1e9) as u64, &shown);
         let _ = write!(
             out,
-            "<line x1={x:.1} y1=0 x2={x:.1} y2={height:.1} /><text x={x:.1} y={:.1}>{seconds:.2} s\
-             </text>",
-            height + 13.0
+            "<line x1={x:.1} y1=0 x2={x:.1} y2={height:.1} />\
+             <text x={x:.1} y={:.1} text-anchor=middle>{}</text>",
+            height + 13.0,
+            tick_label(at)
         );
     }
+
     out += "</svg><p class=legend>";
     for (class, meaning) in LEGEND {
         if rows.values().flatten().any(|bar| bar.class == class) {
@@ -192,33 +244,28 @@ pub(crate) fn draw(
     out + "</p>"
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::history::Kind;
-
-    #[test]
-    fn leases_within_a_pixel_are_shown_once() {
-        let call = |answered: u64, fence: u64| {
-            let sent = Event {
-                t: answered - 1,
-                process: fence.cast_signed(),
-                kind: Kind::Invoke,
-                f: "acquire".to_owned(),
-                key: Some("a".to_owned()),
-                session: Some(fence.to_string()),
-                ..Event::default()
-            };
-            let granted = Event {
-                t: answered,
-                kind: Kind::Ok,
-                ..sent.clone()
-            };
-            [sent, granted]
-        };
-        let calls = (1..=1_000).map(|fence| call(2 * fence, fence));
-        let history = History::new(calls.chain([call(10_000_000, 1_001)]).flatten().collect());
-        let chart = render(&history, &[], &[]);
-        assert_eq!(chart.matches("class=lease x=").count(), 2);
+/// Merges the bars of each class that begin within `step` of each other.
+fn merged(bars: &[Bar], step: u64) -> Vec<Bar> {
+    let mut merged: Vec<Bar> = Vec::new();
+    for bar in bars {
+        match merged.iter_mut().rfind(|last| last.class == bar.class) {
+            Some(last) if bar.from < last.from + step => {
+                last.until = last.until.max(bar.until);
+                last.about = "several".to_owned();
+            }
+            _ => merged.push(bar.clone()),
+        }
     }
+    merged
+}
+
+/// Where a time is on the axis, in pixels.
+pub(super) fn x_of(t: u64, &Range { start, end }: &Range<u64>) -> f64 {
+    let part = (t.clamp(start, end) - start) as f64 / (end - start).max(1) as f64;
+    LEFT + part * (WIDTH - LEFT)
+}
+
+pub(super) fn tick_label(seconds: f64) -> String {
+    // The conversion removes rounding errors, as in 0.30000000000000004.
+    format!("{} s", seconds as f32)
 }

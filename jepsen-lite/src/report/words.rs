@@ -59,7 +59,8 @@ fn details(event: &Event) -> String {
     ];
     let shown = fields.into_iter().filter_map(|(name, value)| match value? {
         Value::String(value) => Some(format!("{name} {value}")),
-        value => Some(format!("{name} {value}")),
+        // The result of a stream has all its events.
+        value => Some(format!("{name} {:.2000}", value.to_string())),
     });
     shown.collect::<Vec<_>>().join(", ")
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::Plan;
 use crate::api::Api;
 use crate::checker::answers::wanted;
-use crate::checker::{Findings, Property};
+use crate::checker::{Findings, Property, Violation};
 use crate::clock::MS;
 use crate::history::{Event, History};
 use crate::nemesis::{Fault, Nemesis, Target};
@@ -39,20 +39,24 @@ fn property(
     checked: usize,
     violations: impl IntoIterator<Item = String>,
 ) -> Property {
-    let violations = violations.into_iter().map(|what| (what, Vec::new()));
+    let violations = violations.into_iter().map(|what| Violation {
+        promise,
+        what,
+        events: Vec::new(),
+    });
     let findings = Findings {
         checked: checked as u64,
         violations: violations.collect(),
         unsure: None,
     };
-    Property::of(name, promise, findings)
+    Property::of(name, &[promise], findings)
 }
 
 /// Whether the cluster has recovered after the faults.
 pub(super) fn recovery(recovered: &anyhow::Result<()>) -> Property {
     let promise = "after faults, every node becomes ready and accepts writes again";
     let error = recovered.as_ref().err().map(|error| format!("{error:#}"));
-    property("it-lives-again", promise, 1, error)
+    property("recovery", promise, 1, error)
 }
 
 /// Whether damaged nodes, and those that cannot write, have stopped serving.
@@ -62,7 +66,7 @@ pub(super) fn damage(target: &Target) -> Property {
     let damaged = target.damaged.lock().clone();
     let serving = damaged.iter().filter(|(_, serves)| *serves);
     let serving = serving.map(|(damage, _)| format!("{damage}, but it went on serving"));
-    property("damage-is-refused", promise, damaged.len(), serving)
+    property("fail-stop", promise, damaged.len(), serving)
 }
 
 fn apis(target: &Target) -> Vec<Api> {
@@ -188,7 +192,7 @@ pub(super) async fn equal_states(target: &Target) -> Property {
     }
     let promise = "after all faults every node has the same digest at the same revision";
     let wrong = Some(wrong).filter(|wrong| !wrong.is_empty());
-    property("replicas-agree", promise, 1, wrong)
+    property("convergence", promise, 1, wrong)
 }
 
 /// The digest of a node's applied state, and its revision.
@@ -219,7 +223,7 @@ pub(super) fn quiet_logs(dir: &Path, nemeses: &[Nemesis]) -> anyhow::Result<Prop
     }
     let promise = "no node panics, and none logs errors in a run without the faults `corrupt`, \
                    `disk` and `fd`";
-    Ok(property("logs-are-quiet", promise, lines, wrong))
+    Ok(property("no-panics-or-errors", promise, lines, wrong))
 }
 
 /// Checks the number of threads and file descriptors of each node. A node with a leak would soon
@@ -240,7 +244,7 @@ pub(super) fn leaks(target: &Target) -> anyhow::Result<Property> {
     }
     let promise = "after all faults a node has at most 64 threads and 512 file descriptors";
     let nodes = cluster.ids().count();
-    Ok(property("nothing-leaks", promise, nodes, wrong))
+    Ok(property("resource-limits", promise, nodes, wrong))
 }
 
 /// Checks whether the run was strong enough. A run in which nothing happens finds no violations. So
@@ -287,7 +291,7 @@ pub(super) fn strength(plan: &Plan, history: &History, faults: &[Fault]) -> Prop
     };
     let promise = "every workload made progress, and calls succeeded during every kind of fault \
                    that was requested";
-    Property::of("strong-enough", promise, findings)
+    Property::of("fault-coverage", &[promise], findings)
 }
 
 #[cfg(test)]

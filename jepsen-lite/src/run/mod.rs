@@ -9,16 +9,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use crate::Cluster;
 use crate::checker::{self, Property, Verdict};
 use crate::clock;
-use crate::history::History;
+use crate::history::{Event, History};
 use crate::nemesis::{Fault, Nemesis, Target, clock_environment, inject, sections};
 use crate::node::log_files;
 use crate::options::{Options, Surroundings, Wiring};
-use crate::report;
+use crate::report::{self, summary::Summary};
 use crate::workload::Workload;
+use crate::{Cluster, isolated_command};
 use observer::Observer;
 use processes::Processes;
 
@@ -26,6 +28,9 @@ use processes::Processes;
 const PAUSE_MS: u64 = 2_000;
 /// The same for the workload `quiet`: the faults follow after a while without any entry in the log.
 const QUIET_MS: u64 = 5_000;
+
+/// The function name of the event with the [`Origin`].
+const RUN: &str = "run";
 
 /// The settings of a run.
 #[derive(Clone, Debug)]
@@ -59,11 +64,90 @@ pub(crate) struct Results {
     pub(crate) properties: Vec<Property>,
     /// All faults.
     pub(crate) faults: Vec<Fault>,
-    /// The number of acknowledged calls.
-    pub(crate) calls: usize,
+    /// What the faults did to the calls.
+    pub(crate) summary: Summary,
+    /// `None` if the history does not come from `run`.
+    pub(crate) origin: Option<Origin>,
+}
+
+/// What somebody else needs to repeat a run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    /// Of this tool, and of the server.
+    pub(crate) versions: String,
+    pub(crate) seed: u64,
+    pub(crate) command: String,
+}
+
+impl Results {
+    pub(crate) fn of(history: &History) -> Self {
+        let faults: Vec<_> = history.observed("fault").filter_map(Fault::of).collect();
+        Self {
+            properties: checker::check(history),
+            summary: Summary::of(history, &faults),
+            faults,
+            origin: history.recorded(RUN).pop(),
+        }
+    }
+}
+
+/// The value of `--workload` or `--nemesis`.
+fn list(names: &[impl ToString]) -> String {
+    if names.is_empty() {
+        return "none".to_owned();
+    }
+    let names: Vec<_> = names.iter().map(ToString::to_string).collect();
+    names.join(",")
 }
 
 impl Plan {
+    fn origin(&self) -> Origin {
+        let server = isolated_command(&self.binary).arg("--version").output();
+        let server = server.map(|output| output.stdout).unwrap_or_default();
+        let server = String::from_utf8_lossy(&server);
+        Origin {
+            versions: format!(
+                "jepsen-lite {}, {}",
+                env!("CARGO_PKG_VERSION"),
+                server.trim()
+            ),
+            seed: self.seed,
+            command: self.command(),
+        }
+    }
+
+    /// The command for this plan. It also has the defaults, which another version may change.
+    fn command(&self) -> String {
+        let mut words = vec![
+            "jepsen-lite run".to_owned(),
+            format!("--workload {}", list(&self.workloads)),
+            format!("--nemesis {}", list(&self.nemeses)),
+            format!("--nodes {}", self.nodes),
+            format!("--time {:?}", self.time),
+            format!("--ttl {:?}", self.ttl),
+            format!("--seed {}", self.seed),
+        ];
+
+        let Surroundings {
+            round_trip,
+            sync,
+            workers,
+        } = self.surroundings;
+        for (option, delay) in [("--round-trip", round_trip), ("--sync", sync)] {
+            if !delay.is_zero() {
+                words.push(format!("{option} {delay:?}"));
+            }
+        }
+        if let Some(workers) = workers {
+            words.push(format!("--workers {workers}"));
+        }
+        // Only a special build has the bugs.
+        if let Some(plant) = &self.plant {
+            words.push(format!("--plant {plant} --binary {:?}", self.binary));
+        }
+        words.join(" ")
+    }
+
     fn options(&self) -> Options {
         let mut environment = Vec::new();
         if self.nemeses.contains(&Nemesis::Clock) {
@@ -129,8 +213,10 @@ async fn inject_and_check(
     events.extend(observer.end());
     events.extend(target.faults.lock().iter().map(Fault::event));
     events.append(&mut target.observations.lock());
+    events.push(Event::observed(0, RUN, json!(plan.origin())));
     let mut history = History::new(events);
-    let mut properties = vec![after::recovery(&recovered), after::damage(target)];
+
+    let mut properties = vec![after::damage(target)];
     // If the cluster did not recover, there is nothing to compare.
     if recovered.is_ok() {
         properties.push(after::equal_states(target).await);
@@ -138,18 +224,18 @@ async fn inject_and_check(
         let rows = after::service_histories(target, &history).await;
         history = history.with(rows);
     }
+    properties.push(after::recovery(&recovered));
     let logs = target.cluster().dir().to_owned();
     properties.push(after::quiet_logs(&logs, &plan.nemeses)?);
-    history.write(&plan.out.join("history.jsonl"))?;
     let faults = target.faults.lock().clone();
     properties.push(after::strength(plan, &history, &faults));
-    properties.extend(checker::check(&history));
-    let results = Results {
-        properties,
-        faults,
-        calls: history.calls().iter().filter(|call| call.is_ok()).count(),
-    };
-    report::write(&plan.out, &history, &results)?;
+
+    let end = history.end();
+    let history = history.with(properties.iter().map(|it| it.event(end)).collect());
+    history.write(&plan.out.join("history.jsonl"))?;
+
+    let results = Results::of(&history);
+    report::write(&plan.out.join("report.html"), &history, &results)?;
     Ok(results)
 }
 

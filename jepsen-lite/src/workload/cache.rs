@@ -103,17 +103,20 @@ async fn read(client: &mut Client) {
     }
 }
 
+const NOT_STALE: &str = "a cache may lose values, but never returns one that is older than a \
+    value that was acknowledged or read before, also after slots have moved";
+const COUNTERS_STAY: &str = "no counter begins again because cache nodes are restarted; in a \
+    full cache, at most a tenth of those that are in use";
+
 pub(super) const RULES: [Rule; 2] = [
     Rule {
-        name: "never-older",
-        promise: "a cache may lose values, but never returns one that is older than a value that \
-                  was acknowledged or read before, also after slots have moved",
+        name: "no-stale-reads",
+        promises: &[NOT_STALE],
         check: check_values,
     },
     Rule {
-        name: "counters-stay",
-        promise: "no counter begins again because cache nodes are restarted; in a full cache, at \
-                  most a tenth of those that are in use",
+        name: "no-lost-counters",
+        promises: &[COUNTERS_STAY],
         check: check_counters,
     },
 ];
@@ -125,7 +128,11 @@ fn check_counters(history: &History, findings: &mut Findings) {
         let lost = value["lost"].as_u64().unwrap_or_default();
         findings.checked += 1;
         if lost > if value["full"] == true { all / 10 } else { 0 } {
-            findings.report_events(format!("{lost} of {all} counters began again"), [event]);
+            findings.report_events(
+                COUNTERS_STAY,
+                format!("{lost} of {all} counters began again"),
+                [event],
+            );
         }
     }
 }
@@ -156,7 +163,7 @@ fn check_values(history: &History, findings: &mut Findings) {
             findings.checked += 1;
             if let Some(newest) = newest.filter(|newest| number(call) < number(newest)) {
                 let what = format!("{key}: an old value was returned after a newer one");
-                findings.report_calls(what, [newest, call]);
+                findings.report_calls(NOT_STALE, what, [newest, call]);
             }
         }
     }

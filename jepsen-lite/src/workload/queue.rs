@@ -83,10 +83,12 @@ async fn expire_together(client: &mut Client, holder: &Open) {
     client.holders(&key).await;
 }
 
+const PROMISE: &str =
+    "waiters get the lock in the order in which they joined the queue, also after failovers";
+
 pub(super) const RULE: Rule = Rule {
-    name: "first-come-first-served",
-    promise: "waiters get the lock in the order in which they joined the queue, also after \
-              failovers",
+    name: "fifo-fairness",
+    promises: &[PROMISE],
     check,
 };
 
@@ -128,7 +130,7 @@ fn check(history: &History, findings: &mut Findings) {
                         "{key}: session {first_session} was seen to wait, and {second_session}, \
                          whose request was later, was granted before it"
                     );
-                    findings.report_calls(what, [*first, *read, *second]);
+                    findings.report_calls(PROMISE, what, [*first, *read, *second]);
                 }
             }
         }

@@ -177,16 +177,20 @@ async fn read_and_write(
     resource::call(resource, &request).await
 }
 
+const NONE_IS_LOST: &str =
+    "a set that checks fences loses no acknowledged element, and contains no refused one";
+const SOME_ARE_LOST: &str = "a set that does not check fences loses acknowledged elements when \
+    holders are paused past their TTL; if none is lost, the run was too weak to test fences";
+
 pub(super) const FENCED: Rule = Rule {
-    name: "no-update-is-lost",
-    promise: "a set that checks fences loses no acknowledged element, and contains no refused one",
+    name: "no-lost-updates",
+    promises: &[NONE_IS_LOST],
     check: check_fenced,
 };
 
 pub(super) const UNFENCED: Rule = Rule {
-    name: "updates-are-lost-without-fences",
-    promise: "a set that does not check fences loses acknowledged elements when holders are paused \
-              past their TTL; if none is lost, the run was too weak to test fences",
+    name: "lost-updates-without-fencing",
+    promises: &[SOME_ARE_LOST],
     check: check_unfenced,
 };
 
@@ -219,7 +223,7 @@ fn check_fenced(history: &History, findings: &mut Findings) {
             (CallEnd::Fail, true) => "the set contains an element whose write was refused",
             _ => continue,
         };
-        findings.report_calls(format!("{}: {what}", call.key()), [call]);
+        findings.report_calls(NONE_IS_LOST, format!("{}: {what}", call.key()), [call]);
     }
 }
 

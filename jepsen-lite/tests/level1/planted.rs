@@ -17,5 +17,5 @@ fn releases_without_a_fence_check_are_found() {
     };
     // Only one of eight holders tries a wrong fence, so a short run may have none.
     let output = run_until(run, |_| false);
-    exits_with(&output, 1, "BROKEN  answers-match-log");
+    exits_with(&output, 1, "BROKEN  linearizability");
 }

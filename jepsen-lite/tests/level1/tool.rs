@@ -38,19 +38,24 @@ fn a_short_run_finds_no_violation_and_shows_why_fences_exist() {
     let report = fs::read_to_string(dir.path().join("report.html")).unwrap();
     for part in [
         "<h1>No violation found</h1>",
+        "--nemesis holder,kill,partition",
+        "calls a second",
         "class=lease x=",
         "</svg>lease</span>",
-        "<td>log-is-legal<td class=valid>ok",
+        "<td>mutual-exclusion<td class=valid>ok",
     ] {
         assert!(report.contains(part), "{part}");
     }
-    let is_external = report.contains("src=") || report.contains("http://");
+    let is_external = report.contains("src=") || report.contains("href=");
     assert!(!is_external, "the report has external resources");
 
     // Check the history again from its file.
     let history = dir.path().join("history.jsonl");
-    let checked = tool().arg("check").arg(&history).output().unwrap();
-    exits_with(&checked, 0, "answers-match-log");
+    let again = dir.path().join("again.html");
+    let mut check = tool();
+    check.arg("check").arg(&history).arg("--report").arg(&again);
+    exits_with(&check.output().unwrap(), 0, "linearizability");
+    assert!(fs::read_to_string(again).unwrap() == report);
 }
 
 /// The other workloads, with lock holders and cache nodes that are paused past their TTL.
@@ -59,7 +64,7 @@ fn shared_locks_streams_rings_and_caches_have_no_violations() {
     let dir = tempfile::tempdir().unwrap();
     let args = "--workload modes,watch,ring,cache,queue,retry,lease,redis --nemesis holder,kill";
     let has_checked_all = |output: &Output| {
-        let mut rules = ["one-owner-per-slot", "never-older", "told-in-time"].iter();
+        let mut rules = ["single-ownership", "no-stale-reads", "event-delivery"].iter();
         let has_checked = |rule| printed(output).contains(&format!("ok      {rule}"));
         output.status.success() && rules.all(has_checked)
     };
@@ -75,7 +80,7 @@ fn check_exits_with_1_for_violations_2_for_empty_and_3_for_invalid_histories() {
     let path = dir.path().join("history.jsonl");
     History::default().write(&path).unwrap();
     let empty = tool().arg("check").arg(&path).output().unwrap();
-    exits_with(&empty, 2, "log-is-legal");
+    exits_with(&empty, 2, "mutual-exclusion");
     let grant = |lock: &str, revision: u64| {
         let value = json!({"event": "granted", "revision": revision, "fence": 7});
         Event::logged(revision, lock, value)
@@ -84,7 +89,8 @@ fn check_exits_with_1_for_violations_2_for_empty_and_3_for_invalid_histories() {
     let events = vec![grant("a", 1), grant("b", 2)];
     History::new(events).write(&path).unwrap();
     let broken = tool().arg("check").arg(&path).output().unwrap();
-    exits_with(&broken, 1, "BROKEN  log-is-legal");
+    exits_with(&broken, 1, "BROKEN  mutual-exclusion");
+    exits_with(&broken, 1, "Expected: fences and revisions increase.");
     fs::write(&path, "{\"t\": 1, \"type\": \"okay\"}\n").unwrap();
     let unreadable = tool().arg("check").arg(&path).output().unwrap();
     exits_with(&unreadable, 3, "history.jsonl:1 is not a valid event");

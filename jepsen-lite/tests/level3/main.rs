@@ -7,4 +7,5 @@ mod support;
 
 mod mistakes;
 mod planted;
+mod porcupine;
 mod tutorial;

@@ -13,5 +13,5 @@ fn late_writes_in_the_cache_are_found() {
         run.arg(lockring()).arg("--out").arg(dir.path());
         run
     };
-    exits_with(&run_until(run, |_| false), 1, "BROKEN  never-older");
+    exits_with(&run_until(run, |_| false), 1, "BROKEN  no-stale-reads");
 }

@@ -132,8 +132,9 @@ impl HistoryBuilder {
     pub(crate) fn violates(&self, rule: &Rule, what: &str) {
         let findings = self.check(rule);
         let first = findings.violations.first();
-        let (found, events) = first.unwrap_or_else(|| panic!("{} found nothing", rule.name));
-        assert!(found.contains(what), "{found}");
-        assert!(!events.is_empty(), "missing counterexample");
+        let first = first.unwrap_or_else(|| panic!("{} found nothing", rule.name));
+        assert!(first.what.contains(what), "{}", first.what);
+        assert!(rule.promises.contains(&first.promise), "{}", first.promise);
+        assert!(!first.events.is_empty(), "missing counterexample");
     }
 }

@@ -104,7 +104,7 @@ impl Findings {
         };
         let promise = "holders have lost their locks while others were writing";
         if !self.has_violation() {
-            properties.push(Property::of("strong-enough", promise, findings));
+            properties.push(Property::of("fault-coverage", &[promise], findings));
         }
         say_properties(&properties);
         say(&notes.join("\n"));
@@ -114,8 +114,9 @@ impl Findings {
             (_, Some(why)) => format!("INCONCLUSIVE: {why}"),
             (_, None) => "no violation found: see `ok` above for what was checked".to_owned(),
         });
-        report::write_page(out, &properties, &notes, &self.timelines(faults, end))?;
-        say(&format!("report: {}", out.join("report.html").display()));
+        let path = out.join("report.html");
+        report::write_page(&path, &properties, &notes, &self.timelines(faults, end))?;
+        say(&format!("report: {}", path.display()));
         Ok(verdict)
     }
 
@@ -145,8 +146,8 @@ impl Findings {
             None => (Verdict::Valid, String::new()),
         };
         Property {
-            name,
-            promise,
+            name: name.to_owned(),
+            promise: promise.to_owned(),
             verdict,
             checked,
             found,

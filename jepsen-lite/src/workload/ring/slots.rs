@@ -8,10 +8,12 @@ use crate::checker::lifetimes::{Lifetime, lifetimes};
 use crate::checker::{Findings, Rule};
 use crate::history::{Call, Event, History};
 
+const PROMISE: &str = "no two members serve a slot at the same time, if they follow the table \
+    and stop when their sessions may have expired";
+
 pub(super) const RULE: Rule = Rule {
-    name: "one-owner-per-slot",
-    promise: "no two members serve a slot at the same time, if they follow the table and stop when \
-              their sessions may have expired",
+    name: "single-ownership",
+    promises: &[PROMISE],
     check,
 };
 
@@ -40,7 +42,7 @@ fn check(history: &History, findings: &mut Findings) {
                     "slot {slot} was served by {} and by {} at the same time",
                     before.member, next.member
                 );
-                findings.report_events(what, before.events.iter().chain(next.events));
+                findings.report_events(PROMISE, what, before.events.iter().chain(next.events));
             }
         }
         open.push(next);

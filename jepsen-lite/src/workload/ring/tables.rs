@@ -7,17 +7,20 @@ use crate::checker::lifetimes::{Lifetime, lifetimes};
 use crate::checker::{Findings, Rule};
 use crate::history::{Call, Event, History, Log};
 
+const EPOCHS_RISE: &str =
+    "a ring's epoch increases with revisions, and all clients see the same table for an epoch";
+const JOINS_SHOW: &str = "after a join is acknowledged, every read lists the member with its \
+    session, until it leaves or its session may have expired";
+
 pub(super) const EPOCHS: Rule = Rule {
-    name: "epochs-rise",
-    promise: "a ring's epoch increases with revisions, and all clients see the same table for an \
-              epoch",
+    name: "monotonic-epochs",
+    promises: &[EPOCHS_RISE],
     check: check_epochs,
 };
 
 pub(super) const JOINS: Rule = Rule {
-    name: "joins-show",
-    promise: "after a join is acknowledged, every read lists the member with its session, until \
-              it leaves or its session may have expired",
+    name: "join-visibility",
+    promises: &[JOINS_SHOW],
     check: check_joins,
 };
 
@@ -43,7 +46,7 @@ fn check_epochs(history: &History, findings: &mut Findings) {
                 after.unwrap_or(0),
                 pair[1].revision.unwrap_or(0)
             );
-            findings.report_calls(what, [pair[0], pair[1]]);
+            findings.report_calls(EPOCHS_RISE, what, [pair[0], pair[1]]);
         }
     }
     check_epochs_of_log(&history.log(), findings);
@@ -55,7 +58,7 @@ fn check_epochs(history: &History, findings: &mut Findings) {
         let first = known.entry(epoch).or_insert(read);
         if table(first) != table(read) {
             let what = format!("epoch {} has two different tables", epoch.unwrap_or(0));
-            findings.report_calls(what, [*first, read]);
+            findings.report_calls(EPOCHS_RISE, what, [*first, read]);
         }
     }
 }
@@ -71,7 +74,7 @@ fn check_epochs_of_log(log: &Log<'_>, findings: &mut Findings) {
                 "epoch {before} is followed by epoch {epoch} at revision {}",
                 row.revision
             );
-            findings.report_events(what, [changed, row.event]);
+            findings.report_events(EPOCHS_RISE, what, [changed, row.event]);
         }
     }
 }
@@ -108,7 +111,7 @@ fn check_joins(history: &History, findings: &mut Findings) {
                     "{} joined, but a read shows no such join",
                     name.unwrap_or_default()
                 );
-                findings.report_calls(what, [join, *read]);
+                findings.report_calls(JOINS_SHOW, what, [join, *read]);
                 break;
             }
         }

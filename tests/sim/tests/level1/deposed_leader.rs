@@ -108,7 +108,7 @@ fn late_replies_do_not_let_a_deposed_leader_return_old_data() {
             let (violations, _) = run(1, 900);
             let found = violations
                 .iter()
-                .any(|it| it.starts_with("answers-match-log"));
+                .any(|it| it.starts_with("linearizability"));
             assert!(found, "{violations:?}");
         }
     });

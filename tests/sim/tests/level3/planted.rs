@@ -37,40 +37,44 @@ fn finds(plant: &str, first: u32, rules: &[&str]) {
 
 #[test]
 fn finds_a_release_that_ignores_the_fence() {
-    finds("no-fence-check", 0, &["answers-match-log"]);
+    finds("no-fence-check", 0, &["linearizability"]);
 }
 
 #[test]
 fn finds_a_release_that_ignores_the_owner() {
-    let rules = ["answers-match-log", "log-is-legal"];
+    let rules = ["linearizability", "mutual-exclusion"];
     finds("no-owner-check", 0, &rules);
 }
 
 #[test]
 fn finds_fences_from_the_wall_clock() {
-    let rules = ["log-is-legal", "the audit passes"];
+    let rules = ["mutual-exclusion", "the audit passes"];
     finds("wall-clock-fence", 0, &rules);
 }
 
 #[test]
 fn finds_snapshots_without_the_replay_table() {
-    let rules = ["answers-match-log", "replicas agree"];
+    let rules = ["linearizability", "replicas agree"];
     finds("replays-not-in-snapshot", 7, &rules);
 }
 
 #[test]
 fn finds_a_clock_anchor_kept_from_an_earlier_term() {
-    let rules = ["holds-end-in-time", "log-is-legal", "nothing ends too late"];
+    let rules = [
+        "lease-duration",
+        "mutual-exclusion",
+        "nothing ends too late",
+    ];
     finds("kept-anchor", 7, &rules);
 }
 
 #[test]
 fn finds_an_acknowledgement_before_the_sync() {
     let rules = [
-        "log-is-legal",
+        "mutual-exclusion",
         "replicas agree",
         "no panic",
-        "answers-match-log",
+        "linearizability",
         // The leader rejects a node that has lost entries that it had confirmed.
         "a healthy majority serves",
     ];
@@ -84,40 +88,40 @@ fn finds_corruption_treated_as_a_torn_write() {
 
 #[test]
 fn finds_a_grant_to_an_expired_waiter() {
-    let rules = ["log-is-legal", "answers-match-log"];
+    let rules = ["mutual-exclusion", "linearizability"];
     finds("grant-to-expired", 16, &rules);
 }
 
 #[test]
 fn finds_a_node_that_keeps_its_clients_without_a_majority() {
-    finds("keeps-clients", 37, &["told-in-time"]);
+    finds("keeps-clients", 37, &["event-delivery"]);
 }
 
 #[test]
 fn finds_reads_served_by_a_deposed_leader() {
-    finds("stale-leader-read", 11, &["answers-match-log"]);
+    finds("stale-leader-read", 11, &["linearizability"]);
 }
 
 #[test]
 fn finds_a_changed_ring_table_with_the_same_epoch() {
-    let rules = ["epochs-rise"];
+    let rules = ["monotonic-epochs"];
     finds("ring-epoch-not-bumped", 2, &rules);
 }
 
 #[test]
 fn finds_two_owners_of_a_moving_slot() {
-    let rules = ["one-owner-per-slot", "the audit passes"];
+    let rules = ["single-ownership", "the audit passes"];
     finds("two-owners-in-a-move", 2, &rules);
 }
 
 #[test]
 fn finds_a_revoked_lease_that_ends_before_its_holder_stops() {
-    finds("revoked-too-early", 2, &["holds-end-in-time"]);
+    finds("revoked-too-early", 2, &["lease-duration"]);
 }
 
 #[test]
 fn finds_renewals_that_extend_a_revoked_lease() {
-    finds("renewals-move-revocations", 1, &["log-is-legal"]);
+    finds("renewals-move-revocations", 1, &["mutual-exclusion"]);
 }
 
 #[test]
@@ -127,7 +131,7 @@ fn finds_quotas_that_are_not_checked() {
 
 #[test]
 fn finds_renewals_that_do_not_list_revoked_leases() {
-    finds("hidden-revocations", 0, &["holds-end-in-time"]);
+    finds("hidden-revocations", 0, &["lease-duration"]);
 }
 
 #[test]

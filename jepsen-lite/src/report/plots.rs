@@ -1,0 +1,226 @@
+//! The latency and the rate of calls as SVG plots, on the time axis of the timeline.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use plotters::coord::Shift;
+use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
+use plotters::coord::types::RangedCoordf64;
+use plotters::prelude::*;
+
+use super::summary::{Outcome, seconds};
+use super::timeline::{LEFT, TICKS_MAX, WIDTH, tick_label, x_of};
+use crate::clock::MS;
+use crate::history::{Call, History};
+use crate::nemesis::Fault;
+
+const HEIGHT: u32 = 250;
+/// The space above a plot, for the names of faults.
+const TOP: u32 = 18;
+const FONT: (&str, u32) = ("sans-serif", 14);
+const GRID: RGBColor = RGBColor(0xd8, 0xdd, 0xe5);
+const FAULT: RGBColor = RGBColor(0xb5, 0x65, 0x1d);
+
+/// The markers for each outcome in the plot of the latency. This limits the size of the report.
+const MARKERS_MAX: usize = 2_000;
+/// The points for each outcome in the plot of the rate.
+const BUCKETS_MAX: u64 = 200;
+
+const OUTCOMES: [(Outcome, &str); 3] = [
+    (Outcome::Ok, "ok"),
+    (Outcome::Failed, "failed"),
+    (Outcome::Unknown, "unknown"),
+];
+
+type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+type Chart<'a, 'b, Y> = ChartContext<'a, SVGBackend<'b>, Cartesian2d<RangedCoordf64, Y>>;
+type Pixel = (i32, i32);
+
+pub(super) fn render(
+    history: &History,
+    faults: &[Fault],
+    shown: &Range<u64>,
+) -> anyhow::Result<String> {
+    let calls = history.calls();
+    let mut html = String::new();
+    for draw in [latency, rate] {
+        let mut svg = String::new();
+        {
+            let area =
+                SVGBackend::with_string(&mut svg, (WIDTH as u32, HEIGHT)).into_drawing_area();
+            shade(&area, faults, shown)?;
+            draw(&area, calls, shown)?;
+            legend(&area)?;
+            area.present()?;
+        }
+        html += &svg;
+    }
+    Ok(html)
+}
+
+/// How long the cluster took for a call. `None` if the history does not show that.
+pub(super) fn latency_ms(call: &Call) -> Option<f64> {
+    // The client crate chooses the session, and always waits.
+    let is_of_client_crate = call.events[0].session.as_deref() == Some("");
+    let may_wait = call.wait_ms() > 0 || is_of_client_crate;
+    if may_wait || ["watch", "add", "final"].contains(&&*call.f) || call.answered == u64::MAX {
+        return None;
+    }
+    Some((call.answered - call.start) as f64 / MS as f64)
+}
+
+/// Plots each call at the time at which it began.
+fn latency(area: &Area<'_>, calls: &[Call], shown: &Range<u64>) -> anyhow::Result<()> {
+    const LOWEST_MS: f64 = 0.1;
+    let calls = calls.iter().filter(|call| shown.contains(&call.start));
+    let longest_ms = calls.clone().filter_map(latency_ms).fold(100.0, f64::max);
+    let highest_ms = 10_f64.powf(longest_ms.log10().ceil());
+    let chart = axes(
+        area,
+        shown,
+        (LOWEST_MS..highest_ms).log_scale(),
+        "latency, ms",
+    )?;
+
+    for (outcome, _) in OUTCOMES {
+        let calls = calls.clone().filter(|call| Outcome::of(call) == outcome);
+        let pixels = calls.filter_map(|call| {
+            let point = (seconds(call.start), latency_ms(call)?.max(LOWEST_MS));
+            Some(chart.backend_coord(&point))
+        });
+        for pixel in thin_out(pixels.collect()) {
+            mark(area, outcome, pixel)?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps one pixel in each cell of a grid that is coarse enough. Unlike a sample, this keeps the
+/// outliers.
+fn thin_out(mut pixels: Vec<Pixel>) -> Vec<Pixel> {
+    let mut cell = 1;
+    while pixels.len() > MARKERS_MAX {
+        let cells = pixels.iter().map(|&(x, y)| ((x / cell, y / cell), (x, y)));
+        pixels = BTreeMap::from_iter(cells).into_values().collect();
+        cell += 1;
+    }
+    pixels
+}
+
+/// Plots how many calls have ended in each second.
+fn rate(area: &Area<'_>, calls: &[Call], shown: &Range<u64>) -> anyhow::Result<()> {
+    let length = shown.end - shown.start;
+    let buckets = (length / (100 * MS)).clamp(1, BUCKETS_MAX);
+    let width = length.div_ceil(buckets);
+
+    let series = OUTCOMES.map(|(outcome, _)| {
+        let mut rates = vec![0.0; buckets as usize];
+        for call in calls {
+            if Outcome::of(call) == outcome && shown.contains(&call.answered) {
+                rates[((call.answered - shown.start) / width) as usize] += 1.0 / seconds(width);
+            }
+        }
+        (outcome, rates)
+    });
+    let all_rates = series.iter().flat_map(|(_, rates)| rates);
+    let highest = all_rates.copied().fold(10.0, f64::max);
+    let mut chart = axes(area, shown, 0.0..highest * 1.05, "calls a second")?;
+
+    for (outcome, rates) in series {
+        let middles = (0..buckets).map(|nth| seconds(shown.start + nth * width + width / 2));
+        let points: Vec<_> = middles.zip(rates).collect();
+        chart.draw_series([PathElement::new(points.clone(), colour(outcome))])?;
+        for point in points.iter().filter(|(_, rate)| *rate > 0.0) {
+            mark(area, outcome, chart.backend_coord(point))?;
+        }
+    }
+    Ok(())
+}
+
+fn axes<'a, 'b, Y>(
+    area: &'a Area<'b>,
+    shown: &Range<u64>,
+    values: Y,
+    title: &str,
+) -> anyhow::Result<Chart<'a, 'b, Y::CoordDescType>>
+where
+    Y: AsRangedCoord<Value = f64, CoordDescType: ValueFormatter<f64>>,
+{
+    let mut chart = ChartBuilder::on(area)
+        .margin_top(TOP)
+        .y_label_area_size(LEFT as u32)
+        .x_label_area_size(TOP)
+        .build_cartesian_2d(seconds(shown.start)..seconds(shown.end), values)?;
+    chart
+        .configure_mesh()
+        .max_light_lines(0)
+        .bold_line_style(GRID)
+        .axis_style(GRID)
+        .label_style(FONT)
+        .x_labels(TICKS_MAX)
+        .x_label_formatter(&|at| tick_label(*at))
+        .y_labels(8)
+        .y_label_formatter(&|value| (*value as f32).to_string())
+        .draw()?;
+    area.draw(&Text::new(
+        title,
+        (0, TOP as i32),
+        ("sans-serif", 17, FontStyle::Bold),
+    ))?;
+    Ok(chart)
+}
+
+/// Shades the time of each fault, and names those for which there is room. The faults are in the
+/// order of their starts.
+fn shade(area: &Area<'_>, faults: &[Fault], shown: &Range<u64>) -> anyhow::Result<()> {
+    const LETTER_WIDTH: i32 = 7;
+    let mut shaded_until = 0;
+    let mut named_until = 0;
+    for fault in faults {
+        if fault.what.is_err() || fault.until < shown.start || fault.from > shown.end {
+            continue;
+        }
+        let from = x_of(fault.from, shown) as i32;
+        let until = x_of(fault.until, shown) as i32 + 1;
+
+        let has_room = from >= named_until && until - from >= LETTER_WIDTH;
+        if has_room {
+            area.draw(&Text::new(&*fault.kind, (from, 4), FONT))?;
+            named_until = from + LETTER_WIDTH * fault.kind.len() as i32;
+        }
+        if has_room || until > shaded_until {
+            let corners = [(from, TOP as i32), (until, (HEIGHT - TOP) as i32)];
+            area.draw(&Rectangle::new(corners, FAULT.mix(0.15).filled()))?;
+            shaded_until = shaded_until.max(until);
+        }
+    }
+    Ok(())
+}
+
+fn legend(area: &Area<'_>) -> anyhow::Result<()> {
+    for (row, (outcome, name)) in (3..).zip(OUTCOMES) {
+        let y = row * TOP as i32;
+        mark(area, outcome, (5, y))?;
+        area.draw(&Text::new(name, (16, y - 5), FONT))?;
+    }
+    Ok(())
+}
+
+/// Each outcome has a shape of its own, so that the plots need no colours.
+fn mark(area: &Area<'_>, outcome: Outcome, at: Pixel) -> anyhow::Result<()> {
+    let style = colour(outcome).filled();
+    match outcome {
+        Outcome::Ok => area.draw(&Circle::new(at, 2, style))?,
+        Outcome::Failed => area.draw(&Cross::new(at, 3, style))?,
+        Outcome::Unknown => area.draw(&TriangleMarker::new(at, 4, style))?,
+    }
+    Ok(())
+}
+
+const fn colour(outcome: Outcome) -> RGBColor {
+    match outcome {
+        Outcome::Ok => RGBColor(0x6f, 0xa8, 0xdc),
+        Outcome::Failed => RGBColor(0xc6, 0x28, 0x28),
+        Outcome::Unknown => RGBColor(0x4a, 0x3a, 0x00),
+    }
+}
