@@ -9,13 +9,16 @@ use crate::name::{Addresses, MemberName, RingName, Weight};
 use crate::outcome::{RingOutcome, RingRefusal};
 use crate::ring::{Join, Ring, SlotsOf};
 
-/// The base cost of an operation, which scans all slots of its ring.
-pub(super) const COST: usize = 128;
+/// The base cost of an operation, which scans all slots of its ring. The example `ring_costs`
+/// measures each kind. With these costs, a token can keep at most about half of a slow core busy.
+pub(super) const COST: usize = 40;
+/// A join also hashes the points of the member.
+const JOIN_COST: usize = 128;
 
 /// The additional cost of scanning the hash points of all members.
 pub(super) fn cost_of_size(ring: &Ring) -> usize {
     let points = ring.members.values().map(|member| member.points.len());
-    points.sum::<usize>() / 2_048
+    points.sum::<usize>() / 8_192
 }
 
 /// The operations on rings.
@@ -75,10 +78,15 @@ impl Operation for RingOp {
                 (Sender::Session(slots.session), Dedup::Unneeded)
             }
         };
+        let cost = match self {
+            Self::Join { .. } => JOIN_COST,
+            _ => COST,
+        };
+
         Rules {
             sender,
             about: About::Ring(ring, Some(member)),
-            cost: COST,
+            cost,
             is_high_priority: !matches!(self, Self::Join { .. } | Self::Take(_)),
             dedup,
         }

@@ -29,6 +29,7 @@ impl Ring {
     /// Checks I10 and I11, as far as a single state can show them.
     fn audit_slots(&self) -> Result<(), &'static str> {
         let known = |number| number == NO_MEMBER || self.members.contains_key(&number);
+        let servers = self.servers();
         for (slot, planned) in self.plan().into_iter().enumerate() {
             let slots = &self.slots;
             let owner = slots.owner[slot];
@@ -46,7 +47,7 @@ impl Ring {
                 .is_some_and(|it| takes_before_move(it, planned));
             let waits = self.members.get(&planned);
             let waits = waits.is_some_and(|it| owner == NO_MEMBER && it.progress != Progress::Idle);
-            let served = self.server(slot).is_some_and(|server| owner == server);
+            let served = servers[slot].is_some_and(|server| owner == server);
             check(
                 served || is_taking || waits || owner == planned,
                 "a slot has neither a member nor the planned one as its owner",

@@ -80,6 +80,15 @@ impl Ring {
         members.chain([(self.token_id, Usage::ring())])
     }
 
+    /// Returns a lookup of members by number, for loops over all slots. It takes constant time.
+    fn member_lookup<'a>(&'a self) -> impl Fn(MemberNumber) -> Option<&'a Member> {
+        let mut members = [None; limits::MEMBERS_PER_RING_MAX];
+        for (number, member) in &self.members {
+            members[usize::from(*number)] = Some(member);
+        }
+        move |number| *members.get(usize::from(number))?
+    }
+
     pub(crate) fn number_of(&self, name: &MemberName) -> Option<MemberNumber> {
         let found = self.members.iter().find(|(_, member)| member.name == *name);
         found.map(|(number, _)| *number)

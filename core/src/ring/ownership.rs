@@ -27,20 +27,19 @@
 //! member for too long, the member is *stalled*, and others get the slots that it does not have
 //! yet.
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
 use super::member::{Member, Phase, Progress};
 use super::point;
-use super::slots::{NO_MEMBER, known};
+use super::slots::NO_MEMBER;
 use super::{MemberNumber, Ring};
 use crate::limits::{MEMBERS_PER_RING_MAX, SLOTS_PER_BATCH, STALLED_MS};
 use crate::name::{MemberName, RingName, SessionId};
 use crate::outcome::RingRefusal;
 use crate::planted::{self, Plant};
-use crate::slot::{SLOTS, SlotRange};
+use crate::slot::SlotRange;
 use crate::time::{ClusterTime, Deadline};
 
 /// Slots that a member takes or releases.
@@ -72,7 +71,7 @@ impl Ring {
             }
         }
         self.waits_until = self.waits_until.filter(|at| *at > clock);
-        let servers: Vec<_> = (0..SLOTS).map(|slot| self.server(slot)).collect();
+        let servers = self.servers();
         self.assign(&servers);
         while self.update_progress(&servers, clock) {
             self.assign(&servers);
@@ -101,9 +100,11 @@ impl Ring {
         planned.sort_unstable_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         let planned = planned.into_iter();
         let mut plan = point::owners(planned.map(|(number, member)| (*number, &member.points)));
+
+        let member_of = self.member_lookup();
         for (slot, owner) in plan.iter_mut().enumerate() {
             let server = self.slots.server[slot];
-            let Some(member) = self.members.get(&server) else {
+            let Some(member) = member_of(server) else {
                 continue;
             };
             // A member that has returned takes its slots again before they move, because it may
@@ -121,24 +122,35 @@ impl Ring {
         plan
     }
 
-    /// The member that may be serving a slot.
-    pub(crate) fn server(&self, slot: usize) -> Option<MemberNumber> {
-        let server = self.slots.server[slot];
-        let member = self.members.get(&server)?;
-        // After a member has returned with a new session, it takes its slots again.
-        (member.may_serve() && self.slots.epoch[slot] >= member.joined).then_some(server)
+    /// For each slot, the member that may be serving it.
+    pub(super) fn servers(&self) -> Vec<Option<MemberNumber>> {
+        let member_of = self.member_lookup();
+        let server = |(&number, &epoch): (&MemberNumber, &u64)| {
+            let member = member_of(number)?;
+            // After a member has returned with a new session, it takes its slots again.
+            (member.may_serve() && epoch >= member.joined).then_some(number)
+        };
+
+        let slots = self.slots.server.iter().zip(&self.slots.epoch);
+        slots.map(server).collect()
+    }
+
+    /// The members that meet a condition.
+    fn members_where(&self, condition: impl Fn(MemberNumber, &Member) -> bool) -> MemberSet {
+        let members = self.members.iter();
+        let found = members.filter(|(number, member)| condition(**number, member));
+        found.map(|(number, _)| *number).collect()
     }
 
     /// The live members that have yet to take free slots that they own, or to confirm slots.
-    fn loading(&self, servers: &[Option<MemberNumber>]) -> BTreeSet<MemberNumber> {
+    fn loading(&self, servers: &[Option<MemberNumber>]) -> MemberSet {
         let slots = self.slots.owner.iter().zip(servers);
         let free = slots.filter(|(_, server)| server.is_none());
-        let owners = distinct_members(free.map(|(owner, _)| known(*owner)));
-        let is_loading = |(number, member): &(&MemberNumber, &Member)| {
+        let owners: MemberSet = free.map(|(owner, _)| *owner).collect();
+
+        self.members_where(|number, member| {
             member.is_alive() && (member.loads.is_some() || owners.contains(number))
-        };
-        let loading = self.members.iter().filter(is_loading);
-        loading.map(|(number, _)| *number).collect()
+        })
     }
 
     /// For each member, how many of the slots that it serves are moving away from it.
@@ -154,20 +166,22 @@ impl Ring {
 
     /// Gives slots to the owners that they should have.
     fn assign(&mut self, servers: &[Option<MemberNumber>]) {
-        // By server: slots that should move.
-        let mut pending: BTreeMap<MemberNumber, Vec<usize>> = BTreeMap::new();
         let plan = self.plan();
         let loading = self.loading(servers);
+        let alive = self.members_where(|_, member| member.is_alive());
+
+        // Slots that their owner serves, and that should move.
+        let mut pending = Vec::new();
         for (slot, &planned) in plan.iter().enumerate() {
             let owner = &mut self.slots.owner[slot];
             if *owner == planned {
                 continue;
             }
-            let server = servers[slot].filter(|server| self.members[server].is_alive());
-            let can_move = !loading.contains(&planned);
+            let server = servers[slot].filter(|server| alive.contains(*server));
+            let can_move = !loading.contains(planned);
             if server == Some(*owner) {
                 if can_move {
-                    pending.entry(*owner).or_default().push(slot);
+                    pending.push(slot);
                 }
             } else if !(self.members.get(owner)).is_some_and(|it| takes_before_move(it, planned)) {
                 *owner = if can_move {
@@ -183,10 +197,12 @@ impl Ring {
                 }
             }
         }
-        let releasing = self.releasing(servers);
-        for (server, slots) in pending {
-            let room = SLOTS_PER_BATCH.saturating_sub(releasing[usize::from(server)]);
-            for &slot in slots.iter().take(room) {
+
+        let mut releasing = self.releasing(servers);
+        for slot in pending {
+            let server = usize::from(self.slots.owner[slot]);
+            if releasing[server] < SLOTS_PER_BATCH {
+                releasing[server] += 1;
                 self.slots.owner[slot] = plan[slot];
             }
         }
@@ -198,7 +214,7 @@ impl Ring {
         let releasing = self.releasing(servers);
         let mut has_recovered = false;
         for (number, member) in &mut self.members {
-            let is_awaited = loading.contains(number) || releasing[usize::from(*number)] > 0;
+            let is_awaited = loading.contains(*number) || releasing[usize::from(*number)] > 0;
             if !(member.is_alive() && is_awaited) {
                 has_recovered |= member.is_stalled();
                 member.progress = Progress::Idle;
@@ -212,16 +228,17 @@ impl Ring {
     /// Deletes members that have handed over their slots, and lost ones whose slots others have
     /// taken. If none is left, and the ring no longer waits for the lost ones, deletes these, too.
     fn delete_gone_members(&mut self, servers: &[Option<MemberNumber>]) {
-        let owners = self.slots.owner.iter().copied().map(known);
-        let needed = distinct_members(servers.iter().copied().chain(owners));
-        let remembered = distinct_members(self.slots.server.iter().copied().map(known));
+        let serving = servers.iter().flatten();
+        let needed: MemberSet = serving.chain(&self.slots.owner).copied().collect();
+        let remembered: MemberSet = self.slots.server.iter().copied().collect();
+
         self.members
-            .retain(|number, member| member.phase != Phase::Draining || needed.contains(number));
+            .retain(|number, member| member.phase != Phase::Draining || needed.contains(*number));
         let waits = self.waits_until.is_some() || self.members.values().any(Member::is_alive);
         self.members.retain(|number, member| match member.phase {
             Phase::Joined | Phase::Draining => true,
             Phase::Lost { serves_until } => {
-                serves_until.is_some() || (waits && remembered.contains(number))
+                serves_until.is_some() || (waits && remembered.contains(*number))
             }
         });
         self.forget_gone_servers();
@@ -229,12 +246,9 @@ impl Ring {
 
     /// Removes deleted members as the servers of slots, so that their numbers can be reused.
     pub(super) fn forget_gone_servers(&mut self) {
-        let mut exists = [false; MEMBERS_PER_RING_MAX];
-        for number in self.members.keys() {
-            exists[usize::from(*number)] = true;
-        }
+        let existing: MemberSet = self.members.keys().copied().collect();
         for server in &mut self.slots.server {
-            if *server != NO_MEMBER && !exists[usize::from(*server)] {
+            if !existing.contains(*server) {
                 *server = NO_MEMBER;
             }
         }
@@ -243,9 +257,9 @@ impl Ring {
     /// A member takes slots, so that it may serve them. Returns how many.
     pub(crate) fn take(&mut self, slots: &SlotsOf) -> Result<u32, RingRefusal> {
         let next = self.epoch + 1;
+        let servers = self.servers();
         self.change_slots(slots, Some(next), |ring, number, slot| {
-            let server = ring.server(slot);
-            let is_free = server.is_none_or(|server| server == number);
+            let is_free = servers[slot].is_none_or(|server| server == number);
             let may_take = is_free || planted::is(Plant::TwoOwnersInAMove);
             if ring.slots.owner[slot] != number || !may_take {
                 return false;
@@ -258,8 +272,9 @@ impl Ring {
 
     /// A member has stopped serving slots that move away from it. Returns how many.
     pub(crate) fn release(&mut self, slots: &SlotsOf) -> Result<u32, RingRefusal> {
+        let servers = self.servers();
         self.change_slots(slots, None, |ring, number, slot| {
-            let moves_away = ring.server(slot) == Some(number) && ring.slots.owner[slot] != number;
+            let moves_away = servers[slot] == Some(number) && ring.slots.owner[slot] != number;
             if moves_away {
                 ring.slots.server[slot] = NO_MEMBER;
             }
@@ -338,14 +353,23 @@ pub(super) fn takes_before_move(member: &Member, next: MemberNumber) -> bool {
     member.phase == Phase::Joined || (drains && !planted::is(Plant::DestinationChanges))
 }
 
-/// The members that occur in a list with an item for each slot.
-fn distinct_members(all: impl Iterator<Item = Option<MemberNumber>>) -> BTreeSet<MemberNumber> {
-    let mut occurs = [false; MEMBERS_PER_RING_MAX];
-    for number in all.flatten() {
-        occurs[usize::from(number)] = true;
+/// A set of members with lookups in constant time. It never contains [`NO_MEMBER`].
+struct MemberSet([bool; MEMBERS_PER_RING_MAX]);
+
+impl MemberSet {
+    fn contains(&self, number: MemberNumber) -> bool {
+        number != NO_MEMBER && self.0[usize::from(number)]
     }
-    let numbers = 0..MEMBERS_PER_RING_MAX as MemberNumber;
-    numbers
-        .filter(|number| occurs[usize::from(*number)])
-        .collect()
+}
+
+impl FromIterator<MemberNumber> for MemberSet {
+    fn from_iter<I: IntoIterator<Item = MemberNumber>>(numbers: I) -> Self {
+        let mut set = [false; MEMBERS_PER_RING_MAX];
+        for number in numbers {
+            if number != NO_MEMBER {
+                set[usize::from(number)] = true;
+            }
+        }
+        Self(set)
+    }
 }

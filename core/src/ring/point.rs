@@ -31,6 +31,8 @@ use crate::slot::{SLOT_SHIFT, SLOTS};
 
 /// Digests for one unit of weight. Each gives two points.
 const DIGESTS_PER_UNIT: u32 = 400;
+/// The first bits of a point, which are its slot.
+const SLOT_BITS: u32 = u64::BITS - SLOT_SHIFT;
 
 /// For each slot, the first point of one member in the range of this slot, if there is one. In
 /// ascending order.
@@ -68,24 +70,30 @@ pub(super) fn points(ring: &RingName, member: &MemberName, weight: Weight) -> Po
 pub(super) fn owners<'a>(
     members: impl Iterator<Item = (MemberNumber, &'a Points)>,
 ) -> Vec<MemberNumber> {
-    let mut first = vec![(u64::MAX, NO_MEMBER); SLOTS];
-    for (number, points) in members {
+    /// No candidate is this high, because a rank has fewer than [`SLOT_BITS`] bits.
+    const NO_POINT: u64 = u64::MAX;
+
+    // A candidate is the offset of a point in its slot, followed by the rank of its member. So the
+    // lowest one has the first point, and of equal points that of the first member by name.
+    let mut first = vec![NO_POINT; SLOTS];
+    let mut numbers_by_rank = Vec::new();
+    for (rank, (number, points)) in (0..).zip(members) {
+        numbers_by_rank.push(number);
         for point in points.iter() {
-            let slot = usize::try_from(*point >> SLOT_SHIFT).expect("a point's first 14 bits");
-            let (first_point, first_member) = first[slot];
-            // If two members have the same point, the first by name wins.
-            if first_member == NO_MEMBER || *point < first_point {
-                first[slot] = (*point, number);
-            }
+            let slot = (point >> SLOT_SHIFT) as usize;
+            let candidate = (point << SLOT_BITS) | rank;
+            first[slot] = first[slot].min(candidate);
         }
     }
+    let member_of = |candidate: u64| numbers_by_rank[(candidate % (1 << SLOT_BITS)) as usize];
+
     // The slots after the last point belong to the member with the lowest one.
-    let lowest = first.iter().find(|(_, number)| *number != NO_MEMBER);
-    let mut next = lowest.map_or(NO_MEMBER, |(_, number)| *number);
+    let lowest = first.iter().copied().find(|it| *it != NO_POINT);
+    let mut next = lowest.map_or(NO_MEMBER, member_of);
     let mut owners = vec![NO_MEMBER; SLOTS];
-    for (owner, (_, number)) in owners.iter_mut().zip(&first).rev() {
-        if *number != NO_MEMBER {
-            next = *number;
+    for (owner, candidate) in owners.iter_mut().zip(first).rev() {
+        if candidate != NO_POINT {
+            next = member_of(candidate);
         }
         *owner = next;
     }
@@ -123,6 +131,13 @@ mod tests {
         assert!(owners([].into_iter()).iter().all(|o| *o == NO_MEMBER));
         let alone = of("a", 1);
         assert!(owners([(7, &alone)].into_iter()).iter().all(|o| *o == 7));
+    }
+
+    #[test]
+    fn first_member_by_name_wins_a_tie() {
+        let last: Points = [u64::MAX].into();
+        let owners = owners([(9, &last), (3, &last)].into_iter());
+        assert!(owners.iter().all(|owner| *owner == 9));
     }
 
     #[test]

@@ -36,14 +36,63 @@ use crate::slot::{SLOTS, SlotRange, runs};
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct RingTable {
-    ring: RingName,
-    epoch: u64,
-    /// The members that own slots.
+    pub(super) ring: RingName,
+    pub(super) epoch: u64,
+    pub(super) owners: Owners,
+    pub(super) epoch_of: Vec<u64>,
+    pub(super) moving: Vec<Moving>,
+}
+
+/// The owner of each slot.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Owners {
+    /// The members that own slots, in the order of their first slots.
     members: Vec<MemberName>,
     /// For each slot, the position of its owner in `members`.
-    owner_of: Vec<Option<u16>>,
-    epoch_of: Vec<u64>,
-    moving: Vec<Moving>,
+    positions: Vec<Option<u16>>,
+}
+
+impl Owners {
+    /// `numbers` has the owner of each slot, in any numbering that `name_of` knows.
+    pub(super) fn new<'a>(
+        numbers: impl Iterator<Item = Option<u16>>,
+        name_of: impl Fn(u16) -> &'a MemberName,
+    ) -> Self {
+        let mut members = Vec::new();
+        let mut positions_by_number = Vec::new();
+        let mut position_of = |number: u16| {
+            let index = usize::from(number);
+            if positions_by_number.len() <= index {
+                positions_by_number.resize(index + 1, None);
+            }
+            *positions_by_number[index].get_or_insert_with(|| {
+                members.push(name_of(number).clone());
+                members.len() as u16 - 1
+            })
+        };
+
+        let positions = numbers.map(|it| it.map(&mut position_of)).collect();
+        Self { members, positions }
+    }
+
+    /// The owners after a change. Without earlier ones, slots that it omits have no owner.
+    fn after(earlier: Option<&Self>, parts: &TableParts) -> Result<Self, Invalid> {
+        let mut names: Vec<_> = earlier.iter().flat_map(|it| &it.members).collect();
+        let mut numbers_by_name: BTreeMap<_, _> = names.iter().copied().zip(0..).collect();
+        let mut numbers = earlier.map_or_else(|| vec![None; SLOTS], |it| it.positions.clone());
+
+        for (first, last, owner) in &parts.ranges {
+            let number = owner.as_ref().map(|name| {
+                *numbers_by_name.entry(name).or_insert_with(|| {
+                    names.push(name);
+                    (names.len() - 1) as u16
+                })
+            });
+            numbers[SlotRange::new(*first, *last)?.indexes()].fill(number);
+        }
+
+        Ok(Self::new(numbers.into_iter(), |it| names[usize::from(it)]))
+    }
 }
 
 /// Slots that their owner does not serve yet.
@@ -99,46 +148,26 @@ impl RingTable {
         if earlier.is_some_and(|table| table.ring != parts.ring) {
             return Err(Invalid::new("a change of the same ring"));
         }
-        let mut owners = vec![None; SLOTS];
-        let mut epochs = vec![None; SLOTS];
-        if let Some(table) = earlier {
-            for slot in 0..SLOTS {
-                owners[slot] = Some(table.owner_at(slot));
-                epochs[slot] = Some(table.epoch_of[slot]);
-            }
+        let is_complete = || covers_all_slots(&parts.ranges) && covers_all_slots(&parts.epochs);
+        if earlier.is_none() && !is_complete() {
+            let expected = "a table with the owner and the epoch of every slot, in order";
+            return Err(Invalid::new(expected));
         }
-        for (first, last, owner) in &parts.ranges {
-            owners[SlotRange::new(*first, *last)?.indexes()].fill(Some(owner.as_ref()));
-        }
+
+        let mut epoch_of = earlier.map_or_else(|| vec![0; SLOTS], |it| it.epoch_of.clone());
         for (first, last, epoch) in &parts.epochs {
-            epochs[SlotRange::new(*first, *last)?.indexes()].fill(Some(*epoch));
+            epoch_of[SlotRange::new(*first, *last)?.indexes()].fill(*epoch);
         }
-        let incomplete = || Invalid::new("a table with the owner and the epoch of every slot");
-        let mut positions: BTreeMap<&MemberName, u16> = BTreeMap::new();
-        let mut owner_of = Vec::with_capacity(SLOTS);
-        for owner in owners {
-            let Some(name) = owner.ok_or_else(incomplete)? else {
-                owner_of.push(None);
-                continue;
-            };
-            let next = positions.len() as u16;
-            let position = *positions.entry(name).or_insert(next);
-            owner_of.push(Some(position));
+
+        for moving in &parts.moving {
+            SlotRange::new(moving.first, moving.last)?;
         }
-        let mut members: Vec<_> = positions.into_iter().collect();
-        members.sort_unstable_by_key(|(_, position)| *position);
+
         Ok(Self {
             ring: parts.ring.clone(),
             epoch: parts.epoch,
-            members: members.into_iter().map(|(name, _)| name.clone()).collect(),
-            owner_of,
-            // Not `into_iter`, with which `collect` would reuse the allocation of `epochs`. That is
-            // twice as large as needed.
-            epoch_of: epochs
-                .iter()
-                .copied()
-                .collect::<Option<_>>()
-                .ok_or_else(incomplete)?,
+            owners: Owners::after(earlier.map(|it| &it.owners), parts)?,
+            epoch_of,
             moving: parts.moving.clone(),
         })
     }
@@ -156,8 +185,8 @@ impl RingTable {
     }
 
     fn owner_at(&self, slot: usize) -> Option<&MemberName> {
-        let position = self.owner_of.get(slot).copied().flatten()?;
-        Some(&self.members[usize::from(position)])
+        let position = self.owners.positions.get(slot).copied().flatten()?;
+        Some(&self.owners.members[usize::from(position)])
     }
 
     /// The move of a slot that its owner does not serve yet.
@@ -174,6 +203,19 @@ impl RingTable {
             None => self.owner(slot),
             Some(moving) => moving.from.as_ref(),
         }
+    }
+
+    /// The slots that a member owns, and those that it still serves while they move away.
+    pub fn slots_of(&self, member: &MemberName) -> impl Iterator<Item = u16> {
+        let position = self.owners.members.iter().position(|it| it == member);
+        let owners = (0..).zip(&self.owners.positions);
+        let owned = owners.filter(move |(_, it)| it.is_some() && it.map(usize::from) == position);
+
+        let moving = self.moving.iter();
+        let leaving = moving.filter(move |it| it.from.as_ref() == Some(member));
+        let leaving = leaving.flat_map(|it| it.first..=it.last);
+
+        owned.map(|(slot, _)| slot).chain(leaving)
     }
 
     /// The epoch in which a slot was taken last. It can be used as a fencing token.
@@ -219,4 +261,16 @@ impl RingTable {
                 .collect(),
         }
     }
+}
+
+/// Whether the ranges follow one another without gaps, from the first slot to the last.
+fn covers_all_slots<T>(ranges: &[(u16, u16, T)]) -> bool {
+    let mut next = 0;
+    for (first, last, _) in ranges {
+        if usize::from(*first) != next {
+            return false;
+        }
+        next = usize::from(*last) + 1;
+    }
+    next == SLOTS
 }

@@ -6,11 +6,11 @@ use alloc::vec::Vec;
 
 use super::member::{MemberState, Phase};
 use super::slots::known;
-use super::table::{Moving, RingTable, TableParts};
+use super::table::{Moving, Owners, RingTable};
 use super::{MemberNumber, Ring};
 use crate::limits::MEMBERS_PER_RING_MAX;
 use crate::name::{Addresses, MemberName, RingName, SessionId, Weight};
-use crate::slot::{SLOTS, runs};
+use crate::slot::runs;
 
 /// One ring at one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,11 +48,12 @@ pub struct MemberView {
 
 impl Ring {
     fn view(&self) -> RingView {
-        let name = |number: MemberNumber| Some(self.members.get(&number)?.name.clone());
-        let owners = runs(|slot| self.slots.owner[slot]).into_iter();
-        let epochs = runs(|slot| self.slots.epoch[slot]).into_iter();
+        let member_of = self.member_lookup();
+        let name = |number: MemberNumber| Some(member_of(number)?.name.clone());
+        let servers = self.servers();
+
         let moving = runs(|slot| {
-            let server = self.server(slot);
+            let server = servers[slot];
             let owner = self.slots.owner[slot];
             (server != known(owner)).then_some((server, owner))
         });
@@ -65,31 +66,29 @@ impl Ring {
                 to: name(owner),
             })
         });
-        let parts = TableParts {
+        let owners = self.slots.owner.iter().map(|owner| known(*owner));
+        let table = RingTable {
             ring: self.name.clone(),
             epoch: self.epoch,
-            ranges: owners
-                .map(|(run, owner)| (run.first(), run.last(), name(owner)))
-                .collect(),
+            owners: Owners::new(owners, |number| &self.members[&number].name),
+            epoch_of: self.slots.epoch.clone(),
             moving: moving.collect(),
-            epochs: epochs
-                .map(|(run, epoch)| (run.first(), run.last(), epoch))
-                .collect(),
         };
-        let table = RingTable::new(&parts, None);
+
         RingView {
             ring: self.name.clone(),
             epoch: self.epoch,
-            members: self.member_views(),
-            table: table.expect("every slot has an owner and an epoch"),
+            members: self.member_views(&servers),
+            table,
         }
     }
 
-    fn member_views(&self) -> Vec<MemberView> {
+    fn member_views(&self, servers: &[Option<MemberNumber>]) -> Vec<MemberView> {
         let mut slots = vec![0; MEMBERS_PER_RING_MAX];
-        for server in (0..SLOTS).filter_map(|slot| self.server(slot)) {
-            slots[usize::from(server)] += 1;
+        for server in servers.iter().flatten() {
+            slots[usize::from(*server)] += 1;
         }
+
         let members = self.members.iter().map(|(number, member)| MemberView {
             member: member.name.clone(),
             state: match member.phase {
@@ -138,7 +137,7 @@ impl RingState {
         !self.0.members.is_empty()
     }
 
-    /// The complete view. It takes a few milliseconds for a ring with a hundred members.
+    /// The complete view. It scans all slots.
     #[must_use]
     pub fn view(&self) -> RingView {
         self.0.view()

@@ -310,7 +310,7 @@ fn ending_a_ring_member_costs_as_much_as_a_change_of_its_ring() {
     machine.apply(1, &entry(0, ops));
     let close = |session| Op::Close(Close::done(session));
     assert_eq!(machine.cost(&close(other).rules()), 1);
-    assert!(machine.cost(&close(member).rules()) > 128);
+    assert!(machine.cost(&close(member).rules()) > 40);
     let change = join(other, "r", 1);
     assert!(machine.cost(&change.rules()) > change.rules().cost);
 }
