@@ -1,11 +1,14 @@
 //! Rings: reading, watching and changing them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
+use bytes::Bytes;
 use futures_util::stream;
 use lockring_client::wire::{self, route};
 use lockring_core::{MemberName, Op, Outcome, RingName, RingOp, RingView, SLOTS, SlotsOf, slot_of};
+use tokio::time::sleep;
 
 use super::api::Api;
 use super::check::list;
@@ -16,7 +19,7 @@ use super::extract::{Json, LastEventId, Path, Query, RequestKey, freshness};
 use super::success::{JSON, REVISION, Success, to_json};
 use crate::access::{AccessScope, Caller, ConnectionBudget, Lane};
 use crate::config::Permission;
-use crate::service::{Key, Service, outcome};
+use crate::service::{Key, RingWatch, Service, outcome};
 
 /// The memory for the table of a [`RingView`]. Its members take about as much as their text.
 const VIEW_BYTES: usize = 12 * SLOTS;
@@ -101,6 +104,9 @@ pub(super) async fn look_up(
 /// A stream of server-sent events. The first event is `table` with the complete table. Changes
 /// follow as `change` events. The `id` of an event is the epoch. To resume, send it as
 /// `Last-Event-ID` or `after`.
+///
+/// Events can skip epochs. In a ring with more than 32 members, a pause follows each change: 4 ms
+/// for each kilobyte, and at most 1 s.
 #[utoipa::path(
     get, path = route::RING_WATCH, tag = "rings", params(wire::RingWatchQuery, LastEventId),
     responses(
@@ -119,31 +125,70 @@ pub(super) async fn watch_ring(
     let after = query.after.map(|epoch| epoch.to_string());
     let known = last.or(after, "the epoch of a table")?;
     let answer = caller.service.watch_ring(&ring, known).await?;
-    // Each event has the difference between the table that was sent last and the newest one, so a
-    // slow client skips the tables in between.
-    let watching = (answer.body, caller.budget, None, None::<Arc<RingView>>);
-    let events = stream::unfold(watching, |(mut watch, budget, since, sent)| async move {
-        let view = watch.next().await?;
-        let epoch = view.epoch;
-        // Only the views of rings with members are shared, so only these are cheap to keep.
-        let kept = if view.members.is_empty() {
-            None
-        } else {
-            Some(Arc::clone(&view))
-        };
-        let text = render(&budget, view, move |view| {
-            let kind = if since.is_some() { "change" } else { "table" };
-            let mut text = String::new();
-            let body = body(view, since, sent.as_deref());
-            write_event(&mut text, Some(epoch), kind, &body);
-            text
-        });
-        let text = text.await.into();
-        // A client that stops reading keeps an old view alive, so it is charged for the view.
-        let text = budget.charge(VIEW_BYTES).until_dropped(text);
-        Some((text, (watch, budget, Some(epoch), kept)))
+
+    let watcher = Watcher {
+        watch: answer.body,
+        budget: caller.budget,
+        sent_epoch: None,
+        sent_view: None,
+        pause: None,
+    };
+    let events = stream::unfold(watcher, |mut watcher| async move {
+        let event = watcher.next_event().await?;
+        Some((event, watcher))
     });
     Ok(event_stream(&api, caller.tenant, answer.revision, events))
+}
+
+/// A ring with more members is large. Each event lists all members, and each of them is a watcher
+/// and causes events. So without a limit, the traffic would grow with the cube of their number.
+const SMALL_RING_MEMBERS_MAX: usize = 32;
+/// The rate limit for each watcher of a large ring.
+const LARGE_RING_BYTES_PER_SECOND: f64 = 250_000.0;
+/// Far less than the time after which a member is stalled.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The state of one stream. Each event has the difference between the table that was sent last and
+/// the newest one, so a slow or paused stream skips the tables in between.
+struct Watcher {
+    watch: RingWatch,
+    budget: Arc<ConnectionBudget>,
+    sent_epoch: Option<u64>,
+    /// Only the views of rings with members are shared, so only these are cheap to keep.
+    sent_view: Option<Arc<RingView>>,
+    /// The pause before the next event.
+    pause: Option<Duration>,
+}
+
+impl Watcher {
+    async fn next_event(&mut self) -> Option<Bytes> {
+        if let Some(pause) = self.pause.take() {
+            sleep(pause).await;
+        }
+        let view = self.watch.next().await?;
+        let members = view.members.len();
+
+        let since = self.sent_epoch.replace(view.epoch);
+        let earlier = self.sent_view.take();
+        self.sent_view = (members > 0).then(|| Arc::clone(&view));
+
+        let text = render(&self.budget, view, move |view| {
+            let kind = if since.is_some() { "change" } else { "table" };
+            let mut text = String::new();
+            let body = body(view, since, earlier.as_deref());
+            write_event(&mut text, Some(view.epoch), kind, &body);
+            text
+        });
+        let text = text.await;
+
+        if since.is_some() && members > SMALL_RING_MEMBERS_MAX {
+            let pause = Duration::from_secs_f64(text.len() as f64 / LARGE_RING_BYTES_PER_SECOND);
+            self.pause = Some(pause.min(PAUSE_MAX));
+        }
+
+        // A client that stops reading keeps an old view alive, so it is charged for the view.
+        Some(self.budget.charge(VIEW_BYTES).until_dropped(text.into()))
+    }
 }
 
 /// Renders a ring on a separate thread, because the result can have megabytes. A ring without
