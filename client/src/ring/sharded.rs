@@ -24,11 +24,12 @@ use hyper_util::client::legacy::connect::{Connect, HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use lockring_core::{MemberState, slot_of};
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, Layer, Service, ServiceExt};
 
 use super::cutoff::{Relay, cutoff, run_until};
-use super::member::{Membership, SlotGuard};
+use super::member::{Membership, MembershipState, SlotGuard};
 use super::view::RingSnapshot;
 use crate::wire::RingMember;
 
@@ -83,7 +84,8 @@ pub struct ShardLimits {
     /// How long another member can take to begin its response, until status 504. Default: 30 s.
     pub forward_timeout: Duration,
     /// How long a request can go on after its slot has begun to move. Default: 5 s. If the slot
-    /// is lost, the request ends at once.
+    /// is lost, the request ends at once. A forwarded response has the same time after this member
+    /// has left the ring.
     pub grace: Duration,
 }
 
@@ -361,7 +363,16 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
         }
         remove_hop_by_hop(&mut head.headers);
         head.version = Version::default();
-        Some(Response::from_parts(head, boxed(body)))
+
+        // Otherwise, an endless response would keep the server of this member from stopping.
+        let mut states = self.shared.member.watch();
+        let grace = self.limits.grace;
+        let cutoff = async move {
+            let _ = states.wait_for(|it| *it == MembershipState::Left).await;
+            sleep(grace).await;
+        };
+        let body = body_until(cutoff, boxed(body), "the forwarding member has left");
+        Some(Response::from_parts(head, body))
     }
 }
 
@@ -389,7 +400,7 @@ async fn guarded<E, F: Future<Output = Result<AnyResponse, E>>>(
     let Some(response) = response.filter(|_| guard.is_valid()) else {
         return Ok(may_have_run(StatusCode::BAD_GATEWAY));
     };
-    let (head, mut body) = response?.into_parts();
+    let (head, body) = response?.into_parts();
     // HTTP/2 opens a WebSocket with CONNECT.
     let is_upgraded =
         head.status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && head.status.is_success());
@@ -397,9 +408,21 @@ async fn guarded<E, F: Future<Output = Result<AnyResponse, E>>>(
         tokio::spawn(run_until(cutoff, relay.run()));
         return Ok(Response::from_parts(head, body));
     }
+
+    let body = body_until(cutoff, body, "the slot has moved, or is lost");
+    Ok(Response::from_parts(head, body))
+}
+
+/// Passes on a body, and aborts it with the error `cause` at the cutoff.
+fn body_until(
+    cutoff: impl Future<Output = ()> + Send + 'static,
+    mut body: AnyBody,
+    cause: &'static str,
+) -> AnyBody {
     // A body is not polled while its client does not read, so a task has to enforce the cutoff.
     let (mut sender, channel) = Channel::new(1);
-    tokio::spawn(async move {
+    let mut task = JoinSet::new();
+    task.spawn(async move {
         let copied = async {
             while let Some(frame) = body.frame().await {
                 sender.send(frame?).await.map_err(io::Error::other)?;
@@ -409,10 +432,16 @@ async fn guarded<E, F: Future<Output = Result<AnyResponse, E>>>(
         match run_until(cutoff, copied).await {
             Some(Ok(())) => {}
             Some(Err(error)) => sender.abort(error),
-            None => sender.abort(io::Error::other("the slot has moved, or is lost")),
+            None => sender.abort(io::Error::other(cause)),
         }
     });
-    Ok(Response::from_parts(head, channel.boxed_unsync()))
+
+    // The body owns the task, so that a silent stream ends when its client leaves.
+    let body = channel.map_frame(move |frame| {
+        let _owned = &task;
+        frame
+    });
+    body.boxed_unsync()
 }
 
 fn forwarded_headers(head: &Parts, session: &str) -> Option<HeaderMap> {
