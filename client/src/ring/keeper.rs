@@ -8,14 +8,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockring_core::{Addresses, MemberName, MemberState, SessionId, SlotRange, Weight};
+use lockring_core::{Addresses, MemberName, MemberState, SessionId, Weight};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::heartbeat::Heartbeat;
 use super::member::{LeftCause, MembershipState, Shared, SlotHandler};
-use super::owned_slots::{HandlerCall, OwnedSlots, Step};
+use super::owned_slots::{Change, HandlerCall, OwnedSlots, Step};
 use super::view::{RingSnapshot, RingView};
 use crate::client::Client;
 use crate::error::{Error, LostCause};
@@ -110,7 +110,7 @@ enum Done {
     SessionGone(LostCause),
     HandlerReturned(Step),
     /// The cluster has taken or released slots, and the table shows it.
-    Requested(Vec<SlotRange>),
+    Requested(Change),
     /// The request to confirm the loaded slots has ended.
     Confirmed,
     /// The member has left the table, and its session still exists.
@@ -292,7 +292,7 @@ impl<H: SlotHandler> Keeper<H> {
                 Done::HandlerReturned(step)
             });
         }
-        for (ranges, is_take) in [(due.take, true), (due.release, false)] {
+        for (change, ranges) in [(Change::Take, due.take), (Change::Release, due.release)] {
             if let Some(session) = self.on_ring
                 && !ranges.is_empty()
             {
@@ -307,12 +307,12 @@ impl<H: SlotHandler> Keeper<H> {
                     let client = ring.client();
                     let name = ring.name();
                     let member = member.as_str();
-                    if is_take {
+                    if change == Change::Take {
                         request(&ring, || client.take_slots(name, member, &slots)).await;
                     } else {
                         request(&ring, || client.release_slots(name, member, &slots)).await;
                     }
-                    Done::Requested(slots.ranges)
+                    Done::Requested(change)
                 });
             }
         }
@@ -357,8 +357,8 @@ impl<H: SlotHandler> Keeper<H> {
                 return;
             }
             Done::HandlerReturned(step) => self.owned_slots.finish(&step),
-            Done::Requested(ranges) => {
-                self.owned_slots.finish_request(&ranges);
+            Done::Requested(change) => {
+                self.owned_slots.finish_request(change);
                 return self.update_table();
             }
             Done::Confirmed => {

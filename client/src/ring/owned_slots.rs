@@ -14,6 +14,9 @@
 //!
 //! So no request uses a slot while the handler is called for it, and there are never two calls for
 //! a slot at the same time.
+//!
+//! At most one take and one release are in flight. Slots that become due meanwhile go into the next
+//! one, so a busy cluster gets fewer and larger requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,6 +59,13 @@ pub(super) struct Step {
     pub(super) slots: SlotSet,
 }
 
+/// A kind of request that changes slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Take,
+    Release,
+}
+
 /// The handler calls and the requests that the member must start.
 #[derive(Debug, Default)]
 pub(super) struct Due {
@@ -69,8 +79,6 @@ pub(super) struct Due {
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     phase: Phase,
-    /// Whether the slot is being taken or released.
-    is_requested: bool,
     /// The epoch of the slot when this member gave it up last. If the slot returns before another
     /// member has taken it, this member must take it again: the other one may have some of its
     /// values already, and a release could still arrive.
@@ -84,19 +92,22 @@ struct Slot {
 pub(super) struct OwnedSlots {
     gates: Arc<SlotGates>,
     slots: Vec<Slot>,
+    is_taking: bool,
+    is_releasing: bool,
 }
 
 impl OwnedSlots {
     pub(super) fn new(gates: Arc<SlotGates>) -> Self {
         let slot = Slot {
             phase: Phase::Absent,
-            is_requested: false,
             released_epoch: 0,
             previous_epoch: 0,
         };
         Self {
             gates,
             slots: vec![slot; SLOTS],
+            is_taking: false,
+            is_releasing: false,
         }
     }
 
@@ -107,9 +118,9 @@ impl OwnedSlots {
 
     /// Whether the service has taken over all slots that `member` serves in this table.
     pub(super) fn is_loaded(&self, table: &RingTable, member: &MemberName) -> bool {
-        let slots = (0..).zip(&self.slots);
-        let mut served = slots.filter(|(number, _)| table.server(*number) == Some(member));
-        served.all(|(number, slot)| match slot.phase {
+        let slots = table.slots_of(member);
+        let mut served = slots.filter(|number| table.server(*number) == Some(member));
+        served.all(|number| match self.slots[usize::from(number)].phase {
             Phase::Owned(ownership) => ownership.epoch == table.slot_epoch(number),
             Phase::Absent | Phase::Busy(HandlerCall::GiveUp) => table.owner(number) != Some(member),
             Phase::Busy(HandlerCall::TakeOver | HandlerCall::Lose) => false,
@@ -125,11 +136,20 @@ impl OwnedSlots {
         member: &MemberName,
         session: Option<SessionId>,
     ) -> Due {
+        let mut is_in_table = vec![false; SLOTS];
+        for number in table.slots_of(member) {
+            is_in_table[usize::from(number)] = true;
+        }
+
         let mut calls: BTreeMap<(HandlerCall, Ownership), Vec<(u16, u64)>> = BTreeMap::new();
         let mut take = Vec::new();
         let mut release = Vec::new();
         for (index, number) in (0..SLOTS).zip(0u16..) {
             let slot = &mut self.slots[index];
+            if !is_in_table[index] && slot.phase == Phase::Absent {
+                continue;
+            }
+
             let epoch = table.slot_epoch(number);
             let server = table.server(number);
             let is_owner = session.is_some() && table.owner(number) == Some(member);
@@ -139,12 +159,12 @@ impl OwnedSlots {
             let (call, ownership) = match (slot.phase, taken) {
                 // Even if the slot already has another owner: its data may have been sent here.
                 (Phase::Absent, Some(ownership)) => (HandlerCall::TakeOver, ownership),
-                (Phase::Absent, None) if !slot.is_requested => {
-                    if is_server && !is_owner {
-                        slot.is_requested = true;
+                (Phase::Absent, None) => {
+                    let must_release = is_server && !is_owner;
+                    let must_take = is_owner && (is_server || server.is_none());
+                    if must_release && !self.is_releasing {
                         release.push(number);
-                    } else if is_owner && (is_server || server.is_none()) {
-                        slot.is_requested = true;
+                    } else if must_take && !self.is_taking {
                         slot.previous_epoch = epoch;
                         take.push(number);
                     }
@@ -169,7 +189,7 @@ impl OwnedSlots {
                     };
                     (call, ownership)
                 }
-                _ => continue,
+                (Phase::Busy(_), _) => continue,
             };
             slot.phase = Phase::Busy(call);
             let previous_epoch = std::mem::take(&mut slot.previous_epoch);
@@ -178,6 +198,9 @@ impl OwnedSlots {
                 .or_default()
                 .push((number, previous_epoch));
         }
+        self.is_taking |= !take.is_empty();
+        self.is_releasing |= !release.is_empty();
+
         let step = |((call, ownership), slots): (_, Vec<(u16, u64)>)| Step {
             call,
             ownership,
@@ -204,11 +227,11 @@ impl OwnedSlots {
         }
     }
 
-    /// Records that slots are no longer being taken or released. If the table still shows the same,
-    /// the request is due again.
-    pub(super) fn finish_request(&mut self, ranges: &[SlotRange]) {
-        for slot in ranges.iter().flat_map(|range| range.indexes()) {
-            self.slots[slot].is_requested = false;
+    /// Records that a request has ended. If the table still shows the same, it is due again.
+    pub(super) fn finish_request(&mut self, change: Change) {
+        match change {
+            Change::Take => self.is_taking = false,
+            Change::Release => self.is_releasing = false,
         }
     }
 }

@@ -13,7 +13,7 @@ use lockring_core::{
 };
 
 use super::heartbeat::Heartbeat;
-use super::owned_slots::{HandlerCall, OwnedSlots, Step};
+use super::owned_slots::{Change, HandlerCall, OwnedSlots, Step};
 use super::slot_gates::SlotGates;
 use crate::tests::{Rng, scripted};
 
@@ -26,8 +26,12 @@ const REQUESTS_APART: u64 = 100;
 /// Number of fixed slots that are checked after each step.
 const PROBES: usize = 32;
 
-/// [`RingOp::Take`] or [`RingOp::Release`].
-type Change = fn(SlotsOf) -> RingOp;
+fn operation(change: Change, slots: SlotsOf) -> RingOp {
+    match change {
+        Change::Take => RingOp::Take(slots),
+        Change::Release => RingOp::Release(slots),
+    }
+}
 
 struct Member {
     name: MemberName,
@@ -193,7 +197,7 @@ impl Ring {
                 epoch: member.table.epoch(),
             });
         }
-        let changes: [(Change, _); 2] = [(RingOp::Take, due.take), (RingOp::Release, due.release)];
+        let changes = [(Change::Take, due.take), (Change::Release, due.release)];
         for (change, ranges) in changes {
             if let Some(session) = session.filter(|_| !ranges.is_empty()) {
                 let slots = SlotsOf {
@@ -203,6 +207,8 @@ impl Ring {
                     ranges,
                     epoch: member.table.epoch(),
                 };
+                let is_second = member.changes.iter().any(|(sent, _)| *sent == change);
+                assert!(!is_second, "two of {change:?} are in flight");
                 member.changes.push_back((change, slots));
             }
         }
@@ -221,7 +227,7 @@ impl Ring {
             return;
         };
         if !self.rng.happens(20) {
-            self.apply(Op::Ring(change(slots.clone())));
+            self.apply(Op::Ring(operation(change, slots.clone())));
         }
         // Without a reply, the member sends it again.
         if self.rng.happens(20) {
@@ -229,9 +235,9 @@ impl Ring {
         }
         let member = &mut self.members[nth];
         member.changes.pop_front();
-        member.owned_slots.finish_request(&slots.ranges);
+        member.owned_slots.finish_request(change);
         if self.rng.happens(50) {
-            self.late.push(change(slots));
+            self.late.push(operation(change, slots));
         }
         self.update_slots(nth);
     }
@@ -363,8 +369,8 @@ impl Ring {
                 }
                 self.confirm(nth);
                 while let Some((change, slots)) = self.members[nth].changes.pop_front() {
-                    self.members[nth].owned_slots.finish_request(&slots.ranges);
-                    self.apply(Op::Ring(change(slots)));
+                    self.members[nth].owned_slots.finish_request(change);
+                    self.apply(Op::Ring(operation(change, slots)));
                 }
             }
             self.check();
