@@ -2,8 +2,10 @@
 
 import socket
 import subprocess
+import threading
 import time
 from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from program import LONG_TTL, until
@@ -118,6 +120,40 @@ def cluster_is_created_anew(cluster):
     cluster.create_anew()
     for action in ("lock", "campaign"):
         assert "cluster" in program.request("a", action=action).answer()["error"]
+
+
+def stranger_answers_200(cluster):
+    """A success from another service at one of the endpoints is no grant."""
+    _stranger_answers(cluster, 200)
+
+
+def stranger_answers_404(cluster):
+    """An error from another service at one of the endpoints is no refusal."""
+    _stranger_answers(cluster, 404)
+
+
+def _stranger_answers(cluster, status):
+    class Stranger(BaseHTTPRequestHandler):
+        def answer(self):
+            self.rfile.read(int(self.headers.get("content-length", 0)))
+            self.send_response_only(status)
+            self.send_header("content-type", "application/json")
+            self.end_headers()
+            self.wfile.write(b'{"message": "hello"}')
+
+        do_GET = do_POST = do_DELETE = answer
+
+    stranger = ThreadingHTTPServer(("127.0.0.1", 0), Stranger)
+    threading.Thread(target=stranger.serve_forever, daemon=True).start()
+    endpoints = [f"http://127.0.0.1:{stranger.server_port}", cluster.leader()["api"]]
+
+    # Each program begins at the stranger.
+    holder = cluster.start_program(endpoints)
+    lock = holder.lock("a", action="campaign", value="one", ttl_ms=LONG_TTL)
+    assert cluster.fences("a") == [lock.fence]
+    assert "held" in cluster.start_program(endpoints).request("a", wait_ms=0).answer()
+    cluster.start_program(endpoints).run("observe", name="a", value="one")
+    lock.release()
 
 
 def many_locks_are_held(cluster):

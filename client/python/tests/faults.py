@@ -1,5 +1,6 @@
 """Faults between a client and its cluster."""
 
+import re
 import socket
 import ssl
 import threading
@@ -90,7 +91,8 @@ class FaultyProxy:
             node.sendall(request)
             response = node.recv(65536)
             if self.faulty in request and self.faults:
-                response = self.faults.pop(0)
+                identity = re.search(rb"\r\nlockring-cluster: .*\n", response)[0]
+                response = self.faults.pop(0).replace(b"\r\n", identity, 1)
                 if response == CUT:
                     return
             if not self.is_silent:

@@ -195,7 +195,6 @@ export class Cluster {
   /** Sends a request once, and remembers what the response says about the cluster. */
   async attempt<Body>(node: Node, request: Request, timeoutMs: number): Promise<Answer<Body>> {
     const { status, headers, content, sentAt } = await this.send(node, request, timeoutMs);
-    this.identify(headers);
     let body;
     try {
       body = JSON.parse(content);
@@ -212,12 +211,17 @@ export class Cluster {
     return { status, body, sentAt };
   }
 
-  /** Sends a request once, with the current token. */
+  /** Sends a request once, with the current token. Fails unless our cluster answers. */
   send(node: Node, request: Request, timeoutMs: number): Promise<Response> {
     const headers: Request["headers"] = { ...request.headers, "content-type": "application/json" };
     const token = this.#token();
     if (token) headers.authorization = `Bearer ${token}`;
-    return node.send({ ...request, headers }, timeoutMs);
+
+    const onHead: Request["onHead"] = (status, received) => {
+      this.#identify(status, received);
+      request.onHead?.(status, received);
+    };
+    return node.send({ ...request, headers, onHead }, timeoutMs);
   }
 
   /** Lets later calls start at another node: most have no time to wait for one that has failed. */
@@ -238,12 +242,14 @@ export class Cluster {
   }
 
   /**
-   * Fails if a node belongs to another cluster than the one before, or to one from before a
+   * Fails if a node belongs to no cluster, to another one than before, or to one from before a
    * recovery. Such a cluster would grant the same locks again.
    */
-  identify(headers: Response["headers"]): void {
-    const [number, digits] = String(headers["lockring-cluster"] ?? "").split("-");
-    if (!number) return;
+  #identify(status: number, headers: Response["headers"]): void {
+    const identity = /^([0-9a-f]+)-(\d+)$/.exec(String(headers["lockring-cluster"]));
+    if (!identity) throw new Error(`a response with status ${status} that is not from lockring`);
+
+    const [, number, digits] = identity;
     const known = this.#identity;
     const generation = Number(digits);
     if (known && (known.number !== number || known.generation > generation)) {

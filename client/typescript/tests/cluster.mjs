@@ -28,6 +28,8 @@ const [started] = await once(createInterface({ input: dev.stdout }), "line");
 /** The nodes, with the fields `id`, `api` (the address) and `pid`. Killed nodes start again. */
 export const { nodes } = JSON.parse(started);
 export const endpoints = nodes.map((node) => node.api);
+const health = await fetch(`${endpoints[0]}/healthz`);
+const identity = { "lockring-cluster": health.headers.get("lockring-cluster") };
 
 /** Sends a request to the first node. */
 export async function call(path, body) {
@@ -81,7 +83,7 @@ export async function startProxy(node, respond, certificates) {
       return { status: answer.statusCode, headers: answer.headers, body: await buffer(answer) };
     };
     const answer = await respond(request, forward);
-    if (answer) response.writeHead(answer.status, answer.headers).end(answer.body);
+    if (answer) response.writeHead(answer.status, answer.headers ?? identity).end(answer.body);
     else request.socket.destroy();
   });
   after(() => server.close().closeAllConnections());

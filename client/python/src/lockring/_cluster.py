@@ -5,6 +5,7 @@ import json
 import logging
 import math
 import random
+import re
 import time
 import uuid
 from collections.abc import AsyncGenerator
@@ -236,7 +237,7 @@ class Cluster:
         finally:
             node.waiting.discard(connection)
         node.keep(pool, connection)
-        self._check_cluster(node, headers)
+        self._check_cluster(node, status, headers)
         if request is _PROBE:
             return Answer(status, {}, sent)
         # A token must only be sent to addresses that the user has given.
@@ -257,7 +258,7 @@ class Cluster:
                 self.settings.refresh_token()
                 request = connection.request("GET", path, self.settings.headers)
                 status, headers = await within(_SILENCE_MAX, request)
-                self._check_cluster(node, headers)
+                self._check_cluster(node, status, headers)
                 if status != 200:
                     problem = _parse(status, await within(_SILENCE_MAX, connection.read(headers)))
                     raise ConnectionError(Refused(problem))
@@ -283,14 +284,16 @@ class Cluster:
         if self.preferred is node:
             self.preferred = self.nodes[(self.nodes.index(node) + 1) % len(self.nodes)]
 
-    def _check_cluster(self, node: Node, headers: dict[str, str]) -> None:
-        """Fails if the node belongs to another cluster, or to one from before a recovery.
+    def _check_cluster(self, node: Node, status: int, headers: dict[str, str]) -> None:
+        """Fails if the node belongs to no cluster, to another, or to one from before a recovery.
 
         Such a cluster would grant the same locks again.
         """
-        number, _, generation = headers.get("lockring-cluster", "").partition("-")
-        if not number:
-            return
+        identity = re.fullmatch("([0-9a-f]+)-([0-9]+)", headers.get("lockring-cluster", ""))
+        if not identity:
+            raise ConnectionError(f"a response with status {status} that is not from lockring")
+
+        number, generation = identity.groups()
         met = self.settings.cluster or number
         node.is_foreign = met != number
         if all(each.is_foreign for each in self.nodes):

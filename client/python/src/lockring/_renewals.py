@@ -27,7 +27,7 @@ _PAUSE_MAX = 0.25
 _LATE_MAX = 30.0
 # Timers stop while the machine is suspended, so the clock is read at least this often.
 _CHECK_INTERVAL = 5.0
-# `LookupError` and `TypeError`: the response is that of another service.
+# `LookupError` and `TypeError`: the response lacks a session or a field.
 _FAILURES = (*FAILURES, Error, LookupError, TypeError)
 
 

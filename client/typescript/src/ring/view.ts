@@ -85,8 +85,7 @@ export class View {
     // Each stream begins with a whole table, which is an old one if its node lags.
     let last: Table | undefined;
     let rest = "";
-    const onHead: Request["onHead"] = (status, headers) => {
-      this.context.cluster.identify(headers);
+    const onHead: Request["onHead"] = (status) => {
       if (status !== 200) throw new Error(`the response has the status ${status}`);
     };
     const onPart = (part: string): void => {
