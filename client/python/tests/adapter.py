@@ -175,7 +175,6 @@ def run(do: str, of: int, command: Fields) -> Fields:
         del leases[of]
         objects.clear()
         gc.collect()
-        return {"destructor": True}
     elif do == "complete":
         leases[of].complete(command["period_ms"] / 1000)
     elif do == "observe":

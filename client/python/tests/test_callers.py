@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count, islice
 from pathlib import Path
-from typing import Any, Iterator
+from typing import Any, Callable, Iterator
 from unittest import mock
 
 from cluster import ENDPOINTS, LONG, call, in_thread, wait_until
@@ -136,7 +136,10 @@ class CallersTest(unittest.TestCase):
         # Collections take too long otherwise.
         gc.freeze()
         self.addCleanup(gc.unfreeze)
-        lock = self.client.lock("interrupted", ttl=LONG)
+        self.interrupt_each_line(self.client.lock("interrupted", ttl=LONG).acquire)
+        self.interrupt_each_line(self.client.lock("interrupted-block", ttl=LONG).__enter__)
+
+    def interrupt_each_line(self, acquire: Callable[[], object]) -> None:
         for lines in count():
             left = iter(range(lines))
 
@@ -150,7 +153,7 @@ class CallersTest(unittest.TestCase):
             with suppress(KeyboardInterrupt):
                 sys.settrace(interrupt)
                 try:
-                    lock.__enter__()
+                    _lease = acquire()
                 finally:
                     sys.settrace(None)
                 break
@@ -168,15 +171,12 @@ class CallersTest(unittest.TestCase):
             blocks.wait()
             self.assertEqual(self.client.holders("logged"), [])
 
-    def test_lock_object_keeps_a_lease_that_was_discarded_and_warns(self) -> None:
-        lock = self.client.lock("discarded", ttl=LONG)
+    def test_lease_that_was_discarded_stays_held_and_warns(self) -> None:
         with self.assertLogs("lockring") as logs:
-            lost = lock.acquire().lost
+            lost = self.client.lock("discarded", ttl=LONG).acquire().lost
             gc.collect()
-            wait_until(lambda: "'discarded' stays held" in str(logs.output))
+            wait_until(lambda: "'discarded'" in str(logs.output))
         self.assertTrue(self.client.holders("discarded") and not lost.is_set())
-        del lock
-        wait_until(lambda: lost.is_set() and not self.client.holders("discarded"))
 
     def test_garbage_collector_can_release_in_the_thread_of_the_client(self) -> None:
         def steps() -> Iterator[None]:

@@ -317,13 +317,6 @@ class ClientTest(unittest.TestCase):
             self.assertEqual(child.exitcode, 0)
             self.assertTrue(self.client.is_current("parent", lock.fence))
 
-    def test_lock_without_references_is_released(self) -> None:
-        lock = self.client.lock("forgotten", ttl=LONG).acquire()
-        with self.assertLogs("lockring", "WARNING") as logs:
-            del lock
-            self.assertTrue(self.client.lock("forgotten", timeout=30).acquire())
-            wait_until(lambda: "'forgotten' is lost: it is released" in str(logs.output))
-
     def test_program_gets_its_own_lock_after_a_crash(self) -> None:
         program = HOLDER.replace("ttl=3", f"ttl={LONG}")
         arguments = [sys.executable, "-c", program, ENDPOINTS[0]]

@@ -280,6 +280,15 @@ class Hold:
                 logging.INFO, "still waiting for the lock %r, held by: %s", name, ", ".join(holders)
             )
 
+    def keep_without_lease(self) -> None:
+        """Releases nothing, because the work may go on. After a loss, the session expires first."""
+        if self.remaining() > 0.0:
+            text = "nothing refers to the lease of %s; it stays held until the client is closed"
+            log(logging.WARNING, text, self.terms)
+
+        loop = asyncio.get_running_loop()
+        self.lost._add(lambda: loop.call_later(self.terms.ttl, self.abandon))
+
     def abandon(self) -> None:
         """Ends the wait, or releases the lock in the background, and opens the gate."""
         self.has_ended = True

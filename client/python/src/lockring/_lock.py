@@ -1,36 +1,18 @@
 """A lock, and the handle of one acquisition."""
 
 import asyncio
-import logging
 import os
 import sys
-import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from types import TracebackType
 from typing import Any, Callable, Optional
 
-from ._background import Call, Notice, log, soon
+from ._background import Call, Notice, soon
 from ._errors import Error, LockLost
 from ._hold import Hold, Terms
 from ._sessions import Sessions
 from ._turns import Gate
-
-
-class _Guard:
-    """Releases a lock when neither its `Lease` nor its `Lock` refers to this any more."""
-
-    def __init__(self, hold: Hold) -> None:
-        self.hold = hold
-
-    def __del__(self) -> None:
-        # The exception of a signal handler can interrupt `__init__`.
-        hold = getattr(self, "hold", None)
-        if hold is None or sys.is_finalizing() or hold.sessions.process != os.getpid():
-            return
-        if hold.remaining() > 0.0:
-            soon(lambda: hold.lost._set("it is released, because nothing refers to its lease"))
-        soon(hold.abandon)
 
 
 class Lease:
@@ -39,7 +21,8 @@ class Lease:
     Check `is_valid()` before each step of your work, or pass `fence` to the resource that you
     change: it can then reject a client that has lost the lock without noticing it.
 
-    Any thread or task can use it. When nothing refers to it or its `Lock`, the lock is released.
+    Any thread or task can use it. If the result of `Lock.acquire` is discarded, the lock stays held
+    until the client is closed.
     """
 
     def __init__(self, hold: Hold) -> None:
@@ -53,8 +36,9 @@ class Lease:
         self.lost: Notice = hold.lost
         #: Set when an operator asks for the lock. Finish your work, and release it.
         self.revoked: Notice = hold.revoked
+        # Set when `acquire` returns this. The work can then outlast all references to it.
+        self._stays_held = False
         self._hold = hold
-        self._guard = _Guard(hold)
 
     def remaining(self) -> float:
         """Seconds for which the lease is certainly in force, even without another renewal."""
@@ -86,6 +70,19 @@ class Lease:
     def __copy__(self) -> "Lease":
         return self
 
+    def __del__(self) -> None:
+        # The exception of a signal handler can interrupt `__init__`.
+        hold = getattr(self, "_hold", None)
+        if hold is None or sys.is_finalizing() or hold.sessions.process != os.getpid():
+            return
+        if self._stays_held and not hold.has_ended:
+            return soon(hold.keep_without_lease)
+
+        # An exception may have interrupted the acquisition, or the end of a block.
+        if hold.remaining() > 0.0:
+            soon(lambda: hold.lost._set("it is released, because nothing refers to its lease"))
+        soon(hold.abandon)
+
 
 class Lock:
     """A lock. `Client.lock` creates it. `with`, `async with` and `acquire` return a `Lease`.
@@ -101,8 +98,6 @@ class Lock:
         self._sessions = sessions
         self._terms = terms
         self._waits: dict[Hold, Call[None]] = {}
-        # After `lock.acquire()` alone, as with `threading.Lock`, the program relies on the lock.
-        self._acquired: set[_Guard] = set()
         # By process id: what admits one block at a time, and the lease of that block.
         self._gates: dict[int, Gate] = {}
         self._blocks: dict[int, Lease] = {}
@@ -115,10 +110,13 @@ class Lock:
         with self._attempt() as (hold, wait):
             wait.result()
             lease = Lease(hold)
-            self._acquired -= {it for it in self._acquired.copy() if not it.hold.remaining()}
-            self._acquired.add(lease._guard)
-            weakref.finalize(lease, _warn_of_discarded, hold, weakref.ref(self)).atexit = False
+
+        try:
+            lease._stays_held = True
             return lease
+        except BaseException:  # from a signal handler
+            soon(hold.abandon)
+            raise
 
     def cancel(self) -> None:
         """Lets `acquire` in other threads raise a `concurrent.futures.CancelledError`.
@@ -195,14 +193,6 @@ class Lock:
             return None if lease._hold.has_ended else lease._hold.release()
         finally:
             soon(lease._hold.abandon)
-
-
-def _warn_of_discarded(hold: Hold, lock: "weakref.ref[Lock]") -> None:
-    """For example, a task was cancelled during `asyncio.to_thread(lock.acquire)`."""
-    if lock() is not None and hold.remaining() > 0.0:
-        text = "%s stays held while its lock object exists, because its lease was discarded"
-        advice = "keep the result of acquire(), or use `with` or `async with`"
-        soon(lambda: log(logging.WARNING, f"{text}; {advice}", hold.terms))
 
 
 class _Interruption:
