@@ -37,7 +37,7 @@ type settings struct {
 	ttl, lockDelay, maxHold time.Duration
 	mode                    any
 	value                   string
-	waits                   bool
+	waits, isCampaign       bool
 	// For a call that does not wait: how much of its retry timeout its requests have used.
 	spent *time.Duration
 	// The ring member that has the session. Its session survives the end of its time: if a later
@@ -94,7 +94,8 @@ func MaxHold(limit time.Duration) Option {
 // Clients get the lock in the order in which they asked for it, and continue to wait during an
 // outage of any length. But if ctx has no deadline, and no node has ever answered this client, Lock
 // fails after 10 s with an [ErrUnavailable]. If the cluster was created anew, it fails with an
-// [ErrOtherCluster].
+// [ErrOtherCluster]. If an operator ends its session, it fails with an [Error] that has the cause
+// ended_by_operator.
 //
 // Each waiting call needs a connection. If these take half of the descriptors that the process may
 // open, further calls wait outside of the queue, and so in no certain order.
@@ -151,6 +152,9 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 	}
 	if s := c.takeIdle(settings); s != nil {
 		err := s.acquireOrClose(ctx, names)
+		if s.isCancelled(err) {
+			return nil, err
+		}
 		if _, isRefusal := err.(*Error); isRefusal && !errors.Is(err, ErrHeld) {
 			c.closeIdle() // They may belong to an earlier token.
 		} else if !errors.Is(err, ErrLost) {
@@ -168,7 +172,7 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 			return nil, err
 		}
 		c.awaitReports(ctx, min(time.Second, s.ttl/4))
-		if err = s.acquireOrClose(ctx, names); !errors.Is(err, ErrLost) {
+		if err = s.acquireOrClose(ctx, names); !errors.Is(err, ErrLost) || s.isCancelled(err) {
 			return s, err
 		}
 		if !settings.waits && count == sessionsPerTryMax {
@@ -176,6 +180,15 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 		}
 		pause.sleep(ctx)
 	}
+}
+
+// isCancelled reports whether an acquisition has failed because an operator has cancelled its wait.
+func (s *session) isCancelled(err error) bool {
+	if s.isCampaign || s.wasIdle.Load() {
+		return false
+	}
+	var refusal *Error
+	return errors.As(err, &refusal) && refusal.Cause == errEndedByOperator.Cause
 }
 
 func (s *session) acquireOrClose(ctx context.Context, names []string) error {
@@ -240,7 +253,8 @@ func (s *session) acquireOne(ctx context.Context, name string) error {
 	if s.value != "" {
 		body["value"] = s.value
 	}
-	if !s.waits || c.waits.Load() >= tryFirstFrom {
+	// The refusal of a wait would not say whether the session had ended while it was idle.
+	if !s.waits || s.wasIdle.Load() || c.waits.Load() >= tryFirstFrom {
 		if err := s.send(ctx, kindPlain, name, body); !s.waits || !errors.Is(err, ErrHeld) {
 			return err
 		}

@@ -40,10 +40,13 @@ func (c *Client) holders(ctx context.Context, name string, within time.Duration)
 // Campaign waits until this client is the leader of an election, as [Client.Lock] does: an election
 // is a lock, and its holder is the leader. Observers see the value, such as an address.
 // [Lock.Unlock] resigns. After a loss, campaign again.
+//
+// Unlike Lock, it waits again if an operator ends its session.
 func (c *Client) Campaign(
 	ctx context.Context, election, value string, options ...Option,
 ) (*Lock, error) {
-	return c.Lock(ctx, election, append(slices.Clip(options), Value(value))...)
+	options = append(slices.Clip(options), Value(value))
+	return c.lock(ctx, []string{election}, settings{waits: true, isCampaign: true}, options)
 }
 
 // Observe yields the leader of an election, and then each change. It yields nil while there is no

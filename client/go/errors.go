@@ -30,6 +30,11 @@ var (
 	errExpired = fmt.Errorf("%w: it was not renewed in time", ErrLost)
 	errBroken  = fmt.Errorf("%w: an operator has broken it", ErrLost)
 	errMaxHold = fmt.Errorf("%w: its maximum hold time has passed", ErrLost)
+
+	errEndedByOperator = &Error{
+		Status: http.StatusGone, Code: "session_gone", Cause: "ended_by_operator",
+		Detail: "an operator has ended the session",
+	}
 )
 
 // An Error is a refusal by the cluster.

@@ -27,6 +27,7 @@ func (c *Client) keepIdle(old *session) bool {
 	old.mu.Unlock()
 	s.endLife = old.endLife
 	s.isIdle = true
+	s.wasIdle.Store(true)
 	key := poolKey{s.ttl, s.lockDelay}
 	c.sessions[s] = struct{}{}
 	c.idle[key] = append(c.idle[key], s)

@@ -36,6 +36,8 @@ type session struct {
 	endLife     func() // removes the session from the life file
 	// Whether the session is for one lock, and each request was answered at its first attempt.
 	isReusable atomic.Bool
+	// Whether it has been idle, and no request has found it alive since.
+	wasIdle atomic.Bool
 
 	mu     sync.Mutex
 	fences map[string]uint64
@@ -97,7 +99,11 @@ func newSession(c *Client, id string, settings settings, expires time.Duration) 
 // call sends a request that acquires or releases locks.
 func (s *session) call(ctx context.Context, r *request) error {
 	err := s.client.cluster.call(ctx, r)
-	if r.copies != 1 || err != nil && !hasCode(err, "held", "delayed") {
+	isServed := err == nil || hasCode(err, "held", "delayed")
+	if isServed {
+		s.wasIdle.Store(false)
+	}
+	if r.copies != 1 || !isServed {
 		s.isReusable.Store(false)
 	}
 	return err
@@ -196,6 +202,8 @@ func (s *session) renewed(sent time.Duration, leases int, answer renewal) {
 		s.revocation = Revocation{Reason: lease.Reason, Deadline: time.Now().Add(s.limit - now())}
 	}
 	switch {
+	case answer.Cause == errEndedByOperator.Cause:
+		s.end(fmt.Errorf("%w: %w", ErrLost, errEndedByOperator))
 	case answer.Cause != "":
 		s.end(fmt.Errorf("%w: the session has ended: %s", ErrLost, answer.Cause))
 	case answer.Leases != nil && *answer.Leases < leases:

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import threading
+import urllib.error
 import urllib.request
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -106,6 +107,15 @@ class Cluster:
         """Does what an operator would: `how` is `break` or `revoke`."""
         body = {"reason": "maintenance", **({"deadline_ms": 0} if how == "revoke" else {})}
         self.get(f"/v1/locks/{lock}/{how}", json.dumps(body).encode())
+
+    def end_session(self, session):
+        """Ends a session as an operator, unless it has ended before."""
+        url = f"{self.leader()['api']}/v1/sessions/{session}?reason=cancelled"
+        request = urllib.request.Request(url, None, self.headers, method="DELETE")
+        try:
+            urllib.request.urlopen(request, timeout=SOON).close()
+        except urllib.error.HTTPError as error:
+            assert error.code in (404, 410), error
 
     def create_anew(self):
         """Replaces the cluster by an empty one with the same addresses."""

@@ -160,6 +160,49 @@ def holder_gives_up(cluster):
     assert cause == "gave_up", cause
 
 
+def operator_ends_wait(cluster):
+    """A wait fails when an operator ends its session, whether that is new or reused."""
+    lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
+    program = cluster.start_program()
+    for settings in ({}, {}, {"others": ["a"]}):
+        wait = program.wait_for("busy", ttl_ms=LONG_TTL, **settings)
+        _end_waiter(cluster)
+        assert "operator" in wait.answer()["error"]
+        _use(program, ttl_ms=LONG_TTL)  # This leaves an idle session.
+    lock.release()
+
+
+def renewal_reports_end_of_wait(cluster):
+    """A wait also fails if only a renewal says that an operator has ended its session."""
+    lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
+    balancer = cluster.start_balancer(lambda data: b"" if b'"session_gone"' in data else data)
+    wait = cluster.start_program([balancer.url]).wait_for("busy", ttl_ms=15_000)
+    _end_waiter(cluster)
+    assert "operator" in wait.answer()["error"]
+    lock.release()
+
+
+def operator_ends_campaign(cluster):
+    """A campaign begins again when an operator ends its session."""
+    lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
+    campaign = cluster.start_program().wait_for("busy", action="campaign", ttl_ms=LONG_TTL)
+    _end_waiter(cluster)
+    lock.release()
+    campaign.granted().release()
+
+
+def operator_ends_idle_session(cluster):
+    """The end of an idle session does not cancel the next acquisition."""
+    program = cluster.start_program()
+    for _ in range(3):
+        cluster.end_session(_use(program, ttl_ms=LONG_TTL))
+
+
+def _end_waiter(cluster):
+    (waiter,) = cluster.get("/v1/locks/busy")["queue"]
+    cluster.end_session(waiter["session"])
+
+
 def _use(program, **settings):
     """Acquires and releases a lock, and returns its session."""
     lock = program.lock("a", **settings)

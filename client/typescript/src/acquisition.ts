@@ -68,8 +68,8 @@ export class Acquisition {
     return Math.max(0, this.#endsAt - performance.now());
   }
 
-  /** Returns a session with all locks. */
-  async run(): Promise<Session> {
+  /** Returns a session with all locks. An operator can cancel the wait, but not a campaign. */
+  async run(kind: "lock" | "campaign"): Promise<Session> {
     const { cluster, pool } = this.#context;
     throwIfAborted([this.#options.signal, cluster.closed]);
     const key = JSON.stringify(this.#settings);
@@ -77,6 +77,7 @@ export class Acquisition {
     for (let idle = pool.take(key); ; idle = undefined) {
       const unused = idle ?? (await this.#open(key));
       const session = new Session(this.#context, this.#names, unused);
+      session.wasIdle = idle !== undefined;
       try {
         await this.#acquireIn(session);
         throwIfAborted(this.#signals(session));
@@ -88,6 +89,7 @@ export class Acquisition {
         const closed = isHeld(failure) ? session.release().catch(() => {}) : session.abandon(error);
         if (error instanceof UnavailableError) throw error;
         if (session.leases > 0) await pause(UNDO_MS_MAX, [], closed);
+        if (kind === "lock") throwIfCancelled(session);
         if (idle && failure instanceof RefusedError && !isHeld(failure)) {
           // The idle sessions may belong to an earlier token.
           pool.clear();
@@ -176,7 +178,8 @@ export class Acquisition {
   async #waitFor(session: Session, name: string): Promise<Answer<Granted>> {
     const { cluster } = this.#context;
     for (let isFirst = true; ; isFirst = false) {
-      if (cluster.waits >= WAITS_FEW || !isFirst) {
+      // The refusal of a wait would not say whether the session had ended while it was idle.
+      if (session.wasIdle || cluster.waits >= WAITS_FEW || !isFirst) {
         try {
           return await this.#request(session, name, 0);
         } catch (error) {
@@ -228,6 +231,12 @@ function limitHold(session: Session, sentAt: number, ms: number): void {
     throw new LockringError("maxHoldMs was over before the lock could be used; set a longer time");
   }
   session.limitHold(sentAt, ms);
+}
+
+function throwIfCancelled({ cause, wasIdle, label }: Session): void {
+  if (cause !== "ended_by_operator" || wasIdle) return;
+  const detail = `an operator has ended the session that waited for ${label}`;
+  throw new RefusedError(410, { code: "session_gone", cause, detail });
 }
 
 function isHeld(error: unknown): error is RefusedError {

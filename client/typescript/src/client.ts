@@ -57,7 +57,7 @@ export class Client {
    * this client: then it throws that error after 10 s.
    */
   lock(name: string, options: LockOptions = {}): Promise<Lock> {
-    return this.#acquire([name], options);
+    return this.#acquire("lock", [name], options);
   }
 
   /**
@@ -65,12 +65,15 @@ export class Client {
    * same locks in another order do not wait for each other for ever.
    */
   lockAll(names: readonly string[], options: Omit<LockOptions, "value"> = {}): Promise<Lock> {
-    return this.#acquire(names, options);
+    return this.#acquire("lock", names, options);
   }
 
-  /** Takes part in an election. This is the same as `lock`: the holder is the leader. */
+  /**
+   * Takes part in an election: the holder of its lock is the leader. Unlike `lock`, this waits
+   * again if an operator ends its session.
+   */
   campaign(election: string, options: LockOptions = {}): Promise<Lock> {
-    return this.lock(election, options);
+    return this.#acquire("campaign", [election], options);
   }
 
   /**
@@ -119,8 +122,12 @@ export class Client {
     await this.close();
   }
 
-  async #acquire(names: readonly string[], options: LockOptions): Promise<Lock> {
+  async #acquire(
+    kind: "lock" | "campaign",
+    names: readonly string[],
+    options: LockOptions,
+  ): Promise<Lock> {
     const [first] = names;
-    return new Lock(first, await new Acquisition(this.#context, names, options).run());
+    return new Lock(first, await new Acquisition(this.#context, names, options).run(kind));
   }
 }

@@ -57,6 +57,10 @@ export class Session implements Renewable {
   readonly fences = new Map<string, number>();
   /** Whether the program has got the locks. Before that, the session has nothing to lose. */
   isHeld = false;
+  /** Whether it has been idle, and no request has found it alive since. */
+  wasIdle = false;
+  /** Why the cluster has ended it, if an answer has said so. */
+  cause?: unknown;
   readonly #context: Context;
   readonly #key: string;
   readonly #ended = new AbortController();
@@ -110,11 +114,14 @@ export class Session implements Renewable {
   call<Body>(call: Call): Promise<Answer<Body>> {
     const onFailure = (error: unknown): void => {
       this.#isReusable &&= isRefused(error, "held", "delayed");
+      if (isRefused(error, "held", "delayed")) this.wasIdle = false;
+      if (isRefused(error, "session_gone")) this.cause = error.problem.cause;
     };
     return this.#context.cluster.call<Body>({ ...call, once: true, onFailure });
   }
 
   onRenewal(renewal: Renewal, sentAt: number, leases: number): void {
+    this.cause ??= renewal.cause;
     const expiresAt = Math.max(this.#expiresAt, endOf(sentAt, renewal.expires_in_ms));
     // During a release, the time still counts for the next acquisition. Otherwise, a session whose
     // locks are held only briefly would never be renewed.

@@ -90,7 +90,8 @@ class Client:
         self, name: str, value: str = "", *, ttl: float = 10.0, owner: Optional[str] = None
     ) -> Lock:
         """The lock of an election, whose holder is the leader. `value` is shown to observers."""
-        return self.lock(name, ttl=ttl, owner=owner, value=value)
+        terms = self.lock(name, ttl=ttl, owner=owner, value=value)._terms
+        return Lock(self._sessions, terms._replace(is_campaign=True))
 
     def observe(self, name: str) -> Observer:
         """The leader of an election, and then each next one, for `for` or `async for`."""

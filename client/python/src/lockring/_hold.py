@@ -53,6 +53,7 @@ class Terms(NamedTuple):
     max_hold: Optional[float]
     owner: Optional[str]
     value: str
+    is_campaign: bool = False
 
     def __str__(self) -> str:
         return "the lock " + " with ".join(map(repr, self.names))
@@ -161,12 +162,14 @@ class Hold:
                     return
             except Refused as refused:
                 refusal = refused.code
+                session.cause = refused.problem.get("cause", session.cause)
                 if idle and refusal not in _NOT_FREE:
                     # For example, the token has changed.
                     self.sessions.close_idle()
                 elif refusal not in (*_NOT_FREE, "session_gone", "lease_ended"):
                     raise
             self.sessions.check_open()
+            self._check_operator(session)
             if end <= time.monotonic():
                 if refusal in _NOT_FREE:
                     raise self._not_free()
@@ -175,6 +178,13 @@ class Hold:
             # The session was lost, for example in an outage. Another one can continue to wait.
             is_replacement = True
             idle = None
+
+    def _check_operator(self, session: Session) -> None:
+        """Fails if an operator has cancelled the wait."""
+        if session.cause != "ended_by_operator" or session.was_idle or self.terms.is_campaign:
+            return
+        detail = f"an operator has ended the session that waited for {self.terms}"
+        raise Refused({"code": "session_gone", "cause": session.cause, "detail": detail})
 
     def _not_free(self) -> LockTimeout:
         return LockTimeout(f"{self.terms} was not free within {self.terms.timeout} s")
@@ -215,19 +225,23 @@ class Hold:
             with _or_wait(end):
                 granted = await self._request(session, "/v1/acquire", {"locks": rows})
                 return session.add({lease["lock"]: lease["fence"] for lease in granted["leases"]})
+            session.was_idle = False
         # If all clients wait in the same order, no two of them wait for each other.
         for name in sorted(names):
             session.add({name: (await self._take_one(session, name, end))["fence"]})
+            session.was_idle = False
 
     async def _take_one(self, session: Session, name: str, end: float) -> dict[str, Any]:
         path = f"{path_of(name)}/acquire"
         body = {"mode": self.terms.mode, "value": self.terms.value}
         turns = _turns_of_waits()
-        tries_first = self.sessions.cluster.waits >= _WAITS_MANY
+        # The refusal of a wait would not say whether the session had ended while it was idle.
+        tries_first = session.was_idle or self.sessions.cluster.waits >= _WAITS_MANY
         while True:
             if tries_first or end <= time.monotonic():
                 with _or_wait(end):
                     return await self._request(session, path, body)
+                session.was_idle = False
             # Those that have the turns may wait for other locks, and even for this caller.
             until = min(end, time.monotonic() + 1.0 + turns.waiting * _POLL_PAUSE)
             if await turns.begin(lambda: until - time.monotonic()):

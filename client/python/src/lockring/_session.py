@@ -48,6 +48,10 @@ class Session:
         self.terms = terms
         #: Whether it may serve another holder after this one.
         self.is_reusable = False
+        #: Whether it has been idle, and no acquire request has found it alive since.
+        self.was_idle = False
+        #: Why the cluster has ended it, if an answer has said so.
+        self.cause: Optional[str] = None
         #: When the last successful renewal was sent, when the next is due, and from when on it is
         #: renewed together with another session.
         self.renewed = self.due = self.joins = -math.inf
@@ -132,6 +136,7 @@ class Session:
         if not self.check():
             return
         if "cause" in row:
+            self.cause = row["cause"]
             return self.lose(f"its session has ended: {row['cause']}")
         if row["leases"] < len(known.items() & self.fences.items()):
             return self.lose("its lease was ended, for example by an operator")

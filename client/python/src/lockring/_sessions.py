@@ -97,6 +97,7 @@ class Sessions:
             # The newest one, so that those that are not needed are closed.
             session = self._remove_idle(next(reversed(self._idle[terms])))
             if session.remaining() >= terms.ttl / 2:
+                session.was_idle = True
                 return session
             session.close()
         return None

@@ -39,6 +39,12 @@ final class Acquisition {
   private boolean isReused;
   private int restarts;
 
+  /**
+   * Whether the session has been idle, and no request has found it alive since. Then it does not
+   * wait: the refusal of a wait would not say whether the session had ended while it was idle.
+   */
+  private boolean wasIdle;
+
   Acquisition(Cluster cluster, Sessions sessions, LockRequest request, Duration ttl, long wait) {
     this.cluster = cluster;
     this.sessions = sessions;
@@ -72,6 +78,7 @@ final class Acquisition {
 
   private void begin(Session opened) {
     session = opened;
+    wasIdle = isReused;
     if (result.isDone()) {
       sessions.discard(opened);
     } else if (names.size() == 1) {
@@ -86,7 +93,7 @@ final class Acquisition {
   private void acquireNext() {
     if (session.fences().size() == names.size()) {
       finish();
-    } else if (left() > 0 && cluster.waitTurns.tryTake()) {
+    } else if (!wasIdle && left() > 0 && cluster.waitTurns.tryTake()) {
       waitInQueue();
     } else {
       then(acquire(requestForNext(0)), isGranted -> proceed(isGranted, this::waitForTurn));
@@ -94,6 +101,7 @@ final class Acquisition {
   }
 
   private void proceed(boolean isGranted, Runnable waitLonger) {
+    wasIdle = false;
     if (isGranted) {
       acquireNext();
     } else if (left() > 0) {
@@ -148,6 +156,9 @@ final class Acquisition {
             error -> {
               if (RefusedException.hasCode(error, "held", "delayed")) {
                 return completedFuture(false);
+              }
+              if (Futures.cause(error) instanceof RefusedException e) {
+                session.cause = e.sessionEnd;
               }
               session.isReusable = false;
               return RefusedException.hasCode(error, "wait_timeout")
@@ -205,6 +216,12 @@ final class Acquisition {
   }
 
   private void restart(String reason) {
+    if (isCancelled()) {
+      String message = "an operator has ended the session that waited for " + request;
+      result.completeExceptionally(new RefusedException("session_gone", message));
+      return;
+    }
+
     if (session != null) {
       sessions.discard(session);
     }
@@ -220,6 +237,13 @@ final class Acquisition {
       Threads.warn(message);
     }
     Threads.after(Call.backoff(restarts), this::open);
+  }
+
+  private boolean isCancelled() {
+    if (session == null || wasIdle || request.isCampaign) {
+      return false;
+    }
+    return session.cause.equals("ended_by_operator");
   }
 
   private long left() {

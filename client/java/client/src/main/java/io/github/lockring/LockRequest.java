@@ -21,6 +21,9 @@ import java.util.stream.Stream;
  * }</pre>
  */
 public final class LockRequest {
+  /** Whether it waits again after an operator has ended its session. */
+  final boolean isCampaign;
+
   private final List<String> names;
   private final JsonElement mode;
   private final Duration lockDelay;
@@ -36,6 +39,18 @@ public final class LockRequest {
       Duration ttl,
       Duration maxHold,
       String value) {
+    this(names, mode, lockDelay, ttl, maxHold, value, false);
+  }
+
+  private LockRequest(
+      List<String> names,
+      JsonElement mode,
+      Duration lockDelay,
+      Duration ttl,
+      Duration maxHold,
+      String value,
+      boolean isCampaign) {
+    this.isCampaign = isCampaign;
     this.names = names;
     this.mode = mode;
     this.lockDelay = lockDelay;
@@ -115,6 +130,11 @@ public final class LockRequest {
   @Override
   public String toString() {
     return String.join(", ", names);
+  }
+
+  /** Call this last: the other methods return a request for a plain lock. */
+  LockRequest asCampaign() {
+    return new LockRequest(names, mode, lockDelay, ttl, maxHold, value, true);
   }
 
   /** All clients sort by the bytes of UTF-8. The order of Java's strings is another one. */

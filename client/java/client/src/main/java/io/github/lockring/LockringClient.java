@@ -72,6 +72,7 @@ public final class LockringClient implements AutoCloseable {
    * @throws InterruptedException if the thread is interrupted; the client then leaves the queue,
    *     and releases the lock if it was granted at that moment
    * @throws UnavailableException after 10 s, if no node has ever answered this client
+   * @throws RefusedException with the code {@code session_gone}, if an operator ends the session
    */
   public Lease lock(LockRequest request) throws InterruptedException {
     return acquire(request, Clock.FOREVER).orElseThrow();
@@ -116,9 +117,10 @@ public final class LockringClient implements AutoCloseable {
   /**
    * Waits until this caller is the leader. An election is a lock {@linkplain LockRequest#withValue
    * with a value}, such as an address. Closing the lease resigns. After a loss, campaign again.
+   * Unlike {@link #lock(LockRequest)}, this waits again if an operator ends its session.
    */
   public Lease campaign(String election, String value) throws InterruptedException {
-    return lock(LockRequest.of(election).withValue(value));
+    return lock(LockRequest.of(election).withValue(value).asCampaign());
   }
 
   /** Returns an observer of an election. The token needs the permission {@code read}. */

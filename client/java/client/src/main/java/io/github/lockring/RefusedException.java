@@ -8,7 +8,7 @@ public final class RefusedException extends LockringException {
   private static final long serialVersionUID = 1;
 
   private final String code;
-  private final String sessionEnd;
+  final String sessionEnd;
 
   /** Creates the exception, for example in a test. */
   public RefusedException(String code, String message) {

@@ -44,6 +44,9 @@ final class Session {
   /** No renewal begins before this time, because another one is on its way or has just failed. */
   volatile long nextRenewal;
 
+  /** Why the cluster has ended it, if an answer has said so. */
+  volatile String cause = "";
+
   private final Map<String, Long> fences = new HashMap<>();
   private State state = State.VALID;
   private String loss;
@@ -136,6 +139,7 @@ final class Session {
     }
     String cause = Answer.textOrEmpty(result, "cause");
     if (!cause.isEmpty()) {
+      this.cause = cause;
       end(State.LOST, "its session has ended: " + cause);
     } else if (result.get("leases").getAsInt() < leases) {
       end(State.LOST, "an operator has broken it");

@@ -128,7 +128,7 @@ final class Adapter {
             default -> request;
           };
     }
-    return request;
+    return command.get("do").getAsString().equals("campaign") ? request.asCampaign() : request;
   }
 
   private void drop(int id) throws InterruptedException {
