@@ -2,7 +2,7 @@
 
 import time
 
-from program import LONG_TTL, until
+from program import LONG_TTL, SOON, until
 
 # Seconds for which a client retries, unless its caller wants to wait for longer.
 RETRY_TIME = 10
@@ -58,6 +58,20 @@ def outage_outlasts_time_limit(cluster):
             assert "error" in call.answer(), call.answer()
     until(lambda: not cluster.waiting("a"))
     lock.release()
+
+
+def outage_during_close(cluster):
+    """Closing gives up long before the TTL, tells its caller or its log, and delays no exit."""
+    program = cluster.start_program()
+    program.lock("a", ttl_ms=LONG_TTL)
+
+    with cluster.outage():
+        answer = program.answer(program.send("close"))
+        until(lambda: "error" in answer or "unconfirmed" in cluster.warnings())
+        program.process.stdin.close()
+        program.process.wait(SOON)
+
+    cluster.locks.clear()  # This lock may stay until its TTL has passed.
 
 
 def quota_of_sessions_is_used_up(cluster):

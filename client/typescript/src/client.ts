@@ -107,15 +107,17 @@ export class Client {
   /**
    * Releases all locks. Waits and later calls throw a `ClientClosedError`, and members of rings
    * leave without a hand-over. Call this before `process.exit()`.
+   *
+   * During an outage, it gives up after 10 s with a warning. The locks then expire.
    */
   async close(): Promise<void> {
     const { cluster, life, pool, sessions } = this.#context;
     const reason = new ClientClosedError("the client is closed");
     this.#closed.abort(reason);
-    await Promise.all([...sessions].map((session) => session.abandon(reason)));
-    await pool.drain();
+
+    const abandoned = Promise.all([...sessions].map((session) => session.abandon(reason)));
+    await cluster.close(abandoned.then(() => pool.drain()));
     await life.deleteIfUnused();
-    for (const node of cluster.nodes) node.closeIdle();
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

@@ -38,7 +38,7 @@ export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "sign
   deadline?: Deadline;
   /** Whether the process can exit before the response has arrived. */
   background?: boolean;
-  /** Requests that free locks have their own turns, and continue after the client is closed. */
+  /** Requests that free locks have their own turns, and continue while the client closes. */
   frees?: boolean;
   /** Called after each attempt that has not succeeded. It has no error if it still waits. */
   onFailure?: (error?: unknown) => void;
@@ -86,6 +86,10 @@ export class Cluster {
   readonly #token: () => string | undefined;
   readonly #turns = new Turns(TURNS);
   readonly #turnsToFree = new Turns(TURNS);
+  /** The calls that free locks, what ends them, and whether one has failed during `close`. */
+  readonly #freeing = new Set<Promise<unknown>>();
+  readonly #givenUp = new AbortController();
+  #hasFailedToClose = false;
   /** The newest revision that a response has shown. It rises with each change in the cluster. */
   #revision = 0;
   /** The number and the newest generation of the cluster that has answered first. */
@@ -116,14 +120,42 @@ export class Cluster {
 
   /** Sends a request, and repeats it until a node answers or the time is over. */
   async call<Body>(call: Call): Promise<Answer<Body>> {
-    const signals = [...(call.signals ?? []), call.frees ? undefined : this.closed];
+    const signals = [...(call.signals ?? []), call.frees ? this.#givenUp.signal : this.closed];
     const allowExit = call.background ? undefined : keepAlive();
     if (call.waitMs) this.waits++;
+    const answer = this.#repeat<Body>(call, signals);
+    if (call.frees) this.#freeing.add(answer);
+
     try {
-      return await this.#repeat(call, signals);
+      return await answer;
+    } catch (error) {
+      const isFree = isRefused(error, "session_gone", "fence_stale");
+      if (call.frees && this.closed.aborted && !isFree) this.#hasFailedToClose = true;
+      throw error;
     } finally {
+      this.#freeing.delete(answer);
       if (call.waitMs) this.waits--;
       allowExit?.();
+    }
+  }
+
+  /** Waits for `closing` and all calls that free locks. Ends them after 10 s without progress. */
+  async close(closing: Promise<void>): Promise<void> {
+    const check = (): void => {
+      const leftMs = this.#answeredAt + TIMEOUT_MS - performance.now();
+      if (leftMs > 0) timer = setTimeout(check, leftMs);
+      else this.#givenUp.abort(new UnavailableError("no node has confirmed the release in time"));
+    };
+    let timer = setTimeout(check, TIMEOUT_MS);
+    await closing;
+    await Promise.allSettled(this.#freeing);
+    clearTimeout(timer);
+
+    for (const node of this.nodes) node.closeIdle();
+    if (this.#hasFailedToClose) {
+      this.warn?.("the client is closed with unconfirmed releases; those locks end with their TTL");
+      // Node.js prints a warning in a later tick, and the program may exit at once.
+      await new Promise((resolve) => setImmediate(resolve));
     }
   }
 

@@ -101,7 +101,7 @@ class Client:
         """Releases all locks of this process, and ends all waits.
 
         Their holders learn that they are lost, and later calls raise `Closed`. If no node answers
-        within the `timeout`, the releases continue in the background.
+        within the `timeout`, this logs a warning, and the releases continue in the background.
         """
         if can_wait():
             return run(self._sessions().close())

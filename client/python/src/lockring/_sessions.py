@@ -2,12 +2,13 @@
 
 import asyncio
 import atexit
+import logging
 import os
 import weakref
 from contextlib import suppress
 from typing import Optional
 
-from ._background import Notice, create, ends_within, soon, unless
+from ._background import Notice, create, ends_within, log, soon, unless
 from ._cluster import Cluster, Deadline
 from ._errors import Closed, Error, Refused
 from ._life import LifeFile, dead
@@ -124,9 +125,16 @@ class Sessions:
         closing = [session.close() for session in self._open]
         for session in in_use:
             session.lost._set(_CLOSED)
-        while closing:
-            done, left = await asyncio.wait(closing, timeout=self.cluster.settings.timeout)
-            closing = list(left) if done else []
+
+        left = set(closing)
+        while left:
+            done, left = await asyncio.wait(left, timeout=self.cluster.settings.timeout)
+            if not done:
+                break
+        if left or any(task.exception() for task in closing):
+            text = "the client is closed with unconfirmed releases; those locks end with their TTL"
+            log(logging.WARNING, text)
+
         for node in self.cluster.nodes:
             node.close_idle()
 

@@ -131,7 +131,7 @@ public final class LockringClient implements AutoCloseable {
   /**
    * Ends all waits, and releases all locks. For their holders, this is a loss, which is logged as a
    * warning. So stop them first. During an outage, this method gives up after 10 s without
-   * progress, and the locks expire.
+   * progress and logs that. The locks then expire.
    */
   @Override
   public void close() {

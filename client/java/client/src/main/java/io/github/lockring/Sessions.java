@@ -46,6 +46,9 @@ final class Sessions {
   private boolean isTicking;
   private boolean isClosed;
 
+  /** Whether a session could not be closed since {@link #close} was called. */
+  private volatile boolean hasFailedToClose;
+
   Sessions(Cluster cluster, String owner) {
     this.cluster = cluster;
     this.owner = owner;
@@ -140,7 +143,14 @@ final class Sessions {
       }
     }
     awaitProgress(Integer.MAX_VALUE);
-    return drained;
+    return drained.thenRun(this::warnIfUnconfirmed);
+  }
+
+  private void warnIfUnconfirmed() {
+    if (hasFailedToClose || !all.isEmpty()) {
+      Threads.warn(
+          "the client is closed with unconfirmed releases; those locks end with their TTL");
+    }
   }
 
   private void awaitProgress(int before) {
@@ -211,7 +221,14 @@ final class Sessions {
 
   private CompletableFuture<Answer> delete(Session session, String query) {
     return send(session, Request.delete("/v1/sessions/" + session.id + query))
-        .whenComplete((answer, error) -> remove(session));
+        .whenComplete((answer, error) -> deleted(session, error));
+  }
+
+  private synchronized void deleted(Session session, Throwable error) {
+    if (isClosed && error != null && !RefusedException.hasCode(error, "session_gone")) {
+      hasFailedToClose = true;
+    }
+    remove(session);
   }
 
   private CompletableFuture<Answer> send(Session session, Request request) {
