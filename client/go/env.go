@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"sync/atomic"
 )
 
 // NewFromEnv returns a client with the settings of [ConfigFromEnv].
@@ -25,7 +26,8 @@ func NewFromEnv() (*Client, error) {
 //   - LOCKRING_ENDPOINTS: all nodes, or a load balancer. Default: those of "lockring dev".
 //   - LOCKRING_TOKEN or LOCKRING_TOKEN_FILE: the access token, or a file with it.
 //   - LOCKRING_CACERT: a file with the CA certificate of the nodes (PEM).
-//   - LOCKRING_CERT and LOCKRING_KEY: files with a client certificate and its key (PEM).
+//   - LOCKRING_CERT and LOCKRING_KEY: files with a client certificate and its key (PEM). They are
+//     read for each new connection, so they can be replaced while the program runs.
 func ConfigFromEnv() (Config, error) {
 	tlsConfig, err := tlsFromEnv()
 	if err != nil {
@@ -87,11 +89,31 @@ func tlsFromEnv() (*tls.Config, error) {
 		}
 	}
 	if certFile != "" {
-		certificate, err := tls.LoadX509KeyPair(certFile, keyFile)
-		if err != nil {
+		pair := &keyPair{certFile: certFile, keyFile: keyFile}
+		if err := pair.load(); err != nil {
 			return nil, fmt.Errorf("LOCKRING_CERT and LOCKRING_KEY: %w", err)
 		}
-		config.Certificates = []tls.Certificate{certificate}
+		config.GetClientCertificate = pair.get
 	}
 	return config, nil
+}
+
+// A keyPair is a client certificate and its key, in files that can be replaced.
+type keyPair struct {
+	certFile, keyFile string
+	last              atomic.Pointer[tls.Certificate]
+}
+
+// get returns the present pair, or else the last one that was valid and matched.
+func (p *keyPair) get(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+	_ = p.load()
+	return p.last.Load(), nil
+}
+
+func (p *keyPair) load() error {
+	certificate, err := tls.LoadX509KeyPair(p.certFile, p.keyFile)
+	if err == nil {
+		p.last.Store(&certificate)
+	}
+	return err
 }

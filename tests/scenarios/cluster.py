@@ -230,6 +230,12 @@ class Proxy:
         """Drops all further data of the present connections, without closing them."""
         self.known = set()
 
+    def disconnect(self):
+        """Closes the present connections."""
+        for far in self.known.copy():
+            with suppress(OSError):
+                far.shutdown(socket.SHUT_RDWR)
+
     def accept(self):
         while True:
             near, _ = self.listener.accept()

@@ -235,6 +235,26 @@ def client_has_a_certificate(cluster):
     cluster.start_program([endpoint], **files).lock("a").release()
 
 
+def certificate_is_renewed(cluster):
+    """A new connection uses the present certificate and key, or the last pair that matched."""
+    old, new = (_create_certificates(cluster.directory / name) for name in ("old", "new"))
+    balancer = cluster.start_balancer(tls=_require_certificate(old, old))
+    program = cluster.start_program([f"https://{balancer.address}"], **old)
+    lock = program.lock("a", ttl_ms=LONG_TTL)
+    before, after, later = (_require_certificate(old, client) for client in (old, new, new))
+
+    for variable, text, tls in (
+        ("LOCKRING_CERT", new["LOCKRING_CERT"].read_text(), before),
+        ("LOCKRING_KEY", new["LOCKRING_KEY"].read_text(), after),
+        ("LOCKRING_CERT", "", later),
+    ):
+        old[variable].write_text(text)
+        balancer.tls = tls
+        balancer.disconnect()
+        program.lock("b", ttl_ms=LONG_TTL).release()
+    lock.release()
+
+
 def system_roots_are_used(cluster):
     """A client without a CA trusts the roots of the system, and nothing else."""
     endpoint, files = _start_tls(cluster, ssl.CERT_NONE)
@@ -254,18 +274,32 @@ def system_roots_are_used(cluster):
 
 def _start_tls(cluster, verify_mode):
     """Starts a proxy with TLS. Returns its endpoint, and the variables that name its files."""
-    files = {f"LOCKRING_{name}": cluster.directory / name for name in ("CACERT", "CERT", "KEY")}
+    files = _create_certificates(cluster.directory / "tls")
+    tls = _require_certificate(files, files)
+    tls.verify_mode = verify_mode
+    return f"https://{cluster.start_balancer(tls=tls).address}", files
+
+
+def _create_certificates(directory):
+    """Creates a CA and a certificate. Returns the variables that name their files."""
+    directory.mkdir()
+    files = {f"LOCKRING_{name}": directory / name for name in ("CACERT", "CERT", "KEY")}
     ca, certificate, key = files.values()
     create = ["openssl", "req", "-x509", "-nodes", "-newkey", "rsa:2048"]
     for options in (
-        ["-subj", "/CN=ca", "-keyout", f"{ca}.key", "-out", ca]
+        ["-subj", f"/CN={directory.name}", "-keyout", f"{ca}.key", "-out", ca]
         + ["-addext", "keyUsage=keyCertSign"],
         ["-subj", "/CN=test", "-keyout", key, "-out", certificate]
         + ["-CA", ca, "-CAkey", f"{ca}.key"]
         + ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"],
     ):
         subprocess.run([*create, *options], check=True, capture_output=True)
-    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca)
-    tls.verify_mode = verify_mode
-    tls.load_cert_chain(certificate, key)
-    return f"https://{cluster.start_balancer(tls=tls).address}", files
+    return files
+
+
+def _require_certificate(server, client):
+    """The TLS settings of a proxy that trusts only the CA of `client`."""
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=client["LOCKRING_CACERT"])
+    tls.verify_mode = ssl.CERT_REQUIRED
+    tls.load_cert_chain(server["LOCKRING_CERT"], server["LOCKRING_KEY"])
+    return tls

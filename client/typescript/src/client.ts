@@ -1,6 +1,7 @@
 /** The client. */
 
 import { Acquisition } from "./acquisition.js";
+import { certificateSource } from "./certificates.js";
 import { Cluster } from "./cluster.js";
 import { DEFAULT_ENDPOINTS, readEnvironment } from "./environment.js";
 import { ClientClosedError } from "./errors.js";
@@ -36,12 +37,12 @@ export class Client {
    * balancer. An address can have a path, such as `https://gateway/lockring`.
    */
   constructor(endpoints: string | string[] = DEFAULT_ENDPOINTS, options: ClientOptions = {}) {
-    const { ca, cert, key, onWarning = emitWarning } = options;
+    const { onWarning = emitWarning } = options;
     const urls = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
     const token = tokenSource(options.token, options.tokenFile);
     // An exception of the program's function must not interrupt a renewal.
     const warn = (message: string): void => queueMicrotask(() => onWarning(message));
-    const cluster = new Cluster(urls, token, { ca, cert, key }, this.#closed.signal, warn);
+    const cluster = new Cluster(urls, token, certificateSource(options), this.#closed.signal, warn);
     const renewer = new Renewer(cluster, warn);
     const life = new Life(cluster);
     const pool = new SessionPool(cluster, life);

@@ -9,8 +9,8 @@
  */
 
 import { randomUUID } from "node:crypto";
-import type { SecureContextOptions } from "node:tls";
 
+import type { Certificates } from "./certificates.js";
 import { keepAlive } from "./clock.js";
 import { Timeout } from "./connector.js";
 import { ClusterChangedError, RefusedError, UnavailableError } from "./errors.js";
@@ -102,7 +102,7 @@ export class Cluster {
   constructor(
     endpoints: string[],
     token: () => string | undefined,
-    certificates: SecureContextOptions,
+    certificates: Certificates | undefined,
     readonly closed: AbortSignal,
     readonly warn?: (message: string) => void,
   ) {

@@ -13,6 +13,7 @@ import { once } from "node:events";
 import net from "node:net";
 import tls from "node:tls";
 
+import type { Certificates } from "./certificates.js";
 import { startTimeout } from "./clock.js";
 import { pause } from "./waiting.js";
 
@@ -28,17 +29,21 @@ export class Timeout extends Error {}
 export class Connector {
   readonly #host: string;
   readonly #port: number;
-  readonly #secureContext?: tls.SecureContext;
+  readonly #certificates?: Certificates;
   /** The result of the last lookup that has succeeded. */
   #addresses: string[] = [];
   /** The running lookup. `doneOrSlow` never fails. */
   #lookup?: { done: Promise<void>; doneOrSlow: Promise<void> };
 
-  constructor(url: URL, certificates: tls.SecureContextOptions) {
+  constructor(url: URL, certificates: Certificates | undefined) {
     const isSecure = url.protocol === "https:";
     this.#host = url.hostname.replace(/^\[|\]$/g, "");
     this.#port = Number(url.port || (isSecure ? 443 : 80));
-    if (isSecure) this.#secureContext = tls.createSecureContext(certificates);
+    this.#certificates = certificates;
+    if (isSecure && !certificates) {
+      const context = tls.createSecureContext();
+      this.#certificates = () => context;
+    }
     if (net.isIP(this.#host)) this.#addresses = [this.#host];
   }
 
@@ -59,10 +64,10 @@ export class Connector {
     this.lookUp();
     await (this.#addresses.length > 0 ? this.#lookup?.doneOrSlow : this.#lookup?.done);
     const socket = await connectToAny(this.#addresses, this.#port);
-    if (!this.#secureContext) return socket;
+    if (!this.#certificates) return socket;
     const host = this.#host;
     const servername = net.isIP(host) ? undefined : host;
-    const secure = tls.connect({ socket, host, servername, secureContext: this.#secureContext });
+    const secure = tls.connect({ socket, host, servername, secureContext: this.#certificates() });
     const expire = (): void => void secure.destroy(new Timeout("no TLS handshake in time"));
     await once(secure, "secureConnect").finally(startTimeout(HANDSHAKE_MS_MAX, expire));
     return secure;

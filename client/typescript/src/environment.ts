@@ -10,19 +10,19 @@ export const DEFAULT_ENDPOINTS =
 
 export function readEnvironment(): { endpoints: string[]; options: ClientOptions } {
   const ca = readFile("LOCKRING_CACERT");
-  const cert = readFile("LOCKRING_CERT");
-  const key = readFile("LOCKRING_KEY");
-  if (Boolean(cert) !== Boolean(key)) {
+  const certFile = read("LOCKRING_CERT");
+  const keyFile = read("LOCKRING_KEY");
+  if (Boolean(certFile) !== Boolean(keyFile)) {
     throw new TypeError("LOCKRING_CERT and LOCKRING_KEY must be set together");
   }
-  const scheme = ca || cert ? "https://" : "http://";
+  const scheme = ca || certFile ? "https://" : "http://";
   const endpoints = (read("LOCKRING_ENDPOINTS") ?? DEFAULT_ENDPOINTS)
     .split(/[,\s]/)
     .filter(Boolean)
     .map((url) => (url.includes("://") ? url : scheme + url));
   const token = read("LOCKRING_TOKEN");
   const tokenFile = read("LOCKRING_TOKEN_FILE");
-  return { endpoints, options: { token, tokenFile, ca, cert, key } };
+  return { endpoints, options: { token, tokenFile, ca, certFile, keyFile } };
 }
 
 /** An empty variable counts as unset. */

@@ -9,8 +9,8 @@
 
 import http from "node:http";
 import type { Socket } from "node:net";
-import type { SecureContextOptions } from "node:tls";
 
+import type { Certificates } from "./certificates.js";
 import { bootTime, startTimeout } from "./clock.js";
 import { Connector, Timeout } from "./connector.js";
 import { abortable, pause, type Signals, throwIfAborted } from "./waiting.js";
@@ -65,13 +65,13 @@ export class Node {
   readonly #waiting = new Set<(error: unknown) => void>();
   #isWatched = false;
 
-  constructor(endpoint: string, certificates: SecureContextOptions) {
+  constructor(endpoint: string, certificates: Certificates | undefined) {
     const url = URL.canParse(endpoint) ? new URL(endpoint) : undefined;
     if (url?.protocol !== "http:" && url?.protocol !== "https:") {
       const expected = "endpoint must be http://HOST:PORT or https://HOST:PORT";
       throw new TypeError(`${expected}, got ${endpoint}`);
     }
-    if (url.protocol === "http:" && Object.values(certificates).some(Boolean)) {
+    if (url.protocol === "http:" && certificates) {
       throw new TypeError(`${endpoint} is not encrypted, but a certificate is set; use https://`);
     }
     this.#host = url.host;

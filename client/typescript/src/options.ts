@@ -11,6 +11,10 @@ export interface ClientOptions {
   cert?: string | Buffer;
   /** The private key of `cert` (PEM). */
   key?: string | Buffer;
+  /** @internal `LOCKRING_CERT`, which is read for each new connection. */
+  certFile?: string;
+  /** @internal `LOCKRING_KEY`. */
+  keyFile?: string;
   /** Logs that renewals fail, or that a lock is lost. Default: `process.emitWarning`. */
   onWarning?: (message: string) => void;
 }

@@ -59,7 +59,8 @@ export class TestCluster {
    * Others notice it within a third of their TTL.
    */
   async breakLock(name: string): Promise<void> {
-    const operator = new Cluster([this.endpoint], () => "", {}, new AbortController().signal);
+    const { signal } = new AbortController();
+    const operator = new Cluster([this.endpoint], () => "", undefined, signal);
     const body = (): object => ({ reason: "taken away by a test" });
     await operator.call({ method: "POST", path: `${lockPath(name)}/break`, body, once: true });
     operator.preferred.closeIdle();

@@ -25,7 +25,7 @@ class Client:
     White space around the `token` is ignored. A `token_file` is read again for each request, so
     that it can be replaced. For https:// addresses, `cafile` has the CA certificate of the nodes.
     Without it, they are verified with the system's roots. `certfile` and `keyfile` have the
-    certificate and the key of this client. All are in PEM format.
+    certificate and the key of this client, and can be replaced, too. All are in PEM format.
     """
 
     def __init__(

@@ -3,7 +3,6 @@
 import asyncio
 import ipaddress
 import socket
-import ssl
 from collections import defaultdict
 from typing import Any, Optional
 from urllib.parse import urlsplit
@@ -11,6 +10,7 @@ from urllib.parse import urlsplit
 from ._background import create, ends_within, original, start_thread, within
 from ._connection import Connection
 from ._gil import Socket
+from ._settings import Tls
 
 # How long the client waits for a lookup or an address before it tries an alternative (RFC 8305).
 _ALTERNATIVE_AFTER = 0.25
@@ -25,7 +25,7 @@ _LATE = 0.05
 class Node:
     """A node. Its connections are in pools, so that no other request takes that of renewals."""
 
-    def __init__(self, url: str, tls: Optional[ssl.SSLContext]) -> None:
+    def __init__(self, url: str, tls: Optional[Tls]) -> None:
         self.url = url
         #: Whether its last response came from another cluster.
         self.is_foreign = False
@@ -53,7 +53,7 @@ class Node:
         transport, _ = await asyncio.get_running_loop().create_connection(
             lambda: asyncio.StreamReaderProtocol(reader),
             sock=await within(seconds, _connect(addresses)),
-            ssl=self._tls,
+            ssl=self._tls.context() if self._tls else None,
             server_hostname=self._parts.hostname if self._tls else None,
         )
         return Connection(self._parts, reader, transport)

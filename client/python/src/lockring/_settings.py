@@ -12,6 +12,39 @@ File = Union[str, "os.PathLike[str]"]
 DEFAULT_ENDPOINTS = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440"
 
 
+class Tls:
+    """The files for TLS. The certificate and its key can be replaced while the program runs."""
+
+    def __init__(
+        self, cafile: Optional[File], certfile: Optional[File], keyfile: Optional[File]
+    ) -> None:
+        self._cafile = cafile
+        self._certfile = certfile
+        self._keyfile = keyfile
+        self._loaded = self._version()
+        self._context = self._load(password=None)
+
+    def context(self) -> ssl.SSLContext:
+        """For a new connection. It has the last certificate and key that were valid and matched."""
+        with suppress(OSError):
+            version = self._version()
+            if version != self._loaded:
+                # Without a password, OpenSSL would ask for one, and block all renewals.
+                self._context = self._load(password="")
+                self._loaded = version
+        return self._context
+
+    def _version(self) -> list[tuple[int, int, int]]:
+        files = [os.stat(file) for file in (self._certfile, self._keyfile) if file is not None]
+        return [(file.st_ino, file.st_size, file.st_ctime_ns) for file in files]
+
+    def _load(self, password: Optional[str]) -> ssl.SSLContext:
+        context = ssl.create_default_context(cafile=self._cafile)
+        if self._certfile is not None:
+            context.load_cert_chain(self._certfile, self._keyfile, password)
+        return context
+
+
 class Settings:
     """The checked arguments of `Client`."""
 
@@ -34,11 +67,9 @@ class Settings:
         #: The cluster that has answered first, and its newest generation.
         self.cluster = ""
         self.generation = 0
-        self.tls: Optional[ssl.SSLContext] = None
+        self.tls: Optional[Tls] = None
         if any(url.startswith("https") for url in self.urls):
-            self.tls = ssl.create_default_context(cafile=cafile)
-            if certfile is not None:
-                self.tls.load_cert_chain(certfile, keyfile)
+            self.tls = Tls(cafile, certfile, keyfile)
         if token is not None and token_file is not None:
             raise ValueError("give either token or token_file")
         self.headers = {"content-type": "application/json"}

@@ -14,6 +14,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.TimeoutException;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 
 /**
@@ -38,14 +39,15 @@ final class Connections {
    */
   private static final long TRIED_FOR = Duration.ofSeconds(30).toNanos();
 
-  private final SSLContext tls;
+  private final Supplier<SSLContext> tls;
   private final Threads.Senders threads;
   private SharedHttpClient http;
+  private SSLContext context;
   private long created;
   private boolean isClosed;
   private volatile boolean mayHaveIdle;
 
-  Connections(SSLContext tls, Threads.Senders threads) {
+  Connections(Supplier<SSLContext> tls, Threads.Senders threads) {
     this.tls = tls;
     this.threads = threads;
   }
@@ -138,6 +140,13 @@ final class Connections {
     if (isClosed) {
       throw LockringClient.closed();
     }
+
+    var present = tls.get();
+    if (present != context) {
+      drop();
+      context = present;
+    }
+
     if (http == null) {
       created = Clock.now();
       var builder =
@@ -145,7 +154,7 @@ final class Connections {
               // With HTTP/2, a new attempt would not get a new connection.
               .version(HttpClient.Version.HTTP_1_1)
               .connectTimeout(Duration.ofNanos(Node.TIMEOUT))
-              .sslContext(tls)
+              .sslContext(context)
               .executor(threads.async());
       http = new SharedHttpClient(builder);
     }

@@ -15,6 +15,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Function;
+import java.util.function.Supplier;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 
@@ -202,7 +203,7 @@ public final class LockringClient implements AutoCloseable {
     private String owner;
     private Token token;
     private Pem pem = new Pem(null, null, null);
-    private SSLContext tls;
+    private Supplier<SSLContext> tls;
 
     private Builder() {}
 
@@ -214,7 +215,7 @@ public final class LockringClient implements AutoCloseable {
      *   <li>{@code LOCKRING_TOKEN} or {@code LOCKRING_TOKEN_FILE}
      *   <li>{@code LOCKRING_CACERT}: a PEM file with the roots to trust
      *   <li>{@code LOCKRING_CERT} and {@code LOCKRING_KEY}: PEM files with the client's certificate
-     *       and its key, in the format PKCS #8
+     *       and its key, in the format PKCS #8. They can be replaced while the program runs.
      * </ul>
      *
      * @param variables usually {@link System#getenv()}
@@ -237,7 +238,7 @@ public final class LockringClient implements AutoCloseable {
       }
       if (key.isPresent()) {
         pem = new Pem(pem.ca(), certificate.get(), key.get());
-        tls = pem.context();
+        tls = pem.contexts();
       }
       return this;
     }
@@ -281,13 +282,14 @@ public final class LockringClient implements AutoCloseable {
     /** Trusts only the CAs in a PEM file. This replaces an earlier {@link #sslContext}. */
     public Builder caFile(Path file) {
       pem = new Pem(requireNonNull(file, "file"), pem.certificate(), pem.key());
-      tls = pem.context();
+      tls = pem.contexts();
       return this;
     }
 
     /** Sets the roots to trust, and the client's certificate. Default: those of the JVM. */
     public Builder sslContext(SSLContext context) {
-      tls = requireNonNull(context, "context");
+      requireNonNull(context, "context");
+      tls = () -> context;
       return this;
     }
 
@@ -317,9 +319,10 @@ public final class LockringClient implements AutoCloseable {
     }
 
     /** HttpClient would load this slowly during the first request, which uses up a short TTL. */
-    private static SSLContext defaultTls() {
+    private static Supplier<SSLContext> defaultTls() {
       try {
-        return SSLContext.getDefault();
+        var context = SSLContext.getDefault();
+        return () -> context;
       } catch (GeneralSecurityException e) {
         throw new IllegalArgumentException("check the system properties javax.net.ssl.*", e);
       }

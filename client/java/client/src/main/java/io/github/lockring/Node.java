@@ -5,6 +5,7 @@ import static java.util.concurrent.TimeUnit.SECONDS;
 import java.net.URI;
 import java.net.http.HttpRequest;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 
 /** One endpoint, with the connections to it. */
@@ -20,7 +21,7 @@ final class Node {
   private CompletableFuture<?> probe;
   private long probed;
 
-  Node(String endpoint, SSLContext tls) {
+  Node(String endpoint, Supplier<SSLContext> tls) {
     url = endpoint.replaceFirst("/+$", "");
     if (!url.matches("https?://[^?#@\\s]+") || URI.create(url).getHost() == null) {
       throw new IllegalArgumentException(

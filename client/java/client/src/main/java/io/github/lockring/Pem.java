@@ -1,16 +1,22 @@
 package io.github.lockring;
 
-import java.io.FileInputStream;
+import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyFactory;
 import java.security.KeyStore;
+import java.security.PrivateKey;
+import java.security.PublicKey;
+import java.security.Signature;
 import java.security.cert.Certificate;
 import java.security.cert.CertificateFactory;
+import java.security.interfaces.RSAKey;
 import java.security.spec.PKCS8EncodedKeySpec;
+import java.util.Arrays;
 import java.util.Base64;
+import java.util.function.Supplier;
 import java.util.regex.Pattern;
 import javax.net.ssl.KeyManager;
 import javax.net.ssl.KeyManagerFactory;
@@ -22,21 +28,66 @@ import javax.net.ssl.TrustManagerFactory;
 record Pem(Path ca, Path certificate, Path key) {
   private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)-");
 
-  SSLContext context() {
+  /** Supplies the same context until the certificate and its key are replaced. */
+  Supplier<SSLContext> contexts() {
     try {
-      var context = SSLContext.getInstance("TLS");
-      context.init(
-          key == null ? null : identity(certificate, key), ca == null ? null : roots(ca), null);
-      return context;
+      var roots = ca == null ? null : roots(ca);
+      if (key != null) {
+        return new Reloader(roots);
+      }
+      var fixed = context(null, roots);
+      return () -> fixed;
     } catch (IOException | GeneralSecurityException e) {
       throw new IllegalArgumentException(
           "the CA, the certificate and its key must be PEM files: " + e, e);
     }
   }
 
+  /** Keeps the last pair that was valid and matched. A new context resumes no old TLS session. */
+  private final class Reloader implements Supplier<SSLContext> {
+    private final TrustManager[] roots;
+    private byte[] lastCertificate;
+    private String lastKey;
+    private SSLContext context;
+
+    Reloader(TrustManager[] roots) throws IOException, GeneralSecurityException {
+      this.roots = roots;
+      load();
+    }
+
+    @Override
+    public synchronized SSLContext get() {
+      try {
+        load();
+      } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
+        // The two files are not replaced in one step.
+      }
+      return context;
+    }
+
+    private void load() throws IOException, GeneralSecurityException {
+      byte[] newCertificate = Files.readAllBytes(certificate);
+      String newKey = Files.readString(key);
+      if (Arrays.equals(newCertificate, lastCertificate) && newKey.equals(lastKey)) {
+        return;
+      }
+
+      lastCertificate = newCertificate;
+      lastKey = newKey;
+      context = context(identity(certificates(certificate, newCertificate), newKey), roots);
+    }
+  }
+
+  private static SSLContext context(KeyManager[] identity, TrustManager[] roots)
+      throws GeneralSecurityException {
+    var context = SSLContext.getInstance("TLS");
+    context.init(identity, roots, null);
+    return context;
+  }
+
   private static TrustManager[] roots(Path file) throws IOException, GeneralSecurityException {
     var store = emptyStore();
-    for (var certificate : certificates(file)) {
+    for (var certificate : certificates(file, Files.readAllBytes(file))) {
       store.setCertificateEntry("root-" + store.size(), certificate);
     }
     var factory = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
@@ -44,27 +95,48 @@ record Pem(Path ca, Path certificate, Path key) {
     return factory.getTrustManagers();
   }
 
-  private static KeyManager[] identity(Path certificateFile, Path keyFile)
+  private KeyManager[] identity(Certificate[] chain, String keyText)
       throws IOException, GeneralSecurityException {
-    var pem = KEY.matcher(Files.readString(keyFile));
+    var pem = KEY.matcher(keyText);
     if (!pem.find()) {
       throw new IOException(
-          keyFile + " has no unencrypted PKCS #8 key; convert it with `openssl pkey`");
+          key + " has no unencrypted PKCS #8 key; convert it with `openssl pkey`");
     }
-    var chain = certificates(certificateFile);
     var encoded = new PKCS8EncodedKeySpec(Base64.getMimeDecoder().decode(pem.group(1)));
-    var key =
+    var privateKey =
         KeyFactory.getInstance(chain[0].getPublicKey().getAlgorithm()).generatePrivate(encoded);
+    if (!matches(privateKey, chain[0].getPublicKey())) {
+      throw new IOException(key + " is not the key of " + certificate);
+    }
+
     var store = emptyStore();
-    store.setKeyEntry("client", key, new char[0], chain);
+    store.setKeyEntry("client", privateKey, new char[0], chain);
     var factory = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
     factory.init(store, new char[0]);
     return factory.getKeyManagers();
   }
 
-  private static Certificate[] certificates(Path file)
+  /** A key store does not check this. */
+  private static boolean matches(PrivateKey key, PublicKey certified)
+      throws GeneralSecurityException {
+    if (key instanceof RSAKey ours && certified instanceof RSAKey theirs) {
+      return ours.getModulus().equals(theirs.getModulus());
+    }
+
+    String algorithm = key.getAlgorithm();
+    var signature = Signature.getInstance(algorithm.equals("EC") ? "SHA256withECDSA" : algorithm);
+    signature.initSign(key);
+    signature.update(certified.getEncoded());
+    byte[] signed = signature.sign();
+
+    signature.initVerify(certified);
+    signature.update(certified.getEncoded());
+    return signature.verify(signed);
+  }
+
+  private static Certificate[] certificates(Path file, byte[] content)
       throws IOException, GeneralSecurityException {
-    try (var input = new FileInputStream(file.toFile())) {
+    try (var input = new ByteArrayInputStream(content)) {
       var all = CertificateFactory.getInstance("X.509").generateCertificates(input);
       if (all.isEmpty()) {
         throw new IOException(file + " has no certificate");

@@ -17,7 +17,8 @@ import org.junit.jupiter.api.Test;
 class ConnectionsTest {
   @Test
   void droppedConnectionsAreClosedAfterTheirLastRequest() throws Exception {
-    var connections = new Connections(SSLContext.getDefault(), Threads.REQUESTS);
+    var tls = SSLContext.getDefault();
+    var connections = new Connections(() -> tls, Threads.REQUESTS);
     try (var server = new ServerSocket(0, 50, InetAddress.getByName("127.0.0.1"))) {
       var url = URI.create("http://127.0.0.1:" + server.getLocalPort());
       var request = HttpRequest.newBuilder(url).build();
@@ -43,7 +44,8 @@ class ConnectionsTest {
 
   @Test
   void outageBehindProxyDoesNotReplaceThePoolForEachAttempt() throws Exception {
-    var connections = new Connections(SSLContext.getDefault(), Threads.REQUESTS);
+    var tls = SSLContext.getDefault();
+    var connections = new Connections(() -> tls, Threads.REQUESTS);
     try (var server = new ServerSocket(0, 50, InetAddress.getByName("127.0.0.1"))) {
       var url = URI.create("http://127.0.0.1:" + server.getLocalPort());
       var request = HttpRequest.newBuilder(url).build();
@@ -63,7 +65,8 @@ class ConnectionsTest {
 
   @Test
   void requestThatRacesWithCloseOpensNothing() throws Exception {
-    var connections = new Connections(SSLContext.getDefault(), Threads.REQUESTS);
+    var tls = SSLContext.getDefault();
+    var connections = new Connections(() -> tls, Threads.REQUESTS);
     connections.close();
     var request = HttpRequest.newBuilder(URI.create("http://127.0.0.1:1")).build();
     var error = connections.send(request, Clock.FOREVER).handle((response, it) -> it).get();

@@ -1,0 +1,45 @@
+/** The certificates of a client. */
+
+import { createPrivateKey, X509Certificate } from "node:crypto";
+import fs from "node:fs";
+import { createSecureContext, type SecureContext } from "node:tls";
+
+import type { ClientOptions } from "./options.js";
+
+/** Returns the context for a new connection. */
+export type Certificates = () => SecureContext;
+
+/** Returns nothing if the options have no certificate. */
+export function certificateSource(options: ClientOptions): Certificates | undefined {
+  const { ca, cert, key, certFile, keyFile } = options;
+  if (certFile && keyFile) return followFiles(ca, certFile, keyFile);
+  if (!ca && !cert && !key) return undefined;
+
+  const fixed = createSecureContext({ ca, cert, key });
+  return () => fixed;
+}
+
+function followFiles(ca: ClientOptions["ca"], certFile: string, keyFile: string): Certificates {
+  let last: { cert: string; key: string; context: SecureContext };
+  const load = (): void => {
+    const cert = fs.readFileSync(certFile, "utf8");
+    const key = fs.readFileSync(keyFile, "utf8");
+    if (cert === last?.cert && key === last.key) return;
+
+    // `createSecureContext` accepts an empty file, and a key of another algorithm.
+    if (!new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))) {
+      throw new TypeError(`${keyFile} is not the key of ${certFile}`);
+    }
+    last = { cert, key, context: createSecureContext({ ca, cert, key }) };
+  };
+
+  load();
+  return () => {
+    try {
+      load();
+    } catch {
+      // The two files are not replaced in one step.
+    }
+    return last.context;
+  };
+}
