@@ -179,6 +179,16 @@ describe("features", { concurrency: true }, () => {
     assert.deepEqual(fs.readdirSync(folder), []);
   });
 
+  it("gives the same classes to `require` and `import`", async () => {
+    // As Jest, which cannot require an ES module.
+    const flags = process.features.require_module ? ["--no-experimental-require-module"] : [];
+    const code = `for (const path of ["lockring", "lockring/testing"]) {
+      const required = Object.entries(require(path));
+      import(path).then((all) => required.forEach(([name, it]) => assert.equal(all[name], it)));
+    }`;
+    assert.deepEqual(await runNode(...flags, "--eval", code).exit, [0, null]);
+  });
+
   it("starts a cluster for tests, which can take a lock away", async () => {
     const cluster = await TestCluster.start();
     const warnings = [];

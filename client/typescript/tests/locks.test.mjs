@@ -274,12 +274,12 @@ describe("client", { concurrency: true }, () => {
     process.env.LOCKRING_ENDPOINTS = endpoints.join();
     const folder = await mkdtemp(`${directory}tests/readme-`);
     try {
-      await writeFile(`${folder}/examples.ts`, examples);
+      await writeFile(`${folder}/examples.mts`, examples);
       const options = ["--strict", "--target", "es2022", "--module", "nodenext"];
       const compiler = `${directory}node_modules/.bin/tsc`;
-      const { stdout } = spawn(compiler, [...options, `${folder}/examples.ts`]);
+      const { stdout } = spawn(compiler, [...options, `${folder}/examples.mts`]);
       assert.equal(await text(stdout), "");
-      const { child, exit, line } = runNode(`${folder}/examples.js`);
+      const { child, exit, line } = runNode(`${folder}/examples.mjs`);
       const leader = "the leader is at http://10.0.0.7:8080";
       while ((await line()) !== leader);
       child.kill("SIGTERM");
