@@ -12,6 +12,7 @@ import { readHolders } from "./observer.js";
 import type { LockOptions } from "./options.js";
 import type { Unused } from "./pool.js";
 import { type Context, endOf, type Opened, Session } from "./session.js";
+import { clearTimeout, performance, setTimeout } from "./timers.js";
 import { abortable, pause, type Signals, throwIfAborted } from "./waiting.js";
 
 const debug = debuglog("lockring");

@@ -41,7 +41,7 @@ export class Client {
     const urls = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
     const token = tokenSource(options.token, options.tokenFile);
     // An exception of the program's function must not interrupt a renewal.
-    const warn = (message: string): void => queueMicrotask(() => onWarning(message));
+    const warn = (message: string): void => void Promise.resolve(message).then(onWarning);
     const cluster = new Cluster(urls, token, certificateSource(options), this.#closed.signal, warn);
     const renewer = new Renewer(cluster, warn);
     const life = new Life(cluster);

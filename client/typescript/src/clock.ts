@@ -2,6 +2,15 @@
 
 import os from "node:os";
 
+import {
+  clearImmediate,
+  clearInterval,
+  performance,
+  setImmediate,
+  setInterval,
+  setTimeout,
+} from "./timers.js";
+
 /** Timers stop while the machine is suspended, so the clock is read at least this often. */
 const TIMER_MS_MAX = 5_000;
 

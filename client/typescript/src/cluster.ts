@@ -15,6 +15,7 @@ import { keepAlive } from "./clock.js";
 import { Timeout } from "./connector.js";
 import { ClusterChangedError, RefusedError, UnavailableError } from "./errors.js";
 import { ATTEMPT_MS, CANNOT_SERVE, Node, type Request, type Response } from "./node.js";
+import { clearTimeout, performance, setImmediate, setTimeout } from "./timers.js";
 import { pause, type Signals, throwIfAborted, Turns } from "./waiting.js";
 
 /** How long a request is repeated. */

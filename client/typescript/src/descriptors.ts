@@ -5,6 +5,8 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 
+import { performance } from "./timers.js";
+
 /** The number of free ones is read again after this time. */
 const KNOWN_MS = 100;
 

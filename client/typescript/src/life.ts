@@ -16,6 +16,7 @@ import fs from "node:fs";
 
 import { keepAlive } from "./clock.js";
 import { type Cluster, isRefused, TURNS } from "./cluster.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 import { pause } from "./waiting.js";
 
 /** How long a file without sessions is kept. A client that is never closed leaves nothing open. */

@@ -9,6 +9,7 @@
 import { bootTime, keepAlive } from "./clock.js";
 import type { Cluster } from "./cluster.js";
 import type { Life } from "./life.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 
 const IDLE_MS_MAX = 1_000;
 

@@ -11,6 +11,7 @@
 import { bootTime, checkAt, startTimeout } from "./clock.js";
 import type { Cluster } from "./cluster.js";
 import { ATTEMPT_MS, type Node } from "./node.js";
+import { clearTimeout } from "./timers.js";
 
 const SESSIONS_PER_REQUEST_MAX = 8_192;
 /** The longest pause after a failure. A new leader is elected within a second. */
@@ -75,6 +76,8 @@ export class Renewer {
   /** Renews a session from now on. Its TTL has begun at `openedAt`. */
   add(session: Renewable, openedAt: number): void {
     const schedule = { session, renewedAt: openedAt, joinsAt: 0, dueAt: 0 };
+    // A timer that earlier sessions have left can be a fake, see `timers.ts`.
+    if (this.#schedules.size === 0) this.#wakesAt = Infinity;
     // The first renewal opens the connection, so it is due at once.
     const isFirst = this.#schedules.size === 0 && !this.#connectedNode();
     if (isFirst) this.#wakeAt(0);

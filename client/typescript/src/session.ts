@@ -16,6 +16,7 @@ import { LockLostError, LockReleasedError, LockRevokedError, UnavailableError } 
 import type { Life } from "./life.js";
 import type { SessionPool, Unused } from "./pool.js";
 import type { Renewable, Renewal, Renewer } from "./renewer.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 import { TIMER_MS_MAX } from "./waiting.js";
 
 const DRIFT = 0.01;

@@ -10,6 +10,7 @@ import { keepAlive } from "./clock.js";
 import { Cluster, lockPath } from "./cluster.js";
 import { LockringError } from "./errors.js";
 import { Renewer } from "./renewer.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 
 const ARGUMENTS = "dev --nodes 1 --base-port 0 --ephemeral --json --exit-with-parent".split(" ");
 /** A node that takes longer to stop is killed. */

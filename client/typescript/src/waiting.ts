@@ -1,5 +1,7 @@
 /** Waits that several signals can abort. */
 
+import { clearTimeout, setTimeout } from "./timers.js";
+
 export type Signals = readonly (AbortSignal | undefined)[];
 type Listener = (reason: unknown) => void;
 

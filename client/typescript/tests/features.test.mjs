@@ -189,6 +189,30 @@ describe("features", { concurrency: true }, () => {
     assert.deepEqual(await runNode(...flags, "--eval", code).exit, [0, null]);
   });
 
+  for (const [when, steps] of Object.entries({
+    "under fake timers": `await load(); mock.timers.enable();`,
+    "after it was loaded under fake timers": `mock.timers.enable(); await load();
+      await (await client.lock("faked")).release();
+      mock.timers.reset();`,
+  })) {
+    it(`renews ${when}`, async () => {
+      let renewals = 0;
+      const node = await startProxy(endpoints[0], ({ url }, forward) => {
+        if (url.endsWith("/renew")) renewals++;
+        return forward();
+      });
+      const code = `import { mock } from "node:test";
+        let client;
+        const load = async () => (client = new (await import("lockring")).Client("${node}"));
+        process.stdin.resume();
+        ${steps}
+        globalThis.lock = await client.lock("${when}");`;
+      const { child } = runNode("--no-warnings", "--input-type=module", "--eval", code);
+      await until(() => renewals >= 2);
+      child.kill();
+    });
+  }
+
   it("starts a cluster for tests, which can take a lock away", async () => {
     const cluster = await TestCluster.start();
     const warnings = [];

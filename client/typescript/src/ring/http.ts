@@ -6,6 +6,7 @@ import type { Duplex } from "node:stream";
 import type { SecureContextOptions } from "node:tls";
 import { inspect } from "node:util";
 
+import { clearTimeout, performance, setTimeout } from "../timers.js";
 import { Forwarder } from "./forward.js";
 import type { Guard } from "./guard.js";
 import type { Keeper } from "./keeper.js";

@@ -9,6 +9,7 @@
 import { bootTime, checkAt, keepAlive } from "../clock.js";
 import { type Call, isRefused } from "../cluster.js";
 import { ClientClosedError, LockLostError, MemberStalledError, SlotsLostError } from "../errors.js";
+import { clearTimeout, setImmediate } from "../timers.js";
 import { abortable, pause, type Signals } from "../waiting.js";
 import type { Guard } from "./guard.js";
 import type { MemberOptions } from "./member.js";
