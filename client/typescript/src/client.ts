@@ -8,7 +8,7 @@ import { ClientClosedError } from "./errors.js";
 import { Life } from "./life.js";
 import { Lock } from "./lock.js";
 import { type Holder, observe, readHolders } from "./observer.js";
-import type { ClientOptions, LockOptions } from "./options.js";
+import { checkOptions, checkString, type ClientOptions, type LockOptions } from "./options.js";
 import { SessionPool } from "./pool.js";
 import { Renewer } from "./renewer.js";
 import { Ring } from "./ring/ring.js";
@@ -37,6 +37,7 @@ export class Client {
    * balancer. An address can have a path, such as `https://gateway/lockring`.
    */
   constructor(endpoints: string | string[] = DEFAULT_ENDPOINTS, options: ClientOptions = {}) {
+    checkOptions(options);
     const { onWarning = emitWarning } = options;
     const urls = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
     const token = tokenSource(options.token, options.tokenFile);
@@ -71,10 +72,18 @@ export class Client {
 
   /**
    * Takes part in an election: the holder of its lock is the leader. Unlike `lock`, this waits
-   * again if an operator ends its session.
+   * again if an operator ends its session. Observers see the `value`, such as an address.
    */
-  campaign(election: string, options: LockOptions = {}): Promise<Lock> {
-    return this.#acquire("campaign", [election], options);
+  async campaign(
+    election: string,
+    value?: string,
+    options: Omit<LockOptions, "value"> = {},
+  ): Promise<Lock> {
+    if (value !== undefined) checkString("the value", value);
+    checkOptions(options);
+    if ("value" in options) throw new TypeError("pass the value as the second argument");
+
+    return this.#acquire("campaign", [election], { ...options, value });
   }
 
   /**
@@ -87,6 +96,8 @@ export class Client {
     election: string,
     options: { signal?: AbortSignal } = {},
   ): AsyncGenerator<Holder | null, void> {
+    checkString("the name", election);
+    checkOptions(options);
     return observe(this.#context.cluster, election, options.signal);
   }
 
@@ -130,6 +141,10 @@ export class Client {
     names: readonly string[],
     options: LockOptions,
   ): Promise<Lock> {
+    if (!Array.isArray(names)) throw new TypeError(`names must be an array, got ${typeof names}`);
+    for (const name of names) checkString("the name", name);
+    checkOptions(options);
+
     const [first] = names;
     return new Lock(first, await new Acquisition(this.#context, names, options).run(kind));
   }

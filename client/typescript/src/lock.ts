@@ -1,7 +1,7 @@
 /** A lock that this program holds. */
 
 import { LockLostError } from "./errors.js";
-import type { ReleaseOptions } from "./options.js";
+import { checkOptions, type ReleaseOptions } from "./options.js";
 import type { Session } from "./session.js";
 
 const forgotten = new FinalizationRegistry<Session>((session) => session.onForgotten());
@@ -62,6 +62,7 @@ export class Lock {
    * confirmed the release. Then the lock is free as soon as its TTL has passed.
    */
   async release(options: ReleaseOptions = {}): Promise<void> {
+    checkOptions(options);
     this.#isWatched = true;
     forgotten.unregister(this);
     await this.#session.release(options.oncePerMs);

@@ -45,3 +45,14 @@ export interface ReleaseOptions {
    */
   oncePerMs?: number;
 }
+
+/** Without a compiler, another value in the place of the options would be ignored. */
+export function checkOptions(options: unknown): void {
+  const type = Object.prototype.toString.call(options).slice("[object ".length, -1);
+  if (type !== "Object") throw new TypeError(`the options must be a plain object, got ${type}`);
+}
+
+export function checkString(what: string, value: unknown): void {
+  if (typeof value === "string") return;
+  throw new TypeError(`${what} must be a string, got ${typeof value}`);
+}

@@ -50,12 +50,12 @@ async function acquire(command, signal) {
     lockDelayMs: command.lock_delay_ms,
     maxHoldMs: command.max_hold_ms,
     mode: shared ? "shared" : permits && { permits: permits[0], of: permits[1] },
-    value: command.value,
     signal,
   };
-  const lock = await (others
-    ? client.lockAll([name, ...others], options)
-    : client[command.do](name, options));
+  let lock;
+  if (command.do === "campaign") lock = await client.campaign(name, command.value, options);
+  else if (others) lock = await client.lockAll([name, ...others], options);
+  else lock = await client.lock(name, options);
   locks.set(id, lock);
   report(id, lock.revoked, describeRevocation);
   report(id, lock.signal, describeLoss);

@@ -85,7 +85,7 @@ describe("features", { concurrency: true }, () => {
     const loops = observers.map((observer) => observer.observe("observed"));
     const next = () => Promise.all(loops.map(async (loop) => (await loop.next()).value?.value));
     assert.deepEqual(await next(), [undefined, undefined]);
-    const leadership = await client.campaign("observed", { ...long, value: "here" });
+    const leadership = await client.campaign("observed", "here", long);
     assert.deepEqual(await next(), ["here", "here"]);
     await Promise.all(observers.map((observer) => observer.close()));
     for (const loop of loops) await assert.rejects(loop.next(), ClientClosedError);

@@ -231,6 +231,15 @@ describe("client", { concurrency: true }, () => {
     assert.throws(() => new Client(endpoints, { token: "secret\nsecret" }), isSecret);
   });
 
+  it("rejects an argument in the wrong place", async () => {
+    await assert.rejects(client.campaign("wrong", { value: "v" }), TypeError);
+    await assert.rejects(client.campaign("wrong", "", { value: "v" }), TypeError);
+    await assert.rejects(client.lock("wrong", 5_000), TypeError);
+    await assert.rejects(client.lock(["wrong", "too"]), TypeError);
+    await assert.rejects(client.lockAll("wrong"), TypeError);
+    assert.throws(() => client.observe("wrong", AbortSignal.abort()), TypeError);
+  });
+
   it("notices directly after a pause that its lock is lost", async () => {
     const { child, line } = run(`
       const lock = await client.lock("paused", { ttlMs: 1_000 });

@@ -32,7 +32,7 @@ describe("requests", { concurrency: true }, () => {
     });
     let granted = 0;
     const count = () => granted++;
-    const take = (_, n) => client.campaign(`burst-${n}`, { ttlMs: LONG_MS }).finally(count);
+    const take = (_, n) => client.campaign(`burst-${n}`, "", { ttlMs: LONG_MS }).finally(count);
     const locks = Promise.all(Array.from({ length: 70 }, take));
     await until(() => granted + new Set(waits).size === 70);
     assert.equal(new Set(waits).size, 16);
@@ -49,7 +49,7 @@ describe("requests", { concurrency: true }, () => {
       return { ...response, headers: { ...response.headers, connection: "close" } };
     });
     const client = new Client(node.replace("127.0.0.1", "lockring.invalid"), quiet);
-    await (await client.campaign("resolved", { ttlMs: LONG_MS })).release();
+    await (await client.campaign("resolved", "", { ttlMs: LONG_MS })).release();
     assert.deepEqual(lookups, []);
   });
 
