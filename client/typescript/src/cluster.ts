@@ -8,7 +8,8 @@
  * leaves time for renewals.
  */
 
-import { randomUUID } from "node:crypto";
+import { randomBytes } from "node:crypto";
+import fs from "node:fs";
 
 import type { Certificates } from "./certificates.js";
 import { keepAlive } from "./clock.js";
@@ -267,7 +268,7 @@ export class Cluster {
     const headers: Request["headers"] = {};
     if (path.endsWith("/acquire")) headers.prefer = "respond-async";
     if (once) {
-      headers["idempotency-key"] = randomUUID();
+      headers["idempotency-key"] = randomKey();
       // With this header, the cluster rejects a repetition that it may not recognize.
       if (this.#revision > 0) headers["lockring-seen"] = this.#revision;
     }
@@ -290,6 +291,24 @@ export class Cluster {
     }
     this.#identity = { number, generation };
   }
+}
+
+/**
+ * Asks the kernel. The generator of `node:crypto` has its state in the process, so two copies of a
+ * memory snapshot would make the same keys, and both get the same lease.
+ */
+function randomKey(): string {
+  const bytes = randomBytes(16);
+  let descriptor;
+  try {
+    descriptor = fs.openSync("/dev/urandom", "r");
+    fs.readSync(descriptor, bytes);
+  } catch {
+    // The system has no such file, or the process has no free descriptor. The first bytes remain.
+  }
+
+  if (descriptor !== undefined) fs.closeSync(descriptor);
+  return bytes.toString("hex");
 }
 
 function unavailable(failures: Map<Node, Error>): UnavailableError {

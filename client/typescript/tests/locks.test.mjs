@@ -194,6 +194,18 @@ describe("client", { concurrency: true }, () => {
     await lock.release();
   });
 
+  it("does not share a lease with a process that has the same random generator", async () => {
+    const code = `import crypto from "node:crypto";
+      let count = 0;
+      crypto.randomUUID = () => "cloned-" + count++;
+      crypto.randomBytes = (size) => Buffer.alloc(size, count++);
+      (await import("node:module")).syncBuiltinESMExports();
+      process.env.LOCKRING_LIFE_DIR = "";
+      const options = { owner: "clone", mode: "shared", ttlMs: ${LONG_MS} };
+      console.log((await client.lock("cloned", options)).fence);`;
+    assert.notEqual(await run(code).line(), await run(code).line());
+  });
+
   it("ignores the response of another cluster", async () => {
     const other = { status: 200, headers: { "lockring-cluster": "0-0" }, body: '{"fence": 1}' };
     const respond = ({ url }, forward) => (url.endsWith("/acquire") ? other : forward());
