@@ -54,8 +54,6 @@ type slotStory struct {
 func newStory(t *testing.T) *slotStory {
 	s := &slotStory{T: t, slots: new(ownedSlots), session: new(session)}
 	s.expect("me", "", 3, "take")
-	s.expect("me", "", 3, "")
-	s.slots[0].isRequested = false
 	s.expect("me", "me", 5, "takeOver 5 after 3")
 	s.finish(nil)
 	s.expect("me", "me", 5, "")

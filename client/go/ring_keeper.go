@@ -29,7 +29,7 @@ type term struct {
 	// Since when the tables show it as stalled, by the clock of leases, or 0.
 	stalledSince time.Duration
 	// Which requests are running, or need not be sent again.
-	asksToDrain, confirms, asksForSession, joinsAgain bool
+	takes, releases, confirms, asksToDrain, asksForSession, joinsAgain bool
 }
 
 // run takes steps until the member has left.
@@ -136,15 +136,17 @@ func (m *Member) stepOnRing(table *Table, row MemberInfo) {
 	t := m.term
 	due := m.slots.update(table, m.config.Name, t.session)
 	m.startCalls(due)
-	for action, slots := range map[string][]int{"take": due.take, "release": due.release} {
-		if len(slots) > 0 {
-			body := map[string]any{"epoch": table.Epoch, "ranges": rangesOf(slots)}
-			go m.request(t.session, action, body, func(error) {
-				for _, number := range slots {
-					m.slots[number].isRequested = false
-				}
-			})
-		}
+
+	// With one request of each kind in flight, a busy cluster gets fewer and larger ones.
+	if len(due.take) > 0 && !t.takes {
+		t.takes = true
+		body := map[string]any{"epoch": table.Epoch, "ranges": rangesOf(due.take)}
+		go m.request(t.session, "take", body, func(error) { t.takes = false })
+	}
+	if len(due.release) > 0 && !t.releases {
+		t.releases = true
+		body := map[string]any{"epoch": table.Epoch, "ranges": rangesOf(due.release)}
+		go m.request(t.session, "release", body, func(error) { t.releases = false })
 	}
 	if row.Loading && due.isLoaded && !t.confirms {
 		t.confirms = true

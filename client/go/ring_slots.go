@@ -58,8 +58,7 @@ type ownedSlot struct {
 	loaded  uint64 // the epoch for which TakeOver has succeeded
 	// The epoch in which this member gave it up. If it returns, the member must take it again,
 	// because a release could still arrive.
-	released    uint64
-	isRequested bool // whether it is being taken or released
+	released uint64
 
 	requests int
 	// Done when the current requests should end. It exists only if there have been any.
@@ -129,12 +128,9 @@ func (o *ownedSlots) update(table *Table, member string, current *session) due {
 			s.session = current
 			s.epoch = epoch
 			result.call(callTakeOver, number, s)
-		case s.isRequested:
 		case isServer && !isOwner:
-			s.isRequested = true
 			result.release = append(result.release, number)
 		case isOwner && (isServer || server == ""):
-			s.isRequested = true
 			s.before = epoch
 			result.take = append(result.take, number)
 		}

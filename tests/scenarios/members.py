@@ -1,10 +1,11 @@
 """Scenarios for ring members that fail, and for members in different languages."""
 
 import itertools
+import time
 
 from forwarding import FIRST
 from program import until
-from ring import BATCH, SLOTS, Peer, connection_breaks
+from ring import A_WHILE, BATCH, SLOTS, Gate, Peer, connection_breaks, slot_of
 
 
 def _assert_stalls_and_leaves(ring, member):
@@ -66,6 +67,38 @@ def member_confirms_each_batch(ring):
     peer.cooperate(lambda: member.said("left"))
     assert member.said("left") == ["drained"]
     assert sum(member.said("give_up")) == sum(member.said("take_over")) >= 3 * BATCH
+
+
+def one_take_and_one_release_are_in_flight(ring):
+    """Slots that become due meanwhile wait for the next request."""
+    takes = Gate(ring.start_balancer(), "take")
+    releases = Gate(takes, "release")
+    peer, member = ring.second_member(LOCKRING_ENDPOINTS=releases.url)
+    table = ring.table()
+    key = table.key("peer", "a")
+    slot = slot_of(key)
+
+    # The peer releases one slot before the others.
+    peer.call("POST", "/release", epoch=table.epoch, ranges=[[slot, slot]])
+    until(takes.count_in_flight)
+    peer.release()
+    time.sleep(A_WHILE)
+    assert takes.count_in_flight() <= 1
+
+    takes.opened.set()
+    until(lambda: sum(member.said("take_over")) >= BATCH)
+
+    # A request keeps one slot for longer than the others.
+    stream = member.send(key, body=b"x", Do="repeat").getresponse()
+    member.process.terminate()
+    until(releases.count_in_flight)
+    stream.close()
+    time.sleep(A_WHILE)
+    assert releases.count_in_flight() <= 1
+
+    releases.opened.set()
+    peer.cooperate(lambda: member.said("left"))
+    assert member.said("left") == ["drained"]
 
 
 def member_joins_again_after_its_session_has_ended(ring):

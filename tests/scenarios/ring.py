@@ -15,7 +15,7 @@ import time
 import urllib.request
 from contextlib import contextmanager, suppress
 
-from cluster import Cluster
+from cluster import Cluster, Proxy
 from program import LONG_TTL, SOON, until
 
 SLOTS = 16384
@@ -101,7 +101,7 @@ class Ring(Cluster):
 
     def start(self, command, **variables):
         """Starts a process, which ends with the scenario."""
-        variables["LOCKRING_ENDPOINTS"] = self.nodes[0]["api"]
+        variables.setdefault("LOCKRING_ENDPOINTS", self.nodes[0]["api"])
         variables["LOCKRING_LIFE_DIR"] = self.directory / "life"
         return subprocess.Popen(
             ["setpriv", "--pdeathsig", "KILL", *command],
@@ -132,6 +132,38 @@ class Ring(Cluster):
         key = self.table().key("peer")
         until(lambda: member.upgrade(key).answer().headers["Lockring-Owner"] == peer.address)
         return peer, member
+
+
+class Gate(Proxy):
+    """A proxy in front of the node, which holds one kind of request until `opened` is set."""
+
+    def __init__(self, target, action):
+        super().__init__(target.address, lambda data: data)
+        self.request_line = f"/{action} HTTP/1.1".encode()
+        self.held = []
+        self.opened = threading.Event()
+
+    def forward(self, source, far):
+        if self.request_line in peek(source.fileobj):
+            self.held.append(source.fileobj)
+            self.opened.wait()
+        return super().forward(source, far)
+
+    def count_in_flight(self):
+        """The held requests for which a client still waits. A retry does not count again."""
+        requests = [peek(it) for it in self.held.copy() if not is_closed(it)]
+        bodies = {request.partition(b"\r\n\r\n")[2] for request in requests}
+        return len(bodies - {b""})
+
+
+def peek(connection):
+    return connection.recv(65536, socket.MSG_PEEK)
+
+
+def is_closed(connection):
+    poll = select.poll()
+    poll.register(connection, select.POLLRDHUP)
+    return bool(poll.poll(0))
 
 
 class Server:

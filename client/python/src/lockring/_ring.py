@@ -442,10 +442,13 @@ class Member:
         body = {"session": self._session.id, "epoch": epoch, **more}
         try:
             answer = self._change("POST", f"{self._path}/{how}", body)
-            with self._changed:
-                self._changed.wait_for(lambda: self._table.epoch >= answer.body["epoch"], _PAUSE)
         except Error:
             time.sleep(_PAUSE)
+            return
+
+        with self._changed:
+            while self._table.epoch < answer.body["epoch"] and not self._session.has_ended():
+                self._changed.wait(_PAUSE)
 
     def _ask_to_drain(self) -> bool:
         """Asks the cluster to move the slots to others. Returns `False` if it must ask again."""

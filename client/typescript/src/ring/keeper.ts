@@ -33,6 +33,8 @@ interface Term {
   stalledSince?: number;
   /** Which requests are running, or need not be sent again. */
   asksToDrain?: boolean;
+  takes?: boolean;
+  releases?: boolean;
   confirms?: boolean;
   asksForSession?: boolean;
   joinsAgain?: boolean;
@@ -145,10 +147,17 @@ export class Keeper {
     const { epoch } = table;
     const due = this.#slots.update(table, this.name, session);
     for (const call of due.calls) void this.#call(call);
-    for (const action of ["take", "release"] as const) {
-      if (due[action].length === 0) continue;
-      const body = { epoch, ranges: rangesOf(due[action]) };
-      void this.#request(session, action, body, () => this.#slots.requested(due[action]));
+
+    // With one request of each kind in flight, a busy cluster gets fewer and larger ones.
+    if (due.take.length > 0 && !term.takes) {
+      term.takes = true;
+      const body = { epoch, ranges: rangesOf(due.take) };
+      void this.#request(session, "take", body, () => (term.takes = false));
+    }
+    if (due.release.length > 0 && !term.releases) {
+      term.releases = true;
+      const body = { epoch, ranges: rangesOf(due.release) };
+      void this.#request(session, "release", body, () => (term.releases = false));
     }
     if (row.loading && due.isLoaded && !term.confirms) {
       term.confirms = true;

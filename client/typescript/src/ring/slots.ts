@@ -57,8 +57,6 @@ class Slot {
    * because a release could still arrive.
    */
   released = 0;
-  /** Whether it is being taken or released. */
-  isRequested = false;
   requests = 0;
 }
 
@@ -146,12 +144,9 @@ export class OwnedSlots {
         slot.epoch = epoch;
         return call("takeOver", number);
       }
-      if (slot.isRequested) return;
       if (isServer && !isOwner) {
-        slot.isRequested = true;
         due.release.push(number);
       } else if (isOwner && (isServer || server === null)) {
-        slot.isRequested = true;
         slot.before = epoch;
         due.take.push(number);
       }
@@ -173,11 +168,6 @@ export class OwnedSlots {
     for (const number of before.keys()) {
       this.#slots[number].phase = callback === "takeOver" ? "absent" : "closed";
     }
-  }
-
-  /** These slots are no longer being taken or released. */
-  requested(numbers: number[]): void {
-    for (const number of numbers) this.#slots[number].isRequested = false;
   }
 }
 
