@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -48,6 +49,10 @@ type Table struct {
 	moving map[int]string
 	// Closed when the ring has a newer table.
 	replaced chan struct{}
+
+	// The results of slotsOf. All members in this process share them.
+	slotsByMember map[string][]int
+	indexOnce     sync.Once
 }
 
 // MemberInfo is what a [Table] says about a member.
@@ -128,6 +133,20 @@ func (t *Table) server(slot int) string {
 		return from
 	}
 	return t.owners[slot]
+}
+
+// slotsOf returns the slots that a member owns, and those that it still serves while they move.
+func (t *Table) slotsOf(member string) []int {
+	t.indexOnce.Do(func() {
+		t.slotsByMember = make(map[string][]int, len(t.Members))
+		for slot, owner := range &t.owners {
+			t.slotsByMember[owner] = append(t.slotsByMember[owner], slot)
+		}
+		for slot, from := range t.moving {
+			t.slotsByMember[from] = append(t.slotsByMember[from], slot)
+		}
+	})
+	return t.slotsByMember[member]
 }
 
 func (r *Ring) path() string { return "/v1/rings/" + url.PathEscape(r.name) }

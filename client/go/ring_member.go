@@ -116,8 +116,8 @@ func (m *Member) Serve(key string) (*Guard, error) {
 	number := SlotOf(key)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	s := &m.slots[number]
-	if s.phase != phaseOpen || !m.isValid(s.session) {
+	s := m.slots[number]
+	if s == nil || s.phase != phaseOpen || !m.isValid(s.session) {
 		return nil, ErrNotServed
 	}
 	if m.valid == nil {
@@ -252,7 +252,7 @@ func (g *Guard) release() {
 	}
 	g.isReleased = true
 	g.end(nil)
-	s := &m.slots[g.slot]
+	s := m.slots[g.slot]
 	s.requests--
 	if s.requests == 0 && s.phase == phaseClosed {
 		m.wakeUp()

@@ -47,7 +47,9 @@ func (s Slots) All() iter.Seq2[int, uint64] {
 //  4. It moves to another member, or the session ends: it is closed.
 //  5. Its last request has ended: GiveUp or Lose is called.
 //  6. If it is moving, the member releases it.
-type ownedSlots [SlotCount]ownedSlot
+//
+// A slot that does not concern the member is nil. In a large ring, that is nearly every slot.
+type ownedSlots [SlotCount]*ownedSlot
 
 type ownedSlot struct {
 	phase phase
@@ -101,9 +103,18 @@ type due struct {
 // update opens and closes slots, and returns what is due. The member is in the table with this
 // session, which is nil if it is not.
 func (o *ownedSlots) update(table *Table, member string, current *session) due {
+	for _, number := range table.slotsOf(member) {
+		if o[number] == nil {
+			o[number] = new(ownedSlot)
+		}
+	}
+
 	result := due{calls: make(map[slotCall]Slots), isLoaded: true}
-	for number := range o {
-		s := &o[number]
+	for number, s := range o {
+		if s == nil {
+			continue
+		}
+
 		epoch := table.epochs[number]
 		isOwner := current != nil && table.owners[number] == member
 		server := table.server(number)
@@ -133,6 +144,8 @@ func (o *ownedSlots) update(table *Table, member string, current *session) due {
 		case isOwner && (isServer || server == ""):
 			s.before = epoch
 			result.take = append(result.take, number)
+		case !isOwner:
+			o[number] = nil
 		}
 	}
 	return result
@@ -150,7 +163,7 @@ func (d *due) call(callback callback, number int, s *ownedSlot) {
 // finish notes the result of a callback. After an error, the next update decides again.
 func (o *ownedSlots) finish(call slotCall, slots Slots, err error) {
 	for number := range slots.before {
-		s := &o[number]
+		s := o[number]
 		s.phase = phaseAbsent
 		switch {
 		case call.callback == callTakeOver && err == nil:
@@ -166,7 +179,8 @@ func (o *ownedSlots) finish(call slotCall, slots Slots, err error) {
 
 // isEmpty reports whether the service has no slots, and no callback is running.
 func (o *ownedSlots) isEmpty() bool {
-	return !slices.ContainsFunc(o[:], func(s ownedSlot) bool { return s.phase != phaseAbsent })
+	isPresent := func(s *ownedSlot) bool { return s != nil && s.phase != phaseAbsent }
+	return !slices.ContainsFunc(o[:], isPresent)
 }
 
 func (s *ownedSlot) endRequests() {
