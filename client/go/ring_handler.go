@@ -105,7 +105,7 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, original *http.Request) {
 		if session, _ := h.member.look(); r.isForOther(session) {
 			refuse(w)
 		} else {
-			response := &guardedResponse{ResponseWriter: w}
+			response := &guardedResponse{ResponseWriter: w, ctx: r.Context()}
 			h.next.ServeHTTP(response, r.Request)
 			response.begin()
 		}
@@ -192,7 +192,7 @@ func (h *handler) serve(w http.ResponseWriter, r *keyedRequest, guard *Guard) {
 	defer guard.release()
 	ctx, cancel := context.WithCancelCause(context.WithValue(r.Context(), guardKey{}, guard))
 	defer cancel(nil)
-	response := &guardedResponse{ResponseWriter: w, guard: guard}
+	response := &guardedResponse{ResponseWriter: w, ctx: ctx, guard: guard}
 	defer response.finish()
 	returned := make(chan struct{})
 	defer close(returned)
@@ -249,10 +249,12 @@ var errResponseTooLate = fmt.Errorf("lockring: the response was not sent: %w", E
 // timers are late after a pause of the process.
 type guardedResponse struct {
 	http.ResponseWriter
-	guard *Guard // nil for a request without a key
+	ctx   context.Context // of the request
+	guard *Guard          // nil unless this member serves a key
 
 	mu         sync.Mutex
 	hijacked   *guardedConn
+	gone       chan bool // for CloseNotify
 	hasBegun   bool
 	isAborted  bool
 	isFinished bool
@@ -317,6 +319,18 @@ func (g *guardedResponse) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	g.hijacked = &guardedConn{Conn: connection, response: g, closed: make(chan struct{})}
 	buffers.Writer.Reset(g.hijacked)
 	return g.hijacked, buffers, nil
+}
+
+// CloseNotify tells when the request is cancelled. [http.CloseNotifier] is deprecated, but the
+// streams of Gin panic without it.
+func (g *guardedResponse) CloseNotify() <-chan bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.gone == nil {
+		g.gone = make(chan bool, 1)
+		context.AfterFunc(g.ctx, func() { g.gone <- true })
+	}
+	return g.gone
 }
 
 // Unwrap is for [http.ResponseController].

@@ -113,7 +113,7 @@ func handle(w http.ResponseWriter, r *http.Request) {
 		}
 	case "hang":
 		send()
-		<-r.Context().Done()
+		<-w.(http.CloseNotifier).CloseNotify() // as Gin does
 	case "watch":
 		send()
 		select {
