@@ -52,6 +52,10 @@ func (h *handler) forward(w http.ResponseWriter, r *keyedRequest, to MemberInfo)
 	trace := httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) {
 		wasConnected.Store(true)
 	}}
+
+	relayed := &guardedResponse{ResponseWriter: w, ctx: ctx}
+	defer relayed.finish()
+
 	var failure error
 	log := h.member.ring.client.cluster.log()
 	proxy := httputil.ReverseProxy{
@@ -75,10 +79,11 @@ func (h *handler) forward(w http.ResponseWriter, r *keyedRequest, to MemberInfo)
 			if response.Header["Content-Type"] == nil {
 				w.Header()["Content-Type"] = nil // Otherwise net/http would guess one.
 			}
+			go h.abortAfterLeaving(relayed, cancel)
 			return nil
 		},
 	}
-	proxy.ServeHTTP(w, r.WithContext(httptrace.WithClientTrace(ctx, &trace)))
+	proxy.ServeHTTP(relayed, r.WithContext(httptrace.WithClientTrace(ctx, &trace)))
 	switch {
 	case failure == nil:
 	case failure == errRefused || !wasConnected.Load():
@@ -91,6 +96,23 @@ func (h *handler) forward(w http.ResponseWriter, r *keyedRequest, to MemberInfo)
 		http.Error(w, text, http.StatusBadGateway)
 	}
 	return true
+}
+
+// abortAfterLeaving gives a forwarded response the grace period once the member has left.
+// Otherwise, an endless response would keep the server from stopping.
+func (h *handler) abortAfterLeaving(response *guardedResponse, cancel context.CancelCauseFunc) {
+	select {
+	case <-response.ctx.Done():
+		return
+	case <-h.member.active.Done():
+	}
+
+	select {
+	case <-response.ctx.Done():
+	case <-time.After(h.config.Grace):
+		h.abort(response)
+		cancel(nil)
+	}
 }
 
 // rewrite completes a copy of the request, from which the hop-by-hop headers have been removed.

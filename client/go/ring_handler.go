@@ -39,7 +39,8 @@ type HandlerConfig struct {
 	// ForwardTimeout is how long another member may take to begin its response. Default: 30 s.
 	ForwardTimeout time.Duration
 	// Grace is how long a request can continue after its slot has begun to move. Then its context
-	// is cancelled, and its writes fail. A lost slot has no grace. Default: 5 s.
+	// is cancelled, and its writes fail. A lost slot has no grace. A forwarded response has the
+	// same time after this member has left the ring. Default: 5 s.
 	Grace time.Duration
 	// TLS is for members with an https address.
 	TLS *tls.Config
@@ -203,10 +204,7 @@ func (h *handler) serve(w http.ResponseWriter, r *keyedRequest, guard *Guard) {
 		case <-guard.lost:
 		case <-time.After(h.config.Grace):
 		}
-		if err := response.abort(); errors.Is(err, http.ErrNotSupported) {
-			const text = "cannot abort a response: a ResponseWriter lacks the method Unwrap"
-			h.member.ring.client.cluster.log().Error(text)
-		}
+		h.abort(response)
 		cancel(ErrMoved)
 	})
 	defer stop()
@@ -218,6 +216,13 @@ func (h *handler) serve(w http.ResponseWriter, r *keyedRequest, guard *Guard) {
 		<-response.hijacked.closed
 	} else if response.begin() != nil && response.hasBegun {
 		panic(http.ErrAbortHandler)
+	}
+}
+
+func (h *handler) abort(response *guardedResponse) {
+	if err := response.abort(); errors.Is(err, http.ErrNotSupported) {
+		const text = "cannot abort a response: a ResponseWriter lacks the method Unwrap"
+		h.member.ring.client.cluster.log().Error(text)
 	}
 }
 

@@ -2,10 +2,11 @@
 
 import gzip
 import select
+import time
 from contextlib import suppress
 
 from program import SOON, until
-from ring import BATCH, SLOTS, Peer, Ring, connection_breaks
+from ring import A_WHILE, BATCH, SLOTS, Peer, Ring, connection_breaks
 
 # Its slot is 0, so it is in the first batch that `_take_away` moves.
 FIRST = "key-17368"
@@ -21,6 +22,14 @@ def _take_away(ring):
 
 def _is_released(ring):
     return ring.table().place(FIRST) == (None, "peer")
+
+
+def _forward_stream(member, peer, key):
+    """Returns the request that the peer has received, and its response, which has begun."""
+    request = member.send(key)
+    received = peer.receive()
+    received.begin(200, "Transfer-Encoding: chunked", body=b"3\r\none\r\n")
+    return received, request.getresponse()
 
 
 def _assert_refused(response):
@@ -356,6 +365,28 @@ def drained_member_goes_on_forwarding(ring):
     request = member.send("k")
     peer.receive().answer()
     assert request.answer().body == b"peer"
+
+
+def forwarded_streams_end_after_the_member_has_left(ring):
+    """Each has the grace period, also if it begins later, or if its client does not read."""
+    grace = 3
+    peer, member = ring.second_member(GRACE_MS=grace * 1000)
+    key = ring.table().key("peer")
+    received, silent = _forward_stream(member, peer, key)
+    assert not received.closed.wait(grace + A_WHILE), "the member has not left yet"
+
+    member.process.terminate()
+    ring.wait(lambda table: "a" not in table.rows or table.rows["a"]["state"] == "draining")
+    peer.cooperate(lambda: member.said("left"))
+    with connection_breaks():
+        silent.read()
+
+    started = time.monotonic()
+    received, unread = _forward_stream(member, peer, key)
+    received.send_until_closed()
+    assert time.monotonic() - started > grace / 2, "a later response has its own grace period"
+    with connection_breaks():
+        unread.read()
 
 
 def websocket_is_not_forwarded(ring):

@@ -323,5 +323,14 @@ class Received:
     def send_chunk(self, data):
         self.connection.sendall(b"%x\r\n%s\r\n" % (len(data), data))
 
+    def send_until_closed(self):
+        def send():
+            with suppress(OSError):
+                while True:
+                    self.send_chunk(b"x" * 1_000_000)
+
+        threading.Thread(target=send, daemon=True).start()
+        assert self.closed.wait(SOON), "the connection stays open"
+
     def hang_up(self):
         self.connection.shutdown(socket.SHUT_RDWR)

@@ -63,7 +63,8 @@ class Sharded:
     - `hold_timeout`: how long a request waits for a member that serves its key. Then it gets 503.
     - `forward_timeout`: how long the owner has to begin its response. Then the request gets 504.
     - `grace`: how long a request may go on after its slot began to move. Then it is cancelled.
-      If the slot is lost, it is cancelled at once.
+      If the slot is lost, it is cancelled at once. A forwarded response has the same time after
+      this member has left the ring.
     - `tls`: for members whose address begins with `https://`.
 
     It goes on forwarding after the member has left, until the member's client is closed.
@@ -209,7 +210,7 @@ class Sharded:
                 response = await within(self._forward_timeout, responding)
                 if response.status_code == 421 and _REFUSED in list(response.headers):
                     return False
-                await _relay(response, connection, request)
+                await self._abort_after_leaving(_relay(response, connection, request))
         except NotSent as error:
             _log.debug("%s", error)
             return False
@@ -218,6 +219,27 @@ class Sharded:
             status = 504 if isinstance(error, TimeoutError) else 502
             await request.fail(status, "the owner of this key has not answered")
         return True
+
+    async def _abort_after_leaving(self, relay: Awaitable[None]) -> None:
+        """Gives a forwarded response the grace period once the member has left.
+
+        Otherwise, an endless response would keep the server from stopping.
+        """
+
+        async def wait_for_end_of_grace() -> None:
+            await self._member.left
+            await asyncio.sleep(self._grace)
+
+        relaying = create(relay)
+        grace = create(wait_for_end_of_grace())
+        try:
+            await _first(relaying, grace)
+        finally:
+            grace.cancel()
+
+        if relaying.cancelled():
+            raise ConnectionAbortedError("the forwarding member has left")
+        relaying.result()
 
 
 class _Request:

@@ -7,6 +7,7 @@ import type { SecureContextOptions } from "node:tls";
 import { inspect } from "node:util";
 
 import { clearTimeout, performance, setTimeout } from "../timers.js";
+import { abortable } from "../waiting.js";
 import { Forwarder } from "./forward.js";
 import type { Guard } from "./guard.js";
 import type { Keeper } from "./keeper.js";
@@ -41,7 +42,7 @@ export interface ShardOptions {
   forwardMs?: number;
   /**
    * A connection is aborted so long after the slot of its request began to move, and at once if the
-   * slot is lost. Default: 5 s.
+   * slot is lost. A forwarded response has the same time after this member has left. Default: 5 s.
    */
   graceMs?: number;
   /** For members with an https address. */
@@ -270,10 +271,26 @@ class Router {
     }
     if (isOwner || !owner?.addresses.http || owner.state === "lost") return false;
     if (body && table.moving.has(slot)) return false;
-    if (body) return this.#forwarder.forward(response, closed, body, owner);
+    if (body) {
+      const hasBegun = await this.#forwarder.forward(response, closed, body, owner);
+      if (hasBegun) this.#abortAfterLeaving(response, closed);
+      return hasBegun;
+    }
     const headers = { "lockring-owner": owner.addresses.http };
     answer(response, 421, "connect to the owner of this key", headers);
     return true;
+  }
+
+  /**
+   * Gives a forwarded response the grace period once the member has left. Otherwise, an endless
+   * response would keep the server from stopping.
+   */
+  #abortAfterLeaving(response: ServerResponse, closed: Promise<void>): void {
+    const startGrace = (): void => {
+      const timer = setTimeout(() => response.destroy(), this.#options.graceMs ?? GRACE_MS);
+      void closed.then(() => clearTimeout(timer));
+    };
+    abortable(closed, [this.#keeper.leaving]).catch(startGrace);
   }
 
   /** Whether a request was forwarded to a member that had this address before. */

@@ -77,6 +77,11 @@ export class Keeper {
     return this.#term.session;
   }
 
+  /** Aborts when the member leaves. */
+  get leaving(): AbortSignal {
+    return this.#leaving.signal;
+  }
+
   get hasLeft(): boolean {
     return this.#leaving.signal.aborted;
   }
