@@ -229,7 +229,7 @@ pub enum Refusal {
         /// The first such key.
         lock: LockName,
     },
-    /// An earlier attempt of the call was granted this lease, but it has ended since.
+    /// The call, or an earlier attempt of it, was granted this lease, but it has ended since.
     LeaseEnded {
         /// The lock.
         lock: LockName,

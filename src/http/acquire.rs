@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
 use lockring_core::{Acquire, AcquireAll, Acquirer, LockName, Op, Outcome, Queued, limits};
+use tokio::time::Instant;
 
 use super::check::{text, within};
 use super::error::Failure;
@@ -17,8 +18,9 @@ use crate::service::{Acquired, outcome};
 ///
 /// Success means that you have the lock, unless you ask for status 202 with `Prefer`.
 ///
-/// Without `session`, a session is opened for this lease only and ends with it. With `session`,
-/// that session holds the lock; acquiring it again in the same mode returns the same lease.
+/// Without `session`, a session is opened for this lease only and ends with it, as do other locks
+/// that you acquire in it. With `session`, that session holds the lock; acquiring it again in the
+/// same mode returns the same lease.
 ///
 /// If the lock is held, the request fails at once, or waits in the queue for up to `wait_ms`. The
 /// queue is first come, first served and survives the failure of any node. A request can wait for
@@ -28,7 +30,8 @@ use crate::service::{Acquired, outcome};
 ///
 /// To wait for longer, send `Prefer: respond-async` and an `Idempotency-Key`. The server then
 /// responds with 202 after 25 s, or when it stops. Retry the request with the same key: it keeps
-/// its position until `wait_ms` has passed.
+/// its position until `wait_ms` has passed. With both headers, a slow node can report a lease that
+/// has ended, so count its time from before the request, or renew it before you use it.
 #[utoipa::path(
     post, path = route::LOCK_ACQUIRE, tag = "locks",
     params(RequestKey, Prefer), request_body = wire::Acquire,
@@ -71,14 +74,14 @@ pub(super) async fn acquire(
         max_hold_ms: within("max_hold_ms", body.max_hold_ms, 1..=limits::HOLD_MS_MAX)?,
         value: text("value", body.value, limits::VALUE_BYTES_MAX)?,
     };
+
     let answer = caller.acquire(key, acquire, polling).await?;
-    let now = caller.service.now();
     Ok(match answer.body {
         Acquired::Granted(grant) => {
+            let service = &caller.service;
             // The outcome of a retry does not show what has happened to the lease since.
-            let end = caller
-                .service
-                .view(|machine| machine.lease_end(&lock, grant.fence));
+            let end = service.view(|machine| machine.lease_end(&lock, grant.fence));
+            let now = service.now();
             let granted = wire::Granted {
                 lock,
                 session: grant.session,
@@ -120,11 +123,21 @@ pub(super) async fn acquire_all(
         max_hold_ms: within("max_hold_ms", body.max_hold_ms, 1..=limits::HOLD_MS_MAX)?,
     });
     let take = outcome!(Outcome::GrantedAll(all) => all);
+    let begun = Instant::now();
     let answer = caller.commit(key, op, take).await?;
+
+    let leases = answer.body.leases.iter();
+    let leases: Vec<_> = leases.map(|lease| (&lease.lock, lease.fence)).collect();
+    caller
+        .service
+        .check_not_ended(&leases, begun.elapsed())
+        .await?;
+
     let now = caller.service.now();
     let end = caller.service.view(|machine| {
-        let leases = answer.body.leases.iter();
-        let ends = leases.map(|lease| machine.lease_end(&lease.lock, lease.fence));
+        let ends = leases
+            .iter()
+            .map(|(lock, fence)| machine.lease_end(lock, *fence));
         ends.fold(answer.body.expires_at, Ord::min)
     });
 

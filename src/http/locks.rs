@@ -150,7 +150,8 @@ pub(super) async fn top_locks(
 /// Succeeds if a current lease of the lock has this fence, and otherwise fails with `fence_stale`.
 /// So a service can ask whether the sender of a request still holds the lock. It is safer to
 /// remember the highest fence and to reject lower ones: that needs no request, and the lock cannot
-/// expire between the check and the write.
+/// expire between the check and the write. With `consistency=stale`, a node that lags can succeed
+/// for a lease that has ended.
 #[utoipa::path(
     get, path = route::LOCK_CHECK, tag = "sessions", params(wire::CheckQuery),
     responses(

@@ -289,7 +289,7 @@ pub(super) async fn drain_member(
 #[utoipa::path(
     post, path = route::RING_TAKE, tag = "rings", request_body = wire::ChangeSlots,
     responses(
-        (status = 200, body = wire::RingChanged, description = "The table shows what it has taken."),
+        (status = 200, body = wire::RingChanged, description = "The table shows what it took."),
         error_sets::ChangesSlots
     ),
 )]

@@ -75,7 +75,8 @@ pub(super) fn new_session(
 /// read `leases` and `revoked`, and keep to the `hold_ends_in_ms` of each grant.
 ///
 /// If an acquire has opened the session, 200 means that you have that lock for `expires_in_ms`.
-/// This is less than the TTL after a revocation, and near `max_hold_ms`.
+/// This is less than the TTL after a revocation, and near `max_hold_ms`. It says nothing about
+/// other locks in that session.
 ///
 /// Renew after a third of the TTL, so that there is time to retry.
 #[utoipa::path(

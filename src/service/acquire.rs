@@ -23,19 +23,22 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use lockring_core::{
-    Acquire, Acquirer, Command, Grant, NewSession, Op, Outcome, Queued, Refusal, Reply, Request,
+    Acquire, Acquirer, ClusterTime, Command, Fence, Grant, LockName, Machine, NewSession, Op,
+    Outcome, Queued, Refusal, Reply, Request,
 };
 use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
 use super::waiters::Waiter;
-use super::{Answer, COMMIT_WITHIN, Key, Proposer, Service, ServiceError, outcome};
+use super::{Answer, COMMIT_WITHIN, Freshness, Key, Proposer, Service, ServiceError, outcome};
 use crate::clock;
 use crate::consensus::ProposeError;
 
 /// How many times a call may propose its command. It proposes the command again if the wait has
 /// ended and the call has missed the outcome.
 const PROPOSALS_MAX: usize = 8;
+/// After this time, a grant is confirmed with a linearizable read, whatever time it has left.
+const LONG_CALL: Duration = Duration::from_secs(1);
 
 /// Whether a client accepts [`Acquired::Queued`], and when. It needs a key to poll again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,9 +87,9 @@ impl Service {
         }
         if !polls && wait > poll_window {
             let bound = format!(
-                "at most {} (to wait for longer, repeat the request after status 408; or send \
-                 `Prefer: respond-async` and a random `Idempotency-Key`, and repeat it after \
-                 status 202)",
+                "at most {} (to wait for longer, repeat the request after status 408, with a new \
+                 key if it has one; or send `Prefer: respond-async` and a random \
+                 `Idempotency-Key`, and repeat it after status 202)",
                 poll_window.as_millis()
             );
             return Err(ServiceError::invalid("wait_ms", acquire.wait_ms, bound));
@@ -113,6 +116,39 @@ impl Service {
         };
         call.run(window).await
     }
+
+    /// Fails if a lease has ended during the call that has acquired it, because its client may look
+    /// only at the status. A node that was paused, or that lags, sees a grant before that end.
+    pub(crate) async fn check_not_ended(
+        &self,
+        leases: &[(&LockName, Fence)],
+        call_duration: Duration,
+    ) -> Result<(), ServiceError> {
+        let first_ended_by = |machine: &Machine, time: ClusterTime| {
+            let mut leases = leases.iter().copied();
+            let (lock, fence) = leases.find(|it| machine.lease_end(it.0, it.1) <= time)?;
+            let lock = lock.clone();
+            Some(Refusal::LeaseEnded { lock, fence })
+        };
+
+        if call_duration < LONG_CALL {
+            // The clock of this node can lag by the duration of the call.
+            let latest = self.now().plus_ms(call_duration.as_millis() as u64);
+            if self
+                .view(|machine| first_ended_by(machine, latest))
+                .is_none()
+            {
+                return Ok(());
+            }
+        }
+
+        let read = self.read(Freshness::default(), first_ended_by).await;
+        let Answer { revision, body, .. } = read.map_err(|_| ServiceError::Indeterminate)?;
+        match body {
+            Some(refusal) => Err(ServiceError::Refused { revision, refusal }),
+            None => Ok(()),
+        }
+    }
 }
 
 type Proposal = Pin<Box<dyn Future<Output = Result<Reply, ProposeError>> + Send>>;
@@ -123,8 +159,10 @@ pub(super) enum Stage {
     Done,
     /// A command whose outcome is not known yet.
     Proposed(Proposal),
-    /// A wait.
+    /// A wait, or the lease that it has led to.
     Waiting(Queued),
+    /// A lease that was granted without a wait.
+    Granted(Grant),
 }
 
 /// An acquire in progress.
@@ -154,6 +192,26 @@ fn granted(reply: Reply) -> CallResult {
 
 impl AcquireCall<'_> {
     async fn run(mut self, window: Duration) -> CallResult {
+        let begun = clock::instant();
+        let result = self.propose_and_wait(window).await;
+
+        if !self.polls
+            && let Ok(answer) = &result
+            && let Acquired::Granted(grant) = &answer.body
+        {
+            if matches!(self.stage, Stage::Done) {
+                self.stage = Stage::Granted(grant.clone());
+            }
+            let lease = [(&self.acquire.lock, grant.fence)];
+            let elapsed = clock::instant() - begun;
+            self.service.check_not_ended(&lease, elapsed).await?;
+        }
+
+        self.stage = Stage::Done;
+        result
+    }
+
+    async fn propose_and_wait(&mut self, window: Duration) -> CallResult {
         if self.acquire.wait_ms == 0 {
             return granted(self.propose().await?);
         }
@@ -179,10 +237,11 @@ impl AcquireCall<'_> {
             waiter.move_to(wait.session);
             let ended = self.wait(&waiter, wait, reply.revision, deadline);
             if let Some(ended) = ended.await {
-                self.stage = Stage::Done;
                 return ended;
             }
         }
+
+        drop(self.undo());
         Err(ServiceError::Indeterminate)
     }
 

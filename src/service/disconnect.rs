@@ -1,7 +1,7 @@
 //! Undoes an acquire, for example if its client has disconnected. [`super::acquire`] says when.
 
 use lockring_core::{
-    Abandon, Abandoned, Acquire, Acquirer, LockName, Op, Outcome, Queued, Release,
+    Abandon, Abandoned, Acquire, Acquirer, Grant, LockName, Op, Outcome, Queued, Release,
 };
 
 use super::acquire::Stage;
@@ -22,24 +22,20 @@ impl Service {
         has_client_key: bool,
     ) -> bool {
         let undo = match stage {
-            Stage::Done => return true,
-            Stage::Waiting(wait) => abandon(acquire.lock, &wait, has_client_key),
+            Stage::Done => None,
+            Stage::Waiting(wait) => Some(abandon(acquire.lock, &wait, has_client_key)),
+            Stage::Granted(grant) => release(acquire, &grant, has_client_key),
             Stage::Proposed(proposal) => match proposal.await.map(|reply| reply.outcome) {
-                Ok(Outcome::Queued(wait)) => abandon(acquire.lock, &wait, has_client_key),
-                Ok(Outcome::Granted(grant)) => match acquire.by {
-                    // Only this lease is certainly new: the session was opened for it.
-                    Acquirer::OneLease(_) if !has_client_key => Op::Release(Release {
-                        session: grant.session,
-                        lock: acquire.lock,
-                        fence: grant.fence,
-                        once_per_ms: 0,
-                    }),
-                    Acquirer::OneLease(_) | Acquirer::Session(_) => return true,
-                },
-                Ok(_) => return true,
+                Ok(Outcome::Queued(wait)) => Some(abandon(acquire.lock, &wait, has_client_key)),
+                Ok(Outcome::Granted(grant)) => release(acquire, &grant, has_client_key),
+                Ok(_) => None,
                 Err(_) => return false,
             },
         };
+        let Some(undo) = undo else {
+            return true;
+        };
+
         match self.commit(proposer, Key::Absent, undo, Ok).await {
             // If nothing was abandoned, the session may have the lease or continue to wait.
             Ok(undone) => undone.body != Outcome::Abandoned(Abandoned::Nothing),
@@ -52,6 +48,17 @@ impl Service {
             }
         }
     }
+}
+
+/// The operation that ends a lease, if it is certainly new: its session was opened for it.
+fn release(acquire: Acquire, grant: &Grant, has_client_key: bool) -> Option<Op> {
+    let is_new = matches!(acquire.by, Acquirer::OneLease(_)) && !has_client_key;
+    is_new.then_some(Op::Release(Release {
+        session: grant.session,
+        lock: acquire.lock,
+        fence: grant.fence,
+        once_per_ms: 0,
+    }))
 }
 
 /// The operation that ends the wait of an acquire, or the lease that it led to. A client with a key

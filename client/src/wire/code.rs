@@ -117,11 +117,10 @@ error_codes! {
     WaitTimeout: "wait_timeout", 408, NoEffect, Never, "timed out waiting for the lock";
     /// The session has ended or never existed.
     SessionGone: "session_gone", 410, NoEffect, Never, "the session does not exist or has ended";
-    /// The session does not hold the lock with this fencing token. For rings: the member has joined
-    /// again with another session.
-    FenceStale: "fence_stale", 412, NoEffect, Never,
-        "the session does not hold the lock with this fence";
-    /// An earlier attempt of this request was granted a lease, which has ended since. Another
+    /// No lease of the lock has this fencing token, or another session holds it. For rings: the
+    /// member has joined again with another session.
+    FenceStale: "fence_stale", 412, NoEffect, Never, "the fence is stale";
+    /// This request, or an earlier attempt of it, was granted a lease that has ended since. Another
     /// client may have the lock. Of several locks, the session can still hold the others.
     LeaseEnded: "lease_ended", 409, Unknown, Never, "the lease that was granted has ended";
     /// The request is older than the outcomes that the cluster remembers, so it cannot be

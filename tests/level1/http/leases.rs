@@ -6,6 +6,7 @@ use lockring_core::limits::LOCKS_PER_ACQUIRE_MAX;
 use serde_json::{Value, json};
 
 use super::node::Node;
+use super::raw::{raw, request};
 use super::stream::Stream;
 
 async fn acquire(node: &Node, lock: &str, body: &Value) -> super::raw::Response {
@@ -159,7 +160,10 @@ async fn max_hold_ends_the_lease_of_a_live_session() {
     let node = Node::alone().await;
     let session = node.session("s").await;
     let body = json!({"session": session, "max_hold_ms": 100});
-    let lease = acquire(&node, "h", &body).await.success(200);
+    // Without these headers, a slow response would be a refusal.
+    let prefer = "prefer: respond-async\r\nidempotency-key: short\r\n";
+    let short = request("POST", "/v1/locks/h/acquire", prefer, &body.to_string());
+    let lease = raw(node.at, &short).await.success(200);
     assert!(lease["hold_ends_in_ms"].as_u64().unwrap() <= 100);
     node.lock_until("h", |lock| lock["state"] == "free").await;
     let page = node.get("/v1/locks/h/history").await.success(200);

@@ -14,8 +14,8 @@ async fn top_counts_ended_and_current_waits_grants_and_expiries() {
         let (session, fence) = node.hold("busy").await;
         node.release("busy", &session, fence).await.success(200);
     }
-    let short = node.post("/v1/locks/short/acquire", r#"{"max_hold_ms":1}"#);
-    short.await.success(200);
+    node.post("/v1/locks/short/acquire", r#"{"max_hold_ms":1}"#)
+        .await;
     node.lock_until("short", |lock| lock["state"] == "free")
         .await;
     node.hold("slow").await;

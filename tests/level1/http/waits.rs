@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::node::{Node, Options, POLL_WINDOW};
-use super::raw::{Response, read, request};
+use super::raw::{Response, raw, read, request};
 use lockring::network::Memory;
 use lockring::service::{Key, Polling, Proposer, new_session_id};
 use lockring_core::{
@@ -367,7 +367,8 @@ async fn waiter_fails_when_its_session_ends() {
 async fn expired_holder_loses_the_lock() {
     let node = Node::alone().await;
     let short = r#"{"ttl_ms":500,"owner":"silent"}"#;
-    let lease = node.post("/v1/locks/e/acquire", short).await.success(200);
+    let short = request("POST", "/v1/locks/e/acquire", &polling("short"), short);
+    let lease = raw(node.at, &short).await.success(200);
     let next = node.post("/v1/locks/e/acquire", WAIT).await.success(200);
     assert!(next["fence"].as_u64() > lease["fence"].as_u64());
     let session = lease["session"].as_str().unwrap();

@@ -76,3 +76,31 @@ async fn paused_holder_is_rejected_after_its_lease_has_expired() {
     let lock_lost = 123;
     assert_eq!(ended.code(), Some(lock_lost), "{ended}");
 }
+
+/// Regression test: the node answered as soon as it saw the grant, before it saw the expiry.
+#[tokio::test]
+async fn paused_node_does_not_report_a_lease_that_has_ended() {
+    let path = "/v1/locks/late/acquire";
+    let mut cluster = three_nodes().await;
+    let follower = cluster.others(cluster.leader().await.unwrap())[0];
+    let caller = Caller::of_nodes(&cluster, cluster.others(follower));
+    let held = caller.post(path, "first", json!({"ttl_ms": 600_000})).await;
+    let held = held.expect(200).unwrap();
+
+    let api = cluster.api(follower);
+    let short = json!({"wait_ms": 25_000, "ttl_ms": 1_000});
+    let waiter = tokio::spawn(async move { api.post(path, short).await });
+    caller.wait_queued("late", 1).await;
+
+    cluster.pause(follower).unwrap();
+    let lease = json!({"session": held["session"], "fence": held["fence"]});
+    caller
+        .post("/v1/locks/late/release", "release", lease)
+        .await;
+    let next = caller.post(path, "next", json!({"wait_ms": 25_000})).await;
+    next.expect(200).unwrap();
+    cluster.resume(follower).unwrap();
+
+    let late = waiter.await.unwrap().unwrap();
+    assert!(late.status >= 400, "{}", late.body);
+}

@@ -38,5 +38,6 @@ async fn curl_succeeds_only_with_the_lock() {
     for (printed, ending) in output.split("== ").skip(1).zip(endings) {
         assert!(printed.ends_with(ending), "no {ending:?} in {output}");
     }
-    assert!(output.contains("I have waited for the lock"), "{output}");
+    let waits = output.matches("I have waited for the lock");
+    assert_eq!(waits.count(), 2, "{output}");
 }

@@ -41,7 +41,9 @@ async fn http_client_gets_the_lock_after_redis_py_has_released_it() {
         let api = nodes.cluster.api(nth);
         waiting.push(tokio::spawn(async move {
             let body = json!({"wait_ms": 20_000, "ttl_ms": 500});
-            let answer = api.post("/v1/locks/shared/acquire", body).await;
+            let answer = api
+                .post_once("/v1/locks/shared/acquire", &format!("wait-{nth}"), body)
+                .await;
             answer.unwrap().body["fence"].as_u64().unwrap()
         }));
         let caller = Caller::of(&nodes.cluster);
