@@ -15,6 +15,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use axum::extract::{Extension, State};
 use axum::http::{StatusCode, Uri};
@@ -22,6 +23,7 @@ use axum::{Router, routing::post};
 use lockring_client::{Client, ShardLayer, SlotGuard, SlotHandler, SlotSet};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 
 type Error = Box<dyn std::error::Error>;
 
@@ -119,5 +121,10 @@ async fn main() -> Result<(), Error> {
         cause = member.left() => return Err(cause.into()),
         ended = connection => return Ok(ended??),
     }
-    Ok(server.await??)
+
+    // The server would wait forever for a client that does not read.
+    if let Ok(stopped) = timeout(Duration::from_secs(10), server).await {
+        stopped??;
+    }
+    Ok(())
 }
