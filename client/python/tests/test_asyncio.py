@@ -22,7 +22,7 @@ INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_
 BLOCKING = """
 import sys
 from lockring import Client
-Client(sys.argv[1]).lock("left", ttl=3600).acquire()
+Client(sys.argv[1]).lock("left", ttl=3600).acquire().release()
 """
 ASYNC = """
 import asyncio, sys

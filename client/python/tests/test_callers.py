@@ -100,6 +100,7 @@ class CallersTest(unittest.TestCase):
             self.assertRaises(LockLost, old.release)
             self.assertRaises(LockLost, old.complete, 60)
             old = None
+            self.assertFalse(self.client.is_current("succeeded", fence))
             self.assertTrue(self.client.is_current("succeeded", new.fence) and new.is_valid())
 
     def test_next_block_waits_also_after_a_loss_or_a_release(self) -> None:

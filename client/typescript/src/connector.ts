@@ -10,7 +10,7 @@
 
 import dns from "node:dns/promises";
 import { once } from "node:events";
-import net from "node:net";
+import * as net from "node:net";
 import tls from "node:tls";
 
 import type { Certificates } from "./certificates.js";

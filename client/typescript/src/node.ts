@@ -7,7 +7,7 @@
  * repeated at another node.
  */
 
-import http from "node:http";
+import * as http from "node:http";
 import type { Socket } from "node:net";
 
 import type { Certificates } from "./certificates.js";
