@@ -18,8 +18,8 @@ use crate::transport::connection::Method;
 use crate::transport::request::to_json;
 use crate::transport::retry::Backoff;
 use crate::wire::{
-    Acquire, AcquireAll, Certainty, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode, Wants,
-    route,
+    Acquire, AcquireAll, Certainty, Closed, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode,
+    Wants, route,
 };
 
 /// The longest wait that the server accepts.
@@ -101,16 +101,16 @@ impl Acquisition {
         let mut has_ended_early = false;
         let mut idle = self.pool.take(&self.options.session);
         let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
+        let mut waited_in = None;
         loop {
-            let mut may_have_ended_idle = idle.is_some();
-            let attempt = self.attempt(idle.take(), end, &mut may_have_ended_idle);
+            let attempt = self.attempt(idle.take(), end, &mut waited_in);
             let error = match attempt.await {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => error,
             };
 
             // A cancelled job must not join the queue again, and run after a newer one.
-            if error.is_ended_by_operator() && !self.options.is_campaign && !may_have_ended_idle {
+            if error.is_ended_by_operator() && waited_in.is_some() {
                 return Err(error);
             }
             // Retry this only once: the maximum hold time may be shorter than a round trip.
@@ -174,13 +174,31 @@ impl Acquisition {
             .await;
     }
 
-    /// Acquires the locks in one session. Clears `may_have_ended_idle` before it waits.
+    /// Closes the session of an earlier wait, and fails if an operator has ended it. The client may
+    /// have missed that, if it was paused or cut off.
+    async fn check_not_cancelled(&self, session: SessionId) -> Result<(), Error> {
+        let transport = self.transport();
+        let mut request = transport.request_without_key(Method::Delete, route::session(session));
+        match transport.call(&mut request, from_json::<Closed>).await {
+            Err(error) if error.is_ended_by_operator() || error.is_temporary() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Acquires the locks in one session. `waited_in` is the last session with a wait that an
+    /// operator can cancel.
     async fn attempt(
         &self,
         idle: Option<LockSession>,
         end: BootTime,
-        may_have_ended_idle: &mut bool,
+        waited_in: &mut Option<SessionId>,
     ) -> Result<(LockSession, Acquired), Error> {
+        if let Some(earlier) = *waited_in {
+            Box::pin(self.check_not_cancelled(earlier)).await?;
+            *waited_in = None;
+        }
+
+        let is_reused = idle.is_some();
         let mut session = match idle {
             Some(idle) => idle,
             None => self.pool.open(&self.options.session).await?,
@@ -195,7 +213,7 @@ impl Acquisition {
         };
         let requested = tokio::select! {
             biased;
-            requested = self.request_all(&mut acquired, end, may_have_ended_idle) => requested,
+            requested = self.request_all(&mut acquired, end, is_reused, waited_in) => requested,
             cause = validity.renew(&mut session, &self.wants) => Err(Error::Lost(cause)),
         };
         let error = match (requested, validity.loss()) {
@@ -206,6 +224,7 @@ impl Acquisition {
         let is_reusable = acquired.leases.is_empty() && !acquired.is_in_doubt;
         match error.code() {
             Some(ErrorCode::Held | ErrorCode::Delayed) if is_reusable => {
+                *waited_in = None;
                 self.pool.keep(self.options.session.clone(), session);
             }
             // The cluster is reachable, so release the other locks before this call returns.
@@ -226,15 +245,18 @@ impl Acquisition {
         &self,
         acquired: &mut Acquired,
         end: BootTime,
-        may_have_ended_idle: &mut bool,
+        is_reused: bool,
+        waited_in: &mut Option<SessionId>,
     ) -> Result<(), Error> {
-        if self.wants.len() > 1 || *may_have_ended_idle {
+        if self.wants.len() > 1 || is_reused {
             match self.try_all(acquired).await {
                 Err(error) if error.is_held() && BootTime::now() < end => {}
                 requested => return requested,
             }
         }
-        *may_have_ended_idle = false;
+        if !self.options.is_campaign {
+            *waited_in = Some(acquired.session);
+        }
 
         for want in self.wants.iter() {
             let wait = BootTime::now().until(end).min(WAIT_MAX);

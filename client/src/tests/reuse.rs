@@ -138,3 +138,26 @@ async fn operator_cancels_neither_a_campaign_nor_a_later_acquisition() {
     drop(holder);
     assert!(candidate.await.unwrap().unwrap().is_valid());
 }
+
+#[tokio::test(start_paused = true)]
+async fn operator_cancels_a_wait_whose_client_is_cut_off_for_longer_than_its_ttl() {
+    let client = start();
+    let _holder = client
+        .lock("db")
+        .ttl(Duration::from_secs(600))
+        .await
+        .unwrap();
+    let waiter = tokio::spawn(client.lock("db").into_future());
+    pass(100).await;
+
+    inject(ALWAYS, "", Refuse(ErrorCode::Unready));
+    pass(2_000).await;
+    end_sessions_without_leases();
+    pass(30_000).await;
+    assert!(!waiter.is_finished());
+
+    heal();
+    pass(10_000).await;
+    assert!(waiter.is_finished());
+    assert!(waiter.await.unwrap().unwrap_err().is_ended_by_operator());
+}

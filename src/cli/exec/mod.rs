@@ -152,7 +152,8 @@ pub(super) struct Exec {
     /// If it is too early for the next run, exit with code 0. But if the next run is due within
     /// --wait, and within a minute, wait and run the command. Runs that fail or lose the lock do
     /// not count. To run it again earlier, use `lockring break`, and then --wait 2m: the lock
-    /// stays closed for up to a minute.
+    /// stays closed for up to a minute. With this option, --wait polls outside of the queue, so
+    /// `lockring session close` does not cancel it.
     #[arg(long, value_parser = duration::parse, value_name = "TIME")]
     once_per: Option<Duration>,
     /// If the command was killed, keep the lock closed for this time
