@@ -8,22 +8,21 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER, UPGRADE};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode, Version};
-use http_body_util::channel::Channel;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::Body;
+use hyper::body::{Body, Frame};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connect, HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use lockring_core::{MemberState, slot_of};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, Layer, Service, ServiceExt};
@@ -420,28 +419,52 @@ fn body_until(
     cause: &'static str,
 ) -> AnyBody {
     // A body is not polled while its client does not read, so a task has to enforce the cutoff.
-    let (mut sender, channel) = Channel::new(1);
+    let (sender, frames) = mpsc::channel(1);
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let copied = async {
+        let sender = &sender;
+        let copied = async move {
             while let Some(frame) = body.frame().await {
-                sender.send(frame?).await.map_err(io::Error::other)?;
+                let _ = sender.send(Ok(frame?)).await;
             }
             Ok(())
         };
-        match run_until(cutoff, copied).await {
-            Some(Ok(())) => {}
-            Some(Err(error)) => sender.abort(error),
-            None => sender.abort(io::Error::other(cause)),
+
+        let result = run_until(cutoff, copied).await;
+        if let Err(error) = result.unwrap_or_else(|| Err(io::Error::other(cause))) {
+            let _ = sender.send(Err(error)).await;
         }
     });
 
-    // The body owns the task, so that a silent stream ends when its client leaves.
-    let body = channel.map_frame(move |frame| {
-        let _owned = &task;
-        frame
-    });
-    body.boxed_unsync()
+    CopiedBody { frames, task }.boxed_unsync()
+}
+
+/// The frames that a task copies. Dropping it ends the task, even if its source is silent.
+///
+/// The `Channel` of http-body-util 0.1.5 is no substitute: it can lose the last frame.
+struct CopiedBody {
+    frames: mpsc::Receiver<io::Result<Frame<Bytes>>>,
+    task: JoinSet<()>,
+}
+
+impl Body for CopiedBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if let Some(frame) = ready!(self.frames.poll_recv(context)) {
+            return Poll::Ready(Some(frame));
+        }
+
+        // If the source has panicked, the body must not look complete.
+        match ready!(self.task.poll_join_next(context)) {
+            Some(Err(panic)) => Poll::Ready(Some(Err(panic.into()))),
+            Some(Ok(())) | None => Poll::Ready(None),
+        }
+    }
 }
 
 fn forwarded_headers(head: &Parts, session: &str) -> Option<HeaderMap> {
@@ -509,4 +532,26 @@ fn refusal() -> AnyResponse {
         .headers_mut()
         .insert(FORWARDED, HeaderValue::from_static("refused"));
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn body_keeps_its_last_frame() {
+        for _ in 0..10_000 {
+            let body = body_until(pending(), boxed(Full::from("last")), "");
+            assert_eq!(body.collect().await.unwrap().to_bytes(), "last");
+        }
+    }
+
+    #[tokio::test]
+    async fn body_fails_if_its_source_panics() {
+        let source = Full::<Bytes>::from("a").map_frame(|_| -> Frame<Bytes> { panic!("planned") });
+        let body = body_until(pending(), boxed(source), "");
+        assert!(body.collect().await.is_err());
+    }
 }
