@@ -39,10 +39,8 @@ const FIRST_REQUEST_BYTES_MAX: usize = 16 << 10;
 const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
 /// How long a client may stop in the middle of a large request, or take to read some replies.
 const STALLED_MAX: Duration = Duration::from_secs(60);
-/// How long a client may go on sending after the last reply.
+/// How long a client may go on sending, and has to read, after the last reply.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
-/// The same for a client that is silent. An idle one in a pool never closes its side.
-const LINGER: Duration = Duration::from_secs(1);
 /// Maximum number of clients with more than [`KEPT_BYTES`] of requests that are not answered yet.
 static LARGE_INPUTS: Semaphore = Semaphore::const_new(16);
 /// Buffer capacity that is kept for the next request.
@@ -258,7 +256,7 @@ impl Connection {
             // With TLS, this sends a message, and may wait for a client that does not read.
             self.stream.shutdown().await?;
             let mut ignored = vec![0; READ_BYTES];
-            while timeout(LINGER, self.stream.read(&mut ignored)).await?? > 0 {}
+            while self.stream.read(&mut ignored).await? > 0 {}
             Ok(())
         };
         timeout(CLOSE_WITHIN, closed).await?

@@ -229,12 +229,12 @@ impl Entries {
     }
 
     /// Evicts one of the next `samples` entries. There must be at least one.
-    pub(crate) fn evict(&mut self, samples: usize, now: u64, time_us: u64) -> Entry {
+    pub(crate) fn evict(&mut self, samples: usize, expired_by: u64, time_us: u64) -> Entry {
         let mut victim = None;
         for _ in 0..samples.min(self.len) {
             let (slot, index) = self.advance_hand();
             let entry = &self.tables[usize::from(slot)][index];
-            if entry.expires <= now {
+            if entry.expires <= expired_by {
                 return self.remove_at(slot, index);
             }
 

@@ -167,15 +167,17 @@ impl Node {
         };
         let mut runner = Runner { store: &mut store };
 
-        // When the replies are large, or many keys were visited, the remaining parts are
+        // When the replies are large, or many keys were visited or evicted, the remaining parts are
         // left for another call. All of them, so that they stay in order.
+        let len_before = runner.store.len();
         let mut visited = 0;
         let mut size = 0;
         let mut results = Vec::with_capacity(parts.len());
         let mut must_yield = false;
         for (nth, part) in parts.iter().enumerate() {
             let is_continued = nth > 0 && part.is_same_transaction(&parts[nth - 1]);
-            if size >= REPLY_FLUSH_BYTES && !is_continued {
+            let removed = len_before.saturating_sub(runner.store.len());
+            if (size >= REPLY_FLUSH_BYTES || removed >= KEYS_PER_STEP) && !is_continued {
                 must_yield = true;
             }
             results.push(match &part.slots {

@@ -11,7 +11,6 @@
 
 use std::collections::HashMap;
 use std::error::Error;
-use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +21,7 @@ use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use lockring_resp::BULK_BYTES_MAX;
 use parking_lot::Mutex;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
@@ -138,7 +138,7 @@ impl Origin {
 
     /// Loads the value of a key.
     pub(crate) async fn load(&self, key: &[u8]) -> Result<Found, String> {
-        if has_parent_segment(key) {
+        if leaves_the_path(key) {
             return Ok(Found {
                 value: None,
                 ttl_ms: 0,
@@ -219,9 +219,19 @@ fn lifetime(headers: &HeaderMap) -> u64 {
 
 /// Whether a key could lead out of the path of the origin. Encoding does not prevent that: nginx
 /// decodes a path, and then resolves `..`. Other servers also split at a backslash, or ignore what
-/// follows in the segment, as Tomcat does after a semicolon.
-fn has_parent_segment(key: &[u8]) -> bool {
-    let mut segments = key.split(|byte| matches!(byte, b'/' | b'\\'));
+/// follows in the segment, as Tomcat does after a semicolon. Behind a proxy, a path may be decoded
+/// twice, and URL parsers remove tabs and newlines.
+fn leaves_the_path(key: &[u8]) -> bool {
+    let is_kept = |byte: &u8| !b"\t\r\n".contains(byte);
+    let stripped: Vec<u8> = key.iter().copied().filter(is_kept).collect();
+    let decoded: Vec<u8> = percent_decode(&stripped).filter(is_kept).collect();
+
+    // That would be the directory itself, which may list all keys.
+    if decoded.iter().all(|byte| b"./\\".contains(byte)) {
+        return true;
+    }
+
+    let mut segments = decoded.split(|byte| matches!(byte, b'/' | b'\\'));
     segments.any(|segment| {
         matches!(
             segment,
@@ -232,15 +242,8 @@ fn has_parent_segment(key: &[u8]) -> bool {
 
 /// Percent-encodes a key as one segment of a path.
 fn encoded(key: &[u8]) -> String {
-    let mut out = String::with_capacity(key.len());
-    for byte in key {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'~') {
-            out.push(char::from(*byte));
-        } else {
-            write!(out, "%{byte:02X}").expect("writing to a String cannot fail");
-        }
-    }
-    out
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
+    percent_encode(key, ENCODED).to_string()
 }
 
 #[cfg(test)]
@@ -337,10 +340,15 @@ mod tests {
             "a\\..\\b",
             "..;/a",
             ".. /a",
+            "%2e%2e/a",
+            "%\t2e./a",
+            ".\t./a",
+            "",
+            "./",
         ] {
             assert_eq!(origin.load(key.as_bytes()).await.unwrap().value, None);
         }
-        for key in ["a/b", "1..9", "a../..b", "..."] {
+        for key in ["a/b", "1..9", "a../..b", ".../a", "#tag"] {
             assert!(origin.load(key.as_bytes()).await.is_err(), "{key}");
         }
     }

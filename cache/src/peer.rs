@@ -380,6 +380,35 @@ pub(crate) fn encode(body: &impl Serialize) -> Bytes {
     bytes.expect("requests and responses can be written").into()
 }
 
+/// Connects to a node. Requests wait for the first attempt. If the node stays silent, they fail at
+/// once during the next attempts, so that their waits do not add up (a circuit breaker).
+async fn connect_while_needed(
+    peers: &Peers,
+    peer: &Peer,
+    within: Duration,
+    requests: &mut mpsc::Receiver<(Request, Caller)>,
+) -> io::Result<(Stream, u64)> {
+    let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
+    let mut connected = peers.connect(peer, within).await;
+    let mut is_needed = true;
+
+    while is_needed && connected.as_ref().is_err_and(is_timeout) {
+        is_needed = false;
+        let mut attempt = pin!(peers.connect(peer, within));
+        connected = loop {
+            tokio::select! {
+                biased;
+                connected = &mut attempt => break connected,
+                Some((_, caller)) = requests.recv() => {
+                    is_needed = true;
+                    let _ = caller.send(Err(CallError::NotSent));
+                }
+            }
+        };
+    }
+    connected
+}
+
 /// Sends the requests for one node, until the connection breaks.
 async fn run_link(
     peers: Arc<Peers>,
@@ -388,7 +417,7 @@ async fn run_link(
     mut requests: mpsc::Receiver<(Request, Caller)>,
     last_received: Arc<Mutex<Instant>>,
 ) {
-    let connected = peers.connect(&peer, connect_within).await;
+    let connected = connect_while_needed(&peers, &peer, connect_within, &mut requests).await;
     let grace_ms = u64::try_from(peers.grace.as_millis()).unwrap_or_default();
     drop(peers);
     let (stream, clock) = match connected {
@@ -451,4 +480,29 @@ async fn run_link(
         "the connection to a cache node has ended"
     );
     // The callers of the remaining requests notice that their senders are gone.
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: each step of a pipeline or of a flush waited again.
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_call_waits_for_a_silent_node() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let peer = Peer {
+            member: "a".to_owned(),
+            session: String::new(),
+            address: silent.local_addr().unwrap().to_string(),
+        };
+        let peers = Arc::new(Peers::new("r", None, None, Duration::ZERO));
+        let within = Duration::from_secs(1);
+
+        let begun = Instant::now();
+        for _ in 0..100 {
+            let called = peers.call(&peer, Request::Keep(Vec::new()), within).await;
+            assert_eq!(called.unwrap_err(), CallError::NotSent);
+        }
+        assert!(begun.elapsed() <= within);
+    }
 }

@@ -207,8 +207,10 @@ impl Node {
         let Some(peer) = ring.member(server).and_then(Peer::of) else {
             return vec![Err(CallError::NotSent); parts.len()];
         };
-        let count = parts.len() as u64;
-        self.counters.forwarded.fetch_add(count, Ordering::Relaxed);
+        let parts_total = parts.len();
+        self.counters
+            .forwarded
+            .fetch_add(parts_total as u64, Ordering::Relaxed);
         let silence_max = self.config.silence_max();
         let mut results: Vec<Result<PartResult, CallError>> = Vec::new();
         let mut is_complete = true;
@@ -237,8 +239,8 @@ impl Node {
                         Ok(Response::Lost) => CallError::NotSent,
                         other => other.err().unwrap_or(CallError::Unanswered),
                     };
-                    is_complete = false;
                     results.resize(results.len() + end, Err(error));
+                    results.resize(parts_total, Err(CallError::NotSent));
                 }
             }
         }

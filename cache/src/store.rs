@@ -239,8 +239,9 @@ impl Store {
         // A large value first looks at as many entries as it could displace. Otherwise, it would
         // evict small ones that are in use until the hand happens to find a large one that is not.
         let mut samples = SAMPLES.max(length / OVERHEAD_BYTES);
+        let expired_by = self.now.saturating_sub(self.keeps_expired_ms);
         while self.bytes() > self.bytes_max {
-            let evicted = self.entries.evict(samples, self.now, self.time_us);
+            let evicted = self.entries.evict(samples, expired_by, self.time_us);
             if evicted.expires <= self.now {
                 self.stats.expiries += 1;
             } else {
@@ -390,6 +391,17 @@ mod tests {
         store.set_time(0, 100);
         put_all(&mut store, FIT..FIT + 1_000, NEVER);
         assert!(read_all(&mut store, 0..2_000) >= 1_990);
+    }
+
+    #[test]
+    fn fallback_for_a_failed_origin_is_not_evicted_first() {
+        let mut store = small();
+        store.keeps_expired_ms = 60_000;
+        put_all(&mut store, 0..FIT - 100, NEVER);
+        put_all(&mut store, FIT - 100..FIT, 100);
+        store.set_time(0, 100);
+        put_all(&mut store, FIT..FIT + 1_000, NEVER);
+        assert_eq!(store.stats.expiries, 0);
     }
 
     #[test]
