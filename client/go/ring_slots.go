@@ -144,7 +144,7 @@ func (o *ownedSlots) update(table *Table, member string, current *session) due {
 		case isOwner && (isServer || server == ""):
 			s.before = epoch
 			result.take = append(result.take, number)
-		case !isOwner:
+		case !isOwner && s.before != epoch: // Otherwise, a late take can still succeed.
 			o[number] = nil
 		}
 	}
