@@ -160,6 +160,9 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 		} else if !errors.Is(err, ErrLost) {
 			return s, err
 		}
+		if err := s.checkNotCancelled(ctx); err != nil {
+			return nil, err
+		}
 	}
 	var pause backoff
 	for count := 1; ; count++ {
@@ -178,6 +181,9 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 		if !settings.waits && count == sessionsPerTryMax {
 			return nil, fmt.Errorf("%w; %v", ErrUnavailable, err)
 		}
+		if err := s.checkNotCancelled(ctx); err != nil {
+			return nil, err
+		}
 		pause.sleep(ctx)
 	}
 }
@@ -189,6 +195,21 @@ func (s *session) isCancelled(err error) bool {
 	}
 	var refusal *Error
 	return errors.As(err, &refusal) && refusal.Cause == errEndedByOperator.Cause
+}
+
+// checkNotCancelled closes the session of an earlier wait, and fails if an operator has ended it.
+// The client may have missed that, if it was paused or cut off.
+func (s *session) checkNotCancelled(ctx context.Context) error {
+	if !s.waits || s.isCampaign {
+		return nil
+	}
+	r := request{method: "DELETE", path: "/v1/sessions/" + s.id}
+	s.limitRetries(&r)
+	err := s.client.cluster.call(ctx, &r)
+	if s.isCancelled(err) || !isFinal(err) {
+		return err
+	}
+	return nil
 }
 
 func (s *session) acquireOrClose(ctx context.Context, names []string) error {

@@ -182,6 +182,27 @@ def renewal_reports_end_of_wait(cluster):
     lock.release()
 
 
+def closing_reports_end_of_wait(cluster):
+    """A wait also fails if its client misses for a whole TTL that an operator has ended it."""
+    closing = threading.Event()
+
+    def hide_cause(data):
+        if closing.is_set():
+            return data
+        if data.startswith(b"DELETE "):
+            closing.set()
+            return b""
+        return b"" if b"ended_by_operator" in data else data
+
+    lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
+    balancer = cluster.start_balancer(hide_cause)
+    wait = cluster.start_program([balancer.url]).wait_for("busy", ttl_ms=15_000)
+    _end_waiter(cluster)
+    lock.release()
+    until(closing.is_set)
+    assert "operator" in wait.answer().get("error", ""), wait.answer()
+
+
 def operator_ends_campaign(cluster):
     """A campaign begins again when an operator ends its session."""
     lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)

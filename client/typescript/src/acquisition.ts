@@ -75,7 +75,9 @@ export class Acquisition {
     throwIfAborted([this.#options.signal, cluster.closed]);
     const key = JSON.stringify(this.#settings);
     let replacements = LATE_REPLACEMENTS_MAX;
+    let givenUp: Session | undefined;
     for (let idle = pool.take(key); ; idle = undefined) {
+      if (givenUp && kind === "lock") await this.#checkNotCancelled(givenUp);
       const unused = idle ?? (await this.#open(key));
       const session = new Session(this.#context, this.#names, unused);
       session.wasIdle = idle !== undefined;
@@ -91,6 +93,8 @@ export class Acquisition {
         if (error instanceof UnavailableError) throw error;
         if (session.leases > 0) await pause(UNDO_MS_MAX, [], closed);
         if (kind === "lock") throwIfCancelled(session);
+        // After these refusals, the session may already serve another acquisition.
+        givenUp = isRefused(failure, "held", "delayed") ? undefined : session;
         if (idle && failure instanceof RefusedError && !isHeld(failure)) {
           // The idle sessions may belong to an earlier token.
           pool.clear();
@@ -107,6 +111,21 @@ export class Acquisition {
         debug("replacing a session: %s", error);
       }
     }
+  }
+
+  /** A client that was paused or cut off may have missed that an operator has ended its wait. */
+  async #checkNotCancelled(session: Session): Promise<void> {
+    try {
+      await session.call({
+        method: "DELETE",
+        path: `/v1/sessions/${session.id}`,
+        deadline: this.#deadline,
+        signals: [this.#options.signal],
+      });
+    } catch (error) {
+      if (!(error instanceof RefusedError)) throw error;
+    }
+    throwIfCancelled(session);
   }
 
   async #open(key: string): Promise<Unused> {

@@ -175,9 +175,21 @@ class Hold:
                     raise self._not_free()
                 if is_replacement:
                     raise Unavailable(f"the sessions that waited for {self.terms} were lost")
+            await unless(self.sessions.closed, self._learn_cause(session))
+            self._check_operator(session)
             # The session was lost, for example in an outage. Another one can continue to wait.
             is_replacement = True
             idle = None
+
+    async def _learn_cause(self, session: Session) -> None:
+        """A client that was paused or cut off may have missed why its session has ended."""
+        if session.cause or not session.has_ended() or self.terms.is_campaign:
+            return
+        path = f"/v1/sessions/{session.id}"
+        try:
+            await self.sessions.cluster.call("DELETE", path, deadline=self._deadline)
+        except Refused as refused:
+            session.cause = refused.problem.get("cause")
 
     def _check_operator(self, session: Session) -> None:
         """Fails if an operator has cancelled the wait."""

@@ -217,8 +217,7 @@ final class Acquisition {
 
   private void restart(String reason) {
     if (isCancelled()) {
-      String message = "an operator has ended the session that waited for " + request;
-      result.completeExceptionally(new RefusedException("session_gone", message));
+      result.completeExceptionally(cancellation());
       return;
     }
 
@@ -236,7 +235,38 @@ final class Acquisition {
       }
       Threads.warn(message);
     }
-    Threads.after(Call.backoff(restarts), this::open);
+    Threads.after(Call.backoff(restarts), this::reopen);
+  }
+
+  /** A client that was paused or cut off may have missed that an operator has ended its wait. */
+  private void reopen() {
+    if (session == null || request.isCampaign) {
+      open();
+      return;
+    }
+
+    var close = call(Request.delete("/v1/sessions/" + session.id)).unless(result::isDone);
+    close.start(cluster.requestTurns).whenComplete((answer, error) -> closed(error));
+  }
+
+  private void closed(Throwable error) {
+    if (error instanceof RefusedException e) {
+      session.cause = e.sessionEnd;
+    } else if (error != null) {
+      result.completeExceptionally(error);
+      return;
+    }
+
+    if (isCancelled()) {
+      result.completeExceptionally(cancellation());
+    } else {
+      open();
+    }
+  }
+
+  private RefusedException cancellation() {
+    String message = "an operator has ended the session that waited for " + request;
+    return new RefusedException("session_gone", message);
   }
 
   private boolean isCancelled() {
