@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 )
@@ -89,8 +90,8 @@ func tlsFromEnv() (*tls.Config, error) {
 		}
 	}
 	if certFile != "" {
-		pair := &keyPair{certFile: certFile, keyFile: keyFile}
-		if err := pair.load(); err != nil {
+		pair, err := openKeyPair(certFile, keyFile)
+		if err != nil {
 			return nil, fmt.Errorf("LOCKRING_CERT and LOCKRING_KEY: %w", err)
 		}
 		config.GetClientCertificate = pair.get
@@ -102,6 +103,20 @@ func tlsFromEnv() (*tls.Config, error) {
 type keyPair struct {
 	certFile, keyFile string
 	last              atomic.Pointer[tls.Certificate]
+}
+
+// openKeyPair makes the paths absolute, because the program may change its directory.
+func openKeyPair(certFile, keyFile string) (*keyPair, error) {
+	certFile, err := filepath.Abs(certFile)
+	if err != nil {
+		return nil, err
+	}
+	keyFile, err = filepath.Abs(keyFile)
+	if err != nil {
+		return nil, err
+	}
+	pair := &keyPair{certFile: certFile, keyFile: keyFile}
+	return pair, pair.load()
 }
 
 // get returns the present pair, or else the last one that was valid and matched.

@@ -2,6 +2,7 @@
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import fs from "node:fs";
+import { resolve } from "node:path";
 import { createSecureContext, type SecureContext } from "node:tls";
 
 import type { ClientOptions } from "./options.js";
@@ -12,7 +13,8 @@ export type Certificates = () => SecureContext;
 /** Returns nothing if the options have no certificate. */
 export function certificateSource(options: ClientOptions): Certificates | undefined {
   const { ca, cert, key, certFile, keyFile } = options;
-  if (certFile && keyFile) return followFiles(ca, certFile, keyFile);
+  // The program may change its directory.
+  if (certFile && keyFile) return followFiles(ca, resolve(certFile), resolve(keyFile));
   if (!ca && !cert && !key) return undefined;
 
   const fixed = createSecureContext({ ca, cert, key });

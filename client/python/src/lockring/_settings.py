@@ -4,6 +4,7 @@ import os
 import re
 import ssl
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Optional, Union
 from urllib.parse import urlsplit
 
@@ -18,9 +19,10 @@ class Tls:
     def __init__(
         self, cafile: Optional[File], certfile: Optional[File], keyfile: Optional[File]
     ) -> None:
-        self._cafile = cafile
-        self._certfile = certfile
-        self._keyfile = keyfile
+        self._ca = _read_ca(cafile) if cafile else None
+        # The program may change its directory.
+        self._certfile = None if certfile is None else Path(certfile).absolute()
+        self._keyfile = None if keyfile is None else Path(keyfile).absolute()
         self._loaded = self._version()
         self._context = self._load(password=None)
 
@@ -39,7 +41,7 @@ class Tls:
         return [(file.st_ino, file.st_size, file.st_ctime_ns) for file in files]
 
     def _load(self, password: Optional[str]) -> ssl.SSLContext:
-        context = ssl.create_default_context(cafile=self._cafile)
+        context = ssl.create_default_context(cadata=self._ca)
         if self._certfile is not None:
             context.load_cert_chain(self._certfile, self._keyfile, password)
         return context
@@ -119,6 +121,15 @@ def read_environment() -> dict[str, Any]:
         "certfile": certfile,
         "keyfile": keyfile,
     }
+
+
+def _read_ca(file: File) -> str:
+    # `ssl` accepts only ASCII, but the comments in a bundle can have other characters.
+    text = Path(file).read_text(encoding="ascii", errors="ignore")
+    # With an empty text, `ssl` would trust the roots of the system.
+    if not text:
+        raise ValueError(f"{file} has no certificate in PEM format")
+    return text
 
 
 def _checked_url(url: str) -> str:

@@ -1,0 +1,31 @@
+package lockring
+
+import (
+	"os/exec"
+	"testing"
+)
+
+func TestCertificateIsReloadedAfterAChangeOfDirectory(t *testing.T) {
+	create := func(name string) {
+		command := exec.Command("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes",
+			"-subj", "/CN="+name, "-keyout", "key", "-out", "cert")
+		if output, err := command.CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, output)
+		}
+	}
+	t.Chdir(t.TempDir())
+	t.Setenv("LOCKRING_CERT", "cert")
+	t.Setenv("LOCKRING_KEY", "key")
+	create("old")
+	config, err := tlsFromEnv()
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	create("new")
+	t.Chdir(t.TempDir())
+	certificate, _ := config.GetClientCertificate(nil)
+	if name := certificate.Leaf.Subject.CommonName; name != "new" {
+		t.Fatalf("got the certificate %q", name)
+	}
+}
