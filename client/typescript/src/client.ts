@@ -8,7 +8,8 @@ import { ClientClosedError } from "./errors.js";
 import { Life } from "./life.js";
 import { Lock } from "./lock.js";
 import { type Holder, observe, readHolders } from "./observer.js";
-import { checkOptions, checkString, type ClientOptions, type LockOptions } from "./options.js";
+import { checkKeys, checkOptions, checkString, LOCK_OPTIONS } from "./options.js";
+import type { ClientOptions, LockOptions } from "./options.js";
 import { SessionPool } from "./pool.js";
 import { Renewer } from "./renewer.js";
 import { Ring } from "./ring/ring.js";
@@ -144,6 +145,7 @@ export class Client {
     if (!Array.isArray(names)) throw new TypeError(`names must be an array, got ${typeof names}`);
     for (const name of names) checkString("the name", name);
     checkOptions(options);
+    checkKeys(options, LOCK_OPTIONS);
 
     const [first] = names;
     return new Lock(first, await new Acquisition(this.#context, names, options).run(kind));

@@ -1,7 +1,7 @@
 /** A lock that this program holds. */
 
 import { LockLostError } from "./errors.js";
-import { checkOptions, type ReleaseOptions } from "./options.js";
+import { checkKeys, checkOptions, type ReleaseOptions } from "./options.js";
 import type { Session } from "./session.js";
 
 const forgotten = new FinalizationRegistry<Session>((session) => session.onForgotten());
@@ -63,6 +63,7 @@ export class Lock {
    */
   async release(options: ReleaseOptions = {}): Promise<void> {
     checkOptions(options);
+    checkKeys(options, ["oncePerMs"]);
     this.#isWatched = true;
     forgotten.unregister(this);
     await this.#session.release(options.oncePerMs);

@@ -38,6 +38,17 @@ export interface LockOptions {
   value?: string;
 }
 
+export const LOCK_OPTIONS: (keyof LockOptions)[] = [
+  "waitMs",
+  "signal",
+  "mode",
+  "ttlMs",
+  "lockDelayMs",
+  "maxHoldMs",
+  "owner",
+  "value",
+];
+
 export interface ReleaseOptions {
   /**
    * For a job that runs once per period: nobody gets the lock until this time has passed since it
@@ -50,6 +61,12 @@ export interface ReleaseOptions {
 export function checkOptions(options: unknown): void {
   const type = Object.prototype.toString.call(options).slice("[object ".length, -1);
   if (type !== "Object") throw new TypeError(`the options must be a plain object, got ${type}`);
+}
+
+export function checkKeys(options: object, known: string[]): void {
+  const unknown = Object.keys(options).find((key) => !known.includes(key));
+  if (unknown === undefined) return;
+  throw new TypeError(`unknown option "${unknown}"; the options are: ${known.join(", ")}`);
 }
 
 export function checkString(what: string, value: unknown): void {

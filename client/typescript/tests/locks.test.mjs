@@ -252,6 +252,16 @@ describe("client", { concurrency: true }, () => {
     assert.throws(() => client.observe("wrong", AbortSignal.abort()), TypeError);
   });
 
+  it("rejects an unknown option", async () => {
+    const error = { name: "TypeError", message: /unknown option "ttl"/ };
+    await assert.rejects(client.lock("unknown", { ttl: LONG_MS }), error);
+    await assert.rejects(client.lockAll(["unknown"], { ttl: LONG_MS }), error);
+    await assert.rejects(client.campaign("unknown", "", { ttl: LONG_MS }), error);
+    const lock = await client.lock("unknown", { ttlMs: LONG_MS });
+    await assert.rejects(lock.release({ ttl: LONG_MS }), error);
+    await lock.release();
+  });
+
   it("notices directly after a pause that its lock is lost", async () => {
     const { child, line } = run(`
       const lock = await client.lock("paused", { ttlMs: 1_000 });
