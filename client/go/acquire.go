@@ -167,7 +167,7 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 	var pause backoff
 	for count := 1; ; count++ {
 		s, err := c.open(ctx, settings)
-		for errors.Is(err, ErrLost) {
+		for errors.Is(err, ErrLost) && ctx.Err() == nil {
 			// The answer to an earlier attempt was lost, and its session has expired since.
 			s, err = c.open(ctx, settings)
 		}
