@@ -90,8 +90,8 @@ func tlsFromEnv() (*tls.Config, error) {
 		}
 	}
 	if certFile != "" {
-		pair, err := openKeyPair(certFile, keyFile)
-		if err != nil {
+		pair := &keyPair{certFile: absolute(certFile), keyFile: absolute(keyFile)}
+		if err := pair.load(); err != nil {
 			return nil, fmt.Errorf("LOCKRING_CERT and LOCKRING_KEY: %w", err)
 		}
 		config.GetClientCertificate = pair.get
@@ -105,18 +105,14 @@ type keyPair struct {
 	last              atomic.Pointer[tls.Certificate]
 }
 
-// openKeyPair makes the paths absolute, because the program may change its directory.
-func openKeyPair(certFile, keyFile string) (*keyPair, error) {
-	certFile, err := filepath.Abs(certFile)
-	if err != nil {
-		return nil, err
+// absolute is for a file that is read again later, when the program may have changed its directory.
+// [filepath.Abs] would also remove "..", which is wrong after a symbolic link.
+func absolute(path string) string {
+	directory, err := os.Getwd()
+	if err != nil || filepath.IsAbs(path) {
+		return path
 	}
-	keyFile, err = filepath.Abs(keyFile)
-	if err != nil {
-		return nil, err
-	}
-	pair := &keyPair{certFile: certFile, keyFile: keyFile}
-	return pair, pair.load()
+	return directory + string(filepath.Separator) + path
 }
 
 // get returns the present pair, or else the last one that was valid and matched.

@@ -57,7 +57,7 @@ impl fmt::Debug for TlsBuilder {
 impl TlsBuilder {
     /// Trusts only the CAs in this file.
     pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.ca = Some(Pem::File(path.into()));
+        self.ca = Some(Pem::File(super::absolute(path.into())));
         self
     }
 
@@ -69,7 +69,10 @@ impl TlsBuilder {
 
     /// Authenticates the client with this certificate and its private key.
     pub fn identity_files(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        self.identity = Some((Pem::File(cert.into()), Pem::File(key.into())));
+        self.identity = Some((
+            Pem::File(super::absolute(cert.into())),
+            Pem::File(super::absolute(key.into())),
+        ));
         self
     }
 

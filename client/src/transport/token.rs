@@ -20,7 +20,7 @@ impl Token {
     }
 
     pub(crate) fn from_file(path: PathBuf) -> Self {
-        let file = Some(path);
+        let file = Some(super::absolute(path));
         let last = Arc::default();
         Self { file, last }
     }

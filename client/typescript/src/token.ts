@@ -1,6 +1,7 @@
 /** The access token of a client. */
 
 import fs from "node:fs";
+import { resolve } from "node:path";
 
 /** Returns a function that returns the current token, if there is one. */
 export function tokenSource(token?: string, file?: string): () => string | undefined {
@@ -9,10 +10,13 @@ export function tokenSource(token?: string, file?: string): () => string | undef
     return () => fixed;
   }
   if (token !== undefined) throw new TypeError("set either token or tokenFile, not both");
-  let last = parse(fs.readFileSync(file, "utf8"));
+
+  // The program may change its directory.
+  const path = resolve(file);
+  let last = parse(fs.readFileSync(path, "utf8"));
   return () => {
     try {
-      last = parse(fs.readFileSync(file, "utf8"));
+      last = parse(fs.readFileSync(path, "utf8"));
     } catch {
       // The file is missing or empty while it is being replaced.
     }

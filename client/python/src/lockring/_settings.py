@@ -21,6 +21,7 @@ class Tls:
     ) -> None:
         self._ca = _read_ca(cafile) if cafile else None
         # The program may change its directory.
+        self._cafile = Path(cafile).absolute() if cafile else None
         self._certfile = None if certfile is None else Path(certfile).absolute()
         self._keyfile = None if keyfile is None else Path(keyfile).absolute()
         self._loaded = self._version()
@@ -41,7 +42,12 @@ class Tls:
         return [(file.st_ino, file.st_size, file.st_ctime_ns) for file in files]
 
     def _load(self, password: Optional[str]) -> ssl.SSLContext:
-        context = ssl.create_default_context(cadata=self._ca)
+        # The file may be temporary. But only a file can have blocks of "TRUSTED CERTIFICATE".
+        if self._cafile and self._cafile.is_file():
+            context = ssl.create_default_context(cafile=self._cafile)
+        else:
+            context = ssl.create_default_context(cadata=self._ca)
+
         if self._certfile is not None:
             context.load_cert_chain(self._certfile, self._keyfile, password)
         return context
@@ -75,7 +81,7 @@ class Settings:
         if token is not None and token_file is not None:
             raise ValueError("give either token or token_file")
         self.headers = {"content-type": "application/json"}
-        self._token_file = token_file
+        self._token_file = None if token_file is None else Path(token_file).absolute()
         if token is not None:
             self._set_token(token)
         self._read_token()
