@@ -4,10 +4,10 @@
 //
 //	jepsen-lite export history.jsonl | go run -C jepsen-lite/porcupine .
 //
-// In the model, a lock has at most one lease, and each lease has a higher fence than the one before.
+// In the model, a lock has at most one lease, and each has a higher fence than the one before.
 // A lease ends with its release, or at any time after its session may have ended.
 //
-// The exit code is 0 if the history is linearizable, 1 if it is not, and 2 without a result.
+// It fails with "NOT linearizable", or with the reason why it has no result.
 package main
 
 import (
@@ -54,6 +54,8 @@ type observation struct {
 type lock struct {
 	newest lease
 	isHeld bool
+	// The earliest time of this state. Calls that have returned before cannot see it.
+	since int64
 }
 
 // mayHaveReleased reports whether c is a release that has not certainly taken effect while it ran.
@@ -74,10 +76,10 @@ func (c call) observe() (observation, bool) {
 	case "holders":
 		var read struct{ Holders []lease }
 		if err := json.Unmarshal(c.Output.Value, &read); err != nil {
-			exit(2, "invalid read of %s: %v", c.Input.Key, err)
+			fail("invalid read of %s: %v", c.Input.Key, err)
 		}
 		if len(read.Holders) > 1 {
-			exit(1, "NOT linearizable: %s has the holders %v", c.Input.Key, read.Holders)
+			fail("NOT linearizable: %s has the holders %v", c.Input.Key, read.Holders)
 		}
 		if len(read.Holders) == 1 {
 			seen.lease = read.Holders[0]
@@ -129,14 +131,21 @@ func model(earliestEnd func(lease) int64) porcupine.Model {
 	step := func(state, input, _ any) (bool, any) {
 		before := state.(lock)
 		seen := input.(observation)
-		mayBeFree := !before.isHeld || earliestEnd(before.newest) <= seen.returned
-		if seen.lease == (lease{}) {
-			return mayBeFree, lock{newest: before.newest}
+		isCurrent := before.isHeld && seen.lease == before.newest
+
+		since := before.since
+		if before.isHeld && !isCurrent {
+			since = max(since, earliestEnd(before.newest))
+		}
+		if seen.returned < since {
+			return false, before
 		}
 
-		isCurrent := before.isHeld && seen.lease == before.newest
-		isNext := mayBeFree && seen.Fence > before.newest.Fence
-		return isCurrent || isNext, lock{newest: seen.lease, isHeld: !seen.releases}
+		if seen.lease == (lease{}) {
+			return true, lock{newest: before.newest, since: since}
+		}
+		isNext := seen.Fence > before.newest.Fence
+		return isCurrent || isNext, lock{newest: seen.lease, isHeld: !seen.releases, since: since}
 	}
 	return porcupine.Model{Init: func() any { return lock{} }, Step: step}
 }
@@ -144,7 +153,7 @@ func model(earliestEnd func(lease) int64) porcupine.Model {
 func main() {
 	var calls []call
 	if err := json.NewDecoder(os.Stdin).Decode(&calls); err != nil {
-		exit(2, "expected the output of `jepsen-lite export` on standard input: %v", err)
+		fail("expected the output of `jepsen-lite export` on standard input: %v", err)
 	}
 
 	byLock := map[string][]porcupine.Operation{}
@@ -155,7 +164,7 @@ func main() {
 		}
 	}
 	if len(byLock) == 0 {
-		exit(2, "the history has no calls for exclusive locks")
+		fail("the history has no calls for exclusive locks")
 	}
 
 	locks := model(earliestEnds(calls))
@@ -164,14 +173,14 @@ func main() {
 		case porcupine.Ok:
 			fmt.Printf("linearizable: %s, %d calls\n", name, len(byLock[name]))
 		case porcupine.Illegal:
-			exit(1, "NOT linearizable: %s", name)
+			fail("NOT linearizable: %s", name)
 		default:
-			exit(2, "no result for %s within %v", name, timeoutPerLock)
+			fail("no result for %s within %v", name, timeoutPerLock)
 		}
 	}
 }
 
-func exit(code int, format string, arguments ...any) {
+func fail(format string, arguments ...any) {
 	fmt.Printf(format+"\n", arguments...)
-	os.Exit(code)
+	os.Exit(1)
 }

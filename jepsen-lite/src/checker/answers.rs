@@ -11,9 +11,9 @@ use super::{Findings, Rule, waits};
 use crate::clock::MS;
 use crate::history::{Call, CallEnd, History, Log, Row};
 
-const REAL_TIME: &str = "calls are linearizable in the order of their revisions: each reflects \
-    all that was acknowledged before it began";
-const MATCHES_LOG: &str = "a response shows what the service's own log has at its revision";
+const REAL_TIME: &str = "grants, releases, reads and checks are linearizable in the order of their \
+    revisions: each reflects all that was acknowledged before it began";
+const MATCHES_LOG: &str = "a success shows what the service's own log has at its revision";
 const AT_MOST_ONCE: &str = "a repeated request has one effect and one outcome";
 const FINAL: &str = "what has ended or was refused does not return";
 const DURABLE: &str = "an acknowledged change is durable";

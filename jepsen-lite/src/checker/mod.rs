@@ -132,10 +132,24 @@ pub struct Property {
     /// A description of the first violation, or the reason for an unknown result.
     pub found: String,
     /// The events of the first violation.
+    #[serde(default)]
     pub counterexample: Vec<Event>,
 }
 
 impl Property {
+    /// A result that a run has recorded. One that cannot be read may be a violation.
+    fn recorded(event: &Event) -> Self {
+        let value = event.value.clone().unwrap_or_default();
+        Self::deserialize(&value).unwrap_or_else(|error| Self {
+            name: value["name"].as_str().unwrap_or(CHECKED).to_owned(),
+            promise: String::new(),
+            verdict: Verdict::Unknown,
+            checked: 0,
+            found: format!("the recorded result cannot be read: {error}"),
+            counterexample: Vec::new(),
+        })
+    }
+
     pub(crate) fn of(name: &str, promises: &[&str], findings: Findings) -> Self {
         let mut property = Self {
             name: name.to_owned(),
@@ -190,7 +204,7 @@ pub fn check(history: &History) -> Vec<Property> {
         }
     }
 
-    properties.extend(history.recorded(CHECKED));
+    properties.extend(history.observed(CHECKED).map(Property::recorded));
     properties
 }
 

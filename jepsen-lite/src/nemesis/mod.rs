@@ -43,6 +43,17 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
+    /// The end of [`Self::what`] if the leader was among the victims.
+    const WITH_LEADER: &str = ", including the leader";
+
+    /// Its name in a plot.
+    pub(crate) fn label(&self) -> String {
+        match &self.what {
+            Ok(what) if what.ends_with(Self::WITH_LEADER) => format!("{} leader", self.kind),
+            _ => self.kind.clone(),
+        }
+    }
+
     /// The fault as an event of the history.
     pub(crate) fn event(&self) -> Event {
         let value = json!({

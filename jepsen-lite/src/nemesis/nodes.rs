@@ -10,12 +10,14 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Faults;
+use super::{Fault, Faults};
 use crate::random::ms;
 use crate::wait::wait_for;
 
 /// How long a node may take to shut down, or a new one to start.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a kill asks whether it hits the leader.
+const LEADER_WITHIN: Duration = Duration::from_millis(100);
 /// How long to wait for the next use of a lock, after those of a paused client have expired.
 const LATER_WITHIN: Duration = Duration::from_secs(20);
 /// How long others can use these locks, at most.
@@ -39,6 +41,11 @@ impl Faults<'_> {
         } else {
             (Signal::TERM, "shut down")
         };
+        let with_leader = match timeout(LEADER_WITHIN, target.leader_among(&victims)).await {
+            Ok(Ok(_)) => Fault::WITH_LEADER,
+            _ => "",
+        };
+
         for id in &victims {
             // This fails if the node has ended already.
             let _ = target.cluster().signal(*id, signal);
@@ -51,7 +58,7 @@ impl Faults<'_> {
             .await?;
             target.cluster().restart(*id)?;
         }
-        Ok(format!("nodes {victims:?} were {name}"))
+        Ok(format!("nodes {victims:?} were {name}{with_leader}"))
     }
 
     pub(super) async fn pause(&mut self, hold: Duration) -> anyhow::Result<String> {

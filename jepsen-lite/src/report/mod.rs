@@ -20,15 +20,15 @@ use crate::run::Results;
 
 const STYLE: &str = include_str!("report.css");
 
-const ABOUT_PLOTS: &str = "Faults are shaded. A refusal, such as <code>held</code>, is a correct \
-    answer, and counts as ok here. The latency omits event streams, calls that may wait for a \
+const ABOUT_PLOTS: &str = "Faults are shaded. A refusal, such as <code>held</code>, is no \
+    failure, and counts as ok here. The latency omits event streams, calls that may wait for a \
     lock, and calls of the external set. It includes the time for which the fault \
     <code>holder</code> has paused a client.";
 
 const ABOUT_TIMELINE: &str = "Faults, the leader that each node sees, and when clients assumed \
     that they held each lock. An <b>overlap</b> with an exclusive lease need not be a violation: \
-    one client may have been paused past its TTL. A resource that checks fences is protected \
-    against this.";
+    faults pause clients past their TTL, and workloads overstay it on purpose. A resource that \
+    checks fences is protected against this.";
 
 /// Writes the report of `run` or `check`.
 pub(crate) fn write(path: &Path, history: &History, results: &Results) -> anyhow::Result<()> {
@@ -50,6 +50,7 @@ pub(crate) fn write(path: &Path, history: &History, results: &Results) -> anyhow
         && !events.is_empty()
     {
         body += &counterexample(&broken.name, words::sentences(events));
+        body += "<p>The charts show only the time around this counterexample.</p>";
     }
     body += &format!("<h2>Calls</h2><p>{ABOUT_PLOTS}</p>");
     body += &plots::render(history, faults, &shown)?;

@@ -183,10 +183,12 @@ fn shade(area: &Area<'_>, faults: &[Fault], shown: &Range<u64>) -> anyhow::Resul
         let from = x_of(fault.from, shown) as i32;
         let until = x_of(fault.until, shown) as i32 + 1;
 
-        let has_room = from >= named_until && until - from >= LETTER_WIDTH;
+        let label_from = from.max(named_until);
+        let has_room = until - label_from >= LETTER_WIDTH;
         if has_room {
-            area.draw(&Text::new(&*fault.kind, (from, 4), FONT))?;
-            named_until = from + LETTER_WIDTH * fault.kind.len() as i32;
+            let label = fault.label();
+            named_until = label_from + LETTER_WIDTH * label.len() as i32;
+            area.draw(&Text::new(label, (label_from, 4), FONT))?;
         }
         if has_room || until > shaded_until {
             let corners = [(from, TOP as i32), (until, (HEIGHT - TOP) as i32)];

@@ -114,8 +114,8 @@ impl Summary {
             ..
         } = self;
         let mut sentences = vec![format!(
-            "Calls: {succeeded} ok, {refused} refused (such as `held`), {failed} failed, {unknown} \
-             with an unknown outcome."
+            "Calls: {succeeded} ok, {refused} refused (such as a held lock), {failed} failed, \
+             {unknown} with an unknown outcome."
         )];
 
         if let Some(outage) = &self.outage {

@@ -54,7 +54,7 @@ fn summary_has_all_outcomes_and_the_longest_outage_with_its_faults() {
     }
 
     let report = report(events);
-    assert!(report.contains("3 ok, 2 refused (such as `held`), 1 failed, 1 with an unknown"));
+    assert!(report.contains("3 ok, 2 refused (such as a held lock), 1 failed, 1 with an unknown"));
     assert!(report.contains("1.50 s, from 0.10 s, during kill (node 1)."));
 }
 
@@ -104,4 +104,15 @@ fn report_of_an_hour_has_at_most_two_megabytes() {
 
     let bytes = report(events).len();
     assert!(bytes <= 2_000_000, "{bytes}");
+}
+
+#[test]
+fn recorded_result_that_cannot_be_read_does_not_disappear() {
+    let recorded = Event {
+        process: crate::history::NEMESIS,
+        f: "checked".to_owned(),
+        value: Some(json!({"name": "convergence", "verdict": "invalid"})),
+        ..Event::default()
+    };
+    assert!(report(vec![recorded]).contains("the recorded result cannot be read"));
 }

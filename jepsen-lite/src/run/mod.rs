@@ -141,9 +141,14 @@ impl Plan {
         if let Some(workers) = workers {
             words.push(format!("--workers {workers}"));
         }
-        // Only a special build has the bugs.
         if let Some(plant) = &self.plant {
-            words.push(format!("--plant {plant} --binary {:?}", self.binary));
+            words.push(format!("--plant {plant}"));
+        }
+
+        // Only a special build has the planted bugs.
+        let this_program = std::env::current_exe().unwrap_or_default();
+        if self.plant.is_some() || self.binary != this_program.with_file_name("lockring") {
+            words.push(format!("--binary {:?}", self.binary));
         }
         words.join(" ")
     }

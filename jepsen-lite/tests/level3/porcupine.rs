@@ -49,3 +49,10 @@ fn porcupine_accepts_a_run_and_rejects_forged_ones() {
     with_two_holders.retain(|it| it.f != "release" && it.f != "holders");
     exits_with(&porcupine(dir, with_two_holders), 1, "NOT linearizable");
 }
+
+#[test]
+fn model_passes_its_own_tests() {
+    let mut go = isolated_command("go");
+    go.args(["test", "-C", "porcupine", "."]);
+    exits_with(&go.output().unwrap(), 0, "ok");
+}
