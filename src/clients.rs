@@ -49,6 +49,7 @@ pub(crate) async fn serve<C, E>(
             }
             () = stop.cancelled() => break,
         };
+
         let address = from.ip();
         let needs_no_token = access.tokens().is_empty();
         match access.connections.admit(address, needs_no_token) {
@@ -72,6 +73,7 @@ pub(crate) async fn serve<C, E>(
         }
     }
     drop(listener);
+
     let drained = async {
         while let Some(ended) = connections.join_next().await {
             log_panic(ended);

@@ -53,6 +53,7 @@ class Deployment(ExitStack):
         self.folder = Path(self.enter_context(temporary))
         self.processes = {}
         self.tokens = [secrets.token_hex(), secrets.token_hex()]
+
         ports = {id: [self.reserve_port() for _ in range(3)] for id in (1, 2, 3)}
         self.redis_ports = [redis for *_, redis in ports.values()]
         self.ca = str(self.folder / "ca.pem")
@@ -64,6 +65,7 @@ class Deployment(ExitStack):
             "SSL_CERT_FILE": self.ca,
             "PYTHONPATH": "client/python/src",
         }
+
         self.run(LOCKRING, "cert", "127.0.0.1")
         members = ", ".join(
             f'{{ id = {id}, api = "https://127.0.0.1:{api}", peer = "127.0.0.1:{peer}" }}'
@@ -72,10 +74,12 @@ class Deployment(ExitStack):
         for nth, token in enumerate(self.tokens):
             (file := self.folder / f"token-{nth}").write_text(token)
             settings += TOKEN.format(file=file)
+
         for id, redis in zip(ports, self.redis_ports):
             fields = dict(id=id, redis=redis, members=members, settings=settings)
             (self.folder / f"{id}.toml").write_text(CONFIG.format(folder=self.folder, **fields))
             self.start_node(id)
+
         time.sleep(1)
         self.run(LOCKRING, "cluster", "init")
 

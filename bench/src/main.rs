@@ -129,6 +129,7 @@ impl Options {
         } else {
             Results::new(machine.clone(), self.scale().leases)?
         };
+
         let before = &results.machine;
         ensure!(
             *before == machine,
@@ -139,6 +140,7 @@ impl Options {
             leases == self.scale().leases,
             "cannot add to results for {leases} leases; use --leases {leases}"
         );
+
         let systems = self.systems(&mut results)?;
         let rounds = self.rounds.unwrap_or(if self.quick { 1 } else { 3 });
         // If the run is interrupted, the published results must remain as they are.
@@ -147,6 +149,7 @@ impl Options {
         } else {
             &out
         };
+
         for round in 1..=rounds {
             results.floor.push(Floor::measure(&self.data_dir)?);
             for system in &systems {
@@ -159,6 +162,7 @@ impl Options {
                 results.write(so_far)?;
             }
         }
+
         results.write(&out)?;
         eprintln!("Results: {}", out.join("README.md").display());
         Ok(())
@@ -248,6 +252,7 @@ impl Options {
                 System::RedisProtocol => measure::<RedisProtocol>(workloads, scale, data).await,
                 System::Handler => measure::<Handler>(workloads, scale, data).await,
             };
+
             match measured {
                 Ok(all) => {
                     let all = all.into_iter();

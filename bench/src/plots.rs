@@ -76,6 +76,7 @@ fn by_clients(results: &Results, title: &str, unit: &str, metric: Metric) -> Res
     };
     let systems = results.versions.keys().filter(|system| system.is_main());
     let lines: Vec<_> = systems.map(line).collect();
+
     let values = lines
         .iter()
         .flat_map(|(_, points)| points)
@@ -84,10 +85,12 @@ fn by_clients(results: &Results, title: &str, unit: &str, metric: Metric) -> Res
     let Some(range) = Summary::of(values.filter(|value| *value > 0.0).collect()) else {
         return Ok(empty());
     };
+
     let mut svg = String::new();
     {
         let root = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
         root.fill(&WHITE)?;
+
         let (header, body) = root.split_vertically(HEADER_HEIGHT);
         header.draw(&Text::new(title.to_owned(), (16, 12), (FONT, 18)))?;
         for (nth, (system, _)) in (0..).zip(&lines) {
@@ -95,6 +98,7 @@ fn by_clients(results: &Results, title: &str, unit: &str, metric: Metric) -> Res
             header.draw(&Circle::new((x + 5, 47), 5, color(*system).filled()))?;
             header.draw(&Text::new(system.name(), (x + 16, 40), (FONT, 14)))?;
         }
+
         // The logarithms to base 2 of 1 and 256 clients are 0 and 8. The rest is a margin.
         let x_range = -0.2..8.2;
         let y_range = (range.min / 1.5..range.max * 1.5).log_scale();
@@ -115,6 +119,7 @@ fn by_clients(results: &Results, title: &str, unit: &str, metric: Metric) -> Res
             .x_desc("Clients")
             .y_desc(unit)
             .draw()?;
+
         for (system, points) in lines {
             let color = color(system);
             chart.draw_series(LineSeries::new(points.clone(), color.stroke_width(2)))?;
@@ -123,6 +128,7 @@ fn by_clients(results: &Results, title: &str, unit: &str, metric: Metric) -> Res
                 .map(|point| Circle::new(point, 4, color.filled()));
             chart.draw_series(dots)?;
         }
+
         root.present()?;
     }
     Ok(svg)
@@ -138,19 +144,23 @@ fn failover(results: &Results) -> Result<String> {
     let Some(range) = Summary::of(rows.iter().flat_map(|(_, gaps)| gaps.clone()).collect()) else {
         return Ok(empty());
     };
+
     let mut svg = String::new();
     {
         let height = 120 + 48 * rows.len() as u32;
         let root = SVGBackend::with_string(&mut svg, (SIZE.0, height)).into_drawing_area();
         root.fill(&WHITE)?;
+
         let (header, body) = root.split_vertically(40);
         let title = "Longest time without a grant after the leader was killed";
         header.draw(&Text::new(title, (16, 12), (FONT, 18)))?;
+
         let mut chart = ChartBuilder::on(&body)
             .margin(12)
             .x_label_area_size(44)
             .y_label_area_size(90)
             .build_cartesian_2d(0.0..range.max * 1.1, (0..rows.len() - 1).into_segmented())?;
+
         let name = |row: &SegmentValue<usize>| match row {
             SegmentValue::CenterOf(row) => rows[*row].0.name().to_owned(),
             SegmentValue::Exact(_) | SegmentValue::Last => String::new(),
@@ -166,11 +176,13 @@ fn failover(results: &Results) -> Result<String> {
             .axis_desc_style((FONT, 14))
             .x_desc("ms, one dot for each kill")
             .draw()?;
+
         for (row, (system, gaps)) in rows.iter().enumerate() {
             let style = color(*system).mix(0.6).filled();
             let dot = |gap: &f64| Circle::new((*gap, SegmentValue::CenterOf(row)), 5, style);
             chart.draw_series(gaps.iter().map(dot))?;
         }
+
         root.present()?;
     }
     Ok(svg)

@@ -54,9 +54,11 @@ const MARKERS: [&str; 2] = [
 pub(crate) fn page(results: &Results) -> String {
     let mut systems: Vec<System> = results.versions.keys().copied().collect();
     systems.retain(|system| system.is_main());
+
     let floor = |figure: fn(&Floor) -> f64| Summary::of(results.floor.iter().map(figure).collect());
     let sync = floor(|floor: &Floor| floor.sync_us).map_or(0.0, |sync| sync.median);
     let trip = floor(|floor: &Floor| floor.round_trip_us).map_or(0.0, |trip| trip.median);
+
     let versions = results.versions.iter();
     let versions = versions.map(|(system, version)| (system.name(), version));
     let machine = results
@@ -66,6 +68,7 @@ pub(crate) fn page(results: &Results) -> String {
     let setup = machine
         .chain(versions)
         .map(|(name, value)| format!("- {name}: {value}\n"));
+
     format!(
         "# Results\n\n\
          `bench/run` wrote this page on {date}. [How it measures](../README.md)\n\n\

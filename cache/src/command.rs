@@ -133,11 +133,13 @@ pub(crate) fn plan(args: &Args, keys_total: usize) -> Result<Option<Plan>, Refus
     let Some((known, arity, keys)) = COMMANDS.iter().find(has_name) else {
         return Ok(None);
     };
+
     let min = arity.unsigned_abs() as usize;
     let has_all_values = *keys != Keys::Pairs || args.len() % 2 == 1;
     if args.len() < min || (*arity > 0 && args.len() > min) || !has_all_values {
         return Err(wrong_arity(known));
     }
+
     let part = |name: &'static str, args: &[Bytes]| Part {
         transaction: 0,
         slots: Slots::One(slot_of(&args[0])),

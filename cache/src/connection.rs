@@ -140,6 +140,7 @@ impl Connection {
             let error = format!("ERR Protocol error: {error}");
             Step::Close(Reply::Error(error.into()))
         };
+
         let next = loop {
             let input = &self.input.bytes;
             let step = match self.parser.step(input) {
@@ -160,6 +161,7 @@ impl Connection {
                 Ok(Parsed::Incomplete) => break Next::Read,
                 Err(error) => refuse(&error),
             };
+
             let next = match &step {
                 Step::Close(_) => Some(Next::Close),
                 Step::Peer(nonce) => Some(Next::Peer(nonce.clone())),
@@ -173,6 +175,7 @@ impl Connection {
                 break next;
             }
         };
+
         let commands = &self.node.counters.commands;
         commands.fetch_add(steps.len() as u64, Ordering::Relaxed);
         (steps, next)

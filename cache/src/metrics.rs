@@ -60,6 +60,7 @@ fn metrics(node: &Node) -> String {
         let row = ring.member(node.config.member.as_str());
         row.map_or(0, |row| row.slots)
     });
+
     let rows = [
         ("clients", "Open connections", clients),
         ("keys", "Stored keys", keys),
@@ -96,6 +97,7 @@ fn metrics(node: &Node) -> String {
             count(&counters.dropped),
         ),
     ];
+
     let row = |(name, help, value): (&str, &str, u64)| {
         let kind = if name.ends_with("_total") {
             "counter"

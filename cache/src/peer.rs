@@ -432,9 +432,11 @@ async fn run_link(
             return;
         }
     };
+
     *last_received.lock() = Instant::now();
     let (mut answers, mut out) = frames(stream);
     let waiting = Mutex::new(HashMap::<u64, Caller>::new());
+
     let send = async {
         let mut next = 0_u64;
         while let Some((request, caller)) = requests.recv().await {
@@ -456,6 +458,7 @@ async fn run_link(
         }
         Ok(())
     };
+
     let receive = async {
         loop {
             answers.receive().await?;
@@ -470,6 +473,7 @@ async fn run_link(
             }
         }
     };
+
     let ended: io::Result<()> = tokio::select! {
         ended = send => ended,
         ended = receive => ended,

@@ -109,6 +109,7 @@ impl Node {
             let results = self.run_at(ring, server, parts).await;
             (group, results)
         });
+
         let mut missing = Vec::new();
         for (group, results) in join_all(calls).await {
             for (mut pending, result) in group.into_iter().zip(results) {
@@ -141,6 +142,7 @@ impl Node {
                 }
             }
         }
+
         let loads = missing.into_iter().map(async |(pending, version, old)| {
             let reply = self.load(&pending.part, Some(version), old).await;
             (pending.at, reply)
@@ -148,6 +150,7 @@ impl Node {
         for (at, reply) in join_all(loads).await {
             batch.add(at, reply);
         }
+
         retries.sort_by_key(|pending| pending.at);
         batch.pending = retries;
     }
@@ -168,6 +171,7 @@ impl Node {
                 None => groups.push((server, vec![pending])),
             },
         };
+
         let server = |slot: u16| Some(ring.table.server(slot)?.as_str());
         for pending in pending {
             match &pending.part.slots {
@@ -187,6 +191,7 @@ impl Node {
                 }
             }
         }
+
         (groups, unrouted)
     }
 
@@ -204,6 +209,7 @@ impl Node {
                 .map(Ok)
                 .collect();
         }
+
         let Some(peer) = ring.member(server).and_then(Peer::of) else {
             return vec![Err(CallError::NotSent); parts.len()];
         };
@@ -211,6 +217,7 @@ impl Node {
         self.counters
             .forwarded
             .fetch_add(parts_total as u64, Ordering::Relaxed);
+
         let silence_max = self.config.silence_max();
         let mut results: Vec<Result<PartResult, CallError>> = Vec::new();
         let mut is_complete = true;
@@ -223,6 +230,7 @@ impl Node {
             {
                 end += 1;
             }
+
             let parts = rest[..end].to_vec();
             let called = self
                 .peers
@@ -244,6 +252,7 @@ impl Node {
                 }
             }
         }
+
         // If a part must be retried, later ones for the same slot must wait, too.
         let rest = parts[results.len()..]
             .iter()
@@ -259,6 +268,7 @@ impl Node {
         let Some(origin) = &self.origin else {
             return Reply::Null;
         };
+
         let waiting = origin.wait_for(part.args[1].clone(), version);
         let mut is_first = false;
         let loaded = waiting.cell.get_or_init(|| {
@@ -266,6 +276,7 @@ impl Node {
             origin.load(&part.args[1])
         });
         let loaded = loaded.await.clone();
+
         // The client that has loaded the value stores it. Until then, others need not load it
         // again.
         if is_first
@@ -281,6 +292,7 @@ impl Node {
         if is_first {
             waiting.remove();
         }
+
         match (loaded, old) {
             (Ok(found), _) => found.value.map_or(Reply::Null, Reply::Bulk),
             (Err(error), Some(old)) => {

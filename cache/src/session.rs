@@ -161,6 +161,7 @@ impl Session {
             }
             _ => {}
         }
+
         if let Some(plan) = command::plan(args, node.keys_total_for(name))? {
             return Ok(Step::Run(plan));
         }
@@ -238,6 +239,7 @@ impl Session {
             Some(Some(3)) => Proto::Resp3,
             Some(_) => return Err("NOPROTO unsupported protocol version".into()),
         };
+
         let mut options = args.get(1..).unwrap_or_default();
         while let [option, rest @ ..] = options {
             options = match (&*option.to_ascii_lowercase(), rest) {
@@ -252,6 +254,7 @@ impl Session {
                 _ => return Err("ERR Syntax error in HELLO".into()),
             };
         }
+
         if !self.is_authenticated {
             let needed = "NOAUTH HELLO must be called with the client already authenticated, \
                           otherwise the HELLO <proto> AUTH <user> <pass> option can be used to \
@@ -259,6 +262,7 @@ impl Session {
                           same time";
             return Err(needed.into());
         }
+
         self.proto = proto;
         let pairs = [
             ("server", Reply::text("redis")),
@@ -367,6 +371,7 @@ fn info(node: &Node) -> String {
         0 => String::new(),
         keys => format!("db0:keys={keys},expires=0,avg_ttl=0\r\n"),
     };
+
     format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:lockring\r\n\
          lockring_version:{}\r\nredis_mode:standalone\r\nuse_for_locks:{NOT_FOR_LOCKS}\r\n\

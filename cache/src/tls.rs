@@ -100,6 +100,7 @@ impl Loaded {
         let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
             format!("cannot read a private key from {}: {error}", key.display())
         })?;
+
         let mut roots = RootCertStore::empty();
         for root in cas.clone() {
             let added = roots.add(root);
@@ -110,6 +111,7 @@ impl Loaded {
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
                 .build()
                 .map_err(|error| unreadable(ca, error))?;
+
         let versions = "the crypto provider supports the default versions of TLS";
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
@@ -126,6 +128,7 @@ impl Loaded {
                 let certificate = certificate.display();
                 format!("cannot use the key {key} with the certificate {certificate}: {error}")
             })?;
+
         Ok(Self {
             server: Arc::new(server),
             client: Arc::new(client),

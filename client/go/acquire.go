@@ -150,6 +150,7 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
+
 	if s := c.takeIdle(settings); s != nil {
 		err := s.acquireOrClose(ctx, names)
 		if s.isCancelled(err) {
@@ -164,6 +165,7 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 			return nil, err
 		}
 	}
+
 	var pause backoff
 	for count := 1; ; count++ {
 		s, err := c.open(ctx, settings)
@@ -174,10 +176,12 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 		if err != nil {
 			return nil, err
 		}
+
 		c.awaitReports(ctx, min(time.Second, s.ttl/4))
 		if err = s.acquireOrClose(ctx, names); !errors.Is(err, ErrLost) || s.isCancelled(err) {
 			return s, err
 		}
+
 		if !settings.waits && count == sessionsPerTryMax {
 			return nil, fmt.Errorf("%w; %v", ErrUnavailable, err)
 		}
@@ -274,14 +278,17 @@ func (s *session) acquireOne(ctx context.Context, name string) error {
 	if s.value != "" {
 		body["value"] = s.value
 	}
+
 	// The refusal of a wait would not say whether the session had ended while it was idle.
 	if !s.waits || s.wasIdle.Load() || c.waits.Load() >= tryFirstFrom {
 		if err := s.send(ctx, kindPlain, name, body); !s.waits || !errors.Is(err, ErrHeld) {
 			return err
 		}
 	}
+
 	c.waits.Add(1)
 	defer c.waits.Add(-1)
+
 	// This shows clients that wait for each other.
 	logHolders := time.AfterFunc(30*time.Second, func() {
 		holders, err := c.Holders(ctx, name)
@@ -289,6 +296,7 @@ func (s *session) acquireOne(ctx context.Context, name string) error {
 			"lock", name, "holders", holders, "error", err)
 	})
 	defer logHolders.Stop()
+
 	for pause := backoff(0); ctx.Err() == nil; pause.sleep(ctx) {
 		if err := s.wait(ctx, name, body); !errors.Is(err, ErrHeld) {
 			return err

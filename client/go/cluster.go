@@ -83,6 +83,7 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 	spent := cmp.Or(r.spent, new(time.Duration))
 	failures := failures{}
 	var pause backoff
+
 	for ctx.Err() == nil && *spent < c.patienceOf(ctx, r) {
 		if turns != nil {
 			limit := c.patienceOf(ctx, r)
@@ -92,6 +93,7 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 				continue
 			}
 		}
+
 		begun := now()
 		limited, cancel := context.WithTimeout(ctx, c.patienceOf(ctx, r)-*spent)
 		isDone, err := c.try(limited, r, failures)
@@ -106,10 +108,12 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 			pause.sleep(limited)
 		}
 		cancel()
+
 		if turns != nil {
 			turns <- struct{}{}
 		}
 		*spent += now() - begun
+
 		if isDone {
 			return err
 		}
@@ -117,6 +121,7 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 			c.warn(failures)
 		}
 	}
+
 	return failures.explain(cmp.Or(context.Cause(ctx), ErrUnavailable), c.nodes)
 }
 

@@ -86,6 +86,7 @@ func startCluster() (*cluster, error) {
 	if err := command.Start(); err != nil {
 		return nil, err
 	}
+
 	var ready struct{ Nodes []node }
 	if err := json.NewDecoder(stdout).Decode(&ready); err != nil {
 		return nil, err
@@ -94,6 +95,7 @@ func startCluster() (*cluster, error) {
 	for _, node := range ready.Nodes {
 		endpoints = append(endpoints, node.API)
 	}
+
 	stop := func() {
 		stdin.Close()
 		command.Wait()

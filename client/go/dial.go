@@ -45,8 +45,10 @@ func (d *dialer) dial(ctx context.Context, network, hostPort string) (net.Conn, 
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	connected := make(chan net.Conn)
 	failed := make(chan error, len(addresses))
 	connect := func(address string) {
@@ -65,6 +67,7 @@ func (d *dialer) dial(ctx context.Context, network, hostPort string) (net.Conn, 
 			conn.Close()
 		}
 	}
+
 	for left := len(addresses); left > 0; {
 		var next <-chan time.Time
 		if len(addresses) > 0 {
@@ -72,6 +75,7 @@ func (d *dialer) dial(ctx context.Context, network, hostPort string) (net.Conn, 
 			addresses = addresses[1:]
 			next = time.After(fallbackAfter)
 		}
+
 		select {
 		case conn := <-connected:
 			return conn, nil

@@ -60,6 +60,7 @@ func (c *Client) Observe(ctx context.Context, election string) iter.Seq2[*Holder
 		defer cancel()
 		changed := make(chan struct{}, 1)
 		go c.follow(ctx, election, changed)
+
 		var last Holder
 		for isFirst := true; ; isFirst = false {
 			holders, err := c.holders(ctx, election, forever)
@@ -67,6 +68,7 @@ func (c *Client) Observe(ctx context.Context, election string) iter.Seq2[*Holder
 				yield(nil, err)
 				return
 			}
+
 			var leader *Holder
 			var current Holder
 			if len(holders) > 0 {
@@ -77,6 +79,7 @@ func (c *Client) Observe(ctx context.Context, election string) iter.Seq2[*Holder
 				return
 			}
 			last = current
+
 			select {
 			case <-changed:
 			case <-ctx.Done():

@@ -78,6 +78,7 @@ func tlsFromEnv() (*tls.Config, error) {
 	if caFile == "" && certFile == "" {
 		return nil, nil
 	}
+
 	config := new(tls.Config)
 	if caFile != "" {
 		ca, err := os.ReadFile(caFile)
@@ -89,6 +90,7 @@ func tlsFromEnv() (*tls.Config, error) {
 			return nil, fmt.Errorf("LOCKRING_CACERT: %s has no certificate in PEM format", caFile)
 		}
 	}
+
 	if certFile != "" {
 		pair := &keyPair{certFile: absolute(certFile), keyFile: absolute(keyFile)}
 		if err := pair.load(); err != nil {
@@ -96,6 +98,7 @@ func tlsFromEnv() (*tls.Config, error) {
 		}
 		config.GetClientCertificate = pair.get
 	}
+
 	return config, nil
 }
 

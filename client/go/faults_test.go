@@ -149,6 +149,7 @@ func TestBurstNeedsFewConnections(t *testing.T) {
 			forward.ServeHTTP(w, r)
 		})
 	client := newClient(t, endpoint, never)
+
 	locks := make(chan *lockring.Lock, count)
 	for i := range count {
 		go func() {
@@ -158,6 +159,7 @@ func TestBurstNeedsFewConnections(t *testing.T) {
 		}()
 	}
 	until(t, "all locks are held", func() bool { return len(locks) == count })
+
 	if most.Load() > count/2 {
 		t.Errorf("%d simultaneous requests", most.Load())
 	}

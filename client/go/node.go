@@ -157,6 +157,7 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	if err != nil {
 		return nil, err
 	}
+
 	request.Header.Set("Content-Type", "application/json")
 	// Without a value, this header is not sent. But it still lets net/http repeat the request if
 	// the node has just closed an idle connection.
@@ -167,6 +168,7 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	if token := c.token.get(); token != "" {
 		request.Header.Set("Authorization", "Bearer "+token)
 	}
+
 	transport := n.requests
 	if r.kind == kindRenewal {
 		transport = n.renewals
@@ -175,6 +177,7 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	if err != nil {
 		return nil, err
 	}
+
 	if err := c.heard(n, response); err != nil {
 		response.Body.Close()
 		return nil, err

@@ -89,6 +89,7 @@ func (r *renewer) wakeBy(due time.Duration) {
 func (r *renewer) round() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	var sessions []*session
 	begun := now()
 	isDue := false
@@ -103,6 +104,7 @@ func (r *renewer) round() {
 			within = min(within, plan.ttl/6)
 		}
 	}
+
 	if isDue {
 		if r.node == nil {
 			r.node = r.cluster.pick()
@@ -114,6 +116,7 @@ func (r *renewer) round() {
 			go r.attempt(r.node, chunk, within)
 		}
 	}
+
 	next := forever
 	for _, plan := range r.schedules {
 		next = min(next, plan.due)
@@ -148,6 +151,7 @@ func (r *renewer) attempt(n *node, sessions []*session, within time.Duration) {
 		kind: kindRenewal, method: "POST", path: "/v1/sessions/renew",
 		body: map[string]any{"sessions": ids}, answer: &answer,
 	}
+
 	begun := now()
 	late := time.AfterFunc(within, func() {
 		n.closeIdle()
@@ -164,6 +168,7 @@ func (r *renewer) attempt(n *node, sessions []*session, within time.Duration) {
 		}
 		return
 	}
+
 	var refused []*session
 	r.mu.Lock()
 	for i, s := range sessions[:min(len(sessions), len(answer.Sessions))] {
@@ -178,6 +183,7 @@ func (r *renewer) attempt(n *node, sessions []*session, within time.Duration) {
 		}
 	}
 	r.mu.Unlock()
+
 	r.retry(n, refused, begun, err)
 }
 

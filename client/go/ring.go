@@ -167,6 +167,7 @@ func (r *Ring) follow() {
 func (r *Ring) watch() error {
 	ctx, cancel := context.WithCancelCause(r.active)
 	defer cancel(nil)
+
 	// Each stream begins with a whole table, which is an old one if its node lags.
 	var last *Table
 	var data []byte
@@ -174,10 +175,12 @@ func (r *Ring) watch() error {
 		if rest, isData := bytes.CutPrefix(line, []byte("data:")); isData || line == nil {
 			data = append(data[:0], rest...)
 		}
+
 		// An event is complete with an empty line.
 		if len(line) > 0 || len(data) == 0 {
 			return
 		}
+
 		var event ringEvent
 		err := json.Unmarshal(data, &event)
 		data = nil
@@ -190,6 +193,7 @@ func (r *Ring) watch() error {
 			close(r.table.Swap(last).replaced)
 		}
 	}
+
 	return r.client.cluster.call(ctx, &request{
 		kind: kindStream, method: "GET", path: r.path() + "/watch", onLine: onLine,
 		patience: forever,
@@ -245,9 +249,11 @@ func (e *ringEvent) apply(before *Table) (*Table, error) {
 		t.owners = before.owners
 		t.epochs = before.epochs
 	}
+
 	for _, member := range e.Members {
 		t.Members[member.Name] = member
 	}
+
 	errSlot := errors.New("got a table with a slot that does not exist")
 	for _, s := range e.Table.Ranges {
 		if !s.each(func(slot int, owner string) { t.owners[slot] = owner }) {
@@ -265,5 +271,6 @@ func (e *ringEvent) apply(before *Table) (*Table, error) {
 			return nil, errSlot
 		}
 	}
+
 	return t, nil
 }

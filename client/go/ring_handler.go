@@ -195,6 +195,7 @@ func (h *handler) serve(w http.ResponseWriter, r *keyedRequest, guard *Guard) {
 	defer cancel(nil)
 	response := &guardedResponse{ResponseWriter: w, ctx: ctx, guard: guard}
 	defer response.finish()
+
 	returned := make(chan struct{})
 	defer close(returned)
 	stop := context.AfterFunc(guard.Context(), func() {
@@ -208,10 +209,12 @@ func (h *handler) serve(w http.ResponseWriter, r *keyedRequest, guard *Guard) {
 		cancel(ErrMoved)
 	})
 	defer stop()
+
 	request := r.WithContext(ctx)
 	request.Body = io.NopCloser(bytes.NewReader(r.body))
 	h.next.ServeHTTP(response, request)
 	cancel(nil)
+
 	if response.hijacked != nil {
 		<-response.hijacked.closed
 	} else if response.begin() != nil && response.hasBegun {

@@ -46,6 +46,7 @@ func (m *Member) run() {
 		close(m.changed)
 		m.changed = make(chan struct{})
 		m.mu.Unlock()
+
 		select {
 		case <-m.wake:
 		case <-table.replaced:
@@ -56,6 +57,7 @@ func (m *Member) run() {
 			m.leave(ErrClosed)
 		}
 	}
+
 	m.mu.Lock()
 	m.loseRequests()
 	s := m.term.session
@@ -70,6 +72,7 @@ func (m *Member) step(table *Table) time.Duration {
 	if m.ring.active.Err() != nil {
 		return 0
 	}
+
 	t := m.term
 	hasEnded := t.session.held.Err() != nil
 	left := t.session.remaining()
@@ -78,12 +81,14 @@ func (m *Member) step(table *Table) time.Duration {
 	if isOnRing {
 		t.wasDraining = row.State == "draining"
 	}
+
 	next := min(checkEvery, m.watchStall(isOnRing && row.Stalled))
 	if left == 0 {
 		m.loseRequests()
 	} else {
 		next = min(next, left)
 	}
+
 	switch {
 	case m.active.Err() != nil:
 		return 0
@@ -94,6 +99,7 @@ func (m *Member) step(table *Table) time.Duration {
 		m.stepOnRing(table, row)
 		return next
 	}
+
 	m.startCalls(m.slots.update(table, m.config.Name, nil))
 	switch {
 	case t.isDrained:
@@ -217,6 +223,7 @@ func (m *Member) join(ctx context.Context) (*session, error) {
 	config := &m.config
 	ctx, cancel := either(ctx, c.active)
 	defer cancel()
+
 	s, err := c.open(ctx, settings{ttl: config.TTL, waits: true, member: config.Name})
 	if err != nil {
 		return nil, err
@@ -224,6 +231,7 @@ func (m *Member) join(ctx context.Context) (*session, error) {
 	c.awaitReports(ctx, time.Second)
 	ctx, cancel = either(ctx, s.held)
 	defer cancel()
+
 	body := map[string]any{"weight": config.Weight}
 	if config.Addresses != nil {
 		body["addresses"] = config.Addresses
@@ -235,6 +243,7 @@ func (m *Member) join(ctx context.Context) (*session, error) {
 		sleep(ctx, ringPause)
 		err = m.change(ctx, s, "PUT", "", body)
 	}
+
 	if err != nil {
 		// The request may have succeeded. An open session would then keep the name.
 		closeSession(s)

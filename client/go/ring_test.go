@@ -60,6 +60,7 @@ func TestRingHandsOverAllDataUnderLoad(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	ring := follow(t, newClient(t, shared.endpoints, never))
+
 	start := func(name string, weight int) *lockring.Member {
 		var counts [lockring.SlotCount]int64
 		each := func(change func(int)) func(context.Context, lockring.Slots) error {
@@ -75,6 +76,7 @@ func TestRingHandsOverAllDataUnderLoad(t *testing.T) {
 			TakeOver: each(func(slot int) { counts[slot] = saved[slot].Load() }),
 			GiveUp:   each(func(slot int) { saved[slot].Store(counts[slot]) }),
 		})
+
 		load.Add(1)
 		go func() {
 			defer load.Done()
@@ -93,15 +95,18 @@ func TestRingHandsOverAllDataUnderLoad(t *testing.T) {
 		}()
 		return member
 	}
+
 	first := start("first", 16)
 	serve(t, first, "0").Release()
 	second := start("second", 1)
 	until(t, "slots have moved", func() bool { return ring.Table().Members["second"].Slots > 512 })
+
 	expect(t, second.Drain(t.Context()), nil)
 	expect(t, second.Err(), lockring.ErrDrained)
 	for n := range 200 {
 		serve(t, first, fmt.Sprint(n)).Release()
 	}
+
 	stop()
 	load.Wait()
 	if member, _ := ring.Table().Locate("0"); member.Name != "first" {
@@ -121,11 +126,13 @@ func TestRingMemberContinuesWithItsDataIfItsSessionHasSurvived(t *testing.T) {
 			}
 			forward.ServeHTTP(w, r)
 		})
+
 	member := join(t, follow(t, newClient(t, endpoint, 4*time.Second)), lockring.MemberConfig{
 		Name: "a", Lose: func(lockring.Slots) { t.Error("the member has lost its data") },
 	})
 	defer member.Close()
 	guard := serve(t, member, "k")
+
 	isCut.Store(true)
 	until(t, "the request is told", isDone(guard.Context()))
 	expect(t, context.Cause(guard.Context()), lockring.ErrMoved)
@@ -134,6 +141,7 @@ func TestRingMemberContinuesWithItsDataIfItsSessionHasSurvived(t *testing.T) {
 	if guard.Valid() || member.State() != lockring.MemberLost {
 		t.Error("the member is", member.State())
 	}
+
 	isCut.Store(false)
 	if next := serve(t, member, "k"); next.Epoch() != guard.Epoch() || next.Context().Err() != nil {
 		t.Errorf("got the epoch %d after %d: %v", next.Epoch(), guard.Epoch(), next.Context().Err())

@@ -184,6 +184,7 @@ func (s *session) granted(sent time.Duration, answer grant) {
 func (s *session) renewed(sent time.Duration, leases int, answer renewal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	// If this ends the session, the answer is too late: the holder may have stopped its work.
 	s.expire()
 	if s.held.Err() != nil {
@@ -192,6 +193,7 @@ func (s *session) renewed(sent time.Duration, leases int, answer renewal) {
 		s.expires = max(s.expires, deadline(sent, answer.ExpiresInMS))
 		return
 	}
+
 	// The answer to the acquire may still be on its way, so this also concerns unknown leases.
 	for _, lease := range answer.Revoked {
 		cause := fmt.Errorf("%w: an operator has revoked it: %s", ErrLost, lease.Reason)
@@ -201,6 +203,7 @@ func (s *session) renewed(sent time.Duration, leases int, answer renewal) {
 		}
 		s.revocation = Revocation{Reason: lease.Reason, Deadline: time.Now().Add(s.limit - now())}
 	}
+
 	switch {
 	case answer.Cause == errEndedByOperator.Cause:
 		s.end(fmt.Errorf("%w: %w", ErrLost, errEndedByOperator))
@@ -223,6 +226,7 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 		s.expire()
 		s.end(cause)
 		s.timer.Stop()
+
 		fences := maps.Clone(s.fences)
 		isLost := context.Cause(s.held) != cause
 		if isLost {
@@ -234,6 +238,7 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 			query = "?expired=true"
 		}
 		mayKeep := cause == ErrUnlocked && !isLost && s.isReusable.Load()
+
 		go func() {
 			if !mayKeep && period <= 0 {
 				s.closeResult = s.delete(len(fences), query)
@@ -243,6 +248,7 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 					_ = s.delete(0, query) // The release has decided the result.
 				}
 			}
+
 			s.client.mu.Lock()
 			delete(s.client.sessions, s)
 			s.client.mu.Unlock()

@@ -49,6 +49,7 @@ impl Client {
             tracing::warn!(%error, "cannot reach the cluster, retrying");
             sleep(SCAN_EVERY).await;
         }
+
         let invalid = |error: io::Error| Error::invalid("directory of life files", error);
         let cluster = self
             .transport()
@@ -58,12 +59,14 @@ impl Client {
         let directory = life::directory().map_err(invalid)?;
         tracing::info!(directory = %directory.display(), "watching");
         let closed = CloseEvents::watch(&directory, cluster).map_err(invalid)?;
+
         let permits = Arc::new(Semaphore::new(life::REPORTS_MAX));
         let mut reports = JoinSet::new();
         // Files that scans skip: they are being checked, or the cluster has rejected their report.
         let mut skipped = HashSet::new();
         let mut scans = interval(SCAN_EVERY);
         scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let (paths, tries) = tokio::select! {
                 _ = scans.tick() => (life::files(&directory, cluster).map_err(invalid)?, 1),
@@ -75,6 +78,7 @@ impl Client {
                     continue;
                 }
             };
+
             skipped.retain(|path: &PathBuf| path.exists());
             for path in paths {
                 let is_new = skipped.insert(path.clone());

@@ -62,15 +62,18 @@ impl Machine {
                 ..Applied::default()
             };
         }
+
         self.level = self.level.max(entry.level);
         self.record_outage(entry.stamp);
         self.stamp = entry.stamp;
         self.clock = self.clock.max(entry.stamp.at);
         self.replays.set_capacity(entry.outcomes_max as usize);
         self.effects.allowed.stored_bytes_max = entry.stored_bytes_max;
+
         self.effects.ends_left = self.bounds.ended_per_entry;
         self.effects.grants_left = limits::GRANTED_PER_ENTRY_MAX;
         self.expire_due();
+
         self.effects.ends_left = self.bounds.ended_per_entry;
         self.effects.grants_left = limits::GRANTED_PER_ENTRY_MAX;
         let mut replies = Vec::with_capacity(entry.commands.len());
@@ -78,6 +81,7 @@ impl Machine {
             replies.push(self.run(command));
         }
         self.effects.checked.clear();
+
         Applied {
             void: false,
             replies,

@@ -73,6 +73,7 @@ pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
     check(fits, "there are too many sessions")?;
     let fits = fit(locks.rows.len(), machine.bounds.locks);
     check(fits, "there are too many locks")?;
+
     let mut fences = Vec::with_capacity(locks.rows.len());
     for (name, lock) in locks.rows.iter() {
         audit_lock(machine, lock).map_err(|why| format!("lock {name}: {why}"))?;
@@ -81,6 +82,7 @@ pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
     fences.sort_unstable();
     let distinct = fences.windows(2).all(|pair| pair[0] < pair[1]);
     check(distinct, "I2: two leases have one fence")?;
+
     audit_replays(machine)?;
     for (id, session) in sessions.rows.iter() {
         audit_session(machine, *id, session)
@@ -90,6 +92,7 @@ pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
         let dead = sessions.get(ended.session).is_none();
         check(dead, "an ended session is alive")?;
     }
+
     let fits = machine.rings.rows.len() <= RINGS_MAX;
     check(fits, "there are too many rings")?;
     for (name, ring) in &machine.rings.rows {
@@ -97,6 +100,7 @@ pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
         let audited = audited.and_then(|()| audit_ring(machine, ring));
         audited.map_err(|why| format!("ring {name}: {why}"))?;
     }
+
     Ok(())
 }
 

@@ -124,6 +124,7 @@ impl<K: Ord + Clone, V: Clone, const ROWS: usize> Paged<K, V, ROWS> {
         if self.pages.first_key_value().is_none_or(|(k, _)| key < *k) {
             self.lower_first_page(&key);
         }
+
         let (last_page, _) = self.pages.last_key_value().expect("the map has a page now");
         let is_in_last_page = key >= *last_page;
         let (_, page) = self
@@ -131,11 +132,13 @@ impl<K: Ord + Clone, V: Clone, const ROWS: usize> Paged<K, V, ROWS> {
             .range_mut(..=&key)
             .next_back()
             .expect("the first page begins at or before every key");
+
         let rows = Arc::make_mut(page);
         let at = match find(rows, &key) {
             Ok(at) => return Some(core::mem::replace(&mut rows[at].1, value)),
             Err(at) => at,
         };
+
         self.rows += 1;
         if rows.len() < ROWS {
             if rows.len() == rows.capacity() {
@@ -144,6 +147,7 @@ impl<K: Ord + Clone, V: Clone, const ROWS: usize> Paged<K, V, ROWS> {
             rows.insert(at, (key, value));
             return None;
         }
+
         let (first, new_page) = if is_in_last_page && at == ROWS {
             (key.clone(), vec![(key, value)])
         } else {
@@ -280,6 +284,7 @@ mod tests {
             let mut plain = BTreeMap::new();
             let mut clones = Vec::new();
             let keys = rng.random_range(1..400);
+
             for step in 0..3_000u64 {
                 // Long phases of growth and decline, so that pages split, merge and disappear.
                 let grows = (step / 500) % 2 == 0;
@@ -289,6 +294,7 @@ mod tests {
                 } else {
                     assert_eq!(map.remove(&key), plain.remove(&key));
                 }
+
                 let key = rng.random_range(0..keys);
                 if let Some(value) = map.get_mut(&key) {
                     *value += 1;
@@ -296,6 +302,7 @@ mod tests {
                 }
                 assert_eq!(map.get(&key), plain.get(&key));
                 assert_eq!(map.len(), plain.len());
+
                 if step % 100 == 0 {
                     assert_eq!(map.audit(), Ok(()), "seed {seed} step {step}");
                     clones.push((map.clone(), plain.clone()));
@@ -307,6 +314,7 @@ mod tests {
                     assert!(after.into_iter().eq(plain.map(|(k, v)| (*k, *v))));
                 }
             }
+
             for (map, plain) in clones {
                 assert_eq!(rows(&map), Vec::from_iter(plain), "seed {seed}");
             }

@@ -108,6 +108,7 @@ impl Machine {
             waiting = WaitingRows::default();
             outcomes = RecordLog::default();
         }
+
         Frozen {
             header: Header {
                 level: self.level,
@@ -159,6 +160,7 @@ impl Frozen {
         to.extend_from(MAGIC);
         to.extend_from(&VERSION.to_le_bytes());
         to.write(&self.header);
+
         for row in self.waiting.iter() {
             to.write(&row);
         }
@@ -180,6 +182,7 @@ impl Frozen {
         if planted::is(Plant::NextLevel) && self.header.level > 0 {
             to.write(&NEXT_LEVEL_ROW);
         }
+
         to.flush();
     }
 
@@ -312,11 +315,13 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     let bytes = bytes
         .strip_prefix(&VERSION.to_le_bytes())
         .ok_or(error("unsupported snapshot version"))?;
+
     let mut rows = Rows { bytes };
     let header: Header = rows.next()?;
     if header.level > level::newest() {
         return Err(error("the snapshot is from a newer version of lockring"));
     }
+
     let replays = rows.replays(&header)?;
     let ended: session::EndedRows = rows.table(header.ended)?;
     let sessions = rows.table(header.sessions)?;
@@ -331,6 +336,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     if !rows.bytes.is_empty() {
         return Err(error("bytes follow the last row"));
     }
+
     // These numbers must not overflow when later entries are applied.
     let last_ended = ended.last_key().copied().unwrap_or(0);
     let highest = header
@@ -340,6 +346,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     if highest.max(last_ended).max(header.deleted_epoch) > u64::MAX / 2 {
         return Err(error("a number is too large"));
     }
+
     let mut machine = Machine {
         level: header.level,
         revision: header.revision,
@@ -355,11 +362,13 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
         ..Machine::default()
     };
     count_leases_and_waits(&mut machine)?;
+
     // This comes before deriving the deadlines, which panics if inconsistent rows have the same
     // deadline twice.
     if audit_rows(&machine).is_err() {
         return Err(error("the tables contradict each other"));
     }
+
     machine.deadlines = machine.derive_deadlines();
     machine.usage = machine.derive_usage();
     Ok(machine)

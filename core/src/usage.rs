@@ -222,6 +222,7 @@ impl Table {
         room: Room,
     ) -> Result<(), Refusal> {
         let fits = |used: u64, added: u64, max| added == 0 || used + added <= room.max(max);
+
         if let Some(max) = allowed.quotas {
             let used = self.get(token_id);
             let check = |used: u32, added: u32, max: u32, limit: fn(u32) -> Limit| {
@@ -233,6 +234,7 @@ impl Table {
                 max.sessions,
                 Limit::TokenSessions,
             )?;
+
             // A wait can become a lease without another command.
             let leases = used.leases + used.waits;
             let more = added.leases + added.waits;
@@ -242,6 +244,7 @@ impl Table {
             let limit = Limit::TokenStoredBytes(max.bytes);
             check_limit(fits(used.bytes, added.bytes, max.bytes), limit)?;
         }
+
         let max = allowed.stored_bytes_max;
         check_limit(fits(self.bytes, added.bytes, max), Limit::StoredBytes(max))
     }

@@ -194,6 +194,7 @@ impl Attack {
             }
             Self::Idle => return send_unread(api.address(), "").await,
         };
+
         flood(address, &first, &repeated).await
     }
 

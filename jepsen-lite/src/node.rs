@@ -80,6 +80,7 @@ impl Node {
         anyhow::ensure!(self.process.is_none(), "node {} is running", self.id);
         let binary = self.binary.display();
         anyhow::ensure!(self.binary.exists(), "binary not found: {binary}");
+
         // With `-D`, the node is the child of this process, as without strace.
         let slowly = match self.sync.as_micros() {
             0 => String::new(),
@@ -88,6 +89,7 @@ impl Node {
                  -e inject=fdatasync,fsync:delay_enter={us}"
             ),
         };
+
         // `fill_disk` sets a file-size limit of 0. By default, the signal XFSZ kills a process that
         // exceeds its limit. The shell ignores this signal, and the node inherits that. So a write
         // of the node fails with an error instead.
@@ -102,11 +104,13 @@ impl Node {
             .stderr(Stdio::piped())
             .spawn()
             .with_context(|| format!("cannot start {binary}"))?;
+
         let output = process.stderr.take().context("missing stderr")?;
         let path = log_file(&self.dir, self.id);
         let file = File::options().create(true).append(true).open(path)?;
         let tail = Arc::clone(&self.log);
         self.log_copier = Some(thread::spawn(move || copy_log(output, file, &tail)));
+
         self.process = Some(process);
         Ok(())
     }

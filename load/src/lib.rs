@@ -70,6 +70,7 @@ pub async fn measure(
         };
         tasks.spawn_local(repeat(client, work, lock, Rc::clone(&tally)));
     }
+
     sleep(WARM_UP.min(time)).await;
     tally.restart(pids)?;
     sleep(time).await;
@@ -79,6 +80,7 @@ pub async fn measure(
             failed??;
         }
     }
+
     let figures = tally.figures(pids);
     tally.finish();
     // If a client has failed, its error is returned instead of the figures.

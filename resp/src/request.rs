@@ -90,11 +90,13 @@ impl Parser {
             // This also runs when all requests are answered, so an idle client needs little memory.
             self.ranges.clear();
             self.ranges.shrink_to(ARGS_KEPT);
+
             match input.first() {
                 None => return Ok(Step::Incomplete),
                 Some(b'*') => {}
                 Some(_) => return self.inline(input),
             }
+
             let Some((number, end)) = line(input, 1, "too big mbulk count string")? else {
                 return Ok(Step::Incomplete);
             };
@@ -104,10 +106,12 @@ impl Parser {
                 // Redis ignores a negative count, too.
                 return Ok(Step::Nothing(end));
             }
+
             self.is_inline = false;
             self.left = count;
             self.at = end;
         }
+
         while self.left > 0 {
             if !self.read_arg(input)? {
                 return Ok(Step::Incomplete);
@@ -142,6 +146,7 @@ impl Parser {
                         return Err(format!("expected '$', got '{other}'").into());
                     }
                 }
+
                 let found = line(input, self.at + 1, "too big bulk count string")?;
                 let Some((number, end)) = found else {
                     return Ok(false);
@@ -152,17 +157,20 @@ impl Parser {
                     let max = BULK_BYTES_MAX;
                     return Err(format!("invalid bulk length {length}, at most {max}").into());
                 }
+
                 self.at = end;
                 self.bulk = Some(length);
                 length
             }
         };
+
         let end = self.at + length;
         match input.get(end..end + 2) {
             None => return Ok(false),
             Some(b"\r\n") => {}
             Some(_) => return Err("a bulk string does not end with CRLF".into()),
         }
+
         self.ranges.push(self.at..end);
         self.at = end + 2;
         self.bulk = None;

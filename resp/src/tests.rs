@@ -81,6 +81,7 @@ fn invalid_and_too_long_requests_are_rejected() {
         Parser::default().step(longest_allowed),
         Ok(Step::Incomplete)
     );
+
     for (input, error) in [
         ("*1048577\r\n", "invalid multibulk length"),
         ("*x\r\n", "invalid multibulk length"),
@@ -101,6 +102,7 @@ fn invalid_and_too_long_requests_are_rejected() {
             "{input:?}"
         );
     }
+
     assert_eq!(
         requests(&[b'a'; 70_000], &[]),
         Err("too big inline request".into())
@@ -109,6 +111,7 @@ fn invalid_and_too_long_requests_are_rejected() {
         requests(&[b"*", [b'1'; 70_000].as_slice()].concat(), &[]),
         Err("too big mbulk count string".into())
     );
+
     // Empty requests are ignored.
     assert_eq!(
         requests(b"*0\r\n*-7\r\n\r\nping\r\n", &[]),

@@ -91,10 +91,12 @@ impl Connections {
             IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),
             address @ IpAddr::V4(_) => address,
         };
+
         let mut counts = self.counts.lock();
         if counts.total >= self.limits.connections_max + REPLACED_MAX {
             return Err("connections");
         }
+
         let replaced = if let Some(here) = counts.by_address.get(&address)
             && here.open >= self.limits.connections_per_address_max
         {
@@ -111,6 +113,7 @@ impl Connections {
         {
             closing.cancel();
         }
+
         counts.total += 1;
         counts.newest += 1;
         let number = counts.newest;
@@ -122,6 +125,7 @@ impl Connections {
             counts.anonymous.insert(number, address);
         }
         drop(counts);
+
         Ok(Admitted {
             connections: Arc::clone(self),
             address,

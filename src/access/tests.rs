@@ -42,6 +42,7 @@ async fn steps_meanwhile(
         };
         connections.spawn(async move { budget.run(pin!(work)).await });
     }
+
     let budget = connect(node, token);
     let counted = Arc::clone(&steps);
     let work = async move {
@@ -55,6 +56,7 @@ async fn steps_meanwhile(
     } else {
         tokio::spawn(work)
     };
+
     let meanwhile = other.await.unwrap();
     connections.join_all().await;
     assert_eq!(steps.load(Relaxed), 300);

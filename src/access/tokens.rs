@@ -209,12 +209,15 @@ mod tests {
             rules,
             ..token("billing", &[])
         };
+
         let known = Tokens::new(vec![billing]);
         let tenant = known.authenticate(Some(b"Bearer billing"), None).unwrap();
         let may = |permission, on| tenant.check(permission, on).is_ok();
+
         assert!(may(Permission::Lock, AccessScope::Lock("billing/a")));
         assert!(may(Permission::Lock, AccessScope::Ring("cache")));
         assert!(may(Permission::Read, AccessScope::Some));
+
         assert!(!may(Permission::Lock, AccessScope::Lock("billing")));
         assert!(!may(Permission::Operate, AccessScope::Lock("billing/a")));
         assert!(!may(Permission::Read, AccessScope::Ring("cache")));

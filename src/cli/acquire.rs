@@ -82,6 +82,7 @@ impl Acquire {
             max_hold_ms: self.max_hold.map(duration::to_ms),
             value: self.value.clone(),
         };
+
         let client = self.options.client()?;
         let acquire = client.acquire_lock(name, &request);
         let report = WaitReport::new(name);
@@ -89,6 +90,7 @@ impl Acquire {
         if self.options.json {
             return print::json(&granted);
         }
+
         let session = granted.session;
         let fence = granted.fence;
         let row = [
@@ -117,6 +119,7 @@ impl Acquire {
                        them one by one, in the order of their names";
             return Err(Exit::usage(why).into());
         }
+
         let mode = self.mode.mode();
         let want = |lock: &String| {
             let lock = LockName::parse(lock)?;
@@ -129,6 +132,7 @@ impl Acquire {
             locks: wants.map_err(|error| Exit::usage(format!("NAME {error}")))?,
             max_hold_ms: self.max_hold.map(duration::to_ms),
         };
+
         let granted = self.options.client()?.acquire_locks(&request).await?;
         self.options.print(&granted, |granted| {
             let rows = granted.leases.iter().map(|lease| {

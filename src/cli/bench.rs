@@ -72,6 +72,7 @@ impl Bench {
         let nodes = options.urls.iter();
         let nodes = nodes.map(|url| Endpoint::parse_with(url, tls.as_ref()));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
+
         let time = Duration::from_secs(self.seconds);
         let _progress = print::progress(format_args!("measuring for {time:?}"));
         let open = async |_| {
@@ -83,6 +84,7 @@ impl Bench {
             .buffered(SESSION_CONCURRENCY);
         let workers: Vec<_> = workers.try_collect().await?;
         let sessions: Vec<_> = workers.iter().map(Direct::session).collect();
+
         let work = match self.workload {
             Workload::Distinct => Work::OwnLocks,
             Workload::Hot => Work::HotLock,
@@ -90,6 +92,7 @@ impl Bench {
         };
         let prefix = format!("bench/{}/", std::process::id());
         let figures = lockring_load::measure(workers, work, &prefix, &self.pids, time).await;
+
         let client = self.options.client()?;
         let close = async |session| client.close_session(session).await.map(drop);
         let closed = stream::iter(sessions)

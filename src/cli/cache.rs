@@ -144,6 +144,7 @@ impl Cache {
         let shutdown = Shutdown::new(self.exit_with_parent);
         let config = self.config()?;
         let member = config.member.as_str().to_owned();
+
         let (requested, request) = tokio::sync::oneshot::channel();
         let drain = async {
             let (reason, signals) = shutdown.requested().await;
@@ -160,6 +161,7 @@ impl Cache {
                 Err(_) => std::future::pending().await,
             }
         };
+
         let on_ready = |listening: &Listening| {
             // The node serves even if its output is closed.
             let _ = print_ready(&member, listening, json);
@@ -175,6 +177,7 @@ impl Cache {
         let member = self.member.unwrap_or_else(host_name);
         let invalid = |option: &str, error| Exit::usage(format!("{option} {error}"));
         let weight = Weight::parse(self.weight.into());
+
         let password = match &self.password_file {
             Some(path) => Some(read_secret(path, "password")?),
             None => self.password,
@@ -186,6 +189,7 @@ impl Cache {
             // The options require each other.
             _ => None,
         };
+
         Ok(Config {
             client: self.endpoints.client()?,
             ring: self.ring,

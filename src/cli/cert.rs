@@ -50,6 +50,7 @@ impl Cert {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let dir = &self.dir;
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+
         let path = dir.join("ca.pem");
         let key_path = dir.join("ca.key");
         let has_authority = path.exists();
@@ -62,6 +63,7 @@ impl Cert {
         } else {
             create_authority(&path, &key_path)?
         };
+
         for node in &self.nodes {
             let names: Vec<String> = node.split(',').map(str::to_owned).collect();
             if names[0] == "ca" {
@@ -69,6 +71,7 @@ impl Cert {
                                put another of its names first, as in 10.0.0.1,ca";
                 return Err(Exit::usage(message).into());
             }
+
             let file = dir.join(names[0].replace(':', "_"));
             let invalid = |error| Exit::usage(format!("invalid host name in {node:?}: {error}"));
             let mut params = CertificateParams::new(names).map_err(invalid)?;
@@ -79,6 +82,7 @@ impl Cert {
             params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
             params.use_authority_key_identifier_extension = true;
             set_name_and_validity(&mut params, node, self.days);
+
             let key = KeyPair::generate()?;
             let certificate = params.signed_by(&key, &issuer)?;
             let certificate_path = file.with_added_extension("pem");

@@ -227,6 +227,7 @@ fn print_cluster(cluster: &wire::Cluster, json: bool) -> anyhow::Result<()> {
     if cluster.nodes.is_empty() {
         return Err(not_a_member().into());
     }
+
     if !cluster.unlisted.is_empty() {
         print::message(format_args!(
             "warning: `members` in the configuration lacks {:?}. Add these nodes there, on all \
@@ -235,6 +236,7 @@ fn print_cluster(cluster: &wire::Cluster, json: bool) -> anyhow::Result<()> {
             cluster.unlisted
         ));
     }
+
     // Without a majority, the nodes still report the last leader.
     let leader = cluster.leader.filter(|_| require_leader(cluster).is_ok());
     let summary = match leader {
@@ -242,6 +244,7 @@ fn print_cluster(cluster: &wire::Cluster, json: bool) -> anyhow::Result<()> {
         None => "no leader".to_owned(),
     };
     print::line(format_args!("cluster {}: {summary}", cluster.cluster))?;
+
     let or_unknown = |number: Option<u64>| number.map_or("?".to_owned(), |it| it.to_string());
     let rows = cluster.nodes.iter().map(|node| {
         let role = match node.role {
@@ -273,6 +276,7 @@ fn print_cluster(cluster: &wire::Cluster, json: bool) -> anyhow::Result<()> {
     });
     let head = "NODE  ROLE  STATE  API  PEER  MATCHED  LAG  SYNC_MS  RTT_MS  PRIORITY  VERSION";
     print::table(head, rows)?;
+
     for node in &cluster.nodes {
         if let Some(reason) = &node.unreachable_reason {
             print::line(format_args!("node {}: {reason}", node.id))?;

@@ -94,6 +94,7 @@ impl History {
             if rows == 0 {
                 return Ok(found);
             }
+
             let query = HistoryQuery {
                 prefix: self.prefix.clone(),
                 owner: self.owner.clone(),
@@ -107,12 +108,14 @@ impl History {
                 Some(name) => client.admin().lock_history(name, &query).await?,
                 None => client.admin().search_history(&query).await?,
             };
+
             found.events.extend(page.events);
             for gap in page.gaps {
                 if !found.gaps.contains(&gap) {
                     found.gaps.push(gap);
                 }
             }
+
             after = page.next;
             found.next = after;
             if after.is_none() {

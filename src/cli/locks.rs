@@ -69,6 +69,7 @@ impl List {
         if self.options.json {
             return print::json(&locks);
         }
+
         let rows = locks.iter().map(|lock| {
             let holder = lock.holders.first();
             let text = |field: fn(&wire::Holder) -> String| holder.map(field).unwrap_or_default();
@@ -94,6 +95,7 @@ impl List {
         });
         let titles = "LOCK  MODE  FENCE  OWNER  SESSION  HELD  EXPIRES IN  WAITING";
         print::table(titles, rows)?;
+
         for line in locks.iter().filter_map(closed) {
             print::line(line)?;
         }

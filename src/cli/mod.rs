@@ -159,6 +159,7 @@ pub fn main() -> ExitCode {
     // `pgrep` and the log of the OOM killer.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::set_name(c"lockring");
+
     let parsed = command().try_get_matches();
     let parsed = parsed.and_then(|matches| {
         let endpoints = hint::endpoints(&matches);
@@ -177,6 +178,7 @@ pub fn main() -> ExitCode {
             error.exit()
         }
     };
+
     let result = match cli.command {
         Command::Dev(command) => command.run(),
         Command::Serve(command) => command.run(),

@@ -63,6 +63,7 @@ impl Restore {
             let peer = self.peer.as_ref().unwrap_or(&member.peer);
             *member = Member::parse(id, api, peer).map_err(Exit::usage)?;
         }
+
         // The data has session ids, which are credentials.
         umask(Mode::RWXG | Mode::RWXO);
         let input = if self.backup == Path::new("-") {
@@ -71,6 +72,7 @@ impl Restore {
             None
         };
         let backup = input.as_ref().map_or(&*self.backup, NamedTempFile::path);
+
         let options = RestoreOptions {
             keep_sessions: self.keep_sessions,
             is_trial: self.trial,
@@ -78,6 +80,7 @@ impl Restore {
         let progress = print::progress("checking and restoring the backup");
         let restored = data::restore(&config, backup, options).map_err(with_exit_code)?;
         drop(progress);
+
         print::line(format_args!(
             "restored revision {}; its {} sessions were {}",
             restored.revision,

@@ -64,12 +64,14 @@ impl RevokeRequest {
             .admin()
             .revoke_lock(name, &request)
             .await?;
+
         if self.options.json {
             return print::json(&revoking);
         }
         if revoking.leases == 0 {
             return print::line(free);
         }
+
         let within = duration::format(revoking.deadline_in_ms);
         print::line(format_args!("{asked} within {within}"))?;
         if revoking.deadline_in_ms > request.deadline_ms {

@@ -216,6 +216,7 @@ impl List {
                 break;
             }
         }
+
         if self.options.json {
             return print::json(&sessions);
         }

@@ -41,6 +41,7 @@ impl Top {
         if self.options.json {
             return print::json(&top);
         }
+
         let rows = top.locks.iter().map(|row| {
             [
                 row.lock.to_string(),
@@ -51,6 +52,7 @@ impl Top {
             ]
         });
         print::table("LOCK  WAITED  WAITERS  GRANTS  EXPIRIES", rows)?;
+
         print::message(format_args!(
             "in the last {}",
             duration::format(top.window_ms)

@@ -197,6 +197,7 @@ const MEMBERS_MAX: usize = 9;
 pub(super) fn resolve(draft: &Draft) -> Result<ClusterConfig, ConfigError> {
     let settings = &draft.cluster;
     let source = &draft.source;
+
     // The last two arguments of each call are the default and the valid range.
     let ttl_ms_min = source.number(
         "cluster.ttl_ms_min",
@@ -216,6 +217,7 @@ pub(super) fn resolve(draft: &Draft) -> Result<ClusterConfig, ConfigError> {
         limits::TTL_MS_DEFAULT.clamp(ttl_ms_min, ttl_ms_max),
         ttl_ms_min..=ttl_ms_max,
     )?;
+
     let outcomes_max = source.number(
         "cluster.outcomes_max",
         settings.outcomes_max.as_ref(),
@@ -228,6 +230,7 @@ pub(super) fn resolve(draft: &Draft) -> Result<ClusterConfig, ConfigError> {
         300,
         ELECTION_MS_MIN..=ELECTION_MS_MAX,
     )?;
+
     Ok(ClusterConfig {
         id: cluster_id(draft)?,
         secret: secret(draft)?,
@@ -276,6 +279,7 @@ fn members(draft: &Draft) -> Result<Vec<Member>, ConfigError> {
         setting: "cluster.members",
         option: "--member",
     })?;
+
     let parsed: Result<Vec<_>, _> = setting
         .value
         .iter()
@@ -289,6 +293,7 @@ fn members(draft: &Draft) -> Result<Vec<Member>, ConfigError> {
             members.len()
         )));
     }
+
     members.sort_by_key(|member| member.id);
     let ids: BTreeSet<_> = members.iter().map(|member| member.id).collect();
     let apis: BTreeSet<_> = members.iter().map(|member| &member.api).collect();
@@ -298,6 +303,7 @@ fn members(draft: &Draft) -> Result<Vec<Member>, ConfigError> {
         let message = "cluster.members must not contain an id or an address twice";
         return Err(invalid(message.to_owned()));
     }
+
     Ok(members)
 }
 

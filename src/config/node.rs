@@ -206,12 +206,14 @@ pub struct History {
 pub(super) fn resolve(draft: &Draft, cluster: &ClusterConfig) -> Result<NodeConfig, ConfigError> {
     let settings = &draft.node;
     let source = &draft.source;
+
     let id = settings.id.as_ref().ok_or(ConfigError::Missing {
         setting: "node.id",
         option: "--id",
     })?;
     // The default 0 is never used, because the ID is set.
     let id = source.number("node.id", Some(id), 0, 1..=u64::from(u32::MAX))?;
+
     let member = cluster.member(id);
     let api = member.map(|member| member.api.rsplit('/').next().unwrap_or_default());
     let peer = member.map(|member| member.peer.as_str());
@@ -219,6 +221,7 @@ pub(super) fn resolve(draft: &Draft, cluster: &ClusterConfig) -> Result<NodeConf
     let redis_listen = redis_listen
         .map(|setting| parse_listen(draft, "node.redis_listen", setting))
         .transpose()?;
+
     let node = NodeConfig {
         id,
         api_listen: listen(
@@ -270,6 +273,7 @@ pub(super) fn resolve(draft: &Draft, cluster: &ClusterConfig) -> Result<NodeConf
         snapshots: snapshots(draft)?,
         history: history(draft)?,
     };
+
     check_exposure(draft, &node)?;
     Ok(node)
 }
@@ -323,6 +327,7 @@ fn check_exposure(draft: &Draft, node: &NodeConfig) -> Result<(), ConfigError> {
     if node.insecure || secure {
         return Ok(());
     }
+
     let settings = &draft.node;
     let peer = node.peer_listen;
     let redis = node.redis_listen.map(|address| {
@@ -333,6 +338,7 @@ fn check_exposure(draft: &Draft, node: &NodeConfig) -> Result<(), ConfigError> {
         ("node.api_listen", node.api_listen, &settings.api_listen),
         ("node.peer_listen", peer, &settings.peer_listen),
     ];
+
     for (name, address, setting) in listeners.into_iter().chain(redis) {
         if !address.ip().is_loopback() {
             let message = format!(
@@ -347,6 +353,7 @@ fn check_exposure(draft: &Draft, node: &NodeConfig) -> Result<(), ConfigError> {
             return Err(draft.source.invalid(members, message));
         }
     }
+
     Ok(())
 }
 
@@ -362,6 +369,7 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
     let token = setting.value.clone();
     let name = &token.name;
     let invalid = |message: String| Err(draft.source.invalid(setting, message));
+
     let sha256 = match (&token.sha256, &token.file) {
         (Some(digits), None) => match parse_sha256(digits) {
             Some(sha256) => Some(sha256),
@@ -386,6 +394,7 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
             return invalid(format!("token {name:?} {needs}"));
         }
     };
+
     if token.permissions.is_empty() && token.rules.is_empty() {
         return invalid(format!(
             "token {name:?} needs `permissions` (read, lock, operate) or `rules`"
@@ -398,6 +407,7 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
             "each rule of token {name:?} needs `allow`, and `locks` or `rings`"
         ));
     }
+
     let defaults = Quotas::default().usage;
     let stored_mib = token.stored_mib_max.map(u64::from);
     Ok(Token {

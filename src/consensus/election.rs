@@ -28,6 +28,7 @@ impl ReplicaInner {
         let mut role = self.role.clone();
         // Everything that can take time runs in `work`, so that nothing delays a tick.
         let mut work = FuturesUnordered::new();
+
         loop {
             let leader = self.leadership.lock().leader();
             let leader_exits = async {
@@ -46,6 +47,7 @@ impl ReplicaInner {
                     Some(Event::Tick)
                 }
             };
+
             if let Some(event) = event
                 && let Some(action) = self.decide(event)
             {

@@ -89,10 +89,12 @@ impl Replica {
         let files = options.snapshots.clone();
         let snapshots = offload(move || SnapshotStore::open(files)).await.flatten();
         let snapshots = Arc::new(snapshots.map_err(OpenError::Storage)?);
+
         let stored = stored_cluster_incarnation(&journal, &snapshots);
         if let Some(stored) = stored.map_err(OpenError::Storage)? {
             identity.cluster_incarnation.get_or_init(|| stored);
         }
+
         let id = identity.id;
         let dialer = Dialer::new(Arc::clone(&options.transport), identity, options.limits);
         let links = Links::new(id, dialer);
@@ -103,6 +105,7 @@ impl Replica {
             snapshots: Arc::clone(&snapshots),
             log_end: journal.end(),
         };
+
         let config = Arc::new(raft::config(&settings));
         let raft = Raft::new(id, config, peers, journal.clone(), applier);
         let raft = raft::Runtime::scope(random::draw(), raft).await;
@@ -111,10 +114,12 @@ impl Replica {
         let replied = raft.is_initialized().await;
         replied.map_err(|error| OpenError::Raft(error.to_string()))?;
         links.set_raft(raft.clone());
+
         // Check this before other nodes can request a vote.
         if let Some(rejection) = links.rejection_of_data().await {
             return Err(OpenError::RefusedData(rejection));
         }
+
         let (role_sender, role) = watch::channel(Role::default());
         let inner = Arc::new(ReplicaInner {
             id,
@@ -179,6 +184,7 @@ async fn start(
         address: options.listen.clone(),
         source,
     })?;
+
     let role = Arc::new(role);
     let shared = || Arc::clone(inner);
     let raft = inner.raft.clone();
@@ -192,6 +198,7 @@ async fn start(
         applied: Arc::clone(&inner.applied),
         links: Arc::clone(&inner.links),
     };
+
     let mut others = JoinSet::new();
     others.spawn(shared().watch_join_status());
     others.spawn(shared().watch_level());
@@ -209,6 +216,7 @@ async fn start(
     let writer = AbortOnDropHandle::new(tokio::spawn(writer.run()));
     others.spawn(shared().run_leadership());
     others.spawn(shared().repair_members());
+
     Ok(Tasks {
         listener,
         role,

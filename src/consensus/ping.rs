@@ -37,6 +37,7 @@ impl ReplicaInner {
         self.links
             .health
             .advance(&membership, self.wal.recent_syncs());
+
         let others = || {
             membership
                 .nodes()
@@ -44,6 +45,7 @@ impl ReplicaInner {
                 .filter(|id| *id != self.id)
         };
         let mut calls: Vec<_> = others().map(|id| self.probe(id).boxed()).collect();
+
         // Send heartbeats only if they are needed: a member learns the leader and the commit index
         // from them, or the leader learns of a later term.
         let own = self.pong();
@@ -144,6 +146,7 @@ impl ReplicaInner {
         let voters: Vec<_> = members.voter_ids().filter(|id| *id != self.id).collect();
         let round_trip = |id: &NodeId| Some((*id, links.health.round_trip(*id)?.median));
         let reaches_quorum = self.role.borrow().reaches_quorum;
+
         View {
             id: self.id,
             tick: links.health.tick(),

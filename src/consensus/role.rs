@@ -40,6 +40,7 @@ impl ReplicaInner {
         // The first entry of each term starts cluster time.
         let mut anchored_term = self.applied.anchored_term.subscribe();
         let mut panicked = self.applied.panicked.subscribe();
+
         loop {
             let (term, leader, state) = {
                 let now = metrics.borrow_and_update();
@@ -48,6 +49,7 @@ impl ReplicaInner {
             let is_time_started = *anchored_term.borrow_and_update() == term;
             let is_ready_leader =
                 state == ServerState::Leader && leader == Some(self.id) && is_time_started;
+
             role.send_if_modified(|known| {
                 let role = Role {
                     term,
@@ -60,6 +62,7 @@ impl ReplicaInner {
                 differs
             });
             self.links.close_removed();
+
             tokio::select! {
                 biased;
                 changed = metrics.changed() => if changed.is_err() { break },
@@ -67,6 +70,7 @@ impl ReplicaInner {
                 _ = panicked.changed() => break,
             }
         }
+
         let reason = match &self.raft.metrics().borrow_watched().running_state {
             _ if *panicked.borrow() => Some("applying an entry panicked".to_owned()),
             // When openraft stops, it sets an error, unless it has panicked.

@@ -44,6 +44,7 @@ impl ReplicaInner {
         // returns.
         let ended = CancellationToken::new();
         let _end = ended.clone().drop_guard();
+
         let role = self.role.clone();
         let plausible = move |request: &AppendEntriesRequest<Types>| {
             std::future::ready(role.borrow().check_term(&request.vote).is_ok())
@@ -51,6 +52,7 @@ impl ReplicaInner {
         let leadership = Arc::clone(&self.leadership);
         let requests = requests(receiver, self.wal.clone(), leadership).take_while(plausible);
         let requests = requests.take_until(ended.cancelled_owned());
+
         let replies = async { self.raft.stream_append(requests) };
         let replies = Runtime::scope(random::draw(), replies).await;
         // Fused, because both loops may poll it after its end.
@@ -60,6 +62,7 @@ impl ReplicaInner {
             if sender.feed(reply_frame(reply)).await.is_err() {
                 return;
             }
+
             // Replies that are ready already are sent with the same flush.
             while !last && let Some(Some(Ok(reply))) = replies.next().now_or_never() {
                 last = reply.is_err();
@@ -67,6 +70,7 @@ impl ReplicaInner {
                     return;
                 }
             }
+
             if sender.flush().await.is_err() || last {
                 return;
             }

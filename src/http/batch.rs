@@ -77,6 +77,7 @@ pub(super) async fn batch(
         let bound = "omitted for a batch (give each entry its own `idempotency_key`)";
         return Err(Failure::invalid("Idempotency-Key", key, bound));
     }
+
     let most = limits::REQUESTS_PER_BATCH_MAX;
     let count = body.requests.len();
     if !(1..=most).contains(&count) {
@@ -84,6 +85,7 @@ pub(super) async fn batch(
         let bound = format!("1 to {most} requests");
         return Err(Failure::invalid("requests", value, bound));
     }
+
     let sender = Sender {
         authorization: headers.get(AUTHORIZATION),
         peer: &peer,
@@ -105,6 +107,7 @@ pub(super) async fn batch(
             ((parts, body), charge)
         });
     }
+
     let (responses, _charges): (Vec<_>, Vec<_>) =
         budget.requests(requests).await.into_iter().unzip();
     let bytes: usize = responses.iter().map(|(_, body)| body.len()).sum();
@@ -127,6 +130,7 @@ impl Sender<'_> {
         let invalid = |field, value: &dyn std::fmt::Display, bound| {
             Failure::invalid(&format!("requests[{at}].{field}"), value, bound)
         };
+
         let mut request = Request::new(Body::empty());
         *request.method_mut() = match &part.method {
             None => Method::POST,
@@ -138,6 +142,7 @@ impl Sender<'_> {
             .path
             .parse()
             .map_err(|_| invalid("path", &part.path, "a path and query"))?;
+
         let headers = request.headers_mut();
         if let Some(key) = part.idempotency_key {
             let value = HeaderValue::try_from(&key);
@@ -154,6 +159,7 @@ impl Sender<'_> {
             headers.insert(CONTENT_TYPE, JSON);
             *request.body_mut() = String::from(Box::<str>::from(body)).into();
         }
+
         request.extensions_mut().insert(Arc::clone(self.peer));
         Ok(request)
     }

@@ -28,6 +28,7 @@ pub(super) async fn read(
     if body.size_hint().lower() > limits::BODY_BYTES_MAX as u64 {
         return Err(too_large());
     }
+
     let malformed = |why: String| Failure::new(ErrorCode::Malformed, why);
     let mut bytes = Vec::new();
     let mut charge = budget.charge(0);
@@ -42,6 +43,7 @@ pub(super) async fn read(
         }
         Ok(())
     };
+
     *budget.phase.lock() = Phase::Receiving;
     let read = timeout(within, read).await;
     *budget.phase.lock() = Phase::Working;

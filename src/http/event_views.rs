@@ -19,6 +19,7 @@ pub fn public_view(event: &Event) -> Option<wire::Event> {
         wall_ms: event.wall_ms,
         ..wire::Event::default()
     };
+
     let session = match &event.what {
         What::SessionOpened { session, owner } => {
             view.event = EventKind::SessionOpened;
@@ -50,6 +51,7 @@ pub fn public_view(event: &Event) -> Option<wire::Event> {
         }
         what => describe_lease_event(&mut view, what)?,
     };
+
     view.session = Some(session.short());
     Some(view)
 }

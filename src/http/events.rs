@@ -92,6 +92,7 @@ async fn read_history(
         .tenant
         .readable_locks(query.prefix.as_deref().unwrap_or_default());
     let history = caller.service.history(freshness).await?;
+
     let read = move || {
         let page = history.body.page(lock.as_ref(), query.after.unwrap_or(0))?;
         let times = query.since_ms.unwrap_or(0)..query.until_ms.unwrap_or(u64::MAX);
@@ -100,6 +101,7 @@ async fn read_history(
         let found = found.filter_map(public_view).filter(|event| {
             event.lock.as_ref().is_some_and(is_readable) && has_owner(event, query.owner.as_deref())
         });
+
         let mut events = Vec::<wire::Event>::new();
         let mut next = page.next();
         for event in found {
@@ -111,6 +113,7 @@ async fn read_history(
             }
             events.push(event);
         }
+
         // The next pages have the later gaps.
         let gaps = page
             .missing
@@ -122,11 +125,13 @@ async fn read_history(
                 to: gap.up_to,
             })
             .collect();
+
         Ok(Success::json(
             history.revision,
             &wire::HistoryPage { events, gaps, next },
         ))
     };
+
     caller.budget.compute(Lane::Reads, read).await
 }
 

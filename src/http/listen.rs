@@ -152,6 +152,7 @@ where
             Ok::<_, Infallible>(response.map(|body| ChargedBody { body, budget }))
         }
     });
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(server.timeouts.head)
@@ -159,6 +160,7 @@ where
         // Otherwise hyper could copy the data of `ChargedBody`, and drop it before it is sent.
         .writev(true)
         .serve_connection(TokioIo::new(stream), service);
+
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
         ended = &mut connection => return ended,

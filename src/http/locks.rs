@@ -57,6 +57,7 @@ pub(super) async fn list_locks(
     let freshness = freshness(query.consistency, query.min_revision);
     let readable = caller.tenant.readable_locks(&prefix);
     let now = caller.service.read(freshness, |_, now| now).await?.body;
+
     let service = caller.service;
     let after = query.after;
     let list = move || {
@@ -70,12 +71,14 @@ pub(super) async fn list_locks(
                 page(found, rows),
             )
         });
+
         let page = wire::LockPage {
             next: views.last().filter(|_| more).map(|view| view.lock.clone()),
             locks: views.into_iter().map(|view| lock_view(view, now)).collect(),
         };
         Success::json(revision, &page)
     };
+
     Ok(caller.budget.compute(Lane::Reads, list).await)
 }
 
@@ -113,10 +116,12 @@ pub(super) async fn top_locks(
     let now = service
         .read(freshness(query.consistency, None), |_, now| now)
         .await?;
+
     let list = move || {
         let recent = service.recent_activity(now.body);
         let mut locks = Vec::from_iter(recent.locks);
         locks.retain(|(lock, _)| readable.iter().any(|it| it.matches(lock.as_str())));
+
         locks.sort_by_cached_key(|(lock, it)| {
             #[deny(clippy::wildcard_enum_match_arm)]
             let first = match query.by.unwrap_or_default() {
@@ -128,6 +133,7 @@ pub(super) async fn top_locks(
             };
             (Reverse([first, it.waited_ms, it.grants]), lock.clone())
         });
+
         let locks = locks.into_iter().map(|(lock, it)| wire::TopLock {
             lock,
             waited_ms: it.waited_ms,
@@ -142,6 +148,7 @@ pub(super) async fn top_locks(
         };
         Success::json(now.revision, &top)
     };
+
     Ok(caller.budget.compute(Lane::Reads, list).await)
 }
 

@@ -62,6 +62,7 @@ impl Metrics {
         let latency =
             Family::<ByCall, Histogram>::new_with_constructor(|| Histogram::new(BUCKET_SECONDS));
         let problems = Family::<ByCode, Counter>::default();
+
         registry.register(
             "lockring_ready",
             "1 if this node can serve requests; otherwise, /readyz says why not",
@@ -98,6 +99,7 @@ impl Metrics {
             service.statistics().held.clone(),
         );
         registry.register_collector(Box::new(NodeCollector { service, access }));
+
         Self {
             ready,
             latency,
@@ -187,6 +189,7 @@ impl Collector for NodeCollector {
             history_up: "1 if the event history works; after an error, it starts again by itself",
                 node.is_history_up.map(u64::from);
         }
+
         let proposals = ConstCounter::new(node.proposals);
         let proposed = to.encode_descriptor(
             "lockring_proposals",
@@ -195,6 +198,7 @@ impl Collector for NodeCollector {
             proposals.metric_type(),
         )?;
         proposals.encode(proposed)?;
+
         encode_latencies(&node, &mut to)?;
         self.encode_tokens(&mut to)
     }
@@ -223,6 +227,7 @@ impl NodeCollector {
             let token = tenant.name().unwrap_or_default().to_owned();
             by_name.entry(ByToken { token }).or_default().push(tenant);
         }
+
         let mut encode = |name, help, kind, read: &dyn Fn(&[&Tenant]) -> Option<u64>| {
             let mut metric = to.encode_descriptor(name, help, None, kind)?;
             let values = by_name
@@ -240,6 +245,7 @@ impl NodeCollector {
         let sum = |all: &[&Tenant], read: fn(&TokenBudget) -> u64| {
             Some(all.iter().map(|tenant| read(tenant.budget())).sum())
         };
+
         encode(
             "lockring_token_stored_bytes",
             "The part of `lockring_stored_bytes` that belongs to the token",

@@ -50,6 +50,7 @@ impl Api {
                 route::BATCH => handler.layer(Extension(batched.clone())),
                 _ => handler,
             };
+
             let (allow, handlers) = paths.entry(operation.path.clone()).or_default();
             *allow += &format!("{}, ", operation.method.to_ascii_uppercase());
             let endpoint = Arc::new(Endpoint {
@@ -64,6 +65,7 @@ impl Api {
             }));
             *handlers = std::mem::take(handlers).merge(handler);
         }
+
         let mut router = if self.in_batch {
             Router::new()
         } else {
@@ -79,6 +81,7 @@ impl Api {
             };
             router = router.route(&path, handlers.fallback(other));
         }
+
         let no_route = |State(api): State<Api>, uri: Uri| async move {
             let path = truncate(uri.path());
             let detail = if api.in_batch {
@@ -122,9 +125,11 @@ fn serve(
     let begun = Instant::now();
     let mut audited = Audited::new(Arc::clone(&endpoint), &request);
     let admitted = endpoint.admit(&request, &mut audited);
+
     let span = tracing::trace_span!(target: "trace", "request", call = endpoint.operation.name);
     let context = request.headers().get(trace::TRACEPARENT);
     trace::continue_from(&span, context.and_then(|context| context.to_str().ok()));
+
     let handled = match admitted {
         Ok(()) => {
             if let Some(tenant) = audited.tenant.clone() {
@@ -135,6 +140,7 @@ fn serve(
         }
         Err(failure) => Err(failure),
     };
+
     async move {
         // Yield if the step is used up. A batch does that itself before each of its requests:
         // yielding here could change their order.
@@ -143,6 +149,7 @@ fn serve(
         {
             peer.admitted.budget.step().await;
         }
+
         let response = match handled {
             Ok(handled) => handled.await.unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<&str>().copied();
@@ -151,6 +158,7 @@ fn serve(
             })?,
             Err(failure) => failure.into_response(),
         };
+
         let mut response = endpoint.api.respond(response);
         audited.end(response.status());
         if response.status() == StatusCode::UNAUTHORIZED {
@@ -158,6 +166,7 @@ fn serve(
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(CONNECTION, close);
         }
+
         endpoint.latency.observe(begun.elapsed().as_secs_f64());
         Ok(response)
     }
@@ -178,6 +187,7 @@ impl Endpoint {
                     audited.permission = Some(permission);
                 }
             }
+
             let authorization = request.headers().get(AUTHORIZATION);
             let authorization = authorization.map(HeaderValue::as_bytes);
             let peer = request.extensions().get::<Arc<Peer>>();
@@ -185,10 +195,12 @@ impl Endpoint {
             let tokens = self.api.access.tokens();
             let known = tokens.authenticate(authorization, certificate);
             let tenant = known.ok_or_else(|| unauthenticated(authorization, permission))?;
+
             audited.tenant = Some(tenant.clone());
             if let Some(peer) = peer {
                 peer.admitted.identify(&tenant);
             }
+
             let name = |field| segment(request.uri(), field, 3);
             match scope {
                 Scope::Everything => tenant.check(permission, AccessScope::Everything),
@@ -196,11 +208,13 @@ impl Endpoint {
                 Scope::Lock => tenant.check(permission, AccessScope::Lock(&name("name")?)),
                 Scope::Ring => tenant.check(permission, AccessScope::Ring(&name("ring")?)),
             }?;
+
             // `Caller` applies the rate limit to writes, because it knows which ones are exempt.
             if request.method().is_safe() {
                 tenant.count_request()?;
             }
         }
+
         if !self.has_query && request.uri().query().is_some() {
             query::<Nothing>(request.uri())?;
         }

@@ -25,13 +25,16 @@ pub(super) fn operations() -> Vec<Operation> {
     let read = Some(Permission::Read);
     let lock = Some(Permission::Lock);
     let operate = Some(Permission::Operate);
+
     let all = Scope::Everything;
     let some = Scope::Some;
     let session = Scope::Session;
     let one_lock = Scope::Lock;
     let one_ring = Scope::Ring;
+
     let batch = true;
     let alone = false;
+
     // The permission, what it is needed for, and whether a batch can contain the request.
     let operations = [
         (lock, some, batch, routes!(sessions::open_session)),
@@ -79,6 +82,7 @@ pub(super) fn operations() -> Vec<Operation> {
         (open, all, alone, routes!(openapi::docs)),
         (open, all, alone, routes!(ui::ui)),
     ];
+
     let operations = operations.into_iter();
     operations
         .map(|(permission, scope, is_batchable, route)| {

@@ -149,8 +149,10 @@ pub(super) async fn renew_sessions(
         let bound = format!("1 to {most} sessions");
         return Err(Failure::invalid("sessions", value, bound));
     }
+
     let answer = caller.renew(&body.sessions).await?;
     let now = caller.service.now();
+
     let row = |(session, renewed): (_, Option<RenewedSession>)| {
         let Some(renewed) = renewed else {
             return wire::SessionRenewal {
@@ -162,6 +164,7 @@ pub(super) async fn renew_sessions(
                 error: Some(wire::ErrorCode::Forbidden),
             };
         };
+
         let (expires_in_ms, cause) = match renewed.renewal {
             Renewal::Until(deadline) => (deadline.ms_left(now), None),
             Renewal::Gone(cause) => (None, Some(cause)),
@@ -175,6 +178,7 @@ pub(super) async fn renew_sessions(
             error: None,
         }
     };
+
     Ok(Success::answer(answer, |renewals, _| {
         wire::SessionsRenewed {
             sessions: body.sessions.into_iter().zip(renewals).map(row).collect(),
@@ -244,10 +248,12 @@ pub(super) async fn list_sessions(
         )),
     });
     let after = after.transpose()?;
+
     let freshness = freshness(query.consistency, query.min_revision);
     let read = service.read(freshness, |machine, now| {
         (session_page(machine, owner, after, rows), now)
     });
+
     Ok(Success::answer(read.await?, |((views, next), now), _| {
         let sessions = views.into_iter().map(|view| wire::SessionRow {
             session: view.session.short(),
@@ -301,6 +307,7 @@ pub(super) async fn close_session(
         let bound = "omitted, unless `id` is complete";
         return Err(Failure::invalid(flag, "true", bound));
     }
+
     let op = match (session, query.reason) {
         (SessionRef::Id(session), None) => Op::Close(Close { session, cause }),
         (SessionRef::Id(_), Some(reason)) => {
@@ -314,6 +321,7 @@ pub(super) async fn close_session(
             Op::EndSession(EndSession { session, reason })
         }
     };
+
     let take = outcome!(Outcome::Closed { released } => released);
     let answer = caller.commit(key, op, take).await?;
     Ok(Success::answer(answer, |released, replayed| wire::Closed {

@@ -28,6 +28,7 @@ pub(super) fn lock_view(view: LockView, now: ClusterTime) -> wire::Lock {
         waited_ms: now.ms_since(waiter.since),
         ends_in_ms: waiter.until.ms_since(now),
     });
+
     wire::Lock {
         lock: view.lock,
         state: if view.holders.is_empty() {

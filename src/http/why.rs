@@ -118,6 +118,7 @@ impl Search {
                     earlier: self.held.remove(fence).unwrap_or_default(),
                     next: None,
                 };
+
                 let is_wanted = query.fence.is_none_or(|wanted| wanted == *fence)
                     && has_owner(&lease.end, query.owner.as_deref());
                 if is_wanted
@@ -137,6 +138,7 @@ impl Search {
         } else {
             "lease of this lock"
         };
+
         // Gaps before this revision cannot change the answer.
         let mut matters_from = 0;
         match &self.found {
@@ -151,6 +153,7 @@ impl Search {
                 sentences.extend(lease.successor(&self.gaps));
             }
         }
+
         sentences.push(
             match now.and_then(|(lock, _)| Some((lock.holders.first()?, lock.holders_total))) {
                 None => "The lock is not held now.".to_owned(),
@@ -171,6 +174,7 @@ impl Search {
             let time = timestamp::lasting(until.ms_since(*time));
             sentences.push(format!("It is closed {time}: {cause}."));
         }
+
         if self.gaps.iter().any(|gap| gap.up_to >= matters_from) {
             sentences.push(
                 "This node has forgotten or missed events that may belong to this answer, such as \
@@ -181,6 +185,7 @@ impl Search {
         if query.consistency == Some(Consistency::Stale) {
             sentences.push("This node may not know the newest events yet.".to_owned());
         }
+
         wire::Why {
             sentences,
             end: self.found.map(|lease| lease.end),
@@ -247,6 +252,7 @@ impl Lease {
             Cause::Revoked if is_at_limit => (Cause::MaxHold, None),
             cause => (cause, end.reason.as_ref()),
         };
+
         #[deny(clippy::wildcard_enum_match_arm)]
         let what = match cause {
             Cause::Released => "released the lock",
@@ -268,6 +274,7 @@ impl Lease {
             Cause::Other => "lost the lock",
             _ => unreachable!("clippy checks that all variants are listed"),
         };
+
         let time = timestamp::format(end.wall_ms);
         let holder = describe_holder(end.owner.as_ref(), end.session.as_ref());
         let reason = reason.map(|reason| format!(" (\"{reason}\")"));
@@ -281,6 +288,7 @@ impl Lease {
         let is_revoked = self.earlier.revocation.is_some();
         let cause = self.end.cause?;
         let has_stopped = self.is_released() || self.was_given_up() || cause == Cause::Died;
+
         let text = match cause {
             _ if has_stopped && is_revoked => {
                 "A holder stops when it is revoked, so the revocation is the likely reason."

@@ -110,6 +110,7 @@ pub(super) async fn serve<S: PeerHandler>(
 ) -> io::Result<()> {
     let stopped = stop.cancelled();
     tokio::pin!(stopped);
+
     let handle = |frame: Frame| async move {
         let within = Duration::from_millis(u64::from(frame.within_ms));
         match timeout(within, handler.call(caller, frame.kind, frame.body)).await {
@@ -121,6 +122,7 @@ pub(super) async fn serve<S: PeerHandler>(
             },
         }
     };
+
     let mut connection = Connection {
         stream,
         calls: FuturesUnordered::new(),

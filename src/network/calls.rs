@@ -134,6 +134,7 @@ impl Calls {
         if let Link::Down { why, .. } = &*self.link.borrow() {
             return Err(why.clone());
         }
+
         let (reply, received) = oneshot::channel();
         let call = QueuedCall {
             kind,
@@ -144,6 +145,7 @@ impl Calls {
         };
         let why = || "the task of this connection has stopped".into();
         let stopped = || CallError::Unreachable { why: why() };
+
         // `try_send` comes first because `send` yields when the task's cooperative scheduling
         // budget in tokio is spent. A later call could then overtake this one.
         let unsent = match self.queue.try_send(call) {
@@ -151,6 +153,7 @@ impl Calls {
             Err(TrySendError::Full(call)) => Some(call),
             Err(TrySendError::Closed(_)) => return Err(stopped()),
         };
+
         let replied = async {
             if let Some(call) = unsent {
                 self.queue.send(call).await.map_err(|_| stopped())?;
@@ -217,6 +220,7 @@ impl Connector {
                 }
                 Err(why) => why,
             };
+
             tracing::debug!(peer = self.target.id, error = %why, "no connection to peer");
             let since = match &*self.state.borrow() {
                 Link::Down { since, .. } => *since,
@@ -227,6 +231,7 @@ impl Connector {
                 since,
             };
             self.state.send_replace(down);
+
             if self
                 .fail_calls_during_backoff(&why, jittered(backoff_ms))
                 .await

@@ -88,6 +88,7 @@ impl Dialer {
         // its position.
         let confirmations = self.confirmations.as_ref();
         let confirmed = confirmations.map(|confirmations| confirmations.confirmed());
+
         let duplex = self.transport.connect(&target.address).await;
         let duplex = duplex.map_err(|why| match why.kind() {
             io::ErrorKind::ConnectionRefused => CallError::NotListening,
@@ -95,9 +96,11 @@ impl Dialer {
                 why: why.to_string(),
             },
         })?;
+
         let hello = || self.identity.hello(target, purpose);
         let (welcome, stream) =
             hello::send_hello(duplex, &self.identity, hello, &self.limits).await?;
+
         if let Some(expected) = target.incarnation
             && !planted::is(Plant::TwinVotes)
         {
@@ -116,6 +119,7 @@ impl Dialer {
                 checked.map_err(CallError::Refused)?;
             }
         }
+
         Ok((welcome, stream))
     }
 }

@@ -219,6 +219,7 @@ async fn do_handshake<H: PeerHandler>(
     let confirmed = shared.handler.confirmed();
     let (received, mut stream) =
         hello::read_hello(duplex, &shared.identity, &shared.limits).await?;
+
     // Read before the check, because the log may grow meanwhile.
     let position = *shared.identity.position.lock();
     let check = async {
@@ -232,6 +233,7 @@ async fn do_handshake<H: PeerHandler>(
         Ok((hello, permit.map_err(|_| Rejection::TooManyConnections)?))
     };
     let checked: Result<_, Rejection> = check.await;
+
     let reply = match &checked {
         Ok(_) => Ok(Welcome {
             id: shared.identity.id,
@@ -249,6 +251,7 @@ async fn do_handshake<H: PeerHandler>(
         &shared.limits,
     )
     .await?;
+
     Ok(checked.map(|(hello, permit)| Accepted {
         hello,
         stream,

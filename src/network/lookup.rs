@@ -69,6 +69,7 @@ impl Resolver {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
+
         let (lookup, cached) = {
             let mut names = self.names.lock();
             let entry = names.entry(name.to_owned()).or_default();
@@ -76,6 +77,7 @@ impl Resolver {
             let lookup = entry.lookup.get_or_insert_with(start);
             (lookup.clone(), entry.cached.clone())
         };
+
         let found = if cached.is_empty() {
             lookup.await
         } else {
@@ -84,6 +86,7 @@ impl Resolver {
                 Err(_) => return Ok(cached),
             }
         };
+
         let mut names = self.names.lock();
         let entry = names.entry(name.to_owned()).or_default();
         // Removes the finished lookup, but not a new one that another caller has started.

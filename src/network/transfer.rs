@@ -96,6 +96,7 @@ pub async fn send(
     body.put_u64(offer.bytes);
     body.put_slice(&offer.description);
     send_frame(stream, Frame::new(KIND_OFFER, body), timeouts.step).await?;
+
     let mut resume = receive_body(stream, KIND_RESUME, timeouts.step).await?;
     let mut offset = resume.try_get_u64().map_err(|_| TransferError::Short)?;
     if offset > offer.bytes {
@@ -106,6 +107,7 @@ pub async fn send(
             bytes,
         });
     }
+
     source
         .seek(SeekFrom::Start(offset))
         .await
@@ -124,6 +126,7 @@ pub async fn send(
         sent?;
         offset += length;
     }
+
     receive_body(stream, KIND_ACCEPT, timeouts.verdict).await
 }
 

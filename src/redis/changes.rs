@@ -37,6 +37,7 @@ impl Transaction<'_> {
             if after.bytes() > entry.before().map_or(0, Data::bytes) + HIGH_PRIORITY_BYTES_MAX {
                 return false;
             }
+
             match (entry.before(), after) {
                 (None, Data::List(_)) => markers += 1,
                 (None, _) if after.is_auxiliary() && entry.expiry != Expiry::Never => markers += 1,
@@ -61,6 +62,7 @@ impl Transaction<'_> {
                 _ => return false,
             }
         }
+
         renewals + releases > 0 && markers <= releases
     }
 
@@ -68,6 +70,7 @@ impl Transaction<'_> {
     pub(super) fn changes(&self) -> Result<Option<Keys>, Error> {
         // A script may have caught a limit error with `redis.pcall`, so check the limits again.
         self.work.spend(0, 0)?;
+
         let mut steps = Vec::with_capacity(self.entries.len());
         let mut bytes = 0;
         for (lock, entry) in &self.entries {
@@ -91,6 +94,7 @@ impl Transaction<'_> {
         if steps.iter().all(|step| step.change.is_none()) && self.messages.is_empty() {
             return Ok(None);
         }
+
         let is_high_priority = self.is_high_priority();
         if !is_high_priority && self.is_high_priority_only {
             return Err(Error::Leaving);
@@ -102,6 +106,7 @@ impl Transaction<'_> {
                 "a new key has at most {KEY_BYTES_MAX} bytes"
             )));
         }
+
         Ok(Some(Keys {
             session: new_session_id(),
             owner: self.client.owner.clone(),
@@ -131,6 +136,7 @@ impl Transaction<'_> {
         if is_same && entry.expiry == Expiry::Kept && !matches!(before, Some(Data::String(_))) {
             return Ok(None);
         }
+
         let tenant = &self.caller.tenant;
         let on = AccessScope::Lock(lock.as_str());
         tenant.check(Permission::Lock, on)?;
@@ -138,6 +144,7 @@ impl Transaction<'_> {
         if is_foreign {
             tenant.check(Permission::Operate, on)?;
         }
+
         let is_revoked = entry.found.as_ref().is_some_and(|found| found.is_revoked);
         let is_holder =
             |it: &Data| entry.is_watched || it.is_auxiliary() || it.is_held_with(self.args);

@@ -15,6 +15,7 @@ const DEPTH_MAX: usize = 16;
 pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
     let json = lua.create_table()?;
     let pack = lua.create_table()?;
+
     let encode = |lua: &Lua, value: Value| {
         let text =
             serde_json::to_string(&from_lua(lua, &value, true, 0)?).map_err(Error::runtime)?;
@@ -27,6 +28,7 @@ pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
     json.raw_set("encode", lua.create_function(encode)?)?;
     json.raw_set("decode", lua.create_function(decode)?)?;
     json.raw_set("null", Value::NULL)?;
+
     let encode = |lua: &Lua, values: Variadic<Value>| {
         let mut bytes = Vec::new();
         for value in values.iter() {
@@ -48,6 +50,7 @@ pub(super) fn libraries(lua: &Lua) -> Result<(Table, Table)> {
     };
     pack.raw_set("pack", lua.create_function(encode)?)?;
     pack.raw_set("unpack", lua.create_function(decode)?)?;
+
     Ok((json, pack))
 }
 
@@ -69,6 +72,7 @@ fn charge_input(lua: &Lua, text: &LuaString) -> Result<Vec<u8>> {
 fn from_lua(lua: &Lua, value: &Value, is_json: bool, depth: usize) -> Result<Tree> {
     let length = value.as_string().map_or(0, |text| text.as_bytes().len());
     spend(lua, 4 + length / VALUE_BYTES, VALUE_BYTES + length)?;
+
     let inner = |value: &Value| from_lua(lua, value, is_json, depth + 1);
     Ok(match value {
         Value::Nil | Value::LightUserData(_) => Tree::Nil,
@@ -84,6 +88,7 @@ fn from_lua(lua: &Lua, value: &Value, is_json: bool, depth: usize) -> Result<Tre
                 pairs.push((inner(&key)?, inner(&value)?));
                 Ok(())
             })?;
+
             let is_index = |(key, _): &(Tree, _)| {
                 key.as_u64()
                     .is_some_and(|key| (1..=pairs.len() as u64).contains(&key))
@@ -91,6 +96,7 @@ fn from_lua(lua: &Lua, value: &Value, is_json: bool, depth: usize) -> Result<Tre
             if !pairs.iter().all(is_index) || (is_json && pairs.is_empty()) {
                 return Ok(Tree::Map(pairs));
             }
+
             pairs.sort_by_key(|(key, _)| key.as_u64());
             pairs.into_iter().map(|(_, value)| value).collect()
         }

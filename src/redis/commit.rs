@@ -88,6 +88,7 @@ pub(super) async fn run<T: Send + 'static>(
     let mut turn = None;
     let mut had_conflict = false;
     let mut has_warned = false;
+
     loop {
         let next = match run.lane {
             None => attempt(caller, client, args, &request, run),
@@ -113,6 +114,7 @@ pub(super) async fn run<T: Send + 'static>(
                     run.wait(caller, own).await?;
                     continue;
                 }
+
                 let (revision, lock) = match commit(caller, client, changes).await {
                     Ok(()) => return Ok(result),
                     Err(AccessError::Service(ServiceError::Refused {
@@ -122,6 +124,7 @@ pub(super) async fn run<T: Send + 'static>(
                     Err(error) => return Err(error.into()),
                 };
                 drop(result);
+
                 if is_high_priority
                     && had_conflict
                     && !has_warned
@@ -131,6 +134,7 @@ pub(super) async fn run<T: Send + 'static>(
                     has_warned = true;
                 }
                 had_conflict = true;
+
                 // If the turn does not cover the conflicting key, the retry takes a new turn.
                 if turn.as_ref().is_some_and(|own| !own.is_for(&lock)) {
                     turn = None;
@@ -226,6 +230,7 @@ fn attempt<T>(
         entries: BTreeMap::new(),
         messages: Vec::new(),
     };
+
     let result = request(&mut transaction, args);
     let result = result.and_then(|result| Ok((result, transaction.changes()?)));
     if transaction.work.must_offload.get() {
@@ -238,6 +243,7 @@ fn attempt<T>(
         };
         return Next::Offload(lane);
     }
+
     match result {
         // A node that is shutting down may no longer complete a linearizable read.
         Err(Error::Leaving) => Next::Reply(Err(Error::Leaving)),

@@ -90,12 +90,14 @@ impl Connection {
             b"script" => self.script_command(args).await,
             _ => self.run_on_keys(args).await,
         };
+
         let has_failed = reply.is_err();
         let in_multi = self.multi.is_open();
         if has_failed && in_multi {
             self.multi.has_failed = true;
         }
         self.reply(args, reply, out);
+
         // The client may already have sent a transaction that relies on this `WATCH`.
         let must_close = has_failed && !in_multi && name == b"watch";
         !must_close
@@ -191,11 +193,13 @@ impl Connection {
             }
             Some(call) => call?,
         };
+
         let code = if script.is_digest {
             self.find_script(&caller, script.text).await?
         } else {
             self.load(&caller, script.text).await?
         };
+
         let count = script.names.len();
         let is_read_only = args[0].to_ascii_lowercase().ends_with(b"_ro") || code.is_read_only();
         let server = Arc::clone(&self.server);

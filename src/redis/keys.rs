@@ -165,6 +165,7 @@ fn condition<'a>(args: &[&'a [u8]]) -> Result<Condition<'a>, Error> {
 pub(super) fn set(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
     let key = args[1];
     let token = args[2];
+
     let mut condition = Condition::Always;
     let mut expires_in_ms = None;
     let mut keeps_ttl = false;
@@ -185,6 +186,7 @@ pub(super) fn set(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
             _ => return Err(SYNTAX.into()),
         }
     }
+
     let held = transaction.token(key)?;
     // On a revoked lock, a conditional `SET` fails its condition. A client that renews its lock in
     // this way can handle that reply.
@@ -198,6 +200,7 @@ pub(super) fn set(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
     } else if condition == Condition::Absent {
         warn_of_duplicate_acquire(transaction, key)?;
     }
+
     Ok(if returns_old {
         bulk_or_nil(held)
     } else if is_met {
@@ -391,6 +394,7 @@ fn expire_in(transaction: &mut Transaction<'_>, args: &[&[u8]], ms: Option<i64>)
     if transaction.get(key)?.is_none() {
         return Ok(Value::Integer(0));
     }
+
     // A time in the past deletes the key.
     let new = u64::try_from(ms).ok().filter(|ms| *ms > 0);
     let is_met = match args.get(3).map(|option| option.to_ascii_lowercase()) {
@@ -409,6 +413,7 @@ fn expire_in(transaction: &mut Transaction<'_>, args: &[&[u8]], ms: Option<i64>)
     if !is_met || (new.is_some() && transaction.is_revoked(key)?) {
         return Ok(Value::Integer(0));
     }
+
     if new.is_some() {
         transaction.set_expiry(key, new)?;
     } else {

@@ -79,11 +79,13 @@ pub(crate) async fn serve(
         let connections = server.connections.clone();
         connections.track_future(serve_connection(server, tls, stream, admitted, stop))
     };
+
     let answering = Arc::downgrade(&server);
     server.service.answer_with(move |question| {
         let server = answering.upgrade();
         server.map_or_else(Vec::new, |server| server.answer(question))
     });
+
     let applied = server.service.subscribe();
     let accepted = clients::serve(
         listener,
@@ -112,6 +114,7 @@ async fn serve_connection(
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, KEEP_ALIVE)?;
+
     let address = stream.peer_addr()?;
     let mut connection = Connection {
         id: server.newest_connection_id.fetch_add(1, Ordering::Relaxed) + 1,
@@ -130,6 +133,7 @@ async fn serve_connection(
         server,
         admitted,
     };
+
     // Without access tokens, every client is authenticated.
     connection.authenticate(None);
     let Some(tls) = tls else {
@@ -166,11 +170,13 @@ impl Connection {
         let mut is_last = false;
         let mut roles = server.service.roles();
         let mut quorum_lost = std::pin::pin!(roles.wait_for(|role| !role.reaches_quorum).map(drop));
+
         loop {
             budget.step().await;
             if !self.reauthenticate() {
                 return Ok(());
             }
+
             let progress = self.answer(&mut buffers).await;
             if !buffers.out.is_empty() {
                 has_answered = true;
@@ -182,10 +188,12 @@ impl Connection {
                 Some(Progress::Done) if is_last => return close(stream).await,
                 Some(Progress::Done) => {}
             }
+
             let kept = KEPT_BYTES.max(4 * buffers.input.len());
             shrink(&mut buffers.input, kept);
             buffers.input.reserve(READ_BYTES);
             buffers.charge.set(self.size(&buffers));
+
             *budget.phase.lock() = Phase::Receiving;
             let is_stream = self.subscriptions() > 0;
             budget.is_stream.store(is_stream, Ordering::Relaxed);
@@ -197,6 +205,7 @@ impl Connection {
                 stream.read_buf(&mut space).now_or_never().transpose()?;
                 continue;
             }
+
             tokio::select! {
                 read = stream.read_buf(&mut space) => {
                     let is_full = self.pop.is_some() && buffers.input.len() > REQUEST_BYTES_MAX;
@@ -281,6 +290,7 @@ impl Connection {
             Some(_) => (CONCURRENT_MAX, REQUEST_BYTES_MAX),
             None => (1, FIRST_REQUEST_BYTES_MAX),
         };
+
         let mut requests = Vec::new();
         let mut used = 0;
         let progress = loop {
@@ -297,6 +307,7 @@ impl Connection {
                 }
                 step => step,
             };
+
             match step {
                 Ok(Step::Incomplete) => break Progress::Done,
                 Ok(Step::Nothing(length)) => used += length,
@@ -312,6 +323,7 @@ impl Connection {
                 Err(_) => break Progress::HasMore,
             }
         };
+
         Ok(Received {
             requests,
             used,
@@ -333,12 +345,14 @@ impl Connection {
                 return None;
             }
         };
+
         let all = requests.iter().map(|(parser, bytes)| {
             let args = parser.args(&buffers.input[bytes.clone()]);
             args.iter().collect::<Vec<_>>()
         });
         let all: Vec<_> = all.collect();
         let arg_bytes = all.iter().map(Vec::len).sum::<usize>() * ARG_BYTES;
+
         let mut done = 0;
         while done < all.len() {
             buffers.charge.set(self.size(buffers) + arg_bytes);
@@ -347,6 +361,7 @@ impl Connection {
             if !self.answer_together(batch, &mut buffers.out).await {
                 return None;
             }
+
             done += batch.len();
             if self.pop.is_some() {
                 // A blocked `BLPOP` or `BRPOP` stays in the input, and is parsed again later.
@@ -364,6 +379,7 @@ impl Connection {
                 break;
             }
         }
+
         buffers.input.drain(..used);
         Some(progress)
     }

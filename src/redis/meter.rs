@@ -47,6 +47,7 @@ fn token_length(text: &[u8]) -> usize {
         from + text[from..].iter().take_while(|byte| is_part(byte)).count()
     };
     let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+
     match text {
         [b'-', b'-', comment @ ..] => match long_string_length(comment) {
             Some(length) => 2 + length,

@@ -52,6 +52,7 @@ impl Connection {
         };
         let command = shown(&command);
         let is_subscribe = !command.contains("unsub");
+
         let subscribed: Vec<_>;
         let mut names = Cow::from(&args[1..]);
         if is_subscribe {
@@ -67,6 +68,7 @@ impl Connection {
                 self.confirm(&command, None, out);
             }
         }
+
         for name in &*names {
             self.admitted.budget.step().await;
             match topic_of(kind, name) {
@@ -77,6 +79,7 @@ impl Connection {
             }
             self.confirm(&command, Some(name), out);
         }
+
         if is_subscribe && kind == Kind::Channel {
             for name in &*names {
                 self.admitted.budget.step().await;
@@ -217,11 +220,13 @@ impl Connection {
         if !(1..=LISTS_MAX).contains(&lists.len()) {
             return Err(format!("{}: it takes 1 to {LISTS_MAX} keys", wrong_arity("blpop")).into());
         }
+
         let seconds = std::str::from_utf8(timeout)
             .ok()
             .and_then(|text| text.parse().ok());
         let timeout = seconds.and_then(|s: f64| Duration::try_from_secs_f64(s).ok());
         let timeout = timeout.ok_or("ERR timeout is not a float or out of range")?;
+
         if self.pop.is_none() {
             let deadline = if timeout.is_zero() {
                 None
@@ -237,6 +242,7 @@ impl Connection {
                 self.waiting.add(Kind::Key, name.as_str(), &[]);
             }
         }
+
         let pop: &[u8] = if name.eq_ignore_ascii_case(b"blpop") {
             b"lpop"
         } else {
@@ -252,6 +258,7 @@ impl Connection {
             Ok(None)
         };
         let popped = commit::run(&self.caller()?, &self.client, lists, pop_first).await?;
+
         let deadline = self.pop.as_ref().and_then(|pop| pop.deadline);
         let has_timed_out = deadline.is_some_and(|deadline| deadline <= Instant::now());
         Ok(popped.or(has_timed_out.then_some(Value::NilArray)))

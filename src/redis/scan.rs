@@ -30,12 +30,14 @@ fn page(
 ) -> Result<Page, Error> {
     transaction.needs_fresh = true;
     let glob = Glob::parse(pattern)?;
+
     let database = transaction.client.database;
     let mut prefix = prefix_of(database);
     let skipped = prefix.len();
     let is_literal = |byte: &&u8| byte.is_ascii_graphic() && !b"*?[\\".contains(byte);
     let literal = pattern.iter().take_while(is_literal).take(256);
     prefix.extend(literal.copied().map(char::from));
+
     let tenant = &transaction.caller.tenant;
     let readable = tenant.locks_with(&READ_PERMISSIONS, &prefix);
     let list = |machine: &Machine| {
@@ -46,6 +48,7 @@ fn page(
         locks.map(|view| view.lock).collect::<Vec<_>>()
     };
     let mut names = transaction.caller.service.view(list);
+
     let mut found = Vec::new();
     for name in &names {
         let key = key_of(name.as_str()).split_off(skipped);
@@ -55,6 +58,7 @@ fn page(
             found.push(key);
         }
     }
+
     let is_full = names.len() == limit;
     let next = if is_full { names.pop() } else { None };
     Ok((found, next))
@@ -104,9 +108,11 @@ pub(super) fn scan(
     if limit == 0 || !rest.is_empty() {
         return Err(SYNTAX.into());
     }
+
     let Some(kind) = kind else {
         return page(transaction, pattern, after, limit.min(PAGE_MAX));
     };
+
     let (all, next) = page(transaction, pattern, after, limit.min(READ_MAX))?;
     let mut found = Vec::new();
     for key in all {

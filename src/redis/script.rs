@@ -186,6 +186,7 @@ impl Script {
                     result
                 })
         };
+
         result.map_err(|error| match cause_of(&error) {
             mlua::Error::MemoryError(_) => {
                 work.must_offload.set(!work.is_on_separate_thread());
@@ -244,13 +245,16 @@ impl Interpreter {
                 .map(|arg| step().and_then(|()| lua.create_string(arg)));
             lua.create_sequence_from(strings.collect::<mlua::Result<Vec<_>>>()?)
         };
+
         lua.set_app_data(Rc::clone(work));
         self.seed.call::<()>(draw::<i32>())?;
         self.variables.raw_set("KEYS", strings(names)?)?;
         self.variables.raw_set("ARGV", strings(arguments)?)?;
+
         let script = lua.load(script.bytecode.as_slice()).set_name("=script");
         let script = script.set_mode(ChunkMode::Binary);
         let script = script.set_environment(self.view.clone()).into_function()?;
+
         let commands = RefCell::new(commands);
         let allowed = if work.is_on_separate_thread() {
             MEMORY_BYTES_MAX
@@ -267,6 +271,7 @@ impl Interpreter {
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
             (commands.borrow_mut())(&args)
         };
+
         lua.scope(|scope| {
             self.commands.raw_set(
                 "call",
@@ -282,6 +287,7 @@ impl Interpreter {
                     into_lua(lua, call(args).unwrap_or_else(caught))
                 })?,
             )?;
+
             // The limit is only set while the script runs, because it makes every access to the
             // interpreter take twice as long.
             lua.set_memory_limit(bytes_max)?;

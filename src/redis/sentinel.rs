@@ -136,6 +136,7 @@ impl Server {
         if !role.reaches_quorum {
             return None;
         }
+
         // A node that has just started must not lead clients away from the leader.
         let members = if before.is_some() {
             service.members().members
@@ -151,6 +152,7 @@ impl Server {
         // The leader may not serve Redis clients at all.
         let own = || Some((service.node_id(), self.address_of(service.node_id())?));
         let (id, new) = found.or_else(|| leader.and_then(|_| own()))?;
+
         let before = self.nodes.lock().master.replace(id);
         let before = before.filter(|it| *it != id);
         if before == Some(service.node_id()) {
@@ -170,12 +172,14 @@ impl Server {
             // This node has just started.
             self.ask_for_ports().await;
         }
+
         let subcommand = args.get(1).map(|arg| arg.to_ascii_lowercase());
         let subcommand = subcommand.ok_or_else(|| wrong_arity("sentinel"))?;
         let is_known = match args.get(2) {
             Some(name) => *name == MASTER.as_bytes(),
             None => subcommand == b"masters",
         };
+
         if subcommand == b"get-master-addr-by-name" {
             let address = self.master().filter(|_| is_known);
             return Ok(address.map_or(Value::NilArray, |address| {
@@ -183,6 +187,7 @@ impl Server {
                 Value::Array(vec![Value::bulk(address.host), Value::bulk(port)])
             }));
         }
+
         if !is_known {
             return Err(format!("ERR No such master with that name: it is `{MASTER}`").into());
         }

@@ -41,6 +41,7 @@ pub(super) fn zadd(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
     if pairs.is_empty() || !rest.is_empty() {
         return Err(SYNTAX.into());
     }
+
     let options = options.iter().map(|option| option.to_ascii_lowercase());
     let options: Vec<Vec<u8>> = options.collect();
     let has = |name: &[u8]| options.iter().any(|option| option == name);
@@ -55,6 +56,7 @@ pub(super) fn zadd(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
     if !are_known || (nx && (xx || gt || lt)) || (gt && lt) || (incr && pairs.len() > 1) {
         return Err(SYNTAX.into());
     }
+
     let pairs = pairs
         .iter()
         .map(|[score, member]| Ok((score_of(score)?, member)));
@@ -70,6 +72,7 @@ pub(super) fn zadd(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
             if new.is_nan() {
                 return Err("ERR resulting score is not a number (NaN)".into());
             }
+
             let is_skipped = match old {
                 None => xx,
                 Some(old) => nx || (gt && new <= old) || (lt && new >= old),
@@ -77,6 +80,7 @@ pub(super) fn zadd(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
             if is_skipped {
                 continue;
             }
+
             set.set(member, new);
             if old.is_none() {
                 added += 1;
@@ -86,6 +90,7 @@ pub(super) fn zadd(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply {
             }
             score = Value::Score(new);
         }
+
         Ok(if incr {
             score
         } else {
@@ -200,11 +205,13 @@ pub(super) fn zrange(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply
             _ => return Err(SYNTAX.into()),
         }
     }
+
     let set: &Sorted = read_or_empty(transaction, args)?;
     let mut members: Vec<_> = set.0.iter().collect();
     if is_reverse {
         members.reverse();
     }
+
     if by_score {
         let mut from = bound(args[2])?;
         let mut to = bound(args[3])?;
@@ -216,6 +223,7 @@ pub(super) fn zrange(transaction: &mut Transaction<'_>, args: &[&[u8]]) -> Reply
         let ranks = range_of(args[2], args[3], members.len())?;
         members = members.drain(ranks).collect();
     }
+
     let members = members.into_iter().skip(skipped).take(limit);
     Ok(if with_scores {
         Value::Scored(members.cloned().collect())

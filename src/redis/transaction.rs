@@ -323,16 +323,19 @@ impl Transaction<'_> {
                 return Err(too_many_keys());
             }
             check_read(&self.caller.tenant, name)?;
+
             let service = &self.caller.service;
             let found = service.view(|machine| live_key(machine, name, self.now));
             let data = found.as_ref().map(|key| match &key.value {
                 Some(value) => Data::decode(value),
                 None => Data::String(placeholder_token(Some(key))),
             });
+
             let items = data.as_ref().map_or(0, Data::items);
             let bytes = found.as_ref().map_or(0, |it| it.version.value_bytes) as usize;
             self.work
                 .spend(COMMAND_STEPS + items, bytes + items * VALUE_BYTES)?;
+
             let entry = Entry {
                 key_bytes: 0,
                 found,
@@ -345,6 +348,7 @@ impl Transaction<'_> {
             };
             self.entries.insert(name.clone(), entry);
         }
+
         Ok(self.entries.get_mut(name).expect("it was just inserted"))
     }
 

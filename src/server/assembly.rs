@@ -232,6 +232,7 @@ impl Node {
             // No other node is left that could take over.
             ShutdownReason::ParentExited => ORPHAN_TIMEOUT,
         };
+
         self.http_stop.cancel();
         stop_step("http", requests_timeout, async {
             if let Err(error) = self.http.await {
@@ -239,6 +240,7 @@ impl Node {
             }
         })
         .await;
+
         stop_step("service", requests_timeout, self.service.stop()).await;
         stop_step("replica", STOP_TIMEOUT, self.replica.shutdown()).await;
         let history = self.history;

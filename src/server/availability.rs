@@ -56,18 +56,21 @@ pub(super) async fn log_outages(replica: Replica, service: Service) {
                 Err(ProposeError::Stopped) => return,
                 Err(_) => {}
             }
+
             // A node outside the cluster never reaches a leader. That is no outage, and `consensus`
             // logs why the node is not a member.
             if *replica.join_status().borrow() != JoinStatus::Member {
                 logged = false;
                 break;
             }
+
             if !logged && started_at.elapsed() >= OUTAGE_MIN {
                 log_outage(&service.cluster().await.body);
                 logged = true;
             }
             sleep(CHECK_INTERVAL).await;
         }
+
         if logged {
             let leader = replica.role().borrow().leader;
             let outage_s = started_at.elapsed().as_secs();
@@ -82,6 +85,7 @@ fn log_outage(cluster: &ClusterView) {
     let (reachable, unreachable): (Vec<_>, Vec<_>) =
         voters.partition(|node| node.unreachable_reason.is_none());
     let has_majority = reachable.len() > unreachable.len();
+
     let ids = |nodes: Vec<&NodeView>| nodes.iter().map(|node| node.status.id).collect::<Vec<_>>();
     let reasons = unreachable.iter().filter_map(|node| {
         let reason = node.unreachable_reason.as_ref()?;
@@ -93,6 +97,7 @@ fn log_outage(cluster: &ClusterView) {
         .join("; ");
     let reachable = ids(reachable);
     let unreachable = ids(unreachable);
+
     if has_majority {
         warn!(
             ?reachable,

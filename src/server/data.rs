@@ -145,6 +145,7 @@ pub fn restore(
         let why = "is not in the `members` of the configuration";
         DataError::Usage(format!("node {} {why}", node.id))
     })?;
+
     let saved = Saved::from_backup(backup);
     let mut saved = saved.map_err(failed("cannot read the backup", backup))?;
     check_clock(&saved)?;
@@ -154,11 +155,13 @@ pub fn restore(
     } else {
         check_cluster_stopped(config, &saved)?;
     }
+
     let _lock = DirectoryLock::acquire(dir)?;
     if dir.join(IDENTITY).exists() || dir.join(WAL_DIR).exists() {
         let why = "already has data; restore the backup into an empty directory";
         return Err(DataError::Usage(format!("{} {why}", dir.display())));
     }
+
     let write = || {
         if !options.keep_sessions {
             let reason = format!("restored from the backup of revision {}", contents.revision);
@@ -166,6 +169,7 @@ pub fn restore(
             let events = saved.end_sessions(&reason, cluster.outcomes_max);
             record_history(dir, contents.revision, saved.machine.revision(), events)?;
         }
+
         let cluster_incarnation = if options.is_trial {
             // So that the nodes of the old cluster ignore this one.
             ClusterIncarnation::new(clock::wall_ms())
@@ -179,10 +183,12 @@ pub fn restore(
             cluster_incarnation,
             ..Member::default()
         };
+
         let identity = IdentityFile::new(&cluster.id, node.id, member.incarnation);
         saved.create_cluster(real_disk(), dir, node.id, member)?;
         identity.install(&RealDisk, dir)
     };
+
     write().map_err(failed("cannot write to", dir))?;
     Ok(contents)
 }
@@ -342,6 +348,7 @@ impl Survivor {
         check_clock(&self.saved)?;
         let members = self.saved.members.iter();
         check_stopped(self.id, members.map(|(id, member)| (*id, &*member.peer)))?;
+
         let dir = &self.dir;
         for part in [WAL_DIR, SNAPSHOTS_DIR].map(|name| dir.join(name)) {
             if RealDisk::is_mount_point(&part).map_err(failed("cannot read", &part))? {
@@ -352,6 +359,7 @@ impl Survivor {
                 )));
             }
         }
+
         let new = dir.join(NEW_DATA);
         let incarnation = rand::random();
         let member = Member {
@@ -359,6 +367,7 @@ impl Survivor {
             cluster_incarnation: self.member.cluster_incarnation.next(clock::wall_ms()),
             ..self.member
         };
+
         let replace = || {
             if new.exists() {
                 // An interrupted recovery has left this. It has no complete data, because `open`
@@ -426,12 +435,14 @@ mod tests {
             .iter()
             .flat_map(|part| [("", *part), (NEW_DATA, *part)]);
         let moves: Vec<_> = moves.collect();
+
         for done in 0..=moves.len() {
             let dir = tempfile::tempdir().unwrap();
             let dir = dir.path();
             let new = dir.join(NEW_DATA);
             write(dir, "old");
             write(&new, "new");
+
             let finished = |dir: &Path| finish_recovery(dir).unwrap();
             let written = fs::metadata(new.join(IDENTITY)).unwrap().mtime();
             let old = dir.join(format!("before-recovery-{written}"));
@@ -440,6 +451,7 @@ mod tests {
                 let to = if from.is_empty() { old.as_path() } else { dir };
                 fs::rename(dir.join(from).join(part), to.join(part)).unwrap();
             }
+
             let all_moved = done == moves.len();
             assert_eq!(finished(dir), (!all_moved).then(|| old.clone()));
             for part in PARTS {

@@ -103,6 +103,7 @@ async fn run_node(
     let loaded = Reloadable::read(&config);
     let (changed, mut changes) = mpsc::channel(1);
     tokio::spawn(reload::watch(loaded, Arc::clone(&reread), changed));
+
     let requested = shutdown.requested();
     tokio::pin!(requested);
     let node = tokio::select! {
@@ -113,6 +114,7 @@ async fn run_node(
             Failed
         })?,
     };
+
     // A configuration that the node has refused. It is retried, because its certificate may not be
     // valid yet.
     let mut refused: Option<Config> = None;
@@ -137,6 +139,7 @@ async fn run_node(
                 continue;
             }
         };
+
         let read = config.as_ref().map_err(ToString::to_string);
         let reloaded = read.and_then(|config| node.reload(config));
         match reloaded {
@@ -147,6 +150,7 @@ async fn run_node(
             }
         }
     };
+
     info!(?reason, "shutting down");
     tokio::select! {
         () = node.stop(reason) => {

@@ -60,9 +60,11 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, String> {
         audit,
         otlp,
     } = logging;
+
     let traces = otlp.filter(|url| !url.is_empty()).map(traces::start);
     let traces_error = traces.as_ref().and_then(|it| it.as_ref().err().cloned());
     let (traces, tracer) = traces.and_then(Result::ok).unzip();
+
     let trace_level = if traces.is_some() { "trace" } else { "off" };
     // A separate audit log gets all its lines, whatever the level of the other lines is.
     let audit_level = if audit.is_some() { "audit=info," } else { "" };
@@ -72,6 +74,7 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, String> {
     let directives = format!("openraft=off,sled=off,trace={trace_level},{audit_level}{filter}");
     let filter = EnvFilter::try_new(directives)
         .map_err(|error| format!("invalid log filter {filter:?}: {error}"))?;
+
     let (queue, flush) = LogQueue::start(io::stderr()).map_err(cannot_start)?;
     let lines = fmt::layer().with_writer(Arc::new(queue));
     let lines = match format {
@@ -81,6 +84,7 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, String> {
         }
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
+
     let is_audit = |metadata: &Metadata<'_>| metadata.target() == "audit";
     let is_separate = audit.is_some();
     let lines = lines.with_filter(filter_fn(move |line| !(is_separate && is_audit(line))));
@@ -90,10 +94,12 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, String> {
         let lines = lines.with_writer(Arc::new(queue));
         lines.with_filter(filter_fn(is_audit))
     });
+
     let spans = tracer.map(|tracer| {
         let layer = tracing_opentelemetry::layer().with_tracer(tracer);
         layer.with_filter(filter_fn(|span| span.target() == "trace"))
     });
+
     let logging = registry().with(filter).with(lines).with(audit).with(spans);
     logging.try_init().map_err(cannot_start)?;
     // This is not fatal: platforms set the OpenTelemetry variables for all programs, also to values
@@ -101,6 +107,7 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, String> {
     if let Some(error) = traces_error {
         tracing::warn!(error, "cannot send traces");
     }
+
     Ok(Telemetry {
         _traces: traces,
         _audit_log: flush_audit,

@@ -286,6 +286,7 @@ impl AcquireCall<'_> {
             )
         };
         let mut end = end_of(&wait);
+
         loop {
             let notice = tokio::select! {
                 biased;
@@ -305,6 +306,7 @@ impl AcquireCall<'_> {
                     })
                 });
             }
+
             match self.find_wait(&wait) {
                 Ok(current) => {
                     // Another call of the session can have made the wait longer.
@@ -315,6 +317,7 @@ impl AcquireCall<'_> {
                 }
                 Err(reply) => return reply.map(granted),
             }
+
             if service.sends_clients_away() || clock::instant() >= end {
                 return Some(self.end_while_queued(wait).await);
             }

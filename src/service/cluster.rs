@@ -107,15 +107,18 @@ impl Service {
         let replica = &self.inner.replica;
         let mut status = replica.status();
         status.members.sort_by_key(|member| member.id);
+
         let ids = status.members.iter().map(|member| member.id);
         let reports = join_all(ids.map(|id| replica.report(id, REPORT_WITHIN))).await;
         let newest = reports.iter().flatten();
         let newest = newest.map(|report| report.last_log_index);
         let newest = newest.max().flatten();
+
         let founders = self.inner.founders.lock().clone();
         let ids = status.members.iter().map(|member| member.id);
         let is_unlisted = |id: &NodeId| founders.iter().all(|founder| founder.id != *id);
         let unlisted = ids.filter(is_unlisted).collect();
+
         let nodes = status.members.into_iter().zip(reports);
         let nodes = nodes.map(|(status, report)| NodeView {
             unreachable_for: replica.down_for(status.id),
@@ -225,6 +228,7 @@ impl Service {
                     .to_owned(),
             });
         }
+
         let new = NewCluster {
             founders,
             is_certainly_new,
@@ -237,6 +241,7 @@ impl Service {
             },
             error => error,
         })?;
+
         // The cluster exists, even if it has no leader in time.
         let _ = replica.read_barrier(READ_WITHIN).await;
         Ok(self.cluster().await)

@@ -51,14 +51,17 @@ fn dispatch(service: &Service, applied: &AppliedEvents) {
     if applied.gap {
         notify_missed(service);
     }
+
     let mut events = applied.events.iter();
     if events.any(|event| matches!(event.what, What::Ring(_))) {
         service.inner.rings.notify(&service.view(Machine::rings));
     }
+
     let waiters = &service.inner.waiters;
     if waiters.is_empty() {
         return;
     }
+
     for event in &applied.events {
         let (session, lock, ticket, outcome) = match &event.what {
             What::Granted { lock, grant, .. } => {
@@ -78,6 +81,7 @@ fn dispatch(service: &Service, applied: &AppliedEvents) {
             // No other event ends a wait. If a session ends, each of its waits has its own event.
             _ => continue,
         };
+
         let notice = WaitEnd {
             revision: event.revision,
             ticket,

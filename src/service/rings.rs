@@ -175,6 +175,7 @@ mod tests {
             weight: Weight::default(),
             addresses: Addresses::default(),
         };
+
         let mut machine = Machine::new();
         let entry = Entry {
             commands: vec![Op::Open(new).into(), Op::Ring(join).into()],
@@ -182,6 +183,7 @@ mod tests {
         };
         machine.apply(1, &entry);
         let state = machine.ring(&ring);
+
         let rings = Rings::default();
         let start = Barrier::new(4);
         let watch = || {
@@ -192,6 +194,7 @@ mod tests {
             let watchers = [(); 4].map(|()| scope.spawn(watch));
             watchers.map(|watcher| watcher.join().unwrap())
         });
+
         assert!(views.iter().all(|view| Arc::ptr_eq(view, &views[0])));
     }
 }

@@ -136,6 +136,7 @@ impl IdentityFile {
             let dir = dir.to_path_buf();
             Err(IdentityError::Untrusted { dir, node, why })
         };
+
         disk.create_dir(dir).map_err(failed)?;
         let has_log = has_log(disk, dir).map_err(failed)?;
         let file = match disk.open(&path) {
@@ -150,6 +151,7 @@ impl IdentityFile {
             }
             Err(error) => return Err(failed(error)),
         };
+
         let mut found = Self::read(disk, dir)?;
         if found.cluster != cluster {
             return Err(IdentityError::Cluster {
@@ -165,6 +167,7 @@ impl IdentityFile {
                 expected: node,
             });
         }
+
         if let Some(why) = found.refused {
             return untrusted(why);
         }
@@ -181,6 +184,7 @@ impl IdentityFile {
             }
             found.write(disk, dir).map_err(failed)?;
         }
+
         Ok(found)
     }
 

@@ -59,6 +59,7 @@ impl DirectoryLock {
             path: path.clone(),
             source,
         };
+
         RealDisk
             .create_dir(dir)
             .map_err(|source| LockError::Create {
@@ -68,6 +69,7 @@ impl DirectoryLock {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false);
         let mut file = options.open(&path).map_err(failed)?;
+
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
@@ -85,6 +87,7 @@ impl DirectoryLock {
             }
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
+
         // This can fail if the disk is full. The node can then still start, see `reserve.rs`.
         let _ = file
             .set_len(0)

@@ -110,6 +110,7 @@ fn commented_examples_in_node_toml_are_valid() {
         ];
         is_section || (keys.contains(&first_word) && line.contains(" = "))
     };
+
     let uncommented = text.lines().map(|line| match line.strip_prefix("# ") {
         Some(example) if is_example(example) => example,
         _ => line,
@@ -117,6 +118,7 @@ fn commented_examples_in_node_toml_are_valid() {
     let config = draft(&uncommented.collect::<Vec<_>>().join("\n"))
         .resolve()
         .unwrap();
+
     assert!(config.node.tls.is_some());
     assert!(config.node.redis_listen.is_some());
     assert_eq!(config.node.redis_port, 17422);

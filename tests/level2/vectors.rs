@@ -42,12 +42,14 @@ fn machine(case: &Case) -> Machine {
             addresses: Addresses::default(),
         }));
     }
+
     let session = SessionId::from_bits(1);
     ops.push(Op::Close(Close::done(session)));
     let entry = Entry {
         commands: ops.into_iter().map(Command::from).collect(),
         ..Entry::tick(1, ClusterTime(1), 0)
     };
+
     let mut machine = Machine::new();
     for reply in machine.apply(1, &entry).replies {
         let refused = matches!(reply.outcome, Outcome::Refused(_));

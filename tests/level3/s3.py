@@ -63,12 +63,14 @@ def start_seaweedfs(stack):
     user = {"name": "test", "actions": ["Admin"]}
     user["credentials"] = [{"accessKey": "test", "secretKey": "test"}]
     (directory / "s3.json").write_text(json.dumps({"identities": [user]}))
+
     command = ["setpriv", "--pdeathsig", "KILL", SEAWEEDFS / "bin/weed", "server", "-dir=."]
     command += ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
     command += ["-master.volumeSizeLimitMB=8", "-volume.max=32", "-volume.minFreeSpace=0"]
     command += ["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"]
     command += ["-s3.localSocket=s3.socket", "-filer.localSocket=filer.socket"]
     command += [f"-{name}={port}" for name, port in ports.items()]
+
     log = stack.enter_context((directory / "log").open("w"))
     server = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
     for name in ["master", "volume", "filer", "s3"]:
@@ -77,6 +79,7 @@ def start_seaweedfs(stack):
         stack.callback(left.unlink, missing_ok=True)
     stack.callback(server.wait)
     stack.callback(server.kill)
+
     s3 = boto3.client(
         "s3",
         endpoint_url=f"http://127.0.0.1:{ports['s3.port']}",
@@ -85,6 +88,7 @@ def start_seaweedfs(stack):
         aws_secret_access_key="test",
         config=Config(retries={"total_max_attempts": 1}, proxies={}),
     )
+
     deadline = time.monotonic() + READY_WITHIN_SECONDS
     while server.poll() is None and time.monotonic() < deadline:
         try:

@@ -94,24 +94,29 @@ def main():
     only = "run only the scenarios with these names"
     parser.add_argument("--only", metavar="SCENARIO", nargs="+", choices=SCENARIOS, help=only)
     options = parser.parse_args()
+
     if options.list:
         for name, scenario in SCENARIOS.items():
             print(f"{name:48}{scenario.__doc__}")
         return
+
     os.chdir(ROOT)
     for client in options.clients:
         if client not in CLIENTS:
             parser.error(f"a client must be one of {names}, got {client}")
         for build in CLIENTS[client].builds:
             subprocess.run(build.split(), check=True)
+
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+
     chosen = options.only or list(SCENARIOS)
     if options.part:
         chosen = [name for name in chosen if (name in SLOW) == (options.part == "slow")]
     runs = [((client,), name) for name in chosen for client in options.clients if name != MIXED[0]]
     runs += [(tuple(options.clients), name) for name in chosen if name in MIXED]
     runs = list(dict.fromkeys(runs))
+
     # The scenarios wait most of the time.
     with ThreadPoolExecutor(6) as pool:
         light = [run for run in runs if run[1] not in HEAVY]

@@ -95,10 +95,12 @@ def main():
     only = "run only these scenarios"
     parser.add_argument("--only", metavar="SCENARIO", nargs="+", choices=SCENARIOS, help=only)
     options = parser.parse_args()
+
     if options.list:
         for name, scenario in SCENARIOS.items():
             print(f"{name:36}{scenario.__doc__}")
         return
+
     for client in options.clients:
         # Any other name is the path of an adapter.
         CLIENTS.setdefault(client, os.path.abspath(client))
@@ -108,8 +110,10 @@ def main():
             subprocess.run(BUILDS[client].split(), check=True)
         if not shutil.which(CLIENTS[client].split()[0]):
             parser.error(f"there is no program {CLIENTS[client]}, see tests/scenarios/README.md")
+
     runs = [(client, name) for client in options.clients for name in options.only or SCENARIOS]
     runs = [run for run in runs if options.only or run[0] == "java" or run[1] not in ONLY_JAVA]
+
     # The scenarios wait most of the time.
     with ThreadPoolExecutor(4) as pool:
         light = [run for run in runs if run[1] not in HEAVY]

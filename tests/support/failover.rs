@@ -188,6 +188,7 @@ async fn assert_grants_are_kept(caller: &Caller, worked: &[Worked]) {
 pub(crate) async fn pause_leader() -> Duration {
     let mut cluster = three_nodes().await;
     let leader = cluster.leader().await.unwrap();
+
     let mut writers = JoinSet::new();
     let paused_at = Instant::now() + Duration::from_secs(2);
     for id in cluster.others(leader) {
@@ -208,6 +209,7 @@ pub(crate) async fn pause_leader() -> Duration {
             });
         }
     }
+
     tokio::time::sleep(paused_at - Instant::now()).await;
     cluster.pause(leader).unwrap();
     let first = writers.join_next().await.unwrap().unwrap();

@@ -38,6 +38,7 @@ impl Server {
             .prefix("lockring-")
             .tempdir()
             .unwrap();
+
         let mut as_user = Vec::new();
         // PostgreSQL refuses to run as root.
         if rustix::process::geteuid().is_root() {
@@ -49,6 +50,7 @@ impl Server {
                 "--clear-groups".into(),
             ];
         }
+
         let data = dir.path().join("data");
         let made = isolated_command("setpriv")
             .args(&as_user)
@@ -69,6 +71,7 @@ impl Server {
             "{}",
             String::from_utf8_lossy(&made.stderr)
         );
+
         Self::start(dir, Signal::QUIT, |port, dir| {
             let mut command = isolated_command("setpriv");
             // `--pdeathsig` ends the server even if the test is killed.
@@ -100,6 +103,7 @@ impl Server {
             .prefix("lockring-")
             .tempdir()
             .unwrap();
+
         let mut as_user = Vec::new();
         // MariaDB refuses to run as root, and only root can change to another user.
         if rustix::process::geteuid().is_root() {
@@ -107,6 +111,7 @@ impl Server {
             std::os::unix::fs::chown(dir.path(), Some(uid), Some(gid)).unwrap();
             as_user.push("--user=mysql");
         }
+
         let made = isolated_command("mariadb-install-db")
             .args(["--no-defaults", "--auth-root-authentication-method=normal"])
             .args(&as_user)
@@ -120,6 +125,7 @@ impl Server {
             "{}",
             String::from_utf8_lossy(&made.stderr)
         );
+
         Self::start(dir, Signal::KILL, |port, dir| {
             let mut command = isolated_command("setpriv");
             command

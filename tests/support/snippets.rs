@@ -35,6 +35,7 @@ pub(crate) fn run<'a>(
             other => panic!("{other:?} has no test"),
         };
     }
+
     let ran = command(endpoints)
         .args(["-c", &script])
         .current_dir(directory)
@@ -42,6 +43,7 @@ pub(crate) fn run<'a>(
         .unwrap();
     let output = String::from_utf8(ran.stdout).unwrap();
     assert!(ran.status.success(), "{script}\n---\n{output}");
+
     for (nth, lines) in shown {
         let (_, after) = output.split_once(&format!("== {nth}\n")).unwrap();
         assert_shows(after.split("\n== ").next().unwrap(), lines);

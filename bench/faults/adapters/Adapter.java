@@ -77,10 +77,12 @@ public class Adapter {
       row.next();
       long job = row.getLong("job");
       Long fencedValue = (Long) row.getObject("fenced_value");
+
       step.setLong(1, job);
       finish.setLong(1, job);
       finish.setNull(2, Types.BIGINT);
       finish.setNull(3, Types.BIGINT);
+
       try {
         for (int nth = 0; nth < number("STEPS"); nth++) {
           step();
@@ -89,6 +91,7 @@ public class Adapter {
             return;
           }
         }
+
         step(); // The write is on its way.
         finish.setLong(2, row.getLong("value") + 1);
         finish.setObject(3, fencedValue == null ? null : fencedValue + 1, Types.BIGINT);

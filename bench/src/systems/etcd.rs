@@ -42,6 +42,7 @@ impl Cluster for Etcd {
         let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(ca));
         let options =
             ConnectOptions::new().with_tls(tls.identity(Identity::from_pem(certificate, key)));
+
         let url = |port: u16| format!("https://127.0.0.1:{port}");
         let peers = ports[3..]
             .iter()
@@ -49,6 +50,7 @@ impl Cluster for Etcd {
         let peers = peers.collect::<Result<Vec<_>>>()?;
         let members = (0..3).map(|node| format!("{node}={}", peers[node]));
         let members = members.collect::<Vec<_>>().join(",");
+
         for node in 0..3 {
             let client = url(ports[node]);
             let peer = url(ports[node + 3]);
@@ -70,12 +72,15 @@ impl Cluster for Etcd {
             command.args(["--initial-cluster", &members, "--log-level", "error"]);
             // The default is too small for a million leases.
             command.args(["--quota-backend-bytes", "8589934592"]);
+
             for (option, file) in ["trusted-ca", "cert", "key"].into_iter().zip(TLS_FILES) {
                 command.args(["", "peer-"].map(|side| format!("--{side}{option}-file={file}")));
             }
             command.args(["--client-cert-auth", "--peer-client-cert-auth"]);
+
             servers.start(&command)?;
         }
+
         let endpoints = [url(ports[0]), url(ports[1]), url(ports[2])];
         Ok(Self { endpoints, options })
     }

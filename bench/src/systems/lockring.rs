@@ -41,6 +41,7 @@ impl Lockring {
             None => ("http", String::new()),
         };
         fs::write(servers.directory().join("node.toml"), config)?;
+
         let ports: [u16; 9] = free_ports()?;
         let (ports, _) = ports.as_chunks::<3>();
         let address = |port: u16| format!("127.0.0.1:{port}");
@@ -52,6 +53,7 @@ impl Lockring {
             members.push(format!("--member={id}={scheme}://{api},{peer}"));
             nodes.push(format!("{scheme}://{api}"));
         }
+
         for (id, [_, peer, redis]) in (1..).zip(ports) {
             let mut command = Command::new(program());
             command
@@ -61,12 +63,14 @@ impl Lockring {
             command.args(["--peer-listen", &address(*peer)]);
             servers.start(command.args(["--redis-listen", &address(*redis)]))?;
         }
+
         let cluster = Self {
             nodes,
             redis: ports.iter().map(|[.., redis]| address(*redis)).collect(),
             tls,
             neighbour: JoinSet::new(),
         };
+
         let client = cluster.client(BUSY)?;
         let init = InitCluster {
             single: false,

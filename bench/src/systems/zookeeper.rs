@@ -41,10 +41,12 @@ impl Cluster for ZooKeeper {
             format!("server.{node}=127.0.0.1:{peer}:{election}\n")
         });
         let members: String = members.collect();
+
         for (node, port) in ports.into_iter().take(3).enumerate() {
             let data = servers.directory().join(format!("data-{node}"));
             fs::create_dir(&data)?;
             fs::write(data.join("myid"), node.to_string())?;
+
             let config = format!(
                 "dataDir={}\nclientPort={port}\nclientPortAddress=127.0.0.1\nmaxClientCnxns=0\n\
                  tickTime=2000\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n\
@@ -53,6 +55,7 @@ impl Cluster for ZooKeeper {
             );
             let path = data.join("zoo.cfg");
             fs::write(&path, config)?;
+
             let mut command = Command::new("java");
             command.args([
                 "-cp",
@@ -62,6 +65,7 @@ impl Cluster for ZooKeeper {
             command.arg(path);
             servers.start(&command)?;
         }
+
         let addresses = [address(ports[0]), address(ports[1]), address(ports[2])];
         Ok(Self { addresses })
     }

@@ -126,6 +126,7 @@ func TestManagerThatIsCutOffStopsBeforeTheNextLeads(t *testing.T) {
 	client, err := lockring.New(lockring.Config{Endpoints: proxy.URL})
 	check(t, err)
 	election := kubernetes.NewElection(client, "e", "first", lockring.LockDelay(time.Second))
+
 	// So client-go renews often, and the manager would wait for the stubborn runnable.
 	retry := 10 * time.Millisecond
 	timeout := never
@@ -135,6 +136,7 @@ func TestManagerThatIsCutOffStopsBeforeTheNextLeads(t *testing.T) {
 		RetryPeriod: &retry, GracefulShutdownTimeout: &timeout,
 	})
 	check(t, err)
+
 	leads := make(chan context.Context, 1)
 	result := make(chan error, 1)
 	check(t, m.Add(stubborn{t.Context().Done()}))
@@ -143,6 +145,7 @@ func TestManagerThatIsCutOffStopsBeforeTheNextLeads(t *testing.T) {
 		<-ctx.Done()
 		return nil
 	})))
+
 	go func() { result <- election.Run(t.Context(), m.Start) }()
 	work := receive(t, "the manager leads", leads)
 	next := startElector(t.Context(), node.Client(), "next")
@@ -150,6 +153,7 @@ func TestManagerThatIsCutOffStopsBeforeTheNextLeads(t *testing.T) {
 	if work.Err() != nil {
 		t.Fatal("the manager has stopped too early")
 	}
+
 	proxy.Close()
 	receive(t, "the next leads", next.leads)
 	if work.Err() == nil {

@@ -51,6 +51,7 @@ func Start(t testing.TB) *Node {
 	if err := cmp.Or(inErr, outErr, command.Start()); err != nil {
 		t.Fatalf("lockringtest: %v; install lockring, or set LOCKRING_PROGRAM", err)
 	}
+
 	kill := time.AfterFunc(timeout, func() { command.Process.Kill() })
 	stop := func() {
 		stdin.Close() // This ends the program.
@@ -58,6 +59,7 @@ func Start(t testing.TB) *Node {
 		defer kill.Stop()
 		command.Wait()
 	}
+
 	line, _ := bufio.NewReader(stdout).ReadBytes('\n')
 	kill.Stop()
 	var ready struct{ Nodes []struct{ API string } }
@@ -65,6 +67,7 @@ func Start(t testing.TB) *Node {
 		stop()
 		t.Fatalf("lockringtest: %s has not started a node: %s%s", program, line, &log)
 	}
+
 	t.Cleanup(stop)
 	return &Node{Endpoint: ready.Nodes[0].API, t: t}
 }

@@ -166,6 +166,7 @@ def run(do: str, of: int, command: Fields) -> Fields:
         return count(command)
     if do == "state":
         return {"valid": leases[of].is_valid(), "fence": leases[of].fence}
+
     if do == "cancel":
         if waiting := waits.get(of):
             waiting.cancel()
@@ -237,6 +238,7 @@ async def run_async(do: str, of: int, command: Fields) -> Fields:
                 return {}
     if do in ("state", "block", "close"):
         return run(do, of, command)
+
     task, end = tasks[of]
     if do in ("release", "complete"):
         if end.done() or task.done():

@@ -97,6 +97,7 @@ def main() -> None:
         give_up=callback("give_up"),
         lose=callback("lose"),
     )
+
     app = Sharded(
         handle,
         member,
@@ -109,9 +110,11 @@ def main() -> None:
     config = uvicorn.Config(app, lifespan="off", ws="none", proxy_headers=False, access_log=False)
     # Outside the main thread, uvicorn leaves signals alone.
     threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
+
     threading.Thread(target=report_end, args=(member,), daemon=True).start()
     drainer = threading.Thread(target=drain, args=(member,), daemon=True)
     signal.signal(signal.SIGTERM, lambda *_: drainer.start())
+
     say(address=address)
     sys.stdin.read()
 

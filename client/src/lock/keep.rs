@@ -57,6 +57,7 @@ impl Acquisition {
                 return;
             }
         };
+
         let validity = &acquired.validity;
         let (release, mut released) = oneshot::channel();
         drop(caller.send(Ok(Held {
@@ -66,6 +67,7 @@ impl Acquisition {
             life: session.session.life.clone(),
             release,
         })));
+
         let follow_events = async { Box::pin(events::follow(self.transport(), &acquired)).await };
         let request = tokio::select! {
             biased;
@@ -77,6 +79,7 @@ impl Acquisition {
             _ = validity.renew(&mut session, &self.wants) => None,
             never = follow_events, if self.options.follows_events => match never {},
         };
+
         match validity.loss() {
             None => match request {
                 Some(ReleaseRequest { once_per, result }) => {
@@ -96,6 +99,7 @@ impl Acquisition {
                 let lock = self.name();
                 let fence = acquired.leases[0].fence;
                 log!(WARN, lock, %fence, %cause, "lock lost");
+
                 // The cluster may still have leases. Others must not get them before the holder has
                 // stopped, or the whole TTL has passed.
                 let session = session.stop_renewing();
@@ -144,6 +148,7 @@ impl Acquisition {
             }
             return Ok(());
         };
+
         let body = to_json(&Release {
             session: acquired.session,
             fence: lease.fence,
@@ -152,6 +157,7 @@ impl Acquisition {
         let transport = self.transport();
         let path = route::release(lease.lock.as_str());
         let mut request = transport.request(Method::Post, path, body);
+
         // Keep renewing, because the release may be queued behind thousands of other requests.
         let renew = async {
             while session.renewed().await.is_ok() {}
@@ -164,6 +170,7 @@ impl Acquisition {
             }
             () = renew => {}
         }
+
         if !acquired.is_in_doubt && !request.is_in_doubt {
             session.released = Some(lease.fence);
             self.pool.keep(self.options.session.clone(), session);

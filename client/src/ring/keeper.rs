@@ -70,6 +70,7 @@ impl Joining {
         let ring = self.ring.name();
         let member = &self.member;
         let session = Heartbeat::open(client, self.ttl, member.as_str()).await?;
+
         let join = JoinRing {
             session: session.id,
             weight: Some(self.weight),
@@ -90,10 +91,12 @@ impl Joining {
                     joined => break joined?,
                 }
             };
+
             self.ring.newer_than(joined.epoch.saturating_sub(1)).await;
             tracing::info!(ring, %member, epoch = joined.epoch, "joined the ring");
             Ok(())
         };
+
         tokio::select! {
             joined = join => joined?,
             cause = session.keep_alive(|| ()) => return Err(Error::Lost(cause)),
@@ -278,6 +281,7 @@ impl<H: SlotHandler> Keeper<H> {
         if self.session.as_ref().is_some_and(|it| !it.is_valid()) {
             return;
         }
+
         let table = &self.snapshot.table;
         let member = &self.joining.member;
         let due = self.owned_slots.update(table, member, self.on_ring);
@@ -292,6 +296,7 @@ impl<H: SlotHandler> Keeper<H> {
                 Done::HandlerReturned(step)
             });
         }
+
         for (change, ranges) in [(Change::Take, due.take), (Change::Release, due.release)] {
             if let Some(session) = self.on_ring
                 && !ranges.is_empty()
@@ -316,6 +321,7 @@ impl<H: SlotHandler> Keeper<H> {
                 });
             }
         }
+
         let Some((session, row)) = self.on_ring.zip(self.snapshot.member(member.as_str())) else {
             return;
         };
@@ -323,6 +329,7 @@ impl<H: SlotHandler> Keeper<H> {
             let timeout = self.joining.stall_timeout;
             self.stall_deadline = previous_deadline.or(Instant::now().checked_add(timeout));
         }
+
         if row.loading && !self.is_confirming && self.owned_slots.is_loaded(table, member) {
             self.is_confirming = true;
             let ring = self.joining.ring.clone();
@@ -349,6 +356,7 @@ impl<H: SlotHandler> Keeper<H> {
                 self.session = None;
                 self.update_table();
                 self.shared.set_state(MembershipState::Lost);
+
                 if !self.is_draining() {
                     let joining = self.joining.clone();
                     self.tasks
@@ -369,6 +377,7 @@ impl<H: SlotHandler> Keeper<H> {
             Done::Drained => {}
             Done::Nothing => return,
         }
+
         self.start_due();
     }
 

@@ -213,12 +213,14 @@ impl MembershipBuilder {
             addresses: Addresses::parse(self.addresses).map_err(|why| invalid("addresses", why))?,
             ring: self.ring,
         };
+
         let mut work = joining.ring.client().sessions().begin_work();
         let session = tokio::select! {
             biased;
             () = work.stopped() => return Err(Error::Closed),
             session = joining.join_first() => session?,
         };
+
         let shared = Arc::new(Shared {
             ring: joining.ring.clone(),
             member: joining.member.clone(),
@@ -228,6 +230,7 @@ impl MembershipBuilder {
             left: OnceLock::new(),
             drain_requested: watch::Sender::new(false),
         });
+
         let mut task = JoinSet::new();
         let own = shared.clone();
         let keeper = Keeper::new(joining, shared.clone(), handler);
@@ -242,6 +245,7 @@ impl MembershipBuilder {
                 () = keeper.run(session) => {}
             }
         });
+
         Ok(Membership {
             shared,
             _task: task,

@@ -287,6 +287,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
         let own = &member.shared;
         let deadline = Instant::now() + self.limits.hold_timeout;
         let mut permit = None;
+
         loop {
             let now = own.ring.now();
             let opened = own.gates.opened.notified();
@@ -296,6 +297,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
             if let Ok(guard) = member.serve_slot(slot) {
                 return Ok(guard);
             }
+
             if target_session.is_some() && now.table.owner(slot) != Some(&own.member) {
                 return Err(refusal());
             }
@@ -304,6 +306,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
             {
                 return Err(response);
             }
+
             if permit.is_none() {
                 permit = held.try_acquire().ok();
             }
@@ -316,6 +319,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
                 response.headers_mut().insert(RETRY_AFTER, 1.into());
                 return Err(response);
             }
+
             tokio::select! {
                 _ = own.ring.newer_than(now.epoch()) => {}
                 () = opened => {}

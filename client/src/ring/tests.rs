@@ -80,6 +80,7 @@ impl Ring {
             late: Vec::new(),
             served: BTreeMap::new(),
         };
+
         let table = ring.newest();
         let member = |number: usize| {
             let gates = Arc::new(SlotGates::new());
@@ -163,6 +164,7 @@ impl Ring {
         let member = &mut self.members[nth];
         let session = member.session.filter(|_| member.is_on_ring);
         let due = (member.owned_slots).update(&member.table, &member.name, session);
+
         // The previous epochs tell the handler whether others have served the slots since.
         let steps = due.steps.iter();
         let taken = steps.filter(|step| step.call == HandlerCall::TakeOver);
@@ -174,6 +176,7 @@ impl Ring {
                 "seed {seed}: slot {slot} had epoch {last}, not {before}"
             );
         }
+
         for step in due
             .steps
             .iter()
@@ -188,6 +191,7 @@ impl Ring {
             assert_eq!(member.given_up[slot], epoch, "slot {slot} was not given up");
         }
         member.steps.extend(due.steps);
+
         let is_loaded = member.owned_slots.is_loaded(&member.table, &member.name);
         if let Some(session) = session.filter(|_| is_loaded) {
             member.confirmation = Some(RingOp::Confirm {
@@ -197,6 +201,7 @@ impl Ring {
                 epoch: member.table.epoch(),
             });
         }
+
         let changes = [(Change::Take, due.take), (Change::Release, due.release)];
         for (change, ranges) in changes {
             if let Some(session) = session.filter(|_| !ranges.is_empty()) {
@@ -328,6 +333,7 @@ impl Ring {
                 if entered.is_some() {
                     member.gates.leave(slot);
                 }
+
                 let Some(session) = member.session else {
                     continue;
                 };
@@ -335,11 +341,13 @@ impl Ring {
                 if entered.is_none() && !member.requests.contains(&(slot, session)) {
                     continue;
                 }
+
                 let other = server.replace(nth);
                 assert_eq!(
                     other, None,
                     "seed {seed}: member {nth} serves slot {slot}, too"
                 );
+
                 let Some(epoch) = entered else { continue };
                 let (last, before) = *self.served.entry(slot).or_insert((nth, epoch));
                 let rises = epoch > before || epoch == before && last == nth;
@@ -362,11 +370,13 @@ impl Ring {
                 for (slot, _) in std::mem::take(&mut self.members[nth].requests) {
                     self.members[nth].gates.leave(slot);
                 }
+
                 self.update_table(nth);
                 while let Some(finished) = self.members[nth].steps.pop() {
                     self.members[nth].owned_slots.finish(&finished);
                     self.update_slots(nth);
                 }
+
                 self.confirm(nth);
                 while let Some((change, slots)) = self.members[nth].changes.pop_front() {
                     self.members[nth].owned_slots.finish_request(change);
@@ -374,6 +384,7 @@ impl Ring {
                 }
             }
             self.check();
+
             let is_served = |slot: &u16| {
                 let mut members = self.members.iter();
                 members.any(|member| {
@@ -390,6 +401,7 @@ impl Ring {
                 return;
             }
         }
+
         panic!("seed {}: some slots are not served", self.seed);
     }
 }

@@ -182,6 +182,7 @@ impl LifeFile {
             .create_new(true)
             .mode(0o600)
             .open(&new)?;
+
         let mut complete = || {
             flock(&file, FlockOperation::NonBlockingLockExclusive)?;
             let line = first_line(&file.metadata()?);
@@ -197,6 +198,7 @@ impl LifeFile {
                 return Err(error);
             }
         };
+
         let lines = Lines {
             used: 0,
             free: Vec::new(),

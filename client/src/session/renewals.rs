@@ -190,6 +190,7 @@ impl Renewals {
             .request_without_key(Method::Post, route::SESSIONS_RENEW.to_owned());
         request.pool = Pool::Renewals;
         let certainty = &mut Certainty::Unknown;
+
         if let [session] = sessions {
             request.path = route::renew(*session);
             return match self
@@ -201,12 +202,14 @@ impl Renewals {
                 result => Ok(vec![result]),
             };
         }
+
         let sessions = sessions.to_vec();
         request.body = to_json(&RenewSessions { sessions });
         let answer = self
             .transport
             .send::<SessionsRenewed>(server, &request, from_json, certainty);
         let Answer { sent, body } = answer.await?;
+
         let results = body.sessions.into_iter().map(|row| {
             if let Some(cause) = row.cause {
                 let reason = None;

@@ -63,6 +63,7 @@ impl Request {
         let parts: Vec<&str> = path.trim_start_matches("/v1/").split('/').collect();
         let session = |text: &str| SessionId::parse(text).unwrap();
         let name = |text: &str| LockName::parse(text).unwrap();
+
         Wanted::Op(match (method, &*parts) {
             ("POST", ["sessions"]) => {
                 let open: wire::OpenSession = self.body();
@@ -239,6 +240,7 @@ impl Cluster {
         let view = self.machine.lock(&LockName::parse("db").unwrap());
         let holders = view.iter().flat_map(|view| &view.holders);
         let queue = view.iter().flat_map(|view| &view.queue);
+
         // The client only reads the sessions, the fences and the totals.
         let lock = wire::Lock {
             lock: LockName::parse("db").unwrap(),

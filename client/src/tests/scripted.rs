@@ -152,6 +152,7 @@ async fn serve(mut stream: DuplexStream) {
             continue;
         };
         bytes.clear();
+
         let fault = with(|script| {
             script.requests.push(request.clone());
             let mut faults = script.faults.iter_mut();
@@ -159,6 +160,7 @@ async fn serve(mut stream: DuplexStream) {
             found.times -= 1;
             Some(found.fault.clone())
         });
+
         let answer = match fault.unwrap_or(Fault::Delay(1, 1)) {
             Fault::Delay(there, back) => {
                 pass(there).await;

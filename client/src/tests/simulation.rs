@@ -107,6 +107,7 @@ impl Simulation {
         RNG.set(Some(Rng(seed ^ 0xc11e)));
         DIALLED.take();
         NOW.set(Some(0));
+
         let mut simulation = Self {
             world,
             now: 0,
@@ -120,6 +121,7 @@ impl Simulation {
             events: BTreeMap::new(),
             planned: 0,
         };
+
         simulation.cluster.start_leader(0);
         simulation.plan(TICK_MS, Event::Tick);
         let dies = simulation.rng.between(500, 4_000);
@@ -130,10 +132,12 @@ impl Simulation {
             simulation.processes.push(process);
             simulation.plan_fault(program);
         }
+
         while simulation.now < LASTS_MS {
             simulation.step();
         }
         let found = std::mem::take(&mut simulation.checker.known().found);
+
         // Drop the guards of the programs, as after a kill.
         for program in 0..PROGRAMS {
             simulation.checker.releases(program);
@@ -186,6 +190,7 @@ impl Simulation {
     fn step(&mut self) {
         self.now += STEP_MS;
         NOW.set(Some(self.now * 1_000_000));
+
         while let Some(first) = self.events.first_entry() {
             if first.key().0 > self.now {
                 break;
@@ -193,6 +198,7 @@ impl Simulation {
             let event = first.remove();
             self.happen(event);
         }
+
         for at in 0..self.processes.len() {
             let process = &mut self.processes[at];
             match process.life {
@@ -211,6 +217,7 @@ impl Simulation {
             }
             self.accept(at);
         }
+
         for link in 0..self.links.len() {
             self.receive(link);
         }
@@ -243,12 +250,14 @@ impl Simulation {
                 Poll::Ready(_) => link.stream = None,
             }
         }
+
         if link.stream.is_none()
             && let Some((session, attachment)) = link.waits.take()
         {
             let after = self.delay();
             self.plan(after, Event::Vanished(session, attachment));
         }
+
         while let Some((request, end)) = Request::parse(&self.links[at].received) {
             self.links[at].received.drain(..end);
             let after = self.delay();
@@ -396,11 +405,13 @@ impl Simulation {
             }
             return;
         }
+
         let op = match request.wanted(&mut self.rng) {
             Wanted::Op(op) => op,
             Wanted::GetLock => return self.answer(link, self.cluster.get_lock()),
             Wanted::Health => return self.answer(link, http::health()),
         };
+
         let opens = match &op {
             Op::Open(new) => Some(new.session),
             _ => None,
@@ -408,6 +419,7 @@ impl Simulation {
         let (reply, events) = self.cluster.apply(self.now, request.id(), op);
         self.sessions[self.links[link].program].extend(opens);
         self.follow(events);
+
         if let Outcome::Queued(queued) = &reply.outcome {
             let session = queued.session;
             let attachment = queued.attachment;
@@ -417,6 +429,7 @@ impl Simulation {
                 self.plan(1, Event::Vanished(session, attachment));
             }
         }
+
         if let Some(answer) = self.cluster.answer(&reply.outcome, reply.replayed) {
             self.answer(link, answer);
         }

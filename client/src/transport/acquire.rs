@@ -85,6 +85,7 @@ impl Transport {
         request.attempt_timeout = request.attempt_timeout.saturating_add(poll);
         let deadline = Instant::now() + request.timeout.saturating_add(wait);
         let wait_ends = Instant::now() + wait;
+
         loop {
             let _permit = match request.wait {
                 // After the end of the wait, no permit is needed: the response comes at once.
@@ -95,6 +96,7 @@ impl Transport {
                 // These need few connections, because all but a few are sent in batches.
                 Wait::No | Wait::IfHeld => None,
             };
+
             let polled = Instant::now();
             request.timeout = deadline.saturating_duration_since(polled);
             let Answer { sent, body, .. } = self.call(request, from_json::<G>).await?;
@@ -112,10 +114,12 @@ impl Transport {
                     continue;
                 }
             };
+
             let hold = grant.hold_ends_in_ms().map(Duration::from_millis);
             if hold.is_none_or(|hold| sent.until(BootTime::now()) < hold / HOLD_DIVISOR) {
                 return Ok((sent, grant));
             }
+
             // The holder counts the maximum hold time from when it sent the request, so after a
             // long wait little of it would be left. Repeating the request returns the same grant at
             // once, with the remaining time and a later start. It must keep its key, so it is

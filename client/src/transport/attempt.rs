@@ -86,6 +86,7 @@ impl Transport {
         if !request.fits_in_a_batch() {
             return self.send(server, request, decode, certainty).await;
         }
+
         let batcher = server.batcher();
         let response = match batcher.enter(|| request.batch_entry()) {
             SendMode::Unbatched(_unbatched) => {
@@ -97,6 +98,7 @@ impl Transport {
                 response
             }
         };
+
         let BatchResult {
             response,
             earlier_attempt,
@@ -111,6 +113,7 @@ impl Transport {
         if earlier_attempt == Certainty::Unknown {
             *certainty = Certainty::Unknown;
         }
+
         let (sent, response) = response?;
         Ok(Answer {
             sent,
@@ -123,6 +126,7 @@ impl Transport {
         while let Some((requests, callers)) = sender.next() {
             let mut request = self.request_without_key(Method::Post, route::BATCH.to_owned());
             request.body = to_json(&Batch { requests });
+
             let mut certainty = Certainty::NoEffect;
             let answer = self.send(&server, &request, from_json, &mut certainty);
             let answer = timeout(request.attempt_timeout, answer).await;
@@ -134,6 +138,7 @@ impl Transport {
                     Certainty::Unknown,
                 ))
             });
+
             let responses: Vec<_> = match answer {
                 Ok(Answer {
                     sent,

@@ -40,6 +40,7 @@ impl Transport {
         let endpoints = &self.endpoints;
         let mut attempts = 0;
         let mut previous_error = None;
+
         loop {
             attempts += 1;
             let server = endpoints.pick();
@@ -51,6 +52,7 @@ impl Transport {
                 certainty = first_send;
                 request.is_in_doubt = true;
             }
+
             // If the deadline of the call has cut this attempt short, report the previous error.
             let cause = previous_error.filter(|_| attempt.is_err() && until == deadline);
             let error = match attempt {
@@ -60,6 +62,7 @@ impl Transport {
             };
             request.is_in_doubt |= !error.is_held();
             certainty = certainty_after(certainty, &error);
+
             let may_retry = match &error {
                 Error::Refused { problem, .. } => {
                     self.prepare_retry(&server, problem, request, certainty)
@@ -76,6 +79,7 @@ impl Transport {
                 }
                 Error::Lost(_) | Error::Closed | Error::Invalid { .. } => false,
             };
+
             let retry_after = error.problem().and_then(|problem| match problem.retry() {
                 // A server that cannot reach a quorum asks the client to back off, but the next
                 // server may be ready.
@@ -87,6 +91,7 @@ impl Transport {
             if !may_retry || Instant::now() + pause >= deadline {
                 return Err(cause.unwrap_or(error).with_certainty(certainty));
             }
+
             previous_error = Some(error.clone());
             log!(DEBUG, server = server.endpoint.url(), %error, ?pause, "retrying");
             tokio::time::sleep(pause).await;
@@ -120,6 +125,7 @@ impl Transport {
                 false
             }
         };
+
         if needs_new_key && request.key.is_some() {
             request.key = Some(new_key());
             request.seen = self.revision();

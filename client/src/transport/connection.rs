@@ -307,9 +307,11 @@ fn write_request(
         let why = "path and key must be visible ASCII, and the path must start with /";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
+
     out.clear();
     write!(out, "{} {prefix}{path} HTTP/1.1\r\n", call.method.as_str())?;
     out.extend_from_slice(headers);
+
     if let Some(key) = call.key {
         write!(out, "idempotency-key: {key}\r\n")?;
     }
@@ -325,6 +327,7 @@ fn write_request(
     if call.method != Method::Get {
         write!(out, "content-length: {}\r\n", body.len())?;
     }
+
     out.extend_from_slice(b"\r\n");
     out.extend_from_slice(body);
     Ok(())

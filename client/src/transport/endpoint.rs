@@ -66,6 +66,7 @@ impl Endpoint {
         if let Some(why) = why {
             return Err(invalid(text, why));
         }
+
         let rest = rest.trim_end_matches('/');
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         if !path.bytes().all(|b| b.is_ascii_graphic()) || path.contains(['?', '#']) {
@@ -74,6 +75,7 @@ impl Endpoint {
         if path.ends_with("/v1") {
             return Err(invalid(text, "must not end with /v1"));
         }
+
         let (host, port) = match authority.rsplit_once(':') {
             Some((host, port)) if !port.ends_with(']') => (host, port),
             _ if !text.contains("://") => return Err(invalid(text, "has no port")),
@@ -82,6 +84,7 @@ impl Endpoint {
         let port = port
             .parse()
             .map_err(|_| invalid(text, "has an invalid port"))?;
+
         let ipv6 = host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'));
@@ -93,6 +96,7 @@ impl Endpoint {
         if host.is_empty() || !host.chars().all(allowed) {
             return Err(invalid(text, "has an invalid host"));
         }
+
         Ok(Self {
             url: format!("{scheme}://{rest}"),
             host: host.to_owned(),

@@ -110,6 +110,7 @@ impl ResponseReader {
                 Ok(httparse::Status::Partial) => return Ok(false),
                 Err(error) => return Err(invalid(format!("not an HTTP response: {error}"))),
             };
+
             let status = parsed.code.expect("a complete head has a status");
             if status == 101 {
                 return Err(invalid("unexpected switch of protocols"));
@@ -119,6 +120,7 @@ impl ResponseReader {
                 let is_http_1_1 = parsed.version == Some(1);
                 self.head = Some(Head::parse(status, is_http_1_1, parsed.headers)?);
             }
+
             self.buffer.drain(..end);
             if self.head.is_some() {
                 return Ok(true);
@@ -195,6 +197,7 @@ impl Head {
             keep_alive: is_http_1_1,
             length: Length::Close,
         };
+
         for header in headers {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
             if is("content-length") && head.length != Length::Chunked {
@@ -221,6 +224,7 @@ impl Head {
                 head.cluster = ClusterId::parse(header.value);
             }
         }
+
         // Responses with these statuses have no body, see RFC 9112 §6.3.
         if matches!(status, 204 | 304) {
             head.length = Length::Known(0);
@@ -257,10 +261,12 @@ fn read_chunks(buffer: &mut Vec<u8>, body: &mut Vec<u8>) -> io::Result<bool> {
             read = end;
             break true;
         }
+
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         if bytes > BODY_BYTES_MAX {
             return Err(invalid(format!("chunk of {bytes} bytes is too long")));
         }
+
         // The chunk, and the line break after it.
         let Some(line_break) = buffer.get(start + bytes..start + bytes + 2) else {
             break false;
@@ -268,9 +274,11 @@ fn read_chunks(buffer: &mut Vec<u8>, body: &mut Vec<u8>) -> io::Result<bool> {
         if line_break != b"\r\n" {
             return Err(invalid("chunk longer than its declared size"));
         }
+
         body.extend_from_slice(&buffer[start..start + bytes]);
         read = start + bytes + 2;
     };
+
     buffer.drain(..read);
     Ok(ended)
 }

@@ -71,6 +71,7 @@ impl Parser {
             line.strip_prefix('\u{feff}').unwrap_or(line)
         };
         self.begun = true;
+
         if line.is_empty() {
             if let Some(id) = self.id.take() {
                 self.last_id = (!id.is_empty()).then_some(id);
@@ -82,6 +83,7 @@ impl Parser {
             self.has_data = false;
             return Some(event);
         }
+
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {

@@ -66,11 +66,13 @@ impl EventStream {
         if self.open.is_some() {
             return Ok(());
         }
+
         let mut path = self.path.clone();
         if let Some(after) = &self.after {
             path.push(if path.contains('?') { '&' } else { '?' });
             path += &format!("after={}", route::segment(after));
         }
+
         let deadline = Instant::now() + self.transport.timeouts.call;
         let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         let (server, connection, revision) = loop {
@@ -85,6 +87,7 @@ impl EventStream {
             }
             sleep(pause).await;
         };
+
         if self.after.is_none() {
             self.after = revision.map(|revision| revision.to_string());
         }
@@ -141,16 +144,19 @@ impl Transport {
             check_sender(&head)?;
             let known = self.endpoints.responded(server, head.cluster);
             known.map_err(|why| failed(io::Error::other(why)))?;
+
             let status = head.status;
             let revision = head.revision;
             if status == 200 {
                 return Ok((connection, revision));
             }
+
             // Read the whole body, which has the error.
             let mut body = Vec::new();
             while !connection.read_stream(&mut body).await.map_err(failed)? {}
             Err(rejection(status, &body).with_certainty(Certainty::NoEffect))
         };
+
         let opened = timeout(within, open).await;
         let opened = opened.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())));
         match &opened {

@@ -284,6 +284,7 @@ mod enabled {
         async fn server(headers: &str) -> (String, String) {
             let headers = format!("lockring-revision: 1\r\n{headers}");
             let reply = format!("HTTP/1.1 200 OK\r\n{headers}content-length: 2\r\n\r\n{{}}");
+
             let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
             let key = PrivateKeyDer::from_pem_slice(made.signing_key.serialize_pem().as_bytes());
             let crypto = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -294,6 +295,7 @@ mod enabled {
                 .with_single_cert(vec![made.cert.der().clone()], key.unwrap())
                 .unwrap();
             let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let port = listener.local_addr().unwrap().port();
             tokio::spawn(async move {
@@ -313,6 +315,7 @@ mod enabled {
                     }
                 }
             });
+
             (format!("https://localhost:{port}"), made.cert.pem())
         }
 

@@ -224,6 +224,7 @@ async fn queued_acquire_is_repeated_with_the_same_key() {
         Act::ok(GRANTED),
     ];
     let fake = Fake::script(script).await;
+
     let acquire = Acquire {
         wait_ms: Some(60_000),
         ..Acquire::default()
@@ -236,6 +237,7 @@ async fn queued_acquire_is_repeated_with_the_same_key() {
         "no pause between the requests"
     );
     assert_eq!((granted.fence.number(), granted.replayed), (9, true));
+
     let seen = fake.seen();
     assert_eq!(keys(&seen), [keys(&seen)[0]; 6]);
     assert!(

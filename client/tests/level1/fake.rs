@@ -171,6 +171,7 @@ async fn serve(
                 return;
             }
         };
+
         let length = body.len();
         let reply = format!(
             "HTTP/1.1 {status} X\r\n{OF_A_NODE}{lines}content-length: {length}\r\n\r\n{body}"
@@ -179,6 +180,7 @@ async fn serve(
             return;
         }
     }
+
     log.send_modify(|seen| seen.closed_idle.push(connection));
 }
 

@@ -119,6 +119,7 @@ async fn closing_waits_for_a_session_that_a_request_still_uses() {
     let client = Client::new([&*fake.url]).unwrap();
     let ring = client.follow_ring("r").await.unwrap();
     let member = ring.member("m").join(()).await.unwrap();
+
     let served = async {
         loop {
             match member.serve(b"k") {
@@ -128,6 +129,7 @@ async fn closing_waits_for_a_session_that_a_request_still_uses() {
         }
     };
     let guard = timeout(TIMEOUT, served).await.unwrap();
+
     let request = async {
         assert_eq!(member.left().await, LeftCause::Closed);
         sleep(Duration::from_millis(100)).await;

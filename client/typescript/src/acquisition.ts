@@ -73,6 +73,7 @@ export class Acquisition {
   async run(kind: "lock" | "campaign"): Promise<Session> {
     const { cluster, pool } = this.#context;
     throwIfAborted([this.#options.signal, cluster.closed]);
+
     const key = JSON.stringify(this.#settings);
     let replacements = LATE_REPLACEMENTS_MAX;
     let givenUp: Session | undefined;
@@ -81,6 +82,7 @@ export class Acquisition {
       const unused = idle ?? (await this.#open(key));
       const session = new Session(this.#context, this.#names, unused);
       session.wasIdle = idle !== undefined;
+
       try {
         await this.#acquireIn(session);
         throwIfAborted(this.#signals(session));
@@ -93,6 +95,7 @@ export class Acquisition {
         if (error instanceof UnavailableError) throw error;
         if (session.leases > 0) await pause(UNDO_MS_MAX, [], closed);
         if (kind === "lock") throwIfCancelled(session);
+
         // After these refusals, the session may already serve another acquisition.
         givenUp = isRefused(failure, "held", "delayed") ? undefined : session;
         if (idle && failure instanceof RefusedError && !isHeld(failure)) {
@@ -100,6 +103,7 @@ export class Acquisition {
           pool.clear();
           continue;
         }
+
         const isLost = error instanceof LockLostError;
         const isLate = error instanceof LockTimeoutError;
         if (this.#leftMs > 0) {

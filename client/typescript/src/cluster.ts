@@ -171,6 +171,7 @@ export class Cluster {
     // The last failure of each node.
     const failures = new Map<Node, Error>();
     const mayBeOurs = (node: Node): boolean => !(failures.get(node) instanceof Foreign);
+
     for (let backoffMs = PAUSE_MS_MIN; ; ) {
       const hasTurn = turns && (await this.#takeTurn(turns, deadline, signals));
       const node = [this.preferred, ...this.nodes].find(mayBeOurs)!;
@@ -193,12 +194,14 @@ export class Cluster {
           if (error.code === "stale_request" || error.status === 429) request = undefined;
           else if (!CANNOT_SERVE.includes(error.status)) throw error;
         }
+
         // A timeout does not say what is wrong, and the last attempt has almost no time.
         if (!(error instanceof Timeout && failures.has(node))) failures.set(node, error as Error);
         if (leftMs > 0) this.avoid(node);
         if (!this.nodes.some(mayBeOurs)) {
           throw new ClusterChangedError("the cluster was created anew; create a new client");
         }
+
         if (backoffMs >= deadline.leftMs) throw unavailable(failures);
         if (backoffMs === PAUSE_MS_MAX && performance.now() > warnsAt) this.#warnOfOutage(failures);
         pauseMs = backoffMs * (0.5 + Math.random() / 2);
@@ -206,6 +209,7 @@ export class Cluster {
       } finally {
         if (hasTurn) turns.end();
       }
+
       await pause(pauseMs, signals);
     }
   }

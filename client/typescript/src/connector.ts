@@ -80,6 +80,7 @@ function connectToAny(addresses: string[], port: number): Promise<net.Socket> {
     const untried = [...addresses];
     const connecting = new Set<net.Socket>();
     let cancelTimeout = (): void => undefined;
+
     const finish = (result: net.Socket | Error): void => {
       cancelTimeout();
       for (const socket of connecting) if (socket !== result) socket.destroy();
@@ -87,6 +88,7 @@ function connectToAny(addresses: string[], port: number): Promise<net.Socket> {
       if (result instanceof net.Socket) resolve(result);
       else reject(result);
     };
+
     const tryNext = (): void => {
       const socket = net.connect({ host: untried.shift(), port, noDelay: true }).unref();
       connecting.add(socket);
@@ -96,12 +98,14 @@ function connectToAny(addresses: string[], port: number): Promise<net.Socket> {
         if (untried.length > 0) tryNext();
         else if (connecting.size === 0) finish(error);
       });
+
       cancelTimeout();
       cancelTimeout =
         untried.length > 0
           ? startTimeout(ALTERNATIVE_AFTER_MS, tryNext, 1)
           : startTimeout(CONNECT_MS_MAX, () => finish(new Timeout("no connection in time")));
     };
+
     tryNext();
   });
 }

@@ -97,9 +97,11 @@ export class Node {
   async #exchange(request: Request, timeoutMs: number): Promise<Response> {
     const { method, content, waitMs, onPart, signals = [] } = request;
     throwIfAborted(signals);
+
     const agent = request.isRenewal ? this.renewals : this.#requests;
     const headers = { ...request.headers, host: this.#host };
     const sent = http.request({ method, path: this.#prefix + request.path, headers, agent });
+
     let fail!: (error: unknown) => void;
     let cannotServe = false;
     let cancelTimeout = (): void => undefined;
@@ -107,11 +109,13 @@ export class Node {
       cancelTimeout();
       if (!sent.destroyed) cancelTimeout = startTimeout(ms, () => fail(new Timeout(why)));
     };
+
     const response = new Promise<Response>((resolve, reject) => {
       let sentAt: number;
       fail = reject;
       sent.on("error", reject);
       limit(Math.min(timeoutMs, ATTEMPT_MS), "no address or no connection in time");
+
       sent.on("socket", (socket) => {
         socket.unref();
         if (waitMs) {
@@ -122,6 +126,7 @@ export class Node {
         sentAt = bootTime();
         sent.end(content);
       });
+
       sent.on("response", (body) => {
         const { statusCode: status = 0, headers } = body;
         cannotServe = CANNOT_SERVE.includes(status);
@@ -132,6 +137,7 @@ export class Node {
         } catch (error) {
           return reject(error);
         }
+
         onPart?.("");
         body.on("data", (part: string) => {
           if (!onPart) {
@@ -144,6 +150,7 @@ export class Node {
         body.on("end", () => resolve({ status, headers, content, sentAt }));
       });
     });
+
     if (waitMs) void this.#watch(fail);
     try {
       return await abortable(response, signals);

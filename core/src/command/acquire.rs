@@ -62,6 +62,7 @@ impl Operation for Acquire {
             self.value.len() <= limits::VALUE_BYTES_MAX,
             Limit::ValueBytes,
         )?;
+
         let lock = &self.lock;
         let id = match &self.by {
             Acquirer::Session(id) => {
@@ -76,9 +77,11 @@ impl Operation for Acquire {
                 new.session
             }
         };
+
         machine.check_lease(lock, self.mode, self.wait_ms)?;
         let is_grantable = machine.is_grantable(lock, self.mode);
         self.check_room(machine, is_grantable)?;
+
         let until = machine.wait_deadline(self.wait_ms);
         if let Acquirer::OneLease(new) = &self.by {
             if is_grantable {
@@ -88,6 +91,7 @@ impl Operation for Acquire {
                 machine.begin_session(new, until, State::Waiting(lock.clone()));
             }
         }
+
         let spec = spec_of(self.mode, self.max_hold_ms, &self.value);
         Ok(if is_grantable {
             Outcome::Granted(machine.grant(id, lock, spec))

@@ -65,17 +65,20 @@ impl Operation for AcquireAll {
                 }
             }
         }
+
         machine.check_leases_per_session(id, missing.len())?;
         let is_unused = |want: &&&Want| machine.locks.get(&want.lock).is_none();
         let unused = missing.iter().filter(is_unused).count();
         let fits = unused == 0 || machine.locks.rows.len() + unused <= machine.bounds.locks;
         check_limit(fits, Limit::Locks)?;
+
         let mut added = Usage::default();
         for want in &missing {
             machine.check_lease(&want.lock, want.mode, 0)?;
             added = added + Usage::lease(&want.lock, "");
         }
         machine.check_room(machine.token_of(id), added)?;
+
         let mut leases = Vec::with_capacity(self.wants.len());
         let mut hold_until = None;
         for want in self.wants.iter() {
@@ -93,6 +96,7 @@ impl Operation for AcquireAll {
                 fence: grant.fence,
             });
         }
+
         Ok(Outcome::GrantedAll(GrantedAll {
             session: id,
             expires_at: machine.sessions.get(id).expect("it is alive").expires_at,

@@ -131,11 +131,13 @@ impl Machine {
                 is_revoked: false,
             });
         };
+
         let session = self.sessions.row(lease.session);
         let session = session.expect("every lease has a session");
         let hold_until = lease.hold_until().unwrap_or(Deadline::NEVER);
         let value = || lease.value().cloned().unwrap_or_default();
         let value = session.is_key(lock).then(value);
+
         Some(KeyView {
             version: KeyVersion {
                 fence: Some(lease.fence),
@@ -175,6 +177,7 @@ impl Operation for Keys {
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
         self.check(machine)?;
+
         for (nth, step) in self.steps.iter().enumerate() {
             let lock = &step.lock;
             let leases = machine.locks.get(lock).map_or(&[][..], Lock::leases);
@@ -197,6 +200,7 @@ impl Operation for Keys {
                         machine.replace_lease(lock, fence, &self.owner, value, *ttl);
                         continue;
                     }
+
                     if let Some(ttl) = *ttl {
                         machine.extend_key(id, ttl);
                     }
@@ -227,6 +231,7 @@ impl Operation for Keys {
                 }
             }
         }
+
         let messages = self.messages.iter().cloned();
         machine.effects.messages.extend(messages);
         Ok(Outcome::KeysChanged)
@@ -266,6 +271,7 @@ impl Keys {
                 let lock = step.lock.clone();
                 return Err(Refusal::KeyChanged { lock });
             }
+
             if let Some(KeyChange::Set { ttl, value, .. }) = &step.change {
                 let is_short = value.len() <= limits::KEY_VALUE_BYTES_MAX;
                 check_limit(is_short, Limit::KeyValueBytes)?;
@@ -276,9 +282,11 @@ impl Keys {
                 }
             }
         }
+
         let mut messages = self.messages.iter();
         let are_short = messages.all(|message| message.text.len() <= limits::VALUE_BYTES_MAX);
         check_limit(are_short, Limit::ValueBytes)?;
+
         let room = if self.is_high_priority {
             Room::Reserve
         } else {
@@ -291,6 +299,7 @@ impl Keys {
         let locks = machine.locks.rows.len();
         check_limit(fits(sessions, machine.bounds.sessions), Limit::Sessions)?;
         check_limit(fits(locks, machine.bounds.locks), Limit::Locks)?;
+
         // The quotas of other tokens are not known here, so the sender's quotas apply to them, too.
         let allowed = &machine.effects.allowed;
         for (token_id, (added, freed)) in self.growth(machine) {
@@ -298,6 +307,7 @@ impl Keys {
                 .usage
                 .check(token_id, added - freed, allowed, room)?;
         }
+
         Ok(())
     }
 
@@ -310,6 +320,7 @@ impl Keys {
             let held = lease.and_then(|lease| Some((lease, machine.sessions.row(lease.session)?)));
             let token_id = held.map_or(self.token_id, |(_, session)| session.token_id);
             let (added, freed) = growth.entry(token_id).or_default();
+
             match (change, held) {
                 (
                     Some(KeyChange::Set {
@@ -337,6 +348,7 @@ impl Keys {
                 | (Some(KeyChange::Release | KeyChange::Break { .. }), _) => {}
             }
         }
+
         growth
     }
 }

@@ -42,6 +42,7 @@ impl Operation for Revoke {
             .plus_ms(self.deadline_ms.min(limits::REVOKE_MS_MAX));
         let mut last_end = None;
         let mut without_expiry = 0;
+
         // A lease may now end at once, so later commands of this entry must check the lock again.
         machine.effects.checked.remove(lock);
         let fences = machine.fences(lock);
@@ -50,6 +51,7 @@ impl Operation for Revoke {
             let lease = lease.expect("the lease exists");
             let session = machine.sessions.row(lease.session);
             let expires_at = session.expect("every lease has a session").expires_at;
+
             let end = match expires_at {
                 Deadline::NEVER => deadline,
                 _ if planted::is(Plant::RevokedTooEarly) => deadline,
@@ -58,11 +60,13 @@ impl Operation for Revoke {
             let end = lease.hold_until().map_or(end, |until| until.min(end));
             machine.set_revocation(lock, *fence, end, &self.reason);
             machine.request_release(lock, *fence);
+
             last_end = last_end.max(Some(end));
             if expires_at == Deadline::NEVER {
                 without_expiry += 1;
             }
         }
+
         Ok(Outcome::Revoking {
             deadline: last_end.unwrap_or(deadline),
             leases: as_count(fences.len()),

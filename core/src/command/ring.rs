@@ -109,6 +109,7 @@ impl Operation for RingOp {
                     addresses,
                 };
                 check_join(machine, name, &join)?;
+
                 let clock = machine.clock;
                 machine.change_ring(name, |ring| ring.join(&join, clock))?;
                 0
@@ -124,6 +125,7 @@ impl Operation for RingOp {
             Self::Take(slots) => machine.change_ring(name, |ring| Ok(ring.take(slots)?))?,
             Self::Release(slots) => machine.change_ring(name, |ring| Ok(ring.release(slots)?))?,
         };
+
         let epoch = machine.rings.ring(name).epoch;
         Ok(Outcome::Ring(RingOutcome { epoch, slots }))
     }

@@ -276,6 +276,7 @@ impl Table {
             let row = Lock::Full(Arc::default());
             self.rows.insert(name.clone(), row);
         }
+
         let row = self.rows.get_mut(name).expect("it was just put there");
         if let Lock::OneLease(_) = row {
             let old = core::mem::replace(row, Lock::Full(Arc::default()));
@@ -287,6 +288,7 @@ impl Table {
             unreachable!("the row was just converted to `Full`")
         };
         let full = Arc::make_mut(full);
+
         if full.delay.is_some() {
             self.delayed -= 1;
         }
@@ -294,12 +296,14 @@ impl Table {
         if full.delay.is_some() {
             self.delayed += 1;
         }
+
         if full.has_one_lease() {
             let lease = full.leases.pop().expect("it has one lease");
             *row = Lock::OneLease(lease);
         } else if full.is_empty() {
             self.rows.remove(name);
         }
+
         changed
     }
 }

@@ -150,6 +150,7 @@ impl Machine {
         let session_cause = session_cause(&cause);
         let (lease, was_alone) = self.locks.end_lease(lock, fence);
         self.finish_lease(lock, &lease, cause);
+
         let session = self.sessions.row(lease.session);
         let session = session.expect("every lease has a session");
         let token_id = session.token_id;
@@ -158,6 +159,7 @@ impl Machine {
             let ending = (lease.session, session_cause);
             self.effects.ending.push_back(ending);
         }
+
         // The holder did not end the lease itself, so it may still be using what the lock protects.
         let is_abnormal = match session_cause {
             SessionEndCause::Expired
@@ -174,6 +176,7 @@ impl Machine {
             };
             self.delay(lock, delay);
         }
+
         if !was_alone {
             self.effects.freed.push_back(lock.clone());
         }
@@ -296,12 +299,14 @@ impl Machine {
             let timed_out = waiter.until <= self.clock && !grants_to_expired;
             let session = self.sessions.row(id).expect("every waiter has a session");
             let expired = session.expires_at <= self.clock && !grants_to_expired;
+
             if expired || timed_out {
                 let may_end = self.effects.try_count_end();
                 if !may_end {
                     return;
                 }
             }
+
             if timed_out {
                 self.time_out(lock, ticket);
             } else if expired {
@@ -327,6 +332,7 @@ impl Machine {
                     self.effects.grants_left -= 1;
                 }
                 is_first = false;
+
                 let waiter = self.leave_queue(lock, ticket);
                 let waited_ms = self.clock.ms_since(waiter.since);
                 let grant =

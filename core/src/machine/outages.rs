@@ -28,12 +28,14 @@ impl Machine {
         let Some(left_ms) = self.next_deadline().and_then(|it| it.ms_left(self.clock)) else {
             return;
         };
+
         let passed_ms = next.at.ms_since(self.clock);
         let has_stalled = passed_ms > Outage::pause_ms_max(left_ms);
         let is_new_term = next.term != self.stamp.term;
         if !has_stalled && !is_new_term {
             return;
         }
+
         let mut ms = if has_stalled { passed_ms } else { 0 };
         if is_new_term {
             // Between two leaders, cluster time stands still, and only their wall clocks advance.
@@ -41,6 +43,7 @@ impl Machine {
             let leaderless_ms = wall_ms.saturating_sub(passed_ms);
             ms = ms.saturating_add(leaderless_ms);
         }
+
         let outage = Outage {
             began_wall_ms: self.stamp.wall_ms,
             ended_wall_ms: next.wall_ms,
@@ -48,6 +51,7 @@ impl Machine {
             ms,
         };
         self.outages.insert(0, (self.fence_counter.last(), outage));
+
         if self.outages.len() > OUTAGES_MAX {
             let ended = |nth: usize| self.outages[nth].1.ended;
             let closest = (0..OUTAGES_MAX).min_by_key(|nth| ended(*nth).ms_since(ended(nth + 1)));

@@ -30,6 +30,7 @@ impl Machine {
                 None => self.reply(Outcome::Refused(Refusal::RequestIdReused)),
             });
         }
+
         // If the table evicts the outcome of a call that opened a session, the session keeps it.
         let opening = || self.sessions.opened_by(call.key).cloned();
         let Some(record) = self.replays.find(call.key).or_else(opening) else {
@@ -41,6 +42,7 @@ impl Machine {
         if record.call.digest != call.digest {
             return Some(self.reply(Outcome::Refused(Refusal::RequestIdReused)));
         }
+
         let replayed = record.call.number != call.number;
         Some(Reply {
             // If the node has retried the command itself, the client has made only one call, and
@@ -101,11 +103,13 @@ impl Machine {
             }
             _ => return outcome,
         };
+
         let Some(session) = self.sessions.get(id) else {
             let cause = self.sessions.cause(id);
             return Outcome::Refused(Refusal::SessionGone { session: id, cause });
         };
         *expires_at = session.expires_at;
+
         let has_ended = |(lock, fence): &(&LockName, Fence)| !self.is_in_force(lock, *fence);
         let ended = match &outcome {
             _ if planted::is(Plant::GrantOfEndedLease) => None,

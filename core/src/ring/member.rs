@@ -150,11 +150,13 @@ impl Ring {
                 (free.ok_or(Refusal::Limit { limit })?, self.epoch + 1)
             }
         };
+
         if self.members.is_empty() {
             self.token_id = new.token_id;
         } else if !self.is_alive() {
             self.waits_until = Some(clock.plus_ms(RETURN_MS));
         }
+
         let same = known.filter(|(_, known)| known.session == new.session);
         let member = Member {
             name: new.member.clone(),

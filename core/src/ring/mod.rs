@@ -180,10 +180,12 @@ impl Table {
         if before.members.is_empty() {
             check_limit(self.rows.len() < limits::RINGS_MAX, Limit::Rings)?;
         }
+
         ring.update(clock);
         if ring == *before {
             return Ok((done, None));
         }
+
         if !planted::is(Plant::EpochNotBumped) {
             ring.epoch += 1;
         }
@@ -191,6 +193,7 @@ impl Table {
             ring: name.clone(),
             epoch: ring.epoch,
         };
+
         self.unindex(&before);
         self.index(&ring);
         if ring.members.is_empty() {
@@ -199,6 +202,7 @@ impl Table {
         } else {
             self.rows.insert(name.clone(), Arc::new(ring));
         }
+
         Ok((done, Some(event)))
     }
 

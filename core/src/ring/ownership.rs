@@ -320,6 +320,7 @@ impl Ring {
         change: impl Fn(&mut Self, MemberNumber, usize) -> bool,
     ) -> Result<u32, RingRefusal> {
         let (number, _) = self.live_member(&slots.member, slots.session)?;
+
         let mut changed = 0;
         let mut next = 0;
         // Slots that are not in ascending order are skipped, so that a call visits each slot at
@@ -335,12 +336,14 @@ impl Ring {
                 next = slot + 1;
             }
         }
+
         if changed > 0
             && let Some(member) = self.members.get_mut(&number)
         {
             member.loads = loads.or(member.loads);
             member.progress = Progress::Idle;
         }
+
         Ok(changed)
     }
 }

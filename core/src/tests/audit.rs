@@ -162,6 +162,7 @@ fn rich() -> Machine {
             value: String::new(),
         })
     };
+
     let reason = Reason::parse("why").unwrap();
     let mut with_delay = super::new_session(session(7), 10_000);
     with_delay.lock_delay_ms = 1_000;
@@ -181,6 +182,7 @@ fn rich() -> Machine {
             deadline_ms: 700,
         }),
     ];
+
     machine.apply(1, &entry(100, ops));
     assert_eq!(machine.audit(), Ok(()));
     machine
@@ -198,11 +200,13 @@ fn in_rich(expected: &str, change: impl Fn(&mut Machine)) {
 fn audit_finds_inconsistent_locks() {
     let db = lock("db");
     let doc = lock("doc");
+
     in_rich("I1: incompatible leases coexist", |m| {
         m.locks.change(&doc, |row| {
             row.leases[1].change(|extras| extras.mode = Mode::Exclusive)
         });
     });
+
     in_rich("I1: incompatible leases coexist", |m| {
         let permits = Mode::Permits { permits: 2, of: 3 };
         let leases = |row: &mut FullLock| {
@@ -212,24 +216,29 @@ fn audit_finds_inconsistent_locks() {
         };
         m.locks.change(&doc, leases);
     });
+
     in_rich("a lease has an invalid mode", |m| {
         let mode = Mode::Permits { permits: 0, of: 3 };
         m.locks
             .change(&db, |row| row.leases[0].change(|extras| extras.mode = mode));
     });
+
     in_rich("I13: it could be granted to its next waiter", |m| {
         m.locks.change(&db, |row| row.leases.clear());
     });
+
     in_rich("a revoked lease has no end", |m| {
         m.locks.change(&doc, |row| {
             row.leases[0].change(|extras| extras.hold_until = None)
         });
     });
+
     in_rich("I4: an index of the locks is wrong", |m| {
         m.locks.change(&doc, |row| {
             row.leases[0].change(|extras| extras.revoked = None)
         });
     });
+
     in_rich("I4: it is not in its most compact form", |m| {
         let row = Lock::Full(FullLock::default().into());
         m.locks.rows.insert(lock("nothing"), row);

@@ -55,6 +55,7 @@ fn closing_a_large_session_is_spread_over_several_entries() {
     let other = session(2);
     let mut machine = Machine::new();
     machine.apply(1, &entry(0, [open(large, 60_000), open(other, 60_000)]));
+
     let name = |number: usize| std::format!("lock/{number:06}");
     let numbers: Vec<_> = (0..3 * slice).collect();
     for some in numbers.chunks(slice) {
@@ -63,6 +64,7 @@ fn closing_a_large_session_is_spread_over_several_entries() {
     }
     let last = name(3 * slice - 1);
     machine.apply(1, &entry(0, [acquire(other, &last, 5_000)]));
+
     let reply = apply_one(&mut machine, 1, 1, Op::Close(Close::done(large)));
     let Outcome::Closed { released } = reply.outcome else {
         panic!("the session was alive");
@@ -76,11 +78,13 @@ fn closing_a_large_session_is_spread_over_several_entries() {
             .lock(&lock(&last))
             .is_some_and(|view| view.queue_total == 1)
     );
+
     // The remaining leases count as held, also after a snapshot is read. A command for such a lock
     // ends its lease first.
     machine = Machine::thaw(&bytes(&machine)).unwrap();
     let free = apply_one(&mut machine, 1, 2, acquire(other, &name(2 * slice), 0));
     assert!(matches!(free.outcome, Outcome::Granted(_)), "{free:?}");
+
     // Like the entry with the close, the entry with this request has ended a third of the leases.
     // So one more entry is enough.
     assert_eq!(settle(&mut machine), 1);
@@ -99,6 +103,7 @@ fn sessions_that_expire_together_end_in_several_entries() {
         let one_lease = |id: &SessionId| acquire_one_lease(*id, &std::format!("{id}"), 0);
         machine.apply(1, &entry(0, some.iter().map(one_lease)));
     }
+
     let last = *ids.last().unwrap();
     let renew = Op::Renew(Renew {
         sessions: Vec::from([last]),
@@ -108,6 +113,7 @@ fn sessions_that_expire_together_end_in_several_entries() {
     let renewed = machine.apply(1, &entry(10_000, [renew]));
     let gone = Vec::from([(last, Renewal::Gone(SessionEndCause::Expired))]);
     assert_eq!(renewed.replies[0].outcome, Outcome::Renewed(gone));
+
     // A request for the lock of an expired session ends this session first.
     let name = std::format!("{last}");
     let taken = apply_one(
@@ -117,6 +123,7 @@ fn sessions_that_expire_together_end_in_several_entries() {
         acquire_one_lease(session(0), &name, 0),
     );
     assert!(matches!(taken.outcome, Outcome::Granted(_)), "{taken:?}");
+
     machine.bounds.expired_per_entry = limits::EXPIRED_PER_ENTRY;
     // The last session has ended already. Each of the others has one lease, which counts, too.
     let to_end = 2 * (ids.len() - 1);
@@ -176,6 +183,7 @@ fn refusals_stay_small_however_many_holders_there_are() {
         });
         machine.apply(1, &entry(0, [shared]));
     }
+
     let listed = |machine: &mut Machine, request| {
         let held = apply_one(
             machine,
@@ -188,8 +196,10 @@ fn refusals_stay_small_however_many_holders_there_are() {
             other => panic!("the lock is held: {other:?}"),
         }
     };
+
     // A holder with a short value takes 193 bytes, and the list has at most 1024.
     assert_eq!(listed(&mut machine, 1), 5);
+
     for number in 1..50 {
         machine.apply(
             1,

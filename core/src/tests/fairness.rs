@@ -56,6 +56,7 @@ fn no_waiter_is_overtaken() {
             // Some stamps have another term, and the machine would ignore these entries.
             entry.stamp.term = term;
             entry.commands.truncate(1);
+
             let before = queues(&machine);
             let applied = machine.apply(term, &entry);
             log.learn(&entry, &applied);
@@ -66,6 +67,7 @@ fn no_waiter_is_overtaken() {
                     reproduce(seed, "overtaken")
                 )
             };
+
             for (lock, granted) in grants(&applied.events) {
                 let empty = Vec::new();
                 let queue = before.get(lock).unwrap_or(&empty);
@@ -73,6 +75,7 @@ fn no_waiter_is_overtaken() {
                 if at.is_some() {
                     waited += 1;
                 }
+
                 // A holder that did not wait must not overtake any waiter.
                 let ahead = &queue[..at.unwrap_or(queue.len())];
                 let left = after.get(lock).unwrap_or(&empty);
@@ -82,11 +85,13 @@ fn no_waiter_is_overtaken() {
                     "{overtaken:?} were overtaken at {lock}; {}",
                     context()
                 );
+
                 let lock = machine.lock(lock);
                 if lock.is_some_and(|view| view.holders_total > 1) {
                     beside_others += 1;
                 }
             }
+
             for id in after.values().flatten() {
                 assert!(
                     machine.session(*id).is_ok(),
@@ -96,6 +101,7 @@ fn no_waiter_is_overtaken() {
             }
         }
     }
+
     // A run with few seeds may have few grants.
     let few = seeds().count() < 30;
     assert!(few || waited > 100, "only {waited} grants after a wait");

@@ -155,6 +155,7 @@ fn rings() -> Vec<Entry> {
             addresses: Addresses::default(),
         })
     };
+
     let slots = |nth| SlotsOf {
         ring: ring(0),
         member: member(nth),
@@ -177,10 +178,12 @@ fn rings() -> Vec<Entry> {
         member: member(0),
         session: None,
     });
+
     let mut over_quota = entry(0, [join(1, 0, 1)]);
     let rings = 1;
     let unlimited = Usage::UNLIMITED;
     over_quota.commands[0].quotas = Some(Usage { rings, ..unlimited });
+
     vec![
         entry(
             0,

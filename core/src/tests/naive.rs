@@ -159,6 +159,7 @@ impl Naive {
                 ..Applied::default()
             };
         }
+
         if entry.stamp.at > self.clock {
             self.clock = entry.stamp.at;
         }
@@ -166,6 +167,7 @@ impl Naive {
         self.outcomes_max = entry.outcomes_max as usize;
         self.events = vec![];
         self.messages = vec![];
+
         self.ends_left = self.bounds.ended_per_entry;
         // First, handle what has expired, until `expired_per_entry` things have ended. If a session
         // expires, its leases and waits count, too.
@@ -173,6 +175,7 @@ impl Naive {
         while self.ends_left > left_min && self.end_first_due() {
             self.ends_left = self.ends_left.saturating_sub(1);
         }
+
         self.ends_left = self.bounds.ended_per_entry;
         let mut replies = vec![];
         for command in &entry.commands {
@@ -180,6 +183,7 @@ impl Naive {
             self.revision += 1;
             replies.push(self.run(command));
         }
+
         Applied {
             void: false,
             replies,

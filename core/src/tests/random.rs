@@ -46,6 +46,7 @@ fn agrees_with_the_naive_model() {
         let mut naive = Naive::new(bounds);
         let mut machine = Machine::new();
         machine.bounds = bounds;
+
         for number in 0..ENTRIES {
             let (term, entry) = log.entry();
             let before = (machine.clock(), machine.fence_counter.last());
@@ -56,11 +57,13 @@ fn agrees_with_the_naive_model() {
                     times.outage = None;
                 }
             }
+
             let expected = naive.apply(term, &entry);
             let context = || format!("entry {number}: {entry:#?}\n{}", reproduce(seed, "naive"));
             assert_eq!(applied, expected, "{}", context());
             assert_eq!(machine.revision(), naive.revision, "{}", context());
             assert_eq!(machine.audit(), Ok(()), "{}", context());
+
             let after = (machine.clock(), machine.fence_counter.last());
             assert!(
                 before.0 <= after.0,
@@ -68,6 +71,7 @@ fn agrees_with_the_naive_model() {
                 context()
             );
             assert!(before.1 <= after.1, "I2: fences went back; {}", context());
+
             for id in log.open() {
                 let revoked: Vec<_> = machine.revoked_leases(*id).collect();
                 assert_eq!(revoked, naive.revoked(*id), "{}", context());
@@ -91,6 +95,7 @@ fn snapshot_and_tail_equal_full_replay() {
         let mut whole = with_bounds(Machine::new());
         let mut twin = with_bounds(Machine::new());
         let mut thawed = with_bounds(Machine::new());
+
         for number in 0..ENTRIES {
             let (term, entry) = log.entry();
             let applied = whole.apply(term, &entry);
@@ -103,6 +108,7 @@ fn snapshot_and_tail_equal_full_replay() {
                 "{}",
                 context()
             );
+
             if log.rng.random_bool(0.1) {
                 let bytes_of_whole = bytes(&whole);
                 assert_eq!(bytes(&thawed), bytes_of_whole, "I9: {}", context());
@@ -112,6 +118,7 @@ fn snapshot_and_tail_equal_full_replay() {
                 thawed = with_bounds(Machine::thaw(&bytes_of_whole).unwrap());
                 assert_eq!(thawed.counts(), whole.counts(), "{}", context());
             }
+
             log.learn(&entry, &applied);
         }
     }
@@ -137,6 +144,7 @@ fn random_logs_reach_every_outcome() {
             log.learn(&entry, &applied);
         }
     }
+
     for kind in [
         "opened",
         "renewed",

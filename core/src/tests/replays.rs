@@ -171,18 +171,21 @@ fn call_is_refused_once_its_outcome_may_have_been_dropped() {
     let release = call(&machine, 1, release(id, "db", 1));
     let never_sent = call(&machine, 2, acquire(id, "db", 0));
     attempt(&mut machine, 0, 1, &release);
+
     // The outcome of the release is the oldest of ten, and still remembered.
     fill(&mut machine, 10, 0..9);
     assert_eq!(
         attempt(&mut machine, 0, 2, &release).outcome,
         Outcome::Released
     );
+
     fill(&mut machine, 10, 9..32);
     let stale = Outcome::Refused(Refusal::StaleRequest);
     let late = attempt(&mut machine, 0, 3, &release);
     assert_eq!((late.outcome, late.replayed), (stale.clone(), false));
     // A first attempt is refused too if its `seen` is so old, because it could be a retry.
     assert_eq!(attempt(&mut machine, 0, 1, &never_sent).outcome, stale);
+
     // With a new `seen`, the call is executed, although it has the same request id.
     let new = Sent {
         request: Request {
@@ -222,9 +225,11 @@ fn waiting_calls_and_live_sessions_keep_their_request_ids() {
     let Outcome::Queued(first) = attempt(&mut machine, 0, 1, &waits).outcome else {
         panic!("the lock is held");
     };
+
     fill(&mut machine, 4, 0..100);
     machine = Machine::thaw(&bytes(&machine)).unwrap();
     assert_eq!(machine.audit(), Ok(()));
+
     let opened = attempt(&mut machine, 1, 2, &opens);
     assert!(matches!(opened.outcome, Outcome::Opened { session, .. } if session == id));
     let fence = granted(&attempt(&mut machine, 1, 2, &one_lease).outcome).fence;
@@ -233,12 +238,14 @@ fn waiting_calls_and_live_sessions_keep_their_request_ids() {
     };
     assert_eq!(first.ticket, again.ticket);
     assert!(first.attachment < again.attachment);
+
     // The outcome of a wait is stored when the wait ends, so it is one of the newest.
     machine.apply(1, &entry(2, [release(session(2), "db", fence.number())]));
     assert_eq!(
         granted(&attempt(&mut machine, 2, 3, &waits).outcome).session,
         id
     );
+
     // An ended session no longer keeps the call that opened it.
     let stale = Outcome::Refused(Refusal::StaleRequest);
     assert_eq!(attempt(&mut machine, 2, 3, &one_lease).outcome, stale);

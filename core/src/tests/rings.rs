@@ -101,6 +101,7 @@ impl Simulation {
         let Some(member) = self.pick() else {
             return self.join().to_vec();
         };
+
         match self.rng.random_range(0..100) {
             0..20 => self.join().to_vec(),
             20..35 => {
@@ -174,6 +175,7 @@ impl Simulation {
             Some((server.clone(), member.unwrap().session))
         };
         let servers: Vec<Option<Server>> = (0..16_384).map(serves).collect();
+
         let is_over = |session: &SessionId| {
             // If an operator ended the session, its member may serve until the session would have
             // expired.
@@ -184,6 +186,7 @@ impl Simulation {
                 .is_none_or(|until| until.0 <= self.at);
             self.machine.session(*session).is_err() && has_stopped
         };
+
         for (slot, (was, is)) in (0..).zip(self.seen.servers.iter().zip(&servers)) {
             let Some(before) = &self.seen.view else { break };
             let old = before.table.slot_epoch(slot);
@@ -192,6 +195,7 @@ impl Simulation {
                 old <= new,
                 "I11: the epoch of slot {slot} fell from {old} to {new}"
             );
+
             // Also if it was released in between, and taken again.
             let begun = is.is_some() && was != is;
             assert!(!begun || old < new, "I11: slot {slot} is served by {is:?}");
@@ -203,6 +207,7 @@ impl Simulation {
                 assert!(fine, "I10: slot {slot} went from {was:?} to {is:?}");
             }
         }
+
         if let Some(RingView { table: before, .. }) = &self.seen.view {
             // A client that has the previous table gets only the changes.
             let next = RingTable::new(&table.parts(Some(before)), Some(before)).unwrap();
@@ -213,6 +218,7 @@ impl Simulation {
                 "an epoch has two tables"
             );
         }
+
         self.seen.servers = servers;
         self.seen.view = Some(view);
     }

@@ -197,6 +197,7 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
         plain: words.plain[1..].to_vec(),
         ..words
     };
+
     if words.plain[0] == "look" {
         let view = machine.lock(&LockName::parse(words.plain[1]).unwrap());
         return view.map_or("free".to_string(), |view| text::view(&view));
@@ -209,6 +210,7 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
     if words.plain[0] == "see" {
         return ring::see(machine, &words);
     }
+
     let op = ops::op(machine, &words, place);
     let request = words.text("key").map(|key| Request {
         id: RequestId::of_key(key).unwrap(),
@@ -225,10 +227,12 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
             op,
         })
         .collect();
+
     let applied = machine.apply(1, &entry);
     if applied.void {
         return "void".to_string();
     }
+
     let mut results: Vec<String> = Vec::new();
     let reply = applied.replies.first();
     if let Some(reply) = reply {
@@ -244,6 +248,7 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
         };
         results.push(format!("{how}{}", text::outcome(&reply.outcome)));
     }
+
     for event in &applied.events {
         if !reply.is_some_and(|r| event.revision == r.revision && text::repeats(&event.what, r)) {
             results.push(text::event(&event.what));
@@ -252,6 +257,7 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
     for Message { channel, text } in &applied.messages {
         results.push(format!("message {channel} {text:?}"));
     }
+
     if results.is_empty() {
         results.push("nothing".to_string());
     }

@@ -18,6 +18,7 @@ const PREFIX_BYTES: usize = 10;
 fn busy(locks: u64) -> Machine {
     let mut machine = Machine::new();
     machine.apply(1, &entry(5, (0..9).map(|n| open(session(n), 60_000))));
+
     // Each request has an id of its own: the number of the lock, and a high bit for each kind of
     // request.
     for number in 0..locks {
@@ -39,10 +40,12 @@ fn busy(locks: u64) -> Machine {
             _ => {}
         }
     }
+
     machine.apply(1, &entry(9, (0..3).flat_map(other_kinds)));
     let id = session(50);
     machine.apply(1, &entry(9, [open(id, 500)]));
     apply_one(&mut machine, 9, 1 << 90, Op::Close(Close::done(id)));
+
     let counts = machine.counts();
     // Nearly all locks are held.
     assert!(counts.leases > counts.locks - 20, "{counts:?}");
@@ -74,6 +77,7 @@ fn other_kinds(number: u128) -> Vec<Op> {
         lock_delay_ms: 5_000,
         ..super::new_session(session(60 + number), 60_000)
     };
+
     Vec::from([
         open(by(0), 60_000),
         open(by(1), 60_000),
@@ -107,6 +111,7 @@ fn snapshot_is_not_changed_by_later_entries() {
     let at_the_freeze = bytes(&machine);
     let frozen = machine.freeze();
     let digest = frozen.digest();
+
     let mut rng = StdRng::seed_from_u64(1);
     for number in 0..10_000u64 {
         let by = session(rng.random_range(0..9));
@@ -133,6 +138,7 @@ fn snapshot_is_not_changed_by_later_entries() {
         );
     }
     assert_ne!(bytes(&machine), at_the_freeze);
+
     let mut frozen_bytes = Vec::new();
     let mut longest = 0;
     frozen.encode(&mut |chunk| {
@@ -163,9 +169,11 @@ fn arbitrary_bytes_are_read_safely() {
     for len in 0..good.len() {
         assert!(Machine::thaw(&good[..len]).is_err(), "cut at {len}");
     }
+
     let mut longer = good.clone();
     longer.push(0);
     assert!(Machine::thaw(&longer).is_err());
+
     let mut rng = StdRng::seed_from_u64(2);
     let mut refused = 0;
     for _ in 0..6_000 {
@@ -178,6 +186,7 @@ fn arbitrary_bytes_are_read_safely() {
                 _ => rng.random(),
             };
         }
+
         match Machine::thaw(&bad) {
             Ok(mut machine) => {
                 assert_eq!(machine.audit(), Ok(()));
@@ -189,6 +198,7 @@ fn arbitrary_bytes_are_read_safely() {
         }
     }
     assert!(refused > 500, "only {refused} were refused");
+
     for _ in 0..2_000 {
         let mut made_up = good[..PREFIX_BYTES].to_vec();
         made_up.extend((0..rng.random_range(0..200)).map(|_| rng.random::<u8>()));
@@ -212,6 +222,7 @@ fn restored_cluster_uses_no_fence_revision_or_epoch_twice() {
             addresses: Addresses::default(),
         })
     };
+
     let numbers = |machine: &Machine| {
         let table = machine.ring(&ring).view().table;
         let ring = table.epoch();
@@ -226,6 +237,7 @@ fn restored_cluster_uses_no_fence_revision_or_epoch_twice() {
             deleted,
         ]
     };
+
     let mut machine = busy(40);
     machine.apply(1, &entry(20, [open(session(900), 600_000), join(1)]));
     let mut backup = bytes(&machine);
@@ -234,11 +246,13 @@ fn restored_cluster_uses_no_fence_revision_or_epoch_twice() {
         if seconds == 5 {
             backup = bytes(&machine);
         }
+
         let alone = |n: u128| acquire_one_lease(session(500 + n), &std::format!("new/{n}"), 0);
         // The restore loses these operations, because the backup is older.
         let lost = (0..100).map(alone).chain([join(2)]);
         machine.apply(1, &entry(20, lost));
         let used = numbers(&machine);
+
         machine = Machine::thaw(&backup).unwrap();
         machine.skip_numbers(wall_ms);
         let start = numbers(&machine);

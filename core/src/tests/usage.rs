@@ -148,6 +148,7 @@ fn full_token_can_add_nothing_but_keeps_what_it_has() {
     machine.apply(1, &entry(0, ops));
     let set = Op::Keys(keys(&machine, &[("counter", Some("9"))]));
     machine.apply(1, &entry(0, [set]));
+
     let all = |names: &[&str]| {
         let mode = Mode::Exclusive;
         let wants = names.iter().map(|name| lock(name));
@@ -157,6 +158,7 @@ fn full_token_can_add_nothing_but_keeps_what_it_has() {
             max_hold_ms: None,
         })
     };
+
     let quotas = full(&machine);
     let long = "x".repeat(100);
     for op in [
@@ -177,6 +179,7 @@ fn full_token_can_add_nothing_but_keeps_what_it_has() {
         let reached = limits(&mut machine, quotas, vec![op.clone()]);
         assert_eq!(reached, [refused], "{op:?}");
     }
+
     let sessions = vec![one, two];
     let ops = vec![
         Op::Renew(Renew { sessions }),

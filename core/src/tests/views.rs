@@ -116,6 +116,7 @@ fn sessions_are_listed_by_owner_in_pages() {
         1,
         &entry(0, [of(3, "a"), of(1, "b"), of(2, "a"), of(4, "a")]),
     );
+
     let ids = |owner, after, rows| -> Vec<SessionId> {
         let rows = machine.sessions(owner, after, rows);
         rows.iter().map(|view| view.session).collect()
@@ -127,18 +128,21 @@ fn sessions_are_listed_by_owner_in_pages() {
     assert_eq!(ids(Some("a\n"), None, 2), [], "the owner is invalid");
     let last = Some(SessionId::from_bits(u128::MAX));
     assert_eq!(ids(Some("a"), last, 2), []);
+
     let view = machine.session(session(1)).unwrap();
     assert_eq!(view.owner.as_str(), "b");
     assert_eq!(
         machine.session(session(9)),
         Err(SessionEndCause::NeverExisted)
     );
+
     for gone in [2, 4] {
         let gone = session(gone);
         machine.apply(1, &entry(0, [Op::Close(Close::done(gone))]));
     }
     let rows = machine.sessions(Some("a"), None, 9);
     assert_eq!(rows.len(), 1, "ended sessions are not listed");
+
     let ended = |from, to| machine.ended_session(session(from), session(to));
     assert_eq!(ended(1, 3), Some(session(2)));
     assert_eq!(ended(1, 9), Some(session(4)), "the last one to end");
@@ -162,6 +166,7 @@ fn view_of_a_session_has_its_leases_and_waits_by_name() {
         acquire(one, "w", 100),
     ];
     machine.apply(1, &entry(0, ops));
+
     let view = machine.session(one).unwrap();
     let leases: Vec<_> = view
         .leases
@@ -169,12 +174,14 @@ fn view_of_a_session_has_its_leases_and_waits_by_name() {
         .map(|l| (l.lock.as_str(), l.fence.number()))
         .collect();
     assert_eq!(leases, [("a", 4), ("b", 3)]);
+
     let waits: Vec<_> = view
         .waits
         .iter()
         .map(|w| (w.lock.as_str(), w.position))
         .collect();
     assert_eq!(waits, [("w", 0), ("x", 0)]);
+
     let counts = machine.counts();
     assert_eq!((counts.sessions, counts.locks), (2, 4));
     assert_eq!((counts.leases, counts.waiters), (4, 2));

@@ -163,6 +163,7 @@ impl State {
             max_hold_ms: None,
             value: String::new(),
         });
+
         let request = Some(request);
         let reply = self
             .apply(Command {
@@ -171,6 +172,7 @@ impl State {
             })
             .replies
             .remove(0);
+
         match reply.outcome {
             Outcome::Queued(_) if !reply.replayed => self.queue.push(session(client)),
             // The event of a new grant has sent its reply.
@@ -301,6 +303,7 @@ impl Model for World {
             }
             Action::ChangeLeader => state.cluster.change_leader(),
         }
+
         // A client that has stopped ignores its replies.
         let clients = &state.clients;
         let now = state.cluster.now;

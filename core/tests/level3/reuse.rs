@@ -113,6 +113,7 @@ impl State {
             }
             _ => return None,
         };
+
         match self.cluster.apply(op).replies.remove(0).outcome {
             Outcome::Granted(grant) => Some(Message::Granted(grant.fence)),
             Outcome::Released => Some(Message::Released),
@@ -142,6 +143,7 @@ impl State {
                         .extend(revoked.map(|(fence, left)| (fence, sent + left)));
                 }
                 self.countdown.extend(self.cluster.now, sent, left);
+
                 let counts = then == now || world == World::CountsLeasesOfAnyRenewal;
                 if let Step::Holding(fence) = now
                     && counts
@@ -244,6 +246,7 @@ impl Model for World {
             }
             Action::Tick => state.cluster.tick(),
         }
+
         state.messages.sort_unstable();
         Some(state)
     }

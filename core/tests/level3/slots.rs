@@ -227,6 +227,7 @@ impl Model for World {
                 state.apply(Op::Renew(Renew { sessions: vec![] }));
             }
         }
+
         state.messages.sort_unstable();
         Some(state)
     }

@@ -108,6 +108,7 @@ fn check_order(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
         let of_log = granted.and_then(|fence| log.granted(fence));
         call.revision.or(of_log.map(|row| row.revision))
     };
+
     // Sorted by their start.
     let returned = calls.iter().filter(is_linearizable);
     let returned = returned.filter_map(|call| Some((revision(call)?, call)));
@@ -116,6 +117,7 @@ fn check_order(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
     by_answer.sort_by_key(|(_, call)| call.answered);
     let mut by_answer = by_answer.into_iter().peekable();
     let mut newest: Option<(u64, &Call)> = None;
+
     // Only the simulation records the last revision.
     let end = log.rows.iter().find(|row| row.kind == "end");
     for (revision, call) in returned {
@@ -124,11 +126,13 @@ fn check_order(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
                 newest = Some(before);
             }
         }
+
         findings.checked += 1;
         if let Some(end) = end.filter(|end| revision > end.revision) {
             let what = format!("revision {revision} was acknowledged but is lost");
             findings.report_events(DURABLE, what, call.events.iter().chain([end.event]));
         }
+
         let Some((seen, before)) = newest else {
             continue;
         };
@@ -153,6 +157,7 @@ fn check_reads(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
             reads.entry(call.key()).or_default().push(call);
         }
     }
+
     for read in calls
         .iter()
         .filter(|call| call.f == "holders" && call.is_ok())
@@ -165,6 +170,7 @@ fn check_reads(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
             findings.report_calls(MATCHES_LOG, what, [read]);
         }
     }
+
     let by_lock = log.by_lock();
     for (lock, mut reads) in reads {
         reads.sort_by_key(|read| read.revision);
@@ -180,6 +186,7 @@ fn check_reads(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
                 }
                 last = Some(row);
             }
+
             findings.checked += 1;
             let shown = rows(read, "holders").filter_map(|row| row["fence"].as_u64());
             let shown: BTreeSet<u64> = shown.collect();
@@ -215,6 +222,7 @@ fn check_grant(call: &Call, is_only_request: bool, log: &Log<'_>, findings: &mut
             [call],
         );
     }
+
     let mut revisions = BTreeSet::new();
     for (lock, fence) in granted.iter().filter(|(lock, _)| log.is_complete(lock)) {
         findings.checked += 1;
@@ -225,6 +233,7 @@ fn check_grant(call: &Call, is_only_request: bool, log: &Log<'_>, findings: &mut
             findings.report_calls(MATCHES_LOG, what, [call]);
             continue;
         };
+
         if call
             .revision
             .is_some_and(|returned| returned < row.revision)
@@ -232,13 +241,16 @@ fn check_grant(call: &Call, is_only_request: bool, log: &Log<'_>, findings: &mut
             let what = format!("{lock}: fence {fence} was acknowledged before its revision");
             findings.report_events(MATCHES_LOG, what, call.events.iter().chain([row.event]));
         }
+
         let has_ended = |end: &&Row<'_>| call.is_replayed() && Some(end.revision) <= call.revision;
         if let Some(end) = log.ended(*fence).filter(has_ended) {
             let what = format!("{lock}: a repeated request got fence {fence} after its end");
             findings.report_events(FINAL, what, call.events.iter().chain([end.event]));
         }
+
         revisions.insert(row.revision);
     }
+
     if revisions.len() > 1 && is_only_request {
         let what = format!("several locks were granted at the revisions {revisions:?}");
         findings.report_calls(MATCHES_LOG, what, [call]);
@@ -253,6 +265,7 @@ fn check_fence(call: &Call, log: &Log<'_>, findings: &mut Findings) {
     if !log.is_complete(lock) || call.end == CallEnd::Info {
         return;
     }
+
     let grant = log.granted(fence).filter(|grant| grant.lock == lock);
     let end = log.ended(fence);
     let is_held = |revision: u64| {
@@ -260,6 +273,7 @@ fn check_fence(call: &Call, log: &Log<'_>, findings: &mut Findings) {
         begun && end.is_none_or(|end| end.revision > revision)
     };
     let is_own = grant.is_some_and(|grant| grant.session == session);
+
     let is_right = match call.revision {
         _ if call.f == "release" && call.is_ok() => {
             let released = end.filter(|end| is_own && end.kind == "released");
@@ -277,6 +291,7 @@ fn check_fence(call: &Call, log: &Log<'_>, findings: &mut Findings) {
         Some(at) if call.failed_with("fence_stale") => !(is_own && is_held(at)),
         _ => return,
     };
+
     findings.checked += 1;
     if !is_right {
         let result = call.error.as_deref().unwrap_or("success");
@@ -310,10 +325,12 @@ fn check_refusals(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
             });
         }
     }
+
     for row in log.rows.iter().filter(|row| row.kind == "granted") {
         let Some(Some(call)) = refused.get(&(row.session, row.lock)) else {
             continue;
         };
+
         findings.checked += 1;
         if call.revision.is_some_and(|refused| row.revision > refused) {
             let what = format!(
@@ -371,6 +388,7 @@ fn check_repetitions(calls: &[Call], findings: &mut Findings) {
         if !is_settled(call) && !found_lock_unavailable(call) {
             continue;
         }
+
         findings.checked += 1;
         let was_executed = |call: &Call| call.replayed() == Some(false);
         if outcome(first) != outcome(call) {
@@ -417,6 +435,7 @@ fn check_synced(history: &History, findings: &mut Findings) {
         let (Some(delay), Some(until)) = (number("delay_ns"), number("until")) else {
             continue;
         };
+
         let changes = ["open", "acquire", "release", "renew", "close"];
         for call in history.calls() {
             let is_within = call.start >= fault.t + SETTLES && call.stop <= until;
@@ -426,6 +445,7 @@ fn check_synced(history: &History, findings: &mut Findings) {
             if !is_within || !is_single || !changes.contains(&call.f.as_str()) {
                 continue;
             }
+
             findings.checked += 1;
             let took = call.stop - call.start;
             // The delay is not exact, so allow a deviation of 10 %.

@@ -37,10 +37,12 @@ fn check(history: &History, findings: &mut Findings) {
     let calls = history.calls();
     let log = history.log();
     let lifetimes = lifetimes(history);
+
     for call in calls.iter().filter(|call| call.failed_with("session_gone")) {
         let Some(lifetime) = lifetimes.get(call.session()) else {
             continue;
         };
+
         findings.checked += 1;
         if call.stop + ROUNDING <= lifetime.until() {
             let session = call.session();
@@ -49,11 +51,13 @@ fn check(history: &History, findings: &mut Findings) {
             findings.report_calls(NOT_EARLY, what, [call]);
         }
     }
+
     let seen = Seen::by(calls);
     for row in expired(&log) {
         let Some(lifetime) = lifetimes.get(row.session) else {
             continue;
         };
+
         findings.checked += 1;
         let (at, response) = latest_time(row, &seen);
         if at + ROUNDING < lifetime.expires {
@@ -73,7 +77,9 @@ fn check(history: &History, findings: &mut Findings) {
             );
         }
     }
+
     check_revoked(calls, &log, &seen, findings);
+
     let delays = Delays::of(history);
     for grant in log.rows.iter().filter(|row| row.kind == "granted") {
         let end = log.ended(grant.fence);
@@ -87,6 +93,7 @@ fn check(history: &History, findings: &mut Findings) {
         let (Some(ended_at), Some(lifetime)) = (ended_at, lifetime) else {
             continue;
         };
+
         findings.checked += 1;
         let allowed = delays.allowed(lifetime.renewed, ended_at);
         if ended_at > lifetime.latest() + MARGIN + allowed {

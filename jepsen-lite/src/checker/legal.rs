@@ -132,6 +132,7 @@ impl<'a> Lock<'a> {
         if row.kind == "changed" {
             self.replaced = Some(row.revision);
         }
+
         let is_lost = ["expired", "broken", "revoked"].contains(&row.kind);
         if let Some(delay_ms) = delays.get(row.session).filter(|_| is_lost) {
             let until = row.at_ms() + delay_ms;
@@ -139,10 +140,12 @@ impl<'a> Lock<'a> {
                 self.delay = Some((until, *row));
             }
         }
+
         let at = self.held.iter().position(|held| held.fence == row.fence);
         let Some(grant) = at.map(|at| self.held.swap_remove(at)) else {
             return;
         };
+
         let deadline = self.deadlines.get(&row.fence).copied();
         if row.kind == "released" && deadline.is_some_and(|deadline| deadline <= row.at_ms()) {
             let lock = row.lock;
@@ -150,6 +153,7 @@ impl<'a> Lock<'a> {
             let what = format!("{lock}: fence {fence} was released after its revocation deadline");
             findings.report_rows(DEADLINE, what, [&grant, row]);
         }
+
         // The earliest time at which the lease may end for this reason.
         let due = match row.value["cause"].as_str() {
             // Only the log of the simulation has `expires_at_ms` and `hold_until_ms`.
@@ -311,6 +315,7 @@ mod tests {
         let hold = with(granted.clone(), "hold_until_ms", json!(100));
         let asked = with(event("revoke_requested", 4, 1), "deadline_ms", json!(100));
         let gone = with(event("session_ended", 3, 0), "session", json!("s2"));
+
         for (rows, wrong) in [
             (
                 vec![granted.clone(), event("expired", 3, 1)],

@@ -52,6 +52,7 @@ pub(crate) fn lifetimes(history: &History) -> HashMap<&str, Lifetime> {
                 renewed: 0,
             });
         }
+
         let Some(lifetime) = lifetimes.get_mut(call.session()) else {
             continue;
         };
@@ -65,6 +66,7 @@ pub(crate) fn lifetimes(history: &History) -> HashMap<&str, Lifetime> {
             lifetime.renewed = lifetime.renewed.max(call.start + IN_FLIGHT);
         }
     }
+
     // Some sessions ended before they could expire: an operator ended them, or they were opened for
     // a single lease, and that lease ended.
     let log = history.log();
@@ -78,6 +80,7 @@ pub(crate) fn lifetimes(history: &History) -> HashMap<&str, Lifetime> {
             lifetime.closing = lifetime.closing.min(row.event.t);
         }
     }
+
     lifetimes
 }
 

@@ -94,6 +94,7 @@ fn check_waits(
     for call in calls {
         by_session.entry(call.session()).or_default().push(call);
     }
+
     let waits = calls
         .iter()
         .filter(|call| call.f == "acquire" && call.wait_ms() > 0);
@@ -101,6 +102,7 @@ fn check_waits(
         let Some(grants) = grants.get(&(call.session(), call.key())) else {
             continue;
         };
+
         let before = by_session[call.session()].iter();
         let before = before.filter(|other| other.answered <= call.start);
         let known = before.filter_map(|other| other.revision).max().unwrap_or(0);
@@ -109,6 +111,7 @@ fn check_waits(
             let Some(first) = seen.first(grant.revision).filter(|_| is_of_call) else {
                 continue;
             };
+
             let from = first.answered.max(call.start);
             let told_by = from + TOLD_WITHIN;
             // If the lease has ended, the call waits for the next one.
@@ -119,6 +122,7 @@ fn check_waits(
             {
                 continue;
             }
+
             findings.checked += 1;
             if call.answered.min(end) > told_by {
                 let lock = grant.lock;
@@ -148,6 +152,7 @@ fn check_stream(
     let (Some(prefix), Some(begun)) = (sent["prefix"].as_str(), call.revision) else {
         return;
     };
+
     let shown = shown(value);
     let shown_at = |time: u64| {
         let count = shown.partition_point(|(at, _)| *at <= time);
@@ -159,6 +164,7 @@ fn check_stream(
     };
     let open: Vec<(u64, u64)> = serde_json::from_value(value["open"].clone())
         .unwrap_or_else(|_| vec![(call.start, call.answered.min(end))]);
+
     let is_sent = |row: &&Row<'_>| {
         row.revision > begun
             && row.lock.starts_with(prefix)
@@ -168,6 +174,7 @@ fn check_stream(
         let Some(first) = seen.first(row.revision) else {
             continue;
         };
+
         for (opened, closed) in &open {
             let from = first.answered.max(*opened);
             let silent_since = (pauses.iter())
@@ -177,6 +184,7 @@ fn check_stream(
             if told_by >= *closed || is_excused(call, from, told_by, faults) {
                 continue;
             }
+
             findings.checked += 1;
             if shown_at(told_by) < row.revision {
                 let revision = row.revision;

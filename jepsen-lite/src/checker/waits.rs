@@ -60,6 +60,7 @@ fn check_positions<'a>(waits: &[Wait<'a>], log: &Log<'_>, findings: &mut Finding
             continue;
         }
         known.insert(request, wait);
+
         // If the earlier wait is over, the repeated request gets a new ticket.
         let is_over = log.rows.iter().any(|row| match row.kind {
             "wait_ended" => row.number("ticket") == Some(before.ticket),

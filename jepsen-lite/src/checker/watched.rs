@@ -98,11 +98,13 @@ fn check_against_log(view: &View<'_>, log: &Log<'_>, findings: &mut Findings) {
         let fence = value["fence"].as_u64();
         (revision, kind, lock, session, fence)
     }
+
     let Some(prefix) = view.prefix else { return };
     let received = view.events.iter();
     let received: HashSet<Key<'_>> = received
         .map(|(position, (row, _))| key(position.0, row))
         .collect();
+
     // Ring events have their own streams, and `end` is added by the simulation.
     let is_sent = |kind| !["ring", "end"].contains(&kind);
     let recorded = log.rows.iter();
@@ -122,6 +124,7 @@ fn check_against_log(view: &View<'_>, log: &Log<'_>, findings: &mut Findings) {
         }
         known.insert(key);
     }
+
     for (position, (row, call)) in &view.events {
         let lock = row["lock"].as_str().unwrap_or_default();
         if log.is_complete(lock) && !known.contains(&key(position.0, row)) {

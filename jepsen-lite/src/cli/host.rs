@@ -138,6 +138,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         }
         None => None,
     };
+
     let began = clock::now();
     let mut programs = Programs::default();
     // This also ends the cluster.
@@ -157,6 +158,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         ran = host(&args, recorder.as_ref(), began, &mut programs) => ran,
     };
     let faults = programs.end();
+
     let Some(recorder) = recorder else {
         return ran.map(|()| Verdict::Valid);
     };
@@ -164,11 +166,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         Ok(()) => recorder.check_at_end().await,
         failed => failed,
     };
+
     let findings = recorder.findings().await;
     // Even if the run has failed, the triggers must be removed. The verdict does not depend on it.
     if let Err(error) = recorder.remove().await {
         print_error(&format!("warning: {error:#}"));
     }
+
     if let Err(error) = ran {
         // A violation is certain, whatever has happened afterwards.
         if !findings.as_ref().is_ok_and(Findings::has_violation) {
@@ -176,6 +180,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         }
         print_error(&format!("warning: {error:#}"));
     }
+
     findings?.judge(&args.out, &faults, clock::now() - began)
 }
 
@@ -190,28 +195,33 @@ async fn host(
     if args.command.is_empty() {
         nemeses.retain(|nemesis| !matches!(nemesis, Nemesis::Holder | Nemesis::Crash));
     }
+
     let cluster = start_cluster(args, &nemeses).await?;
     let _reporter = if nemeses.contains(&Nemesis::Crash) {
         Some(report_deaths(args, &cluster)?)
     } else {
         None
     };
+
     if let Some(recorder) = recorder {
         recorder.follow(cluster.endpoints()).await?;
         // The program may still create or fill its tables. If not, a later check fails, too.
         let _ = recorder.check().await;
     }
+
     programs.set_cluster(&cluster);
     if !args.command.is_empty() {
         for nth in 1..=args.copies {
             programs.start(nth, &args.command)?;
         }
     }
+
     let mut target = Target::new(cluster, programs.copies()?, args.ttl, began);
     if let Some(recorder) = recorder {
         recorder.guide(&mut target);
     }
     programs.supervise(&target, are_ready(&args.ready)).await?;
+
     if let Some(recorder) = recorder {
         // If the tables exist already, this also records the first writes.
         let _ = recorder.watch().await;
@@ -227,6 +237,7 @@ async fn host(
         recorder.watch().await?;
     }
     programs.are_up = true;
+
     let time = match args.time {
         Some(time) => time,
         None if !args.command.is_empty() => Duration::from_secs(60),
@@ -239,10 +250,12 @@ async fn host(
     if time != ENDLESS {
         print_error(&format!("Injecting faults for {time:?}."));
     }
+
     let injected = inject(&target, &nemeses, args.seed, PAUSE_MS, time);
     let Some(recorder) = recorder else {
         return programs.supervise(&target, injected).await;
     };
+
     let extended = async {
         injected.await?;
         if nemeses.contains(&Nemesis::Holder) && args.copies > 1 {

@@ -41,6 +41,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     let attacks: Vec<Attack> = selection("attack", &args.attack)?;
     let mut verdict = Verdict::Valid;
     say("        attack             p99 before  p99 during     longest  elections  more memory");
+
     for attack in attacks {
         let plan = Plan {
             binary: args.binary.clone().unwrap_or_else(default_binary),
@@ -54,11 +55,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         let name = attack.to_possible_value().unwrap_or_default();
         show_progress(format!("{} for {:?}", name.get_name(), args.time));
         let effect = measure(&plan).await?;
+
         let mut sign = "ok";
         if effect.is_slow() || effect.elections > 0 || !effect.problems.is_empty() {
             sign = "BROKEN";
             verdict = Verdict::Invalid;
         }
+
         let times = [effect.p99_before, effect.p99, effect.longest];
         let times = times.map(|time| format!("{:>9.1} ms", time.as_secs_f64() * 1e3));
         say(&format!(
@@ -72,5 +75,6 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
             say(&format!("          {problem}"));
         }
     }
+
     Ok(verdict)
 }

@@ -111,6 +111,7 @@ fn run(command: Command) -> anyhow::Result<Verdict> {
         .worker_threads(2)
         .enable_all()
         .build()?;
+
     match command {
         Command::Run(args) => runtime.block_on(until_interrupted(run::run(args))),
         Command::Plant(args) => runtime.block_on(until_interrupted(plant::run(args))),

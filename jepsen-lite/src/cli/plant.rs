@@ -59,6 +59,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     let mut nemeses = Vec::new();
     let mut tested = 0;
     let mut failed = 0;
+
     for line in BUGS {
         let fields: Vec<&str> = line.split(' ').collect();
         let [bug, of_clients, faults, seconds, rules] = fields[..] else {
@@ -67,14 +68,17 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         if !is_wanted(bug) {
             continue;
         }
+
         tested += 1;
         workloads.extend(of_clients.split(','));
         nemeses.extend(faults.split(','));
+
         let of_bug = [of_clients, faults].map(|names| names.split(',').collect());
         let began = Instant::now();
         show_progress(format!("looking for {bug}"));
         let results = attempt(&args, bug, of_bug, seconds.parse()?).await?;
         let took = began.elapsed().as_secs();
+
         let rules: Vec<&str> = rules.split(',').collect();
         let mut broken = results.properties.iter();
         match broken.find(|it| it.verdict == Verdict::Invalid && rules.contains(&it.name.as_str()))
@@ -91,6 +95,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         }
     }
     ensure!(tested > 0, "unknown bugs");
+
     show_progress("testing without a bug".to_owned());
     let results = attempt(&args, "none", [workloads, nemeses], 60).await?;
     if worst(&results.properties) == Verdict::Invalid {
@@ -98,6 +103,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         say_results(&results);
         failed += 1;
     }
+
     say(&format!("{tested} bugs, {failed} unexpected results"));
     Ok(match failed {
         0 => Verdict::Valid,

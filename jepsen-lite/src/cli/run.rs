@@ -55,6 +55,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     let out = args
         .out
         .unwrap_or_else(|| format!("jepsen-lite-{seed}").into());
+
     ensure!(
         !args.nemesis.iter().any(|name| name == "crash"),
         "only `host` starts clients again after a crash"
@@ -65,6 +66,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         let has_cache = workloads.contains(&Workload::Cache);
         nemeses.retain(|it| *it != Nemesis::Crash && (has_cache || !it.is_of_cache()));
     }
+
     let surroundings = args.surroundings.resolve();
     let ttl = Duration::from_secs(2) + (surroundings.round_trip + surroundings.sync) * 10;
     let plan = Plan {
@@ -79,8 +81,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
         out,
         plant: args.plant,
     };
+
     show_progress(format!("testing for {:?}, then checking", plan.time));
     let results = run::run(&plan).await?;
+
     say_results(&results);
     say(&format!(
         "report: {}",

@@ -108,6 +108,7 @@ impl Caller {
             Ok(connection) => connection,
             Err(why) => return CallResult::Unsent(why),
         };
+
         let body = request
             .body
             .as_ref()
@@ -119,6 +120,7 @@ impl Caller {
             body: body.as_bytes(),
             ..Call::get(&request.path)
         };
+
         let usual = match request.method {
             Method::Get => READ_WITHIN,
             _ => CHANGE_WITHIN,

@@ -353,11 +353,13 @@ fn judge(
         error: Some(error),
         ..draft.clone()
     };
+
     let answer = match result {
         CallResult::Unsent(why) => return (Kind::Fail, with(why), Outcome::Nothing),
         CallResult::Unknown(why) => return (unknown, with(why), Outcome::Nothing),
         CallResult::Response(answer) => answer,
     };
+
     if (200..300).contains(&answer.status) {
         let session = answer.body["session"].as_str();
         let session = session.map(|id| id.chars().take(8).collect());
@@ -370,11 +372,13 @@ fn judge(
         };
         return (Kind::Ok, event, Outcome::Done(answer));
     }
+
     let code = ErrorCode::deserialize(&answer.body["code"]);
     let Some(code) = code.ok().filter(|code| *code != ErrorCode::Other) else {
         let error = format!("status {}", answer.status);
         return (unknown, with(error), Outcome::Nothing);
     };
+
     let cause = answer.body["cause"]
         .as_str()
         .map(|cause| json!({"cause": cause}));

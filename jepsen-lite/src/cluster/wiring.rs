@@ -17,6 +17,7 @@ impl Cluster {
         let Wiring::Proxied { workers, .. } = self.options.wiring else {
             return Ok(());
         };
+
         let ids = 1..=ports.len() as u64;
         let mut links = Vec::new();
         for (to, [api, peer, redis]) in ids.clone().zip(ports) {
@@ -27,6 +28,7 @@ impl Cluster {
             let others = ids.clone().filter(|from| *from != to);
             links.extend(others.map(|from| (End::Node(from), to, *peer)));
         }
+
         for (from, to, port) in links {
             let listener = match (&self.options.public, from) {
                 (Some(public), End::Worker(0)) => public.listen(to, 0)?,
@@ -41,6 +43,7 @@ impl Cluster {
             let proxy = Proxy::open(listener, target, delay)?;
             self.mesh.add(from, End::Node(to), proxy);
         }
+
         Ok(())
     }
 

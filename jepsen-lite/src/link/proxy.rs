@@ -118,11 +118,13 @@ async fn serve(
     // Each socket sends a reset when it is dropped, unless `carry` has closed it normally before.
     // If this fails, the connection is closed normally, which also ends it.
     let _ = near.set_zero_linger();
+
     let now = *conditions.borrow_and_update();
     if now.connections == Connections::Reset {
         affected.fetch_add(1, Ordering::Relaxed);
         return;
     }
+
     let passes = |flow| !matches!(flow, Flow::Stalled | Flow::Lost);
     let can_connect = |now: &Conditions| {
         passes(now.there) && passes(now.back) && now.connections != Connections::HalfOpen
@@ -135,6 +137,7 @@ async fn serve(
             () = closed(&near) => return,
         }
     }
+
     // If the target does not listen, the client's connection is reset.
     let Ok(mut far) = TcpStream::connect(target).await else {
         return;
@@ -143,6 +146,7 @@ async fn serve(
     if near.set_nodelay(true).is_err() || far.set_nodelay(true).is_err() {
         return;
     }
+
     // Not `into_split`: its write half would close the connection normally when it is dropped.
     let (near_read, near_write) = near.split();
     let (far_read, far_write) = far.split();
@@ -161,6 +165,7 @@ async fn serve(
         ) } => return,
     }
     affected.fetch_add(1, Ordering::Relaxed);
+
     // Keep both connections half-open until the link is restored. Then reset them. An error means
     // that the proxy is being dropped; the connections close with it.
     let _ = conditions
@@ -208,6 +213,7 @@ async fn carry(
     loop {
         // The close of a connection is subject to the same conditions as its data.
         let bytes = from.try_next().await?.unwrap_or_default();
+
         let now = flow(&conditions.borrow_and_update());
         if now != Flow::Clear {
             affected.fetch_add(1, Ordering::Relaxed);
@@ -215,6 +221,7 @@ async fn carry(
         if let Flow::Late(delay) = now {
             sleep(delay).await;
         }
+
         let mut is_lost = false;
         let restored = conditions.wait_for(|conditions| {
             let flow = flow(conditions);
@@ -225,6 +232,7 @@ async fn carry(
         if is_lost {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
+
         if bytes.is_empty() {
             // Close normally, so that the data in the socket's buffer is still delivered.
             sockopt::set_socket_linger(to.as_ref(), None)?;

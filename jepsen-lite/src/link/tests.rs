@@ -209,11 +209,13 @@ async fn a_fault_affects_one_direction_of_all_connections() {
         let client = TcpStream::connect(link.address()).await.unwrap();
         ends.push((client, server.accept().await.unwrap().0));
     }
+
     mesh.set_flow(one, other, Flow::Stalled);
     for (client, server) in &mut ends {
         client.write_all(b"to").await.unwrap();
         server.write_all(b"fro").await.unwrap();
     }
+
     let [
         (client_of_one, server_of_other),
         (client_of_other, server_of_one),
@@ -224,6 +226,7 @@ async fn a_fault_affects_one_direction_of_all_connections() {
     assert_eq!(read(client_of_one, 3).await.unwrap(), b"fro");
     assert_eq!(read(server_of_one, 2).await.unwrap(), b"to");
     assert!(is_silent(server_of_other).await && is_silent(client_of_other).await);
+
     mesh.heal();
     assert_eq!(read(server_of_other, 2).await.unwrap(), b"to");
     assert_eq!(read(client_of_other, 3).await.unwrap(), b"fro");

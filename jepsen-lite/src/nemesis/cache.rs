@@ -59,6 +59,7 @@ impl CacheNode {
         let proxy = TcpListener::bind("127.0.0.1:0")?;
         let address = port.address.to_string();
         let link = Proxy::open(proxy, port.address, Duration::ZERO)?;
+
         command
             .args(["--json", "--exit-with-parent", "--workers", "1"])
             .args(["--member", &name, "--listen", &address])
@@ -70,6 +71,7 @@ impl CacheNode {
             .stderr(File::create(&log)?)
             .process_group(0)
             .kill_on_drop(true);
+
         let command = Mutex::new(command);
         let process = Mutex::default();
         let node = Self {
@@ -152,9 +154,11 @@ impl Faults<'_> {
         let mut nodes: Vec<&CacheNode> = target.caches.iter().collect();
         ensure!(!nodes.is_empty(), "it needs the workload `cache`");
         nodes.shuffle(&mut self.rng);
+
         let is_full = self.rng.random_ratio(1, 3);
         let delay = random::ms(&mut self.rng, 1_000..=1_500);
         let excuses = || nodes.iter().map(|node| node.excuses()).sum::<usize>();
+
         settled(target).await?;
         let mut client = Resp::connect(&nodes[2].address).await?;
         let excused = excuses();
@@ -162,6 +166,7 @@ impl Faults<'_> {
             client.request(&["FLUSHDB"]).await? == Reply::Text("OK".into()),
             "no FLUSHDB"
         );
+
         let filler = "x".repeat(32 << 10);
         for nth in 0..usize::from(is_full) * (nodes.len() + 1) * MEMORY_MIB * 32 {
             client
@@ -171,6 +176,7 @@ impl Faults<'_> {
         for _ in 0..3 {
             count(&mut client).await?;
         }
+
         // With late answers, values are nearly always on their way to the second node when it
         // begins to drain.
         let slow_answers = async {
@@ -184,6 +190,7 @@ impl Faults<'_> {
         let second = nodes[1].restart(delay, target);
         let restarted = tokio::join!(first, second, slow_answers);
         restarted.0.and(restarted.1)?;
+
         settled(target).await?;
         let lost = count(&mut client).await?;
         if excuses() == excused {
@@ -191,6 +198,7 @@ impl Faults<'_> {
             let event = Event::observed(target.now(), "counters", value);
             target.observations.lock().push(event);
         }
+
         Ok(format!(
             "{} and {}, {delay:?} apart",
             nodes[0].name, nodes[1].name

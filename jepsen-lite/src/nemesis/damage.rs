@@ -29,9 +29,11 @@ impl Faults<'_> {
         let (leader, followers) = target.leader_and_others(&mut self.rng).await?;
         let id = followers[0];
         let dir = target.cluster().data_dir(id);
+
         target.cluster().kill(id)?;
         let damage = format!("node {id}: {}", damage(&dir, &mut self.rng)?);
         target.cluster().restart(id)?;
+
         let api = target.api(id);
         let ended = wait_for("an answer", WATCHED, async || {
             if !target.cluster().is_up(id).unwrap_or(false) {
@@ -42,12 +44,14 @@ impl Faults<'_> {
         });
         let serves = ended.await.unwrap_or(false);
         target.damaged.lock().push((damage.clone(), serves));
+
         if target.cluster().is_up(id)? {
             target.cluster().kill(id)?;
         }
         // If the directory was deleted, the node may not have created another.
         let _ = target.cluster().wipe(id);
         target.cluster().restart(id)?;
+
         let replaced = wait_for("a node to be replaced", REPLACED_WITHIN, async || {
             target.join(leader, id).await.ok()
         });

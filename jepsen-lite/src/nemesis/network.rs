@@ -132,10 +132,12 @@ impl Faults<'_> {
                 set_flows(target, &[leader], &others, Flow::Stalled);
                 set_flows(target, &others, &[leader], Flow::Stalled);
             }
+
             let next = target.leader_among(&others).await?;
             sleep((hold / 4).max(Duration::from_millis(700))).await;
             let late = late_calls(target, leader).await;
             target.cluster().mesh().heal();
+
             // Ask the next leader until it succeeds or time runs out.
             let api = target.api(next);
             let returned = wait_for("the leader", BACK_WITHIN, async || {
@@ -146,9 +148,11 @@ impl Faults<'_> {
             if returned.await.is_ok() {
                 back.push(format!("{leader} after {next}"));
             }
+
             drop(late);
             target.recover().await?;
         }
+
         ensure!(!back.is_empty(), "no leader came back");
         Ok(format!("led again: {}", back.join(", ")))
     }

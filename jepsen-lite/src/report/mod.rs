@@ -85,6 +85,7 @@ pub(crate) fn write_page(
             format!("<h1>Inconclusive</h1><p><b>Reason:</b> {found}")
         }
     };
+
     let notes: Vec<String> = notes.iter().map(|it| format!("<p>{}", text(it))).collect();
     let rules: Vec<String> = properties.iter().map(table_row).collect();
     let html = format!(
@@ -96,6 +97,7 @@ pub(crate) fn write_page(
         notes.concat(),
         rules.concat(),
     );
+
     fs::write(path, html).with_context(|| format!("cannot write {}", path.display()))
 }
 

@@ -151,6 +151,7 @@ where
         .y_label_area_size(LEFT as u32)
         .x_label_area_size(TOP)
         .build_cartesian_2d(seconds(shown.start)..seconds(shown.end), values)?;
+
     chart
         .configure_mesh()
         .max_light_lines(0)
@@ -162,6 +163,7 @@ where
         .y_labels(8)
         .y_label_formatter(&|value| (*value as f32).to_string())
         .draw()?;
+
     area.draw(&Text::new(
         title,
         (0, TOP as i32),

@@ -13,6 +13,7 @@ pub(crate) fn sentences(events: &[Event]) -> Vec<String> {
         let at = seconds(event);
         let process = event.process;
         let f = &event.f;
+
         if event.f == LOGGED {
             // The log was read after the run, so its time says nothing.
             sentences.push(format!("The service recorded: {}.", details(event)));
@@ -25,6 +26,7 @@ pub(crate) fn sentences(events: &[Event]) -> Vec<String> {
             ));
             continue;
         }
+
         let answer = rest.next_if(|next| {
             event.kind == Kind::Invoke && next.kind != Kind::Invoke && next.process == process
         });
@@ -36,11 +38,13 @@ pub(crate) fn sentences(events: &[Event]) -> Vec<String> {
             };
             format!("At {:.3} s {kind}: {}.", seconds(answer), details(answer))
         });
+
         let sent = details(event);
         sentences.push(format!(
             "At {at:.3} s client {process} called {f}: {sent}. {result}"
         ));
     }
+
     sentences
 }
 

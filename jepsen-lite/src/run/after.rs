@@ -83,6 +83,7 @@ pub(super) async fn service_histories(target: &Target, history: &History) -> Vec
         .iter()
         .filter(|call| call.f.starts_with("acquire"));
     let locks: BTreeSet<&str> = requests.clone().flat_map(wanted).collect();
+
     // Redis clients do not know their sessions. Their calls have a token instead, so this token
     // also replaces the session in the events of their leases.
     let redis = Workload::Redis.to_string();
@@ -90,6 +91,7 @@ pub(super) async fn service_histories(target: &Target, history: &History) -> Vec
     let tokens: HashMap<u64, &str> = of_redis
         .filter_map(|call| Some((call.fence?, call.session())))
         .collect();
+
     let mut rows = Vec::new();
     let mut t = 0;
     for lock in locks {
@@ -104,6 +106,7 @@ pub(super) async fn service_histories(target: &Target, history: &History) -> Vec
             // of the first node, and they had happened when it answered.
             read_at = read_at.or(Some(target.now()));
         }
+
         t = t.max(read_at.unwrap_or(0));
         for mut value in combined {
             let fence = value["fence"].as_u64();
@@ -114,6 +117,7 @@ pub(super) async fn service_histories(target: &Target, history: &History) -> Vec
             rows.push(Event::logged(t, lock, value));
         }
     }
+
     rows
 }
 
@@ -253,6 +257,7 @@ pub(super) fn leaks(target: &Target) -> anyhow::Result<Property> {
 pub(super) fn strength(plan: &Plan, history: &History, faults: &[Fault]) -> Property {
     let mut weak = Vec::new();
     let acknowledged = || history.calls().iter().filter(|call| call.is_ok());
+
     for workload in &plan.workloads {
         let name = workload.to_string();
         let calls = acknowledged().filter(|call| call.workload == name).count();
@@ -260,6 +265,7 @@ pub(super) fn strength(plan: &Plan, history: &History, faults: &[Fault]) -> Prop
             weak.push(format!("{name}: only {calls} calls were acknowledged"));
         }
     }
+
     for kind in &plan.nemeses {
         let name = kind.to_string();
         let of_kind = || faults.iter().filter(|fault| fault.kind == name);
@@ -272,6 +278,7 @@ pub(super) fn strength(plan: &Plan, history: &History, faults: &[Fault]) -> Prop
             weak.push(format!("{name} had no effect: {why}"));
             continue;
         }
+
         // Some faults last only for a moment.
         let periods: Vec<_> = effective
             .map(|it| it.from..=it.until + 1_000 * MS)
@@ -284,6 +291,7 @@ pub(super) fn strength(plan: &Plan, history: &History, faults: &[Fault]) -> Prop
             ));
         }
     }
+
     let findings = Findings {
         checked: 1,
         violations: Vec::new(),

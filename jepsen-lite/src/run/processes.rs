@@ -54,6 +54,7 @@ impl Processes {
     pub(super) async fn start(plan: &Plan, cluster: &Cluster, began: u64) -> anyhow::Result<Self> {
         let urls = |worker| cluster.ids().map(move |id| cluster.url_for(worker, id));
         let workers = plan.workloads.len() as u64 * WORKERS_EACH;
+
         let mut caches = Vec::new();
         for nth in 1..=callers(&plan.workloads) - workers {
             let servers: Vec<String> = urls(workers + nth).collect();
@@ -65,6 +66,7 @@ impl Processes {
             let log = plan.out.join(format!("{name}.log"));
             caches.push(CacheNode::new(name, command, log).await?);
         }
+
         let mut processes = Self {
             began,
             workers: Vec::new(),
@@ -73,6 +75,7 @@ impl Processes {
             serving: JoinSet::new(),
             readers: JoinSet::new(),
         };
+
         let mut worker = 0;
         for workload in &plan.workloads {
             let resource = if workload.has_resource() {
@@ -103,6 +106,7 @@ impl Processes {
                 })?;
             }
         }
+
         Ok(processes)
     }
 
@@ -184,10 +188,12 @@ impl Processes {
             let how = ended.with_context(|| format!("{name} did not end in time"))??;
             ensure!(how.success(), "{name} ended with {how}");
         }
+
         let mut events = Vec::new();
         for of_worker in self.readers.join_all().await {
             events.extend(of_worker?);
         }
+
         let t = clock::now().saturating_sub(self.began);
         // No client has such a high number.
         let mut process = i64::MAX;
@@ -211,12 +217,14 @@ impl Processes {
                 });
             }
         }
+
         for cache in &*self.caches {
             let process = cache.process.lock().take();
             if let Some(mut process) = process {
                 process.kill().await?;
             }
         }
+
         Ok(events)
     }
 }

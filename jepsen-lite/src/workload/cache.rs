@@ -47,6 +47,7 @@ async fn write(client: &mut Client) {
             value: Some(json!(value)),
             ..client::draft("set", &name, None)
         };
+
         let set = ["SET", &name, &value.to_string()];
         match request(client, &mut event, &set).await {
             Ok(Reply::Text(_)) => client.complete(Kind::Ok, event),
@@ -61,6 +62,7 @@ async fn write(client: &mut Client) {
                 client.complete(Kind::Info, Event { error, ..event });
             }
         }
+
         for _ in 0..2 {
             get(client, &name).await;
         }
@@ -145,11 +147,13 @@ fn check_values(history: &History, findings: &mut Findings) {
             by_key.entry(call.key()).or_default().push(call);
         }
     }
+
     for (key, calls) in by_key {
         let mut by_stop = calls.clone();
         by_stop.sort_by_key(|call| call.stop);
         let mut ended = by_stop.into_iter().peekable();
         let mut newest: Option<&Call> = None;
+
         // `calls` are sorted by start time.
         for call in calls {
             while let Some(before) = ended.next_if(|before| before.stop <= call.start) {
@@ -157,6 +161,7 @@ fn check_values(history: &History, findings: &mut Findings) {
                     newest = Some(before);
                 }
             }
+
             if call.f != "get" {
                 continue;
             }

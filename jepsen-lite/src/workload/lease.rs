@@ -18,6 +18,7 @@ pub(super) async fn run(mut client: Client) {
         let Some(mut session) = client.open(ttl).await else {
             return;
         };
+
         // A client waits for less than its TTL, renews its session, and waits again.
         let wait_ms = WAIT_MS_MAX.min(ttl / 2);
         while client.is_working() {
@@ -40,6 +41,7 @@ pub(super) async fn run(mut client: Client) {
                 Outcome::Refused(_) | Outcome::Nothing => break,
             }
         }
+
         client.pause().await;
     }
 }

@@ -18,11 +18,13 @@ pub(super) async fn run(mut client: Client) {
     if client.number % 3 == 2 {
         return read(client).await;
     }
+
     while client.is_working() {
         let ttl = client.spec.ttl_ms;
         let Some(mut session) = client.open(ttl).await else {
             return;
         };
+
         let mut last_fence = None;
         while client.is_working() {
             let key = client.random_key();
@@ -45,6 +47,7 @@ pub(super) async fn run(mut client: Client) {
                 // The session may hold the lock, with an unknown fence: let the session expire.
                 Outcome::Nothing => break,
             }
+
             client.pause().await;
             if client.renew_if_due(&mut session).await.is_none() {
                 break;
@@ -78,6 +81,7 @@ async fn hold_and_release(
             _ => client.holders(key).await,
         };
     }
+
     match client.rng.random_range(0..100) {
         0..5 => {
             hold_past_ttl(client, session, key, fence).await;
@@ -90,9 +94,11 @@ async fn hold_and_release(
         17..35 => release_by_other_session(client, key, fence).await?,
         _ => {}
     }
+
     if !client.release(session, key, fence).await.is_done() {
         return None;
     }
+
     if client.happens(20) {
         client.check(key, fence).await;
     }
@@ -101,6 +107,7 @@ async fn hold_and_release(
         client.renew(session).await;
         return None;
     }
+
     Some(())
 }
 

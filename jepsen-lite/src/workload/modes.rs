@@ -98,6 +98,7 @@ async fn acquire_several(client: &mut Client, session: &Open) {
     ];
     wants.shuffle(&mut client.rng);
     wants.truncate(client.rng.random_range(2..=3));
+
     let sent = json!({"locks": wants});
     let body = json!({"session": session.id, "locks": wants});
     let request = Request::post(route::ACQUIRE.to_owned(), body);
@@ -105,6 +106,7 @@ async fn acquire_several(client: &mut Client, session: &Open) {
         value: Some(sent),
         ..draft("acquire-all", "", Some(session))
     };
+
     let outcome = client.call(draft, &request, |body| {
         Some(json!({"leases": body["leases"]}))
     });
@@ -115,12 +117,14 @@ async fn acquire_several(client: &mut Client, session: &Open) {
             .unwrap_or_default(),
         Outcome::Refused(_) | Outcome::Nothing => Vec::new(),
     };
+
     // Read the locks even if the request failed, to find partial grants.
     for want in &wants {
         client
             .holders(want["lock"].as_str().unwrap_or_default())
             .await;
     }
+
     client.pause().await;
     for lease in leases {
         if let (Some(lock), Some(fence)) = (lease["lock"].as_str(), lease["fence"].as_u64()) {

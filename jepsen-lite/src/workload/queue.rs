@@ -31,6 +31,7 @@ pub(super) async fn run(mut client: Client) {
             return;
         };
         client.holders(&key).await;
+
         if expires && client.happens(50) {
             expire_together(&mut client, &session).await;
             continue;
@@ -39,12 +40,14 @@ pub(super) async fn run(mut client: Client) {
             expire_while_waiting(&mut client, &mut session, &key).await;
             continue;
         }
+
         let wait = if client.happens(20) { 300 } else { 8_000 };
         if let Some(fence) = client.acquire(&session, &key, wait).await.fence() {
             client.holders(&key).await;
             client.pause().await;
             client.release(&session, &key, fence).await;
         }
+
         client.holders(&key).await;
         client.close(&session).await;
         client.pause().await;
@@ -94,6 +97,7 @@ pub(super) const RULE: Rule = Rule {
 
 fn check(history: &History, findings: &mut Findings) {
     let calls = history.calls();
+
     // The first read that showed a session in the queue of a lock.
     let mut seen: HashMap<(&str, &str), &Call> = HashMap::new();
     for read in calls
@@ -108,6 +112,7 @@ fn check(history: &History, findings: &mut Findings) {
             }
         }
     }
+
     let mut granted: HashMap<&str, Vec<&Call>> = HashMap::new();
     for call in calls
         .iter()
@@ -115,11 +120,13 @@ fn check(history: &History, findings: &mut Findings) {
     {
         granted.entry(call.key()).or_default().push(call);
     }
+
     for (key, grants) in granted {
         for first in &grants {
             let Some(read) = seen.get(&(key, first.session())) else {
                 continue;
             };
+
             // Each session waits only once for a lock. So this is the request that was seen.
             for second in grants.iter().filter(|second| second.start >= read.stop) {
                 findings.checked += 1;

@@ -57,6 +57,7 @@ async fn hold(client: &mut Client, node: &mut Resp, at: usize, token: &str) -> O
         ..draft("acquire", &key, None)
     };
     client.invoke(&acquire);
+
     let expiry = ttl_ms.to_string();
     let set = ["SET", &key, token, "NX", "PX", &expiry];
     let granted = match node.request(&set).await {
@@ -68,6 +69,7 @@ async fn hold(client: &mut Client, node: &mut Resp, at: usize, token: &str) -> O
         }
         other => other,
     };
+
     let (fence, error) = match granted {
         Ok(Reply::Text(fence)) => (fence.parse::<u64>().ok(), None),
         Ok(Reply::Nil) => (None, Some("lost before its fence was read".to_owned())),
@@ -78,12 +80,14 @@ async fn hold(client: &mut Client, node: &mut Resp, at: usize, token: &str) -> O
         client.complete(Kind::Info, Event { error, ..acquire });
         return None;
     }
+
     let lease = Event {
         session: Some(token.to_owned()),
         fence,
         ..acquire
     };
     client.complete(Kind::Ok, lease.clone());
+
     client.pause().await;
     if client.happens(5) {
         // Like a holder that was paused: the release comes after the TTL.
@@ -91,12 +95,14 @@ async fn hold(client: &mut Client, node: &mut Resp, at: usize, token: &str) -> O
             .rest(Duration::from_millis(ttl_ms + ttl_ms / 4))
             .await;
     }
+
     let release = Event {
         f: "release".to_owned(),
         ttl_ms: None,
         ..lease
     };
     client.invoke(&release);
+
     let (kind, error) = match node.request(&["EVAL", RELEASE, "1", &key, token]).await {
         Ok(Reply::Text(count)) if count == "1" => (Kind::Ok, None),
         // Recorded with the error code that the HTTP API has for this case.

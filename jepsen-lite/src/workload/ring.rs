@@ -90,6 +90,7 @@ fn due(table: &TableParts, member: &str, released: &HashMap<u16, u64>) -> Due {
     let mut slots = vec![(false, false, 0); SlotRange::ALL.slots()];
     let is_member = |name: &Option<MemberName>| name.as_ref().is_some_and(|n| n.as_str() == member);
     let indexes = |first: u16, last: u16| usize::from(first)..=usize::from(last);
+
     for (first, last, owner) in &table.ranges {
         slots[indexes(*first, *last)].fill((is_member(owner), is_member(owner), 0));
     }
@@ -103,6 +104,7 @@ fn due(table: &TableParts, member: &str, released: &HashMap<u16, u64>) -> Due {
             *of_slot = *epoch;
         }
     }
+
     let mut due = Due {
         epoch: table.epoch,
         ..Due::default()
@@ -116,6 +118,7 @@ fn due(table: &TableParts, member: &str, released: &HashMap<u16, u64>) -> Due {
             due.releases.push((slot, epoch));
         }
     }
+
     due
 }
 
@@ -163,6 +166,7 @@ async fn join_and_leave(client: &mut Client, steps: u64) {
         let Some(session) = client.open(client.spec.ttl_ms).await else {
             return;
         };
+
         let event = draft("join", Some(&session), json!({"join": name}));
         let body = json!({"session": session.id});
         let request = Request {
@@ -173,6 +177,7 @@ async fn join_and_leave(client: &mut Client, steps: u64) {
             Some(json!({"epoch": body["epoch"]}))
         });
         let joined = joined.await;
+
         let mut member = Member {
             name: name.clone(),
             session,
@@ -186,6 +191,7 @@ async fn join_and_leave(client: &mut Client, steps: u64) {
                 leave(client, &mut member).await;
             }
         }
+
         client.close(&member.session).await;
         client.pause().await;
     }

@@ -68,6 +68,7 @@ async fn acquire(
         ..draft("acquire", key, None)
     };
     client.invoke(&event);
+
     let ttl = Duration::from_millis(client.spec.ttl_ms);
     let owner = format!("{} {}", client.spec.workload, client.number);
     match lockring.lock(key).ttl(ttl).owner(owner).wait(WAIT).await {

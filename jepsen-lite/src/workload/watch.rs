@@ -65,6 +65,7 @@ async fn watch(mut client: Client) {
         // Some streams are so long that a node must not keep events from them.
         let time_max = if client.happens(30) { 12_000 } else { 2_500 };
         let time = random::ms(&mut client.rng, 300..=time_max);
+
         let draft = Event {
             f: "watch".to_owned(),
             // All streams of one watcher are recorded with the same name.
@@ -74,6 +75,7 @@ async fn watch(mut client: Client) {
             ..Event::default()
         };
         client.invoke(&draft);
+
         let url = client.spec.endpoints[usize::try_from(node - 1).unwrap_or(0)].clone();
         let path = format!("{}?prefix={}", route::EVENTS, route::segment(PREFIX));
         let opened = Stream::open(&url, &path, resume_after.as_deref()).await;
@@ -86,12 +88,14 @@ async fn watch(mut client: Client) {
                 continue;
             }
         };
+
         let until = Instant::now() + time;
         let (seen, at, ended) = follow(&client, &mut stream, until).await;
         let mut ids = seen.iter().filter_map(|sent| sent.id.clone());
         // If no event has arrived, resume where this stream began.
         let begun = resume_after.or(stream.revision.map(|it| it.to_string()));
         resume_after = ids.next_back().or(begun);
+
         let rows: Vec<Value> = seen.iter().map(row).collect();
         let result = Event {
             revision: stream.revision,

@@ -266,6 +266,7 @@ async fn wrong_arguments_are_explained_and_leave_nothing_in_the_database() {
         }
         tool.output().unwrap()
     };
+
     let url = database.url();
     exits_with(
         &run(&url, "invioces", ""),
@@ -277,6 +278,7 @@ async fn wrong_arguments_are_explained_and_leave_nothing_in_the_database() {
         3,
         "has failed (exit status: 9)",
     );
+
     for (option, value, error) in [
         ("--counter", "totl", "--counter must be a column"),
         ("--invariant", "total = writes", "a query such as SELECT"),
@@ -286,6 +288,7 @@ async fn wrong_arguments_are_explained_and_leave_nothing_in_the_database() {
         exits_with(&ran, 3, error);
     }
     assert_eq!(database.additions().await, 0);
+
     let closed = "postgresql://postgres@127.0.0.1:1/postgres";
     exits_with(
         &run(closed, "invoices", ""),

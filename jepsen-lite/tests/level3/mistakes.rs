@@ -19,6 +19,7 @@ async fn all_mistakes_of_a_service_are_found_if_they_lose_an_update() {
         if mistake != "releases-first" {
             database.protect().await;
         }
+
         // This mistake can take many pauses. The run ends when it is found.
         let time = match mistake {
             "enters-late" => "5m",
@@ -35,6 +36,7 @@ async fn all_mistakes_of_a_service_are_found_if_they_lose_an_update() {
             .args([&database.url(), mistake])
             .env("PYTHONPATH", format!("{root}/client/python/src"));
         let output = tool.output().unwrap();
+
         let lost = database
             .connect()
             .await

@@ -49,6 +49,7 @@ fn script(database_port: u16) -> String {
 async fn tutorial_has_the_documented_results() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let database = Server::postgres().await;
+
     // The tutorial runs in a clone of the repository. This folder has the parts that it needs.
     let clone = tempfile::tempdir().unwrap();
     fs::create_dir(clone.path().join("target")).unwrap();
@@ -59,11 +60,13 @@ async fn tutorial_has_the_documented_results() {
     .unwrap();
     symlink(root.join("docs"), clone.path().join("docs")).unwrap();
     symlink(root.join("client"), clone.path().join("client")).unwrap();
+
     let ran = isolated_command("bash")
         .args(["-c", &script(database.port)])
         .current_dir(&clone)
         .output()
         .unwrap();
+
     let output = printed(&ran);
     let mut rest = output.as_str();
     for expected in [

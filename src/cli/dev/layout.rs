@@ -75,6 +75,7 @@ impl Layout {
             Ipv4Addr::UNSPECIFIED => Ipv4Addr::LOCALHOST,
             host => host,
         };
+
         let before_last_node = u32::from(PORTS_PER_NODE) * u32::from(nodes + caches - 1);
         let last = u32::from(base_port) + before_last_node + 3;
         if base_port == 0 || last > u32::from(u16::MAX) {
@@ -83,6 +84,7 @@ impl Layout {
             );
             return Err(Exit::usage(message).into());
         }
+
         let members = (0..nodes).map(|index| {
             let api = base_port + PORTS_PER_NODE * index;
             Member {
@@ -92,6 +94,7 @@ impl Layout {
             }
         });
         let members = members.collect();
+
         let caches = (0..caches).map(|index| {
             let offset = nodes + index;
             let port = base_port + PORTS_PER_NODE * offset;
@@ -103,6 +106,7 @@ impl Layout {
             }
         });
         let caches = caches.collect();
+
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
         Ok(Self {
@@ -246,6 +250,7 @@ impl Layout {
             }
             _ => write_private(&path, &cluster)?,
         }
+
         for member in &self.members {
             let id = member.id;
             let redis = redis_address(member).unwrap_or_default();
@@ -253,10 +258,12 @@ impl Layout {
             let redis = self.listen_for(&redis);
             let insecure = !self.listen.is_loopback();
             let data = self.dir.join(format!("node-{id}"));
+
             let path = self.config_path(id);
             let before = fs::read_to_string(&path).unwrap_or_default();
             let added = before.split_once(KEPT_BELOW);
             let added = added.map_or("\n", |(_, added)| added);
+
             // The debug format of a path is quoted and escaped like a TOML string.
             let text = format!(
                 "{cluster}\n[node]\nid = {id}\ndata_dir = {data:?}\n\

@@ -198,6 +198,7 @@ impl Dev {
             ..Endpoints::default()
         };
         let client = endpoints.client_with_timeouts(INIT_TIMEOUT, INIT_TIMEOUT)?;
+
         let init = InitCluster {
             single: true,
             new_nodes: true,
@@ -212,6 +213,7 @@ impl Dev {
             false
         };
         wait_until(nodes, layout, are_ready).await?;
+
         if layout.caches.is_empty() {
             return Ok(());
         }
@@ -239,6 +241,7 @@ impl Dev {
         if self.json {
             return print::json(&ready);
         }
+
         if cfg!(debug_assertions) {
             print::line("This is a debug build. For measurements, build with --release.\n")?;
         }
@@ -258,6 +261,7 @@ impl Dev {
             let pid = cache.pid;
             print::line(format_args!("  {member}  redis://{address}  pid {pid}"))?;
         }
+
         let api = &layout.members[0].api;
         let dir = layout.dir.display();
         let program = layout::program();

@@ -40,6 +40,7 @@ impl GuardedCommand {
             .process_group(0)
             .stdin(Stdio::from(theirs))
             .spawn()?;
+
         let input = io::stdin();
         // The clock is read before the remaining time: a delay between the two must shorten the
         // deadline, not extend it.
@@ -50,6 +51,7 @@ impl GuardedCommand {
             session: guard.session(),
             endpoints: endpoints.clone(),
         };
+
         // This starts the command, so nothing after it may fail: the caller would release the lock
         // while the command runs.
         let inherited = Inherited {

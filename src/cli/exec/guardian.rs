@@ -53,12 +53,14 @@ impl ExecGuardian {
         // the terminal would fail, instead of stopping it until it has the terminal.
         let _caught = signal(SignalKind::from_raw(Signal::TTIN.as_raw()))?;
         descendants::become_subreaper()?;
+
         // Standard input is the channel to `exec`; the command's input arrives through it.
         let socket = io::stdin().as_fd().try_clone_to_owned()?;
         let first = channel::receive_first(socket.as_fd())?;
         let Some((start, inherited)) = first else {
             return Ok(());
         };
+
         let channel = Channel::new(socket)?;
         let command = start_command(&self.command, inherited)?;
         channel.send(&FromGuardian::Started(command.as_raw_pid()));
@@ -71,6 +73,7 @@ impl ExecGuardian {
             exec_is_dead: false,
             exit_code: None,
         };
+
         while watch.exit_code.is_none() {
             let next_check = watch.take_due_step();
             if watch.step == Step::Kill {
@@ -85,6 +88,7 @@ impl ExecGuardian {
             // Reap even without SIGCHLD: it never arrives if the parent of `exec` has blocked it.
             watch.reap();
         }
+
         let exec_is_dead = watch.exec_is_dead;
         let deadline = watch.deadline;
         let is_all_dead = watch.finish();

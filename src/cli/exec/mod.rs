@@ -331,11 +331,13 @@ impl Exec {
         let mut signals = Signals::catch()?;
         // If the guardian dies, the processes that it started become children of this process.
         descendants::become_subreaper()?;
+
         let margins = match self.max_hold {
             Some(max_hold) => Margins::with_max_hold(self.ttl, max_hold),
             None => Margins::of(self.ttl),
         };
         let mut command = GuardedCommand::start(&self.command, margins, guard, &self.endpoints)?;
+
         // From here on, this must not return an error: the caller would release the lock while the
         // command runs.
         let mut step = Step::Run;
@@ -347,11 +349,13 @@ impl Exec {
             let now = BootTime::now();
             let remaining = guard.remaining();
             command.set_deadline(now.plus(remaining));
+
             let (due, next_check) = margins.step(remaining);
             if due > step {
                 step = due;
                 self.report_step(step, guard);
             }
+
             tokio::select! {
                 // A stop that was reported before a SIGCONT must be handled before it.
                 biased;

@@ -119,6 +119,7 @@ impl Batcher {
             role if role.accepts_commands() => role.term,
             _ => return Err(Failure::NoEffect),
         };
+
         let (caller, replied) = oneshot::channel();
         let queue = &*self.queue;
         let place = queue
@@ -131,6 +132,7 @@ impl Batcher {
             place: Some(place),
         };
         queue.arrived.notify_one();
+
         // openraft may not reply to the callers of a deposed leader until its log is corrected. A
         // leader that cannot reach a quorum may have been deposed.
         let deposed = role.wait_for(|role| !role.accepts_commands() || role.term != term);
@@ -143,6 +145,7 @@ impl Batcher {
             _ = deposed => {}
             () = sleep_until(deadline) => {}
         }
+
         if queued.withdraw() {
             Err(Failure::NoEffect)
         } else {
@@ -215,6 +218,7 @@ impl Writer {
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut term = 0;
         let mut written_at = now();
+
         loop {
             let role = self.role.borrow_and_update().clone();
             if role.term != term {
@@ -224,6 +228,7 @@ impl Writer {
                 self.applied.level.store(0, Ordering::Relaxed);
                 term = role.term;
             }
+
             // Without a majority, commands stay in the queue, and so are known to have no effect.
             let window = if role.leads_majority(&self.links) {
                 Some(Window::new(self.links.health.flight_time()))
@@ -241,6 +246,7 @@ impl Writer {
                 written_at = now();
                 in_flight.push(written);
             };
+
             let needs_credit = can_write && !self.queue.commands.lock().is_empty();
             tokio::select! {
                 biased;
@@ -270,11 +276,13 @@ impl Writer {
         if commands.is_empty() && !(check_deadlines && self.needs_entry(term)) {
             return None;
         }
+
         let Some(stamp) = self.applied.clock.stamp(term) else {
             fail_all(callers, Failure::NoEffect);
             return None;
         };
         let stamp = planted::stamp_of_earlier_term(stamp, clock::instant());
+
         let (responder, written) = ProgressResponder::complete_only();
         let proposal = EncodedEntry::new(Entry {
             stamp,
@@ -287,6 +295,7 @@ impl Writer {
         // changed since, openraft rejects the entry, or the state machine ignores it.
         let write = self.raft.write(proposal).with_leader(term);
         let sent = write.responder(responder).await;
+
         Some(async move {
             if sent.is_err() {
                 return false;

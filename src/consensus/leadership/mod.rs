@@ -158,6 +158,7 @@ struct Attempt {
 impl Leadership {
     pub(crate) fn step(&mut self, event: Event, view: &View) -> Option<Action> {
         self.apply_view(view);
+
         let since = view.tick;
         match event {
             Event::Tick => return self.tick(view),
@@ -186,6 +187,7 @@ impl Leadership {
             Event::HandOverFailed(to) => self.priorities.record_failure(to),
             Event::Answered { .. } | Event::Heard(..) | Event::Election { .. } => {}
         }
+
         self.apply_view(view);
         None
     }

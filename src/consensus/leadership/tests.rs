@@ -87,6 +87,7 @@ impl Node {
         let view = &mut self.view;
         let command = words.next().unwrap();
         let number = words.next().and_then(|it| it.parse().ok()).unwrap_or(0);
+
         match command {
             "ticks" => {
                 for _ in 0..number {

@@ -141,6 +141,7 @@ impl Applier {
             let mut machine = shared.machine.write();
             let revision_before = machine.revision();
             let outcome = machine.apply(term, proposal.entry());
+
             let interval = machine.clock().0 / shared.compare_every_ms;
             let revision = machine.revision();
             // Replicas compare the checksums of their states at the same revision. An entry that
@@ -153,6 +154,7 @@ impl Applier {
             }
             (outcome, revision)
         };
+
         if !outcome.events.is_empty() || !outcome.messages.is_empty() {
             let applied = Arc::new(AppliedEvents {
                 revision,
@@ -225,11 +227,13 @@ impl RaftStateMachine<Types> for Applier {
                     self.membership = Membership::new(Some(entry.log_id), membership.clone());
                 }
             }
+
             self.update_progress(entry.log_id);
             if let Some(responder) = responder {
                 responder.send(replies);
             }
         }
+
         self.applied
             .bytes_since_snapshot
             .send_modify(|sum| *sum += bytes);

@@ -142,6 +142,7 @@ impl Journal {
             let last = wal.read(entries.end - 1..entries.end)?;
             Some(decode::<LogEntry>(&last[0])?.log_id)
         };
+
         let state = State {
             vote: recovered.vote.as_deref().map(decode).transpose()?,
             saving_term: 0,
@@ -229,6 +230,7 @@ impl Journal {
             if range.is_empty() {
                 return Ok(Vec::new());
             }
+
             let recent_from = state.recent.first(stored.end).clamp(range.start, range.end);
             if recent_from == range.start {
                 return Ok(bounded(
@@ -236,6 +238,7 @@ impl Journal {
                     bytes_max,
                 ));
             }
+
             let recent = state.recent.get(recent_from..range.end, stored.end);
             let recent: Vec<LogEntry> = recent.cloned().collect();
             // openraft can delete the old entries before they are read, for example if this node
@@ -243,6 +246,7 @@ impl Journal {
             let read_old = self.wal.locate(range.start..recent_from, bytes_max)?;
             (read_old, recent)
         };
+
         // Reading and decoding must not delay other tasks.
         let read = offload(move || {
             let records = read_old()?;

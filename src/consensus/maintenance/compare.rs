@@ -95,6 +95,7 @@ impl ReplicaInner {
             }
             sleep(RETRY_PAUSE).await;
         }
+
         let known = others
             .iter()
             .filter_map(|(id, checksum)| Some((id, (*checksum)?)));
@@ -105,6 +106,7 @@ impl ReplicaInner {
         if nodes.is_empty() {
             return;
         }
+
         tracing::error!(
             revision,
             ?nodes,

@@ -44,6 +44,7 @@ impl ReplicaInner {
             previous_batch = unfinished;
             let ms = u64::try_from(stall.as_millis()).unwrap_or(u64::MAX);
             self.stalled_ms.store(ms, Ordering::Relaxed);
+
             if stall >= WARN_AFTER && previous_stall < WARN_AFTER {
                 tracing::warn!("the disk hangs: it has not finished a write to the log for 2 s");
             }
@@ -52,6 +53,7 @@ impl ReplicaInner {
                 tracing::info!(longest_ms, "the disk writes again");
             }
             previous_stall = stall;
+
             let metrics = self.raft.metrics();
             let committed = metrics.borrow_watched().local_committed.next_index();
             if ms >= self.settings.stall_ms_max && committed > self.wal.written_end() {

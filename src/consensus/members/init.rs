@@ -123,6 +123,7 @@ impl ReplicaInner {
         if identity.cluster_incarnation.get().is_some() {
             return Ok(());
         }
+
         let answers = new.founders.iter().map(|founder| async move {
             let is_certainly_new = new.is_certainly_new;
             if founder.id == identity.id {
@@ -133,6 +134,7 @@ impl ReplicaInner {
             }
         });
         let answers = join_all(answers).await;
+
         let problems = answers.iter().filter_map(|answer| answer.as_ref().err());
         let problems: Vec<&str> = problems.map(String::as_str).collect();
         if !problems.is_empty() {
@@ -141,6 +143,7 @@ impl ReplicaInner {
                 problems.join("; ")
             )));
         }
+
         let wall_ms = self.applied.clock.wall_ms();
         if wall_ms / 1000 < limits::NUMBERS_SINCE_S {
             return Err(refused(format!(
@@ -149,6 +152,7 @@ impl ReplicaInner {
                 identity.id
             )));
         }
+
         let cluster_incarnation = ClusterIncarnation::new(wall_ms);
         let incarnations = answers.into_iter().flatten();
         let members = new.founders.iter().zip(incarnations);
@@ -163,12 +167,14 @@ impl ReplicaInner {
             (founder.id, member)
         });
         let members: BTreeMap<NodeId, Member> = members.collect();
+
         let stored = *identity
             .cluster_incarnation
             .get_or_init(|| cluster_incarnation);
         if stored != cluster_incarnation {
             return Err(refused("another cluster has just added this node"));
         }
+
         let candidate = self.id;
         let term = 1;
         self.decide(Event::Election { candidate, term });
@@ -178,6 +184,7 @@ impl ReplicaInner {
         let created = created.map_err(|error| error.to_string());
         let created = created.and_then(|created| created.map_err(|error| error.to_string()));
         created.map_err(MembershipError::Indeterminate)?;
+
         // openraft publishes the members a moment later.
         while self.links.member(identity.id).is_none() {
             sleep(CONNECT_PAUSE / 10).await;

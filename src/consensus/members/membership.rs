@@ -88,6 +88,7 @@ impl ReplicaInner {
                 Err(MembershipError::Indeterminate(why))
             });
         }
+
         // The leader may have been paused or cut off, and then does not reply.
         let mut role = self.role.clone();
         let deposed = async {
@@ -101,6 +102,7 @@ impl ReplicaInner {
                 return Err(MembershipError::Indeterminate(why));
             }
         };
+
         match result {
             Ok(outcome) => outcome,
             Err(error) if error.may_have_been_served() => {
@@ -279,6 +281,7 @@ impl ReplicaInner {
             cluster_incarnation: *cluster_incarnation.expect("this node leads a cluster"),
             rejoining: self.rejoining_without(id),
         };
+
         match self.links.member(id) {
             Some(member) if member == joining => return Ok(()),
             // The node has lost its data, or has a new address. It must be removed first, so that
@@ -293,6 +296,7 @@ impl ReplicaInner {
             }
             None => {}
         }
+
         let learner = ChangeMembers::AddNodes(BTreeMap::from([(id, joining)]));
         let change = self.with_rejoining(learner, id, None);
         self.change_members(change).await

@@ -57,6 +57,7 @@ impl ReplicaInner {
             let can_commit = self.is_committed() && self.links.has_majority();
             permit.filter(|_| self.links.membership() == before && can_commit)
         };
+
         // A learner that lags does not delay the others: it may never catch up.
         let mut learners = members.iter().filter(|it| !it.is_voter);
         if let Some(learner) = learners.find(|it| self.links.is_up(it.id) && it.has_caught_up())
@@ -66,6 +67,7 @@ impl ReplicaInner {
             audit(learner.id, "the node is a voter");
             return Ok(());
         }
+
         let changed = members.into_iter();
         let changed = changed.filter(|it| has_other_incarnation(&self.links.peer(it.id)));
         let changed = changed.map(|it| {

@@ -24,13 +24,16 @@ impl ReplicaInner {
         // lead again.
         let deadline = self.deadline(COMMIT_TIME_WITHIN);
         self.batcher.commit_time(deadline).await;
+
         let to = self.wait_for_successor(to).await?;
         if to == id {
             return Ok(id);
         }
+
         self.decide(Event::Resign);
         let triggered = self.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|_| MembershipError::Unready)?;
+
         let mut role = self.role.clone();
         let moved = role.wait_for(|role| role.leader.is_some_and(|leader| leader != id));
         let within = TRANSFER_WITHIN + self.links.health.timeout_margin();
@@ -43,6 +46,7 @@ impl ReplicaInner {
                 return Err(MembershipError::Indeterminate(why));
             }
         };
+
         match moved {
             Ok(Ok(role)) if role.leader == Some(to) => Ok(to),
             Ok(Ok(role)) => Err(MembershipError::Refused(format!(

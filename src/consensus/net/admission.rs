@@ -88,6 +88,7 @@ pub(crate) fn check_cluster_incarnation(
         // It has no log, and asks whether there is a cluster.
         return Ok(());
     };
+
     let ours = if hello.to_incarnation == Some(own.incarnation) {
         Some(own.cluster_incarnation.get_or_init(|| theirs))
     } else {

@@ -338,6 +338,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Pipeline<'_, S> {
                 *self.idle = Some(stream);
                 return None;
             }
+
             let can_send = self.in_flight < IN_FLIGHT_MAX;
             let FrameStream { sender, receiver } = &mut stream;
             tokio::select! {

@@ -66,6 +66,7 @@ pub(crate) async fn send(
         step: STEP_WITHIN,
         verdict: INSTALL_WITHIN,
     };
+
     let stream = dialer.stream(target, wire::SNAPSHOT).await;
     let mut stream = stream.map_err(text)?;
     tracing::info!(
@@ -111,8 +112,10 @@ async fn install(
     } = wire::decode(&offer.description)?;
     role.borrow().check_term(&vote)?;
     let name = SnapshotName::parse(index, &id).map_err(text)?;
+
     let permit = store.receiving.try_acquire();
     let _permit = permit.map_err(|_| "another snapshot is being received")?;
+
     // The node may have installed the snapshot and stopped before it could reply. Then it needs no
     // bytes of the file.
     if store.current().is_some_and(|(_, known)| known.name == name) {
@@ -122,6 +125,7 @@ async fn install(
     } else {
         receive_file(store, stream, offer, &name).await?;
     }
+
     let files = store.files().clone();
     let snapshot = Snapshot { name, files };
     let snapshot = openraft::Snapshot { meta, snapshot };

@@ -87,6 +87,7 @@ impl ReplicaInner {
         // While the cluster is being created, clients cannot miss an event, so calls may wait for
         // the first leader.
         let mut is_in_cluster = identity.cluster_incarnation.get().is_some();
+
         while roles.has_changed().is_ok() {
             let asked_at = clock::now();
             // The time in which this process was paused counts towards the limit, because its
@@ -103,6 +104,7 @@ impl ReplicaInner {
             };
             let in_time = timeout_at(ends_at, self.catch_up());
             let has_caught_up = in_time.await.unwrap_or(false);
+
             if has_caught_up {
                 // The next barrier takes two round trips.
                 let leader = roles.borrow().leader;
@@ -110,12 +112,14 @@ impl ReplicaInner {
                 let barrier_time = trip.unwrap_or_default().median * 2;
                 *self.current_until.lock() = Some(asked_at + current_for + barrier_time);
             }
+
             if has_caught_up || !is_in_cluster {
                 failing_until = None;
             }
             if roles.borrow().leader.is_some() {
                 is_in_cluster = true;
             }
+
             if let Some(role) = role.upgrade()
                 && (has_caught_up || (is_in_cluster && clock::now() >= fails_at))
             {
@@ -126,6 +130,7 @@ impl ReplicaInner {
                     differs
                 });
             }
+
             let known = roles.borrow_and_update().clone();
             next_at = asked_at + INTERVAL;
             if has_caught_up {

@@ -50,6 +50,7 @@ impl Replica {
         let mut role = self.role();
         let mut in_doubt = false;
         let mut backoff = BACKOFF_MIN;
+
         loop {
             let known = role.borrow_and_update().clone();
             match inner.attempt(&known, token_id, &command, deadline).await {
@@ -62,6 +63,7 @@ impl Replica {
                 Err(Failure::NoEffect) => {}
                 Err(Failure::Unknown) => in_doubt = true,
             }
+
             let stopped = role.has_changed().is_err();
             let gives_up = clock::now() >= deadline || !role.borrow().reaches_quorum;
             if stopped || gives_up || (in_doubt && command.request.is_none()) {
@@ -74,6 +76,7 @@ impl Replica {
                 };
                 return Err(error);
             }
+
             backoff = wait_for_new_leader(&mut role, &known, backoff, deadline).await;
         }
     }
@@ -99,6 +102,7 @@ impl ReplicaInner {
         if !role.reaches_quorum {
             return Err(Failure::NoEffect);
         }
+
         match role.leader {
             None => Err(Failure::NoEffect),
             Some(leader) if leader == self.id => {
@@ -117,12 +121,14 @@ impl ReplicaInner {
                     () = &mut changed => return Err(Failure::NoEffect),
                     () = sleep_until(deadline) => return Err(Failure::NoEffect),
                 };
+
                 let within = deadline - clock::now();
                 let reply = tokio::select! {
                     biased;
                     reply = self.forward(leader, token_id, command, permit, within) => reply?,
                     () = changed => return Err(Failure::Unknown),
                 };
+
                 // The caller may read from this node next, and must see its own write.
                 let revision = reply.revision;
                 let applied = self

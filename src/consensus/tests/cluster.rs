@@ -166,6 +166,7 @@ impl Cluster {
             Some(disk) => Arc::new(disk.clone()),
             None => Arc::new(RealDisk),
         };
+
         let options = wal::Options {
             segment_bytes: 1 << 20,
             files: Maintenance::Inline,
@@ -176,6 +177,7 @@ impl Cluster {
         let snapshots = Snapshots::open(Arc::clone(&disk), &snapshots).unwrap();
         let path = directory.path().join("wal");
         let (wal, recovered) = Wal::open(disk, &path, options, Poison::new()).unwrap();
+
         let identity = Identity::new("test", id, *incarnation);
         let options = Options {
             identity: Arc::new(identity),
@@ -189,6 +191,7 @@ impl Cluster {
             clock: ClusterClock::default(),
             listen: address,
         };
+
         let replica = Replica::open_on_own_thread(options).await?;
         self.nodes.insert(id, replica);
         Ok(())

@@ -132,6 +132,7 @@ async fn replica_that_differs_from_the_majority_stops() {
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
     let session = open_session(&cluster.nodes[&leader], 60_000).await;
+
     let wrong = cluster.nodes[&follower].clone();
     let machine = &wrong.inner.applied.machine;
     // Replicas compare their states at the same revision. So this entry changes only the level: it
@@ -141,6 +142,7 @@ async fn replica_that_differs_from_the_majority_stops() {
         ..Entry::tick(0, ClusterTime(0), 0)
     };
     machine.write().apply(0, &newer);
+
     // The states are compared every 200 ms of cluster time, which advances only with log entries.
     let busy = async {
         for number in 0_u64.. {
@@ -152,10 +154,12 @@ async fn replica_that_differs_from_the_majority_stops() {
         () = busy => unreachable!("`busy` never ends"),
     };
     assert!(fatal.untrusted, "{fatal:?}");
+
     let differing = || cluster.nodes[&leader].metrics().differing_replicas;
     eventually("the difference in the metrics", || {
         (differing() == 1).then_some(())
     })
     .await;
+
     cluster.stop_all().await;
 }

@@ -71,6 +71,7 @@ async fn commands_take_effect_once_when_the_leader_stops() {
     let leader = cluster.leader().await;
     let replica = cluster.nodes[&survivor].clone();
     let session = open_session(&replica, 60_000).await;
+
     let working = tokio::spawn(async move {
         let mut fences = Vec::new();
         for number in 0..300 {
@@ -82,12 +83,14 @@ async fn commands_take_effect_once_when_the_leader_stops() {
         }
         fences
     });
+
     let watched = cluster.nodes[&survivor].clone();
     eventually("50 locks", || {
         (watched.view(|machine| machine.counts().leases) >= 50).then_some(())
     })
     .await;
     cluster.stop(leader).await;
+
     let fences = tokio::time::timeout(TIMEOUT, working)
         .await
         .unwrap()
@@ -95,6 +98,7 @@ async fn commands_take_effect_once_when_the_leader_stops() {
     assert!(fences.is_sorted_by(|before, after| before < after));
     let leases = cluster.nodes[&survivor].view(|machine| machine.counts().leases);
     assert_eq!(leases, 300);
+
     cluster.agree().await;
     cluster.stop_all().await;
 }
@@ -208,6 +212,7 @@ async fn node_behind_the_purged_log_catches_up_by_snapshot() {
     let mut cluster = Cluster::begin(&[1, 2, 3], raft_settings).await;
     let laggard = cluster.follower().await;
     let leader = cluster.leader().await;
+
     cluster.stop(laggard).await;
     let session = open_session(&cluster.nodes[&leader], 60_000).await;
     let replica = &cluster.nodes[&leader];
@@ -218,15 +223,18 @@ async fn node_behind_the_purged_log_catches_up_by_snapshot() {
         (replica.metrics().purged_index? > 200).then_some(())
     })
     .await;
+
     cluster.start(laggard).await;
     cluster.agree().await;
     let caught_up = &cluster.nodes[&laggard];
     assert!(caught_up.metrics().snapshot_index.is_some());
+
     let term = cluster.nodes[&leader].role().borrow().term;
     let accepted = send_again(&cluster.nodes[&leader], caught_up, term).await;
     accepted.unwrap();
     let rejected = send_again(&cluster.nodes[&leader], caught_up, u64::MAX).await;
     assert!(rejected.unwrap_err().contains("not plausible"));
+
     // The snapshot is durable: the state is complete after a restart.
     granted(caught_up, session, "after").await;
     cluster.stop_all().await;
@@ -236,6 +244,7 @@ async fn node_behind_the_purged_log_catches_up_by_snapshot() {
     cluster.nodes[&laggard].read_barrier(TIMEOUT).await.unwrap();
     let leases = cluster.nodes[&laggard].view(|machine| machine.counts().leases);
     assert_eq!(leases, 401);
+
     cluster.agree().await;
     cluster.stop_all().await;
 }

@@ -89,6 +89,7 @@ fn keys() -> Vec<Op> {
         value: "token".to_owned(),
         changes_holder: true,
     };
+
     vec![
         change("key", None, Some(set(Ttl::parse(1_000).unwrap()))),
         change("forever", None, Some(set(Ttl::NEVER))),
@@ -116,6 +117,7 @@ fn acquisitions() -> Vec<Op> {
             value: "10.0.0.1".to_owned(),
         })
     };
+
     vec![
         Op::Open(new_session(1)),
         Op::Open(new_session(2)),
@@ -179,6 +181,7 @@ fn rings() -> Vec<Op> {
         ranges: vec![SlotRange::ALL],
         epoch,
     };
+
     vec![
         // This session stays open, so the sample of the state machine contains it and the ring.
         Op::Open(new_session(4)),
@@ -338,6 +341,7 @@ fn formats_of_stored_and_sent_data_are_unchanged() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let formats = root.join("tests/formats");
     let version = env!("CARGO_PKG_VERSION");
+
     let inputs = [stored(), messages::raft(), messages::calls()].concat();
     let samples = [inputs.clone(), files(), messages::handshake()].concat();
     let mut text = String::new();
@@ -345,6 +349,7 @@ fn formats_of_stored_and_sent_data_are_unchanged() {
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         writeln!(text, "{name}: {digits}").unwrap();
     }
+
     if std::env::var_os("UPDATE").is_some() {
         std::fs::create_dir_all(formats.join(version)).unwrap();
         std::fs::write(formats.join(version).join("messages.txt"), &text).unwrap();
@@ -354,11 +359,13 @@ fn formats_of_stored_and_sent_data_are_unchanged() {
             std::fs::write(root.join(file), bytes).unwrap();
         }
     }
+
     let versions = std::fs::read_to_string(formats.join("versions.txt")).unwrap();
     assert!(
         versions.lines().any(|listed| listed == version),
         "add {version} to tests/formats/versions.txt"
     );
+
     for of in versions.lines() {
         let known = std::fs::read_to_string(formats.join(of).join("messages.txt")).unwrap();
         for line in known.lines() {

@@ -41,6 +41,7 @@ async fn nodes_join_and_leave() {
         wait_until_outside(&cluster, id, "has no data").await;
         cluster.join(1, id).await;
     }
+
     let all = [1, 2, 3, 4];
     let voters = |cluster: &Cluster, by| {
         let members = members(cluster, by).into_iter();
@@ -53,6 +54,7 @@ async fn nodes_join_and_leave() {
             .then_some(())
     })
     .await;
+
     let mut join_status = cluster.nodes[&4].join_status();
     let member = join_status.wait_for(|now| *now == JoinStatus::Member);
     tokio::time::timeout(TIMEOUT, member)
@@ -60,6 +62,7 @@ async fn nodes_join_and_leave() {
         .unwrap()
         .unwrap();
     granted(&cluster.nodes[&4], session, "by the newest").await;
+
     let leader = cluster.leader().await;
     let leaving = if leader == 4 { 3 } else { 4 };
     // Any node accepts the request, also the one that leaves.
@@ -69,6 +72,7 @@ async fn nodes_join_and_leave() {
     cluster.start(leaving).await;
     wait_until_outside(&cluster, leaving, "is not a member").await;
     cluster.stop(leaving).await;
+
     let remaining: Vec<u64> = all.into_iter().filter(|id| *id != leaving).collect();
     eventually("three voters everywhere", || {
         remaining
@@ -77,6 +81,7 @@ async fn nodes_join_and_leave() {
             .then_some(())
     })
     .await;
+
     cluster.agree().await;
     cluster.stop_all().await;
 }
@@ -440,6 +445,7 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
     let next = cluster.follower().await;
     let replica = &cluster.nodes[&leader];
     let session = open_session(replica, 60_000).await;
+
     // The log is short, so the new node lacks only a few entries. But it never confirms any, so it
     // must not become a voter.
     let _listener = Listener::start(
@@ -451,6 +457,7 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
     )
     .await
     .unwrap();
+
     let transfer = async {
         eventually("the new learner", || {
             let members = members(&cluster, leader);
@@ -461,6 +468,7 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
         granted(replica, session, "after").await;
         replica.transfer(Some(next)).await.unwrap();
     };
+
     let join = replica.join(4, "http://node-4".into(), peer(4));
     let both = async { tokio::join!(join, transfer) };
     let (joined, ()) = tokio::time::timeout(TIMEOUT, both).await.unwrap();
@@ -469,6 +477,7 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
         matches!(error, MembershipError::Indeterminate(_)),
         "{error}"
     );
+
     cluster.stop_all().await;
 }
 

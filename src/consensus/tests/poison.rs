@@ -52,12 +52,14 @@ async fn leader_whose_disk_hangs_shows_it_and_stops() {
         }
     };
     timeout(TIMEOUT, transferred).await.unwrap();
+
     let session = open_session(&hanging, 60_000).await;
     eventually("the newest entry is on disk", || {
         let metrics = hanging.metrics();
         (metrics.last_log_index == metrics.applied_index).then_some(())
     })
     .await;
+
     disk.hang(true);
     // The disks of the other two nodes are a majority.
     granted(&hanging, session, "goes on").await;
@@ -66,6 +68,7 @@ async fn leader_whose_disk_hangs_shows_it_and_stops() {
         metrics.last_log_index < metrics.applied_index,
         "{metrics:?}"
     );
+
     eventually("the stall in the metrics", || {
         let stalled = hanging.metrics().disk_stalled;
         (stalled >= Duration::from_secs(1)).then_some(())
@@ -75,6 +78,7 @@ async fn leader_whose_disk_hangs_shows_it_and_stops() {
         hanging.inner.wal.save_committed(Bytes::new()).err()
     })
     .await;
+
     cluster.stop(1).await;
     granted(&cluster.nodes[&3], session, "and on").await;
     disk.hang(false);
@@ -93,6 +97,7 @@ async fn follower_whose_disk_hangs_does_not_block() {
     }
     let leader = cluster.nodes[&cluster.leader().await].clone();
     let session = open_session(&leader, 60_000).await;
+
     disk.hang(true);
     // Much more than the queue of the log can hold.
     for number in 0..10 {
@@ -110,9 +115,11 @@ async fn follower_whose_disk_hangs_does_not_block() {
         let outcome = send(&leader, Op::AcquireAll(acquire)).await.outcome;
         assert!(matches!(outcome, Outcome::GrantedAll(_)), "{outcome:?}");
     }
+
     let raft = cluster.nodes[&1].inner.raft.clone();
     let answer = timeout(TIMEOUT, raft.with_raft_state(|_| ())).await;
     assert!(matches!(answer, Ok(Ok(()))), "{answer:?}");
+
     disk.hang(false);
     cluster.agree().await;
     cluster.stop_all().await;

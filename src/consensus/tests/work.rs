@@ -58,6 +58,7 @@ async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_
         let reply = replica.propose(TokenId::named(token), request(replica, op), 10 * TIMEOUT);
         reply.await.unwrap().revision
     };
+
     let want = |nth| Want {
         lock: lock(&format!("lock-{nth}")),
         mode: Mode::Exclusive,
@@ -69,19 +70,23 @@ async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_
         wants: Wants::parse((0..120).map(want).collect()).unwrap(),
         max_hold_ms: None,
     });
+
     let mut backlog = [(); 20].map(|()| Box::pin(propose(follower, "a", large.clone())));
     // These calls are polled only once for now. So the backlog stays, however fast the cluster is.
     for call in &mut backlog {
         assert_eq!(call.now_or_never(), None);
     }
+
     let sessions = vec![session];
     propose(follower, "a", Op::Renew(Renew { sessions })).await;
     propose(follower, "b", large.clone()).await;
     // This one is queued behind all commands of its token that have reached the leader.
     let last = propose(leader, "a", large).await;
+
     let revisions = join_all(backlog).await;
     let held_back = revisions.iter().filter(|revision| **revision > last);
     assert!(held_back.count() >= 12, "{revisions:?}, {last}");
+
     cluster.stop_all().await;
 }
 
@@ -125,12 +130,14 @@ async fn all_nodes_publish_the_same_events_in_order() {
         .values()
         .map(|node| node.subscribe())
         .collect();
+
     let replica = &cluster.nodes[&1];
     let session = open_session(replica, 60_000).await;
     for number in 0..20 {
         granted(replica, session, &format!("lock-{number}")).await;
     }
     send(replica, Op::Close(Close::done(session))).await;
+
     let mut all_events = Vec::new();
     for listener in &mut listeners {
         let mut events = Vec::new();
@@ -146,6 +153,7 @@ async fn all_nodes_publish_the_same_events_in_order() {
         }
         all_events.push(events);
     }
+
     assert_eq!(all_events[0], all_events[1]);
     assert_eq!(all_events[1], all_events[2]);
     cluster.stop_all().await;

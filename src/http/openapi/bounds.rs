@@ -64,6 +64,7 @@ pub(super) fn add(schemas: &mut Value) {
         let Some(fields) = schema.get_mut("properties") else {
             continue;
         };
+
         for (min, max, bounds) in [
             ("minimum", "maximum", NUMBERS),
             ("minLength", "maxLength", STRINGS),
@@ -82,6 +83,7 @@ pub(super) fn add(schemas: &mut Value) {
                 }
             }
         }
+
         // Session ids are complete in requests. Responses may have only their first 8 digits.
         if is_request && let Some(session) = fields.get_mut("session") {
             session["pattern"] = json!("^[0-9a-f]{32}$");

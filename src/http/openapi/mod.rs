@@ -68,6 +68,7 @@ pub(super) fn describe(mut operations: Vec<Operation>) -> Value {
     for operation in &mut operations {
         found.append(&mut operation.schemas);
     }
+
     let mut schemas = Map::new();
     for (name, schema) in found {
         let mut schema = json!(schema);
@@ -77,17 +78,20 @@ pub(super) fn describe(mut operations: Vec<Operation>) -> Value {
         }
         schemas.insert(name, schema);
     }
+
     let (plain, schemas) = schemas
         .into_iter()
         .partition(|(_, schema)| is_plain(schema));
     let mut schemas = Value::Object(schemas);
     inline(&mut schemas, &plain);
     bounds::add(&mut schemas);
+
     let mut paths = json!({});
     for one in operations {
         paths[&one.path][&one.method] = complete(&one, &schemas);
     }
     inline(&mut paths, &plain);
+
     schemas["ErrorCode"]["description"] = json!(format!("{ERRORS}\n{}", table_of_codes()));
     let tags = groups().map(|(name, title, description)| {
         json!({ "name": name, "x-displayName": title, "description": description })
@@ -130,6 +134,7 @@ fn inline(value: &mut Value, plain: &Map<String, Value>) {
     for field in fields.values_mut() {
         inline(field, plain);
     }
+
     let name = fields.get("$ref").and_then(Value::as_str);
     let name = name.and_then(|name| name.rsplit('/').next());
     if let Some(Value::Object(schema)) = name.and_then(|name| plain.get(name)) {
@@ -137,6 +142,7 @@ fn inline(value: &mut Value, plain: &Map<String, Value>) {
         let parts = schema.iter().filter(|(key, _)| *key != "description");
         fields.extend(parts.map(|(key, value)| (key.clone(), value.clone())));
     }
+
     // An optional plain value becomes one schema with two types, such as a string or null.
     let either = fields.get("oneOf").and_then(Value::as_array);
     if let Some([one, null]) = either.map(Vec::as_slice)
@@ -269,6 +275,7 @@ fn in_path(call: &Operation, name: &str) -> Value {
         ),
         _ => ("Session id.", id("^[0-9a-f]{32}$")),
     };
+
     json!({
         "name": name, "in": "path", "required": true,
         "description": description, "schema": schema,

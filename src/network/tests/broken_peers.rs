@@ -206,6 +206,7 @@ async fn no_more_requests_are_read_from_a_caller_that_stops_reading() {
         .await
         .unwrap();
     let (mut sender, _unread) = stream.split();
+
     let body = Bytes::from(vec![0; 64 << 10]);
     let sent = async {
         for id in 0..1_000 {
@@ -223,6 +224,7 @@ async fn no_more_requests_are_read_from_a_caller_that_stops_reading() {
             .await
             .is_err()
     );
+
     let seen = node.seen.lock().len();
     // Requests are read before their replies need room, so this allows for twice as much.
     let most = 2 + (2 * (limits().unwritten_bytes_max + PIPE_BYTES)) / body.len();

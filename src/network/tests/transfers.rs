@@ -102,6 +102,7 @@ async fn interrupted_transfer_resumes_without_sending_twice() {
     let bytes = source.len() as u64;
     let mut copy = Vec::new();
     let mut read = 0;
+
     for percent in [0, 5, 37, 38, 80, 100] {
         let mut cut = CutAt {
             source: Cursor::new(&source),
@@ -110,6 +111,7 @@ async fn interrupted_transfer_resumes_without_sending_twice() {
         };
         let (mut near, far) = connected();
         let offer = offer(&source);
+
         let sender = async move {
             let sent = transfer::send(&mut near, &offer, &mut cut, TIMEOUTS).await;
             (sent, cut.read)
@@ -117,6 +119,7 @@ async fn interrupted_transfer_resumes_without_sending_twice() {
         let both = futures_util::future::join(sender, receive(far, &mut copy));
         let ((sent, sent_bytes), received) = within(both).await;
         read += sent_bytes;
+
         assert_eq!(
             copy.len() as u64,
             read,
@@ -126,6 +129,7 @@ async fn interrupted_transfer_resumes_without_sending_twice() {
         assert_eq!(sent.is_ok(), percent == 100, "{sent:?}");
         assert_eq!(received.is_ok(), percent == 100, "{received:?}");
     }
+
     assert!(copy == source);
 }
 

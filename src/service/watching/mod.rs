@@ -62,6 +62,7 @@ impl Service {
         let reader = inner.readers.join(subject.clone());
         // A client that resumes its stream has often left a node that cannot reach a quorum.
         inner.replica.read_barrier(READ_WITHIN).await?;
+
         let position = match after {
             None => EventId::last_of(self.revision()),
             Some(id) => {
@@ -70,6 +71,7 @@ impl Service {
                 id
             }
         };
+
         Ok(Answer::new(
             position.revision(),
             Watch {
@@ -178,6 +180,7 @@ impl Watch {
             while let Some(gap) = gaps.next_if(|gap| gap.after < revision) {
                 notices.extend(self.report_gap(gap.after, gap.up_to));
             }
+
             let events = events.iter().enumerate();
             let events = events.filter(|(_, event)| self.subject.includes(event));
             let events = events.map(|(position, event)| (position, Arc::new(event.clone())));
@@ -193,6 +196,7 @@ impl Watch {
             }
             self.position = self.position.max(EventId::last_of(revision));
         }
+
         if !page.more {
             for gap in gaps {
                 notices.extend(self.report_gap(gap.after, gap.up_to));

@@ -259,6 +259,7 @@ impl Groups {
             if self.by_subject.is_empty() {
                 continue;
             }
+
             let mut followed: BTreeMap<Subject, Vec<(usize, Arc<Event>)>> = BTreeMap::new();
             for (position, event) in events.iter().enumerate() {
                 let subjects = self.subjects_of(event);
@@ -270,6 +271,7 @@ impl Groups {
                     }
                 }
             }
+
             for (subject, events) in followed {
                 if let Some(group) = self.by_subject.get_mut(&subject) {
                     if !group.is_due() {
@@ -286,6 +288,7 @@ impl Groups {
                 }
             }
         }
+
         !self.due.is_empty()
     }
 

@@ -119,6 +119,7 @@ impl SessionWatch {
                 self.ended = true;
                 return Some(vec![SessionNotice::Gone(cause)]);
             }
+
             self.update_warning().await;
             tokio::select! {
                 biased;

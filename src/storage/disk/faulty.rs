@@ -238,6 +238,7 @@ impl State {
             }
             Operation::Note(_) => {}
         }
+
         self.history.push(operation);
     }
 

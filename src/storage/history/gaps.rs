@@ -122,6 +122,7 @@ mod tests {
                 }
             ]
         );
+
         gaps.extend_first(25);
         assert_eq!(
             gaps.0,

@@ -118,6 +118,7 @@ impl Store {
             Some(format) if *format == [FORMAT] => {}
             Some(_) => return Err(StoreError::Format("it has another format version")),
         }
+
         let stored = |key| db.get(key)?.map_or(Ok(0), |bytes| number(&bytes));
         let mut state = State {
             last: stored(KEY_LAST)?,
@@ -131,6 +132,7 @@ impl Store {
         if let Some(groups) = db.get(KEY_GROUPS)? {
             state.groups = postcard::from_bytes(&groups)?;
         }
+
         // The key of the previous row. A row before the first one can have been deleted. Its key is
         // then in the first gap, which ends at `floor`.
         let mut before = state.gaps.floor();
@@ -141,6 +143,7 @@ impl Store {
             if previous > before || (nth > 0 && previous != before) {
                 return Err(StoreError::Format("a row is missing"));
             }
+
             let events = row::events(&bytes)?;
             let locks = db.get(row::locks_key(up_to))?;
             if locks.is_none_or(|locks| !covers_events(&locks, &events)) {
@@ -148,6 +151,7 @@ impl Store {
                     "a row's locks are not those of its events",
                 ));
             }
+
             state.events += events.len() as u64;
             state.counts.add(&events);
             before = up_to;
@@ -155,6 +159,7 @@ impl Store {
         if before < state.newest {
             return Err(StoreError::Format("the newest row is missing"));
         }
+
         Ok(Self {
             db,
             options,
@@ -179,11 +184,13 @@ impl Store {
         if up_to <= known {
             return Ok(());
         }
+
         let is_new = |event: &&Event| event.revision > known;
         let new_events = || events.iter().copied().filter(is_new);
         let gaps_before = state.gaps.clone();
         let groups_before = state.groups.clone();
         state.gaps.push(known, after);
+
         let mut batch = Batch::default();
         if let Some(newest_event) = new_events().next_back() {
             let mut row = Row::of(new_events())?;
@@ -191,18 +198,22 @@ impl Store {
             self.merge_smaller_rows(&mut row, &mut batch)?;
             // The last row that was not merged. Only rows up to it can be evicted or compacted.
             let last_unmerged = row.previous;
+
             let (bytes, locks) = row.encode()?;
             batch.insert(row::row_key(up_to), bytes);
             batch.insert(row::locks_key(up_to), locks);
             batch.insert(KEY_NEWEST, &up_to.to_be_bytes());
+
             state.newest = up_to;
             state.events += new_events().count() as u64;
             for event in new_events() {
                 state.counts.add(std::slice::from_ref(event));
             }
+
             self.evict_oldest(&mut state, last_unmerged, newest_event.at.0, &mut batch)?;
             self.compact(&mut state, last_unmerged, &mut batch)?;
         }
+
         state.last = up_to;
         batch.insert(KEY_LAST, &up_to.to_be_bytes());
         batch.insert(KEY_COMPACTED, &state.compacted.to_be_bytes());
@@ -258,6 +269,7 @@ impl Store {
             if !has_too_many && age <= self.options.age_ms_max {
                 break;
             }
+
             let up_to = number(&key[1..])?;
             batch.remove(row::row_key(up_to));
             batch.remove(row::locks_key(up_to));
@@ -282,10 +294,12 @@ impl Store {
         if state.events <= self.options.events_max {
             return Ok(());
         }
+
         if state.examined == 0 || !state.counts.has_excess() {
             state.examined = 0;
             state.counts.compute_excess(&self.options);
         }
+
         let from = state.examined.max(state.gaps.floor()) + 1;
         let mut examined = 0;
         let mut rows_compacted = 0;
@@ -302,12 +316,14 @@ impl Store {
             if has_done_enough && !must_catch_up {
                 break;
             }
+
             let (key, locks) = row?;
             examined = number(&key[1..])?;
             let is_busy = row::hashes(&locks).any(|hash| state.counts.is_in_excess(hash));
             if !is_busy && !locks.is_empty() && empty_row.is_none() {
                 continue;
             }
+
             let mut row = self.compact_row(state, examined)?;
             if is_busy {
                 rows_compacted += 1;
@@ -318,10 +334,12 @@ impl Store {
                 row.previous = previous;
             }
             empty_row = row.events.is_empty().then_some((examined, row.previous));
+
             let (bytes, locks) = row.encode()?;
             batch.insert(row::row_key(examined), bytes);
             batch.insert(row::locks_key(examined), locks);
         }
+
         // This is 0 if no row was left. Compaction then starts with the oldest one again.
         state.examined = examined;
         Ok(())

@@ -180,6 +180,7 @@ impl Worker {
                 self.shared.fail(&error);
             }
         }
+
         let done = loop {
             self.restart_if_stopped();
             let job = if self.pending.is_empty() {
@@ -210,6 +211,7 @@ impl Worker {
                 Err(RecvTimeoutError::Disconnected) => break None,
             }
         };
+
         self.close();
         if let Some(done) = done {
             // The caller may have timed out.

@@ -197,6 +197,7 @@ impl SnapshotReader {
             total: 0,
             ended: false,
         };
+
         let mut head = reader.bytes(0, MAGIC.len() + 4)?;
         if head[..MAGIC.len()] != MAGIC {
             return Err(reader.corrupt("it does not begin like a version 1 snapshot"));
@@ -205,11 +206,13 @@ impl SnapshotReader {
         if length > META_BYTES_MAX {
             return Err(reader.corrupt("its meta bytes are too long"));
         }
+
         let rest = reader.bytes(head.len() as u64, length + 4)?;
         head.extend_from_slice(&rest[..length]);
         if (&rest[length..]).get_u32_le() != crc32c::crc32c(&head) {
             return Err(reader.corrupt("the checksum of its header is wrong"));
         }
+
         reader.meta = Bytes::copy_from_slice(&rest[..length]);
         reader.first_chunk = head.len() as u64 + 4;
         reader.at = reader.first_chunk;

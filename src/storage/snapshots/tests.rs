@@ -78,10 +78,12 @@ fn crash_leaves_the_old_snapshot_or_the_new_one() {
     let disk = FaultDisk::new();
     let snapshots = open(&disk);
     write(&snapshots, 1, 600);
+
     let before = disk.history().len();
     write(&snapshots, 2, 600_000);
     let finished = disk.history().len();
     snapshots.remove_replaced_by(&name(2)).unwrap();
+
     let history = disk.history();
     for nth in before..=history.len() {
         let tears = [
@@ -147,19 +149,23 @@ async fn interrupted_transfer_is_resumed() {
     let sent = read_all(&*file).unwrap();
     let length = sent.len() as u64;
     let (first, rest) = sent.split_at(100_000);
+
     let incoming = receiver.receive(&name(5), length).unwrap();
     assert_eq!(incoming.offset, 0);
     incoming.stream().write_all(first).await.unwrap();
     drop(incoming);
+
     let incoming = open(&there).receive(&name(5), length).unwrap();
     assert_eq!(incoming.offset, 100_000);
     assert!(
         receiver.list().unwrap().is_empty(),
         "a partly received file is not a snapshot"
     );
+
     incoming.stream().write_all(rest).await.unwrap();
     let mut reader = incoming.finish().unwrap();
     assert_eq!(read(&mut reader).unwrap(), payload(300_000));
+
     let kept = open(&there.crash(Tear::Nothing))
         .latest()
         .unwrap()

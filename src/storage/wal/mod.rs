@@ -194,6 +194,7 @@ impl Wal {
         recover::remove_unfinished(&*disk, dir)?;
         let mut replay = recover::replay(&*disk, dir)?;
         let recovered = replay.recovered.clone();
+
         let dir = dir.to_path_buf();
         let maintainer = match options.files {
             Maintenance::Inline => Maintainer::inline(Arc::clone(&disk), dir.clone()),
@@ -202,6 +203,7 @@ impl Wal {
                     .map_err(WalError::io("starting the thread for the files in", &dir))?
             }
         };
+
         let segments = replay
             .segments
             .iter()
@@ -214,6 +216,7 @@ impl Wal {
             options.cache_bytes,
         );
         let shared = Arc::new(Shared::new(view, poison, options.queue_bytes_max));
+
         let mut writer = Writer::new(
             disk,
             dir.clone(),
@@ -222,6 +225,7 @@ impl Wal {
             &replay,
         );
         writer.prepare_segment(&shared, replay.last_batch_start)?;
+
         let handle = WriterHandle::start(options.writing, writer, Arc::clone(&shared));
         let handle = handle.map_err(WalError::io("starting the thread that writes", &dir))?;
         let guard = Arc::new(WriterGuard {
@@ -246,6 +250,7 @@ impl Wal {
                  have at most {ENTRY_BYTES_MAX}, got {longest}"
             )));
         }
+
         self.shared.submit(bytes, |state| {
             let expected = state.view.entries.end;
             if first != expected {
@@ -260,6 +265,7 @@ impl Wal {
                 state.view.truncate_from(first);
                 state.push(Request::Record { record, done: None });
             }
+
             state.view.append(first, &entries);
             state.push(Request::Append {
                 first,

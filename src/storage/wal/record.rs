@@ -106,11 +106,13 @@ pub(super) fn encode(into: &mut Vec<u8>, record: &Record, frame: Frame) -> u64 {
             5
         }
     };
+
     let length = into.len() - start - HEAD_BYTES;
     assert!(
         length <= PAYLOAD_BYTES_MAX,
         "a payload must have at most {PAYLOAD_BYTES_MAX} bytes, got {length}"
     );
+
     let head = &mut into[start..start + HEAD_BYTES];
     head[0] = if frame.last_of_batch {
         kind | LAST_OF_BATCH
@@ -121,6 +123,7 @@ pub(super) fn encode(into: &mut Vec<u8>, record: &Record, frame: Frame) -> u64 {
     head[5..13].copy_from_slice(&frame.batch.to_le_bytes());
     let head_checksum = checksum_of_head(head, frame.segment, offset);
     head[13..].copy_from_slice(&head_checksum.to_le_bytes());
+
     let body_checksum = crc32c::crc32c_append(head_checksum, &into[start + HEAD_BYTES..]);
     into.extend_from_slice(&body_checksum.to_le_bytes());
     into.push(END);

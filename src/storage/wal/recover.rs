@@ -119,6 +119,7 @@ pub(super) fn replay(disk: &dyn Disk, dir: &Path) -> Result<Replay, WalError> {
         .iter()
         .map(|segment| segment.header())
         .collect::<Result<Vec<Header>, _>>()?;
+
     let mut replay = Replay {
         next_batch: 1,
         ..Replay::default()
@@ -139,6 +140,7 @@ pub(super) fn replay(disk: &dyn Disk, dir: &Path) -> Result<Replay, WalError> {
         let end = headers.get(nth + 1).map(|next| next.previous_end);
         replay.scan(segment, header.filled, end)?;
     }
+
     replay.segments = segments;
     replay.finish()?;
     Ok(replay)
@@ -156,6 +158,7 @@ impl Replay {
                 what,
             })
         };
+
         if (bytes.len() as u64) < filled {
             return corrupt(bytes.len(), "it is shorter than when it was created");
         }
@@ -164,6 +167,7 @@ impl Replay {
             Some(end) if (HEADER_BYTES as u64..=bytes.len() as u64).contains(&end) => end as usize,
             Some(_) => return corrupt(bytes.len(), "it is shorter than the next segment says"),
         };
+
         self.highest.push(None);
         // Where the last complete batch ends.
         let mut batch_end = HEADER_BYTES;
@@ -174,6 +178,7 @@ impl Replay {
             if head.batch != self.next_batch {
                 return corrupt(at, "the number of a batch does not follow the previous one");
             }
+
             let length = head.record_bytes();
             let location = Location {
                 segment: segment.number,
@@ -182,6 +187,7 @@ impl Replay {
             };
             batch.push((record, location));
             at += length;
+
             if head.last_of_batch {
                 for (record, location) in batch.drain(..) {
                     self.apply(record, location)
@@ -192,9 +198,11 @@ impl Replay {
                 batch_end = at;
             }
         }
+
         self.last_batch_start = last_batch_start as u64;
         self.end = batch_end as u64;
         self.length = bytes.len() as u64;
+
         if end.is_some() {
             if batch_end != limit {
                 return corrupt(at, "a record is invalid, and a later segment follows it");
@@ -282,6 +290,7 @@ pub(super) fn read_entries(
         .sum();
     let mut bytes = vec![0; length];
     disk::read_exact_at(&*segment.file, &mut bytes, u64::from(start))?;
+
     let mut rest = Bytes::from(bytes);
     let mut entries = Vec::with_capacity(locations.len());
     for (index, location) in (first..).zip(locations) {

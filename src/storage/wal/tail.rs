@@ -55,22 +55,26 @@ pub(super) fn classify(
     if end <= stop {
         return Tail::Torn;
     }
+
     // A planted bug, which the test tools must find.
     if planted::is(Plant::CorruptSuffixCut) {
         return Tail::Torn;
     }
+
     let has_later_batch = (stop + 1..end).any(|at| {
         record::parse_head(&bytes[at..], segment, at as u64).is_some_and(|head| head.batch > batch)
     });
     if has_later_batch {
         return Tail::Corrupt("a record is invalid, and later batches follow it");
     }
+
     // Examine the whole sector of `stop`. If a valid record of this batch ends there, the sector
     // was written, even if only zeros follow.
     let start = batch_end.max(stop / SECTOR_BYTES * SECTOR_BYTES);
     if has_unwritten_sector(bytes, start, end) {
         return Tail::Torn;
     }
+
     let is_truncated = match record::parse_head(&bytes[stop..], segment, stop as u64) {
         None => end - stop < HEAD_BYTES,
         Some(head) => end - stop < head.record_bytes(),
@@ -78,6 +82,7 @@ pub(super) fn classify(
     if is_truncated {
         return Tail::Torn;
     }
+
     Tail::Corrupt("the checksum of a complete record is wrong")
 }
 

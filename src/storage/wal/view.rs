@@ -242,6 +242,7 @@ impl Source {
 pub(super) fn read_sources(first: u64, sources: Vec<Source>) -> io::Result<Vec<Bytes>> {
     /// The maximum size of one read, unless a single entry is longer.
     const READ_BYTES_MAX: usize = 1 << 20;
+
     let mut entries = Vec::with_capacity(sources.len());
     let mut sources = sources.into_iter().peekable();
     while let Some(source) = sources.next() {
@@ -252,6 +253,7 @@ pub(super) fn read_sources(first: u64, sources: Vec<Source>) -> io::Result<Vec<B
             }
             Source::File(location, segment) => (location, segment),
         };
+
         let mut locations = vec![location];
         let mut length = location.length as usize;
         while let Some(Source::File(next, _)) = sources.peek() {
@@ -265,6 +267,7 @@ pub(super) fn read_sources(first: u64, sources: Vec<Source>) -> io::Result<Vec<B
             locations.push(*next);
             sources.next();
         }
+
         let index = first + entries.len() as u64;
         entries.extend(read_entries(&segment, index, &locations)?);
     }
@@ -285,9 +288,11 @@ mod tests {
         };
         let old = Bytes::from_static(b"old");
         let new = Bytes::from_static(b"new");
+
         view.append(0, std::slice::from_ref(&old));
         view.truncate_from(0);
         view.append(0, std::slice::from_ref(&new));
+
         view.mark_written(
             &Record::Entry {
                 index: 0,
@@ -297,9 +302,11 @@ mod tests {
         );
         view.evict();
         assert!(matches!(view.source(0), Some(Source::Memory(bytes)) if bytes == "new"));
+
         view.mark_written(&Record::TruncateAfter(None), location);
         view.evict();
         assert!(matches!(view.source(0), Some(Source::Memory(bytes)) if bytes == "new"));
+
         view.mark_written(
             &Record::Entry {
                 index: 0,

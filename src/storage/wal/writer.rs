@@ -88,6 +88,7 @@ impl Writer {
             torn: replay.torn,
             filled: replay.length >= segment_bytes,
         });
+
         Self {
             disk,
             dir,
@@ -198,6 +199,7 @@ impl Writer {
             };
             callbacks.extend(done);
         }
+
         if planted::is(Plant::AckBeforeSync) {
             /// Planted bug: how many records are acknowledged before any is written.
             const ACKNOWLEDGED_MAX: usize = 64;
@@ -209,11 +211,13 @@ impl Writer {
                 return;
             }
         }
+
         self.store(shared, &records);
         shared.finish();
         for done in callbacks.drain(..) {
             done(shared.poison.check());
         }
+
         records.clear();
         self.records = records;
     }
@@ -251,6 +255,7 @@ impl Writer {
         if !current.fresh && (is_full || filled_one_is_ready) {
             self.roll(shared)?;
         }
+
         let current = self
             .current
             .as_ref()
@@ -266,12 +271,14 @@ impl Writer {
             .file
             .sync_data()
             .map_err(failed("syncing", &segment.path))?;
+
         let current = self
             .current
             .as_mut()
             .expect("a segment was prepared before the thread started");
         current.end += self.buffer.len() as u64;
         current.fresh = false;
+
         let half = self.segment_bytes / 2;
         let next_needed_at = if current.filled {
             half
@@ -321,6 +328,7 @@ impl Writer {
         let new = self.maintainer.take().map_err(failed("creating", &path))?;
         let file = new.file;
         let filled = new.filled;
+
         let header = Header {
             segment: number,
             previous_end,
@@ -333,6 +341,7 @@ impl Writer {
             self.encode(&copies, number, head.len() as u64);
             head.extend_from_slice(&self.buffer);
         }
+
         file.write_at(&head, 0).map_err(failed("writing", &path))?;
         file.sync_data().map_err(failed("syncing", &path))?;
         self.disk
@@ -341,6 +350,7 @@ impl Writer {
         self.disk
             .sync_dir(&self.dir)
             .map_err(failed("syncing", &self.dir))?;
+
         let segment = Arc::new(Segment { number, path, file });
         shared
             .state
@@ -348,6 +358,7 @@ impl Writer {
             .view
             .segments
             .insert(number, Arc::clone(&segment));
+
         let end = head.len() as u64;
         let next = Current {
             segment,

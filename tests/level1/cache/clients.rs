@@ -47,12 +47,14 @@ async fn transaction_is_atomic_at_each_node() {
     let api = dev.ready["nodes"][0]["api"].as_str().unwrap();
     let client = Client::new([api]).unwrap();
     let ring = client.follow_ring("cache").await.unwrap().now();
+
     let keys: Vec<_> = (0..3000).map(|n| format!("all:{n}")).collect();
     let at = |member: &str| {
         let is_there = |key: &&String| ring.locate(key.as_bytes()).unwrap().as_str() == member;
         let mut there = keys.iter().filter(is_there);
         [there.next().unwrap(), there.next_back().unwrap()]
     };
+
     let mut writer = connect(&nodes[0]).await.unwrap();
     let write = async {
         for value in 0..10 {
@@ -68,6 +70,7 @@ async fn transaction_is_atomic_at_each_node() {
             pipeline.exec_async(&mut writer).await.unwrap();
         }
     };
+
     let mut reader = connect(&nodes[2]).await.unwrap();
     let read = async {
         for nth in 0.. {
@@ -76,6 +79,7 @@ async fn transaction_is_atomic_at_each_node() {
             assert_eq!(values[0], values[1], "{member}, read {nth}");
         }
     };
+
     tokio::select! {
         () = write => {}
         () = read => {}

@@ -35,6 +35,7 @@ impl Pair {
         let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = port.address;
         let link = Proxy::open(proxy, address, Duration::ZERO).unwrap();
+
         // With this weight, few slots have to move.
         let near = setup.start_one("near", &["--ttl", ttl, "--weight", "16"]);
         let listen = address.to_string();
@@ -42,6 +43,7 @@ impl Pair {
         let far = setup.start_one("far", &["--listen", &listen, "--announce", &announce]);
         let api = setup.cluster.api(1);
         settled(&api, &["far", "near"]).await;
+
         let mut key = String::new();
         for nth in 0.. {
             key = format!("k{nth}");
@@ -50,6 +52,7 @@ impl Pair {
                 break;
             }
         }
+
         let client = connect(&near.address).await.unwrap();
         Self {
             setup,

@@ -125,6 +125,7 @@ impl Generator<'_> {
             methods.map(move |(method, operation)| (path, method, operation))
         });
         let (path, method, operation) = self.sizes.pick(&operations.collect::<Vec<_>>());
+
         let lock = self
             .sizes
             .pick(&["shared".into(), "free".into(), long_name(1)]);
@@ -133,6 +134,7 @@ impl Generator<'_> {
             .replace("{id}", self.node.session.as_str().unwrap())
             .replace("{ring}", "ring")
             .replace("{member}", &format!("{:x>128}", 1));
+
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
             if parameter["in"] == "query" && (parameter["required"] == true || self.sizes.one_in(2))
             {
@@ -146,6 +148,7 @@ impl Generator<'_> {
                 );
             }
         }
+
         let body = match &operation["requestBody"]["content"]["application/json"]["schema"] {
             Value::Null => String::new(),
             schema => self.value("", schema, room.saturating_sub(path.len() + 200)),
@@ -183,6 +186,7 @@ impl Generator<'_> {
         if let Some(choices) = schema["enum"].as_array() {
             return self.sizes.pick(choices).to_string();
         }
+
         let limit = |name: &str, usual| schema[name].as_u64().map_or(usual, |it| it as usize);
         match schema["type"].as_str().or(schema["type"][0].as_str()) {
             _ if ["session", "sessions"].contains(&field) && schema["items"].is_null() => {

@@ -65,6 +65,7 @@ impl Case {
                 pause: 5 * SILENCE,
             };
         }
+
         let is_http = sizes.one_in(2);
         let has_listeners = sizes.one_in(12);
         let (listeners, request) = if has_listeners && is_http {
@@ -76,6 +77,7 @@ impl Case {
         } else {
             (Vec::new(), resp::request(sizes, node))
         };
+
         let cut_off = sizes.pick(&[0, 9]);
         let sent = request.bytes.len().saturating_sub(cut_off);
         Self {

@@ -55,6 +55,7 @@ pub(crate) fn request(sizes: &mut Sizes, node: &Node) -> Request {
     } else {
         REQUEST_BYTES
     } / count;
+
     let one = match sizes.pick(&[
         "script", "script", "command", "command", "other", "other", "scan",
     ]) {
@@ -75,6 +76,7 @@ pub(crate) fn request(sizes: &mut Sizes, node: &Node) -> Request {
             command(words(sizes, &name, room))
         }
     };
+
     if is_transaction {
         pipeline([command(["MULTI"]), one.repeat(count), command(["EXEC"])])
     } else {
@@ -170,6 +172,7 @@ fn script(sizes: &mut Sizes, node: &Node) -> String {
         "redis.pcall('{}')",
         call.join("','").replace(['\u{1}', '"'], "x")
     );
+
     let statements = "x=s+s; x=s<u; x=s..u; x=t[s]; x=g; x={t,t}; x=#t; x=next(t); x=tonumber(s); \
         x=s:upper(); x=s:reverse(); x=s:byte(1,7000); x=unpack(t); x=table.concat(t); \
         x=table.maxn(t); table.insert(t,1,s); x=redis.sha1hex(s); x=('%q'):format(s:sub(-60000)); \
@@ -183,6 +186,7 @@ fn script(sizes: &mut Sizes, node: &Node) -> String {
     } else {
         sizes.pick(&statements.split("; ").collect::<Vec<_>>())
     };
+
     let items = sizes.pick(&[1, 100, 7_000]);
     let start = format!("local s,u,x,t=ARGV[1],ARGV[1]..1,1,{{}} for i=1,{items} do t[i]=i end");
     let many = format!("{statement} ").repeat(SCRIPT_BYTES / (statement.len() + 1));

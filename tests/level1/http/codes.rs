@@ -341,23 +341,27 @@ async fn token_allows_only_its_permissions() {
         let header = format!("authorization: Bearer {token}\r\n");
         raw(node.at, &request(method, path, &header, "")).await
     };
+
     let none = node.get("/v1/locks").await;
     let problem = none.problem(401, "unauthenticated");
     assert_eq!(problem["permission"], "read");
     assert_eq!(none.header("www-authenticate"), Some("Bearer"));
     assert_eq!(none.header("connection"), Some("close"));
+
     let wrong = with("GET", "/v1/locks", "guess").await;
     let detail = wrong.problem(401, "unauthenticated")["detail"].to_string();
     assert!(
         detail.contains("does not know the access token"),
         "{detail}"
     );
+
     with("GET", "/v1/locks", "reader").await.success(200);
     let reader = with("POST", "/v1/sessions", "reader").await;
     assert_eq!(reader.problem(403, "forbidden")["permission"], "lock");
     with("POST", "/v1/sessions", "worker").await.success(201);
     let worker = with("DELETE", "/v1/cluster/nodes/3", "worker").await;
     assert_eq!(worker.problem(403, "forbidden")["permission"], "operate");
+
     for open in ["/healthz", "/readyz", "/openapi.json", "/docs", "/ui"] {
         assert_eq!(node.get(open).await.status, 200, "{open}");
     }
@@ -369,6 +373,7 @@ async fn only_stale_reads_work_without_a_majority() {
     let network = Memory::new();
     // Node 2 is not started.
     let node = Node::of(1, &[1, 2], &network, Options::default(), POLL_WINDOW).await;
+
     let (ready, write, read) = tokio::join!(
         node.get("/readyz"),
         node.post("/v1/sessions", ""),
@@ -388,6 +393,7 @@ async fn only_stale_reads_work_without_a_majority() {
         assert_eq!(answer.header("connection"), Some("close"));
         assert_eq!(answer.revision(), 0);
     }
+
     let stale = node.get("/v1/locks/x?consistency=stale").await;
     assert_eq!(stale.success(200)["state"], "free");
     assert!(node.get("/v1/cluster").await.success(200)["leader"].is_null());

@@ -48,6 +48,7 @@ async fn documented_paths_support_exactly_the_documented_methods() {
 async fn responses_have_documented_statuses_and_content_types() {
     let node = Node::alone().await;
     let document = node.get("/openapi.json").await.success(200);
+
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, call) in methods.as_object().unwrap() {
             let method = method.to_ascii_uppercase();
@@ -59,6 +60,7 @@ async fn responses_have_documented_statuses_and_content_types() {
                 success.is_some_and(|success| !success["content"][*kind].is_null())
             });
             let method = if only_head { "HEAD".to_owned() } else { method };
+
             for body in ["", "[]", "{"] {
                 let body = if matches!(&*method, "GET" | "HEAD") {
                     ""
@@ -66,6 +68,7 @@ async fn responses_have_documented_statuses_and_content_types() {
                     body
                 };
                 let answer = node.call(&method, &fill(path), body).await;
+
                 let status = answer.status.to_string();
                 let documented = answers.get(&status);
                 let documented =
@@ -79,6 +82,7 @@ async fn responses_have_documented_statuses_and_content_types() {
             }
         }
     }
+
     node.stop().await;
 }
 

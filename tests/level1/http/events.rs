@@ -140,6 +140,7 @@ async fn revision_with_more_events_than_a_page_is_read_from_the_history() {
 async fn stream_that_starts_under_load_has_every_event_once() {
     const USES: usize = 120;
     let node = Node::alone().await;
+
     let using = use_lock(&node, "j", USES);
     // Each reader starts when the previous one has read a part, so that they start at different
     // times.
@@ -157,6 +158,7 @@ async fn stream_that_starts_under_load_has_every_event_once() {
         read
     };
     let ((), read) = tokio::join!(using, reading);
+
     for (_, seen) in read {
         let kinds: Vec<_> = seen.iter().map(|sent| sent.event.as_str()).collect();
         assert_eq!(kinds, ["granted", "released"].repeat(USES));
@@ -173,6 +175,7 @@ async fn stream_that_starts_under_load_has_every_event_once() {
             "{fences:?}"
         );
     }
+
     node.stop().await;
 }
 

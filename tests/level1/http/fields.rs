@@ -75,6 +75,7 @@ async fn invalid_fields_of_an_acquire() {
         let body = one(field, value);
         refuses(&node, ("POST", "/v1/locks/a/acquire", &body), field).await;
     }
+
     let without_total = r#"{"mode":{"permits":1}}"#;
     let with_ttl = format!(r#"{{"session":"{UNKNOWN_SESSION}","ttl_ms":1000}}"#);
     let name = format!("/v1/locks/{}/acquire", "x".repeat(513));
@@ -87,6 +88,7 @@ async fn invalid_fields_of_an_acquire() {
     ] {
         refuses(&node, call, field).await;
     }
+
     node.stop().await;
 }
 
@@ -122,6 +124,7 @@ async fn invalid_fields_of_requests_about_leases() {
     );
     let reason = one("reason", &long(513));
     let late = r#"{"reason":"x","deadline_ms":86400001}"#;
+
     for (call, field) in [
         (("POST", "/v1/locks/a/release", r#"{"fence":1}"#), "session"),
         (("PUT", "/v1/locks/a/value", &*value), "value"),
@@ -148,6 +151,7 @@ async fn invalid_fields_of_requests_about_leases() {
     ] {
         refuses(&node, call, field).await;
     }
+
     node.stop().await;
 }
 

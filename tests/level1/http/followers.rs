@@ -117,6 +117,7 @@ async fn follower_warns_of_an_expiring_session_in_time() {
 async fn nodes_at_the_same_revision_have_the_same_digest() {
     let (leader, one, two) = three().await;
     one.hold("d").await;
+
     let digest = async |node: &Node| {
         let answer = node.get("/v1/cluster/digest").await;
         let digest = answer.success(200)["digest"].as_str().unwrap().to_owned();
@@ -136,10 +137,12 @@ async fn nodes_at_the_same_revision_have_the_same_digest() {
             return seen[0].1.clone();
         }
     };
+
     let before = same().await;
     assert_eq!(before.len(), 16);
     two.hold("e").await;
     assert_ne!(same().await, before);
+
     for node in [two, one, leader] {
         node.stop().await;
     }

@@ -70,6 +70,7 @@ impl Reader<'_> {
     fn add_call(&mut self, place: &str, call: &Value) {
         let facts = json!({ "name": call["operationId"], "permission": call["x-permission"] });
         self.insert(place, facts);
+
         for parameter in rows(&call["parameters"]) {
             let mut field = parameter["schema"].clone();
             field["description"] = parameter["description"].clone();
@@ -82,12 +83,14 @@ impl Reader<'_> {
             );
             self.add(&place, &field, parameter["required"] == true);
         }
+
         let body = &call["requestBody"];
         for (kind, content) in objects(&body["content"]) {
             let is_required = body["required"] == true;
             let place = of_kind(&format!("{place} request"), kind);
             self.add(&place, &content["schema"], is_required);
         }
+
         if let Some(event) = call.get("x-event-data") {
             self.add(&format!("{place} response event"), event, true);
         }
@@ -102,6 +105,7 @@ impl Reader<'_> {
                 }
                 continue;
             }
+
             for (kind, content) in objects(&response["content"]) {
                 self.add(&of_kind(&place, kind), &content["schema"], true);
             }
@@ -118,6 +122,7 @@ impl Reader<'_> {
             let found = self.document.pointer(name.trim_start_matches('#'));
             found.expect("the document has all schemas")
         });
+
         for (key, value) in referenced.into_iter().chain([schema]).flat_map(objects) {
             match &**key {
                 "properties" => {
@@ -146,6 +151,7 @@ impl Reader<'_> {
                 _ => drop(facts.insert(key.clone(), value.clone())),
             }
         }
+
         self.fields.insert(place.to_owned(), facts);
     }
 }
@@ -212,17 +218,20 @@ async fn clients_of_earlier_versions_are_served() {
     let node = Node::alone().await;
     let document = node.get("/openapi.json").await.success(200);
     node.stop().await;
+
     let fields = read(&document);
     let lines = fields
         .iter()
         .map(|(place, facts)| format!("{place} = {}\n", json!(facts)));
     let text: String = lines.collect();
+
     let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats");
     let own = formats.join(env!("CARGO_PKG_VERSION"));
     if std::env::var_os("UPDATE").is_some() {
         fs::create_dir_all(&own).unwrap();
         fs::write(own.join("http.txt"), &text).unwrap();
     }
+
     let versions = fs::read_to_string(formats.join("versions.txt")).unwrap();
     for version in versions.lines() {
         let version = formats.join(version);
@@ -231,6 +240,7 @@ async fn clients_of_earlier_versions_are_served() {
             let (place, facts) = line.split_once(" = ").unwrap();
             (place.to_owned(), serde_json::from_str(facts).unwrap())
         });
+
         let errors = errors(&known_fields.collect(), &fields);
         assert!(
             errors.is_empty(),

@@ -81,6 +81,7 @@ async fn history_is_searched_by_prefix_owner_and_time() {
         let body = format!(r#"{{"owner":"{owner}"}}"#);
         node.post(&path, &body).await.success(200);
     }
+
     // The wall clock of this node stands still.
     let now = lockring_core::limits::NUMBERS_SINCE_S * 1000;
     for (query, expected) in [
@@ -105,6 +106,7 @@ async fn history_is_searched_by_prefix_owner_and_time() {
             "{query}"
         );
     }
+
     node.stop().await;
 }
 

@@ -101,11 +101,13 @@ async fn revoked_lease_ends_when_its_session_would_have_expired() {
         .success(200);
     let path = format!("/v1/sessions/{session}/events");
     let mut stream = Stream::open(node.at, &path, "").await;
+
     let body = r#"{"reason":"maintenance","deadline_ms":0}"#;
     let answer = node.post("/v1/locks/r/revoke", body).await.success(200);
     assert_eq!(answer["leases"], 1);
     let until_end = 1..=5000;
     assert!(until_end.contains(&answer["deadline_in_ms"].as_u64().unwrap()));
+
     // Renewals keep the session, and tell its client which leases end anyway.
     let path = format!("/v1/sessions/{session}/renew");
     let renewed = node.post(&path, "").await.success(200);
@@ -115,9 +117,11 @@ async fn revoked_lease_ends_when_its_session_would_have_expired() {
         (&"r".into(), &"maintenance".into())
     );
     assert!(until_end.contains(&revoked["ends_in_ms"].as_u64().unwrap()));
+
     let several = json!({"sessions": [session]}).to_string();
     let renewed = node.post("/v1/sessions/renew", &several).await.success(200);
     assert_eq!(renewed["sessions"][0]["revoked"][0]["lock"], "r");
+
     while node.post(&path, "").await.success(200)["revoked"] != Value::Null {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -125,12 +129,14 @@ async fn revoked_lease_ends_when_its_session_would_have_expired() {
     assert_eq!(revoke.event, "revoke_requested");
     assert_eq!(revoke.data["reason"], "maintenance");
     assert!(revoke.data["deadline_in_ms"].as_u64().unwrap() <= 5000);
+
     let lost = stream.next().await.unwrap();
     assert_eq!(
         (&*lost.event, &lost.data["cause"]),
         ("lost", &"revoked".into())
     );
     assert_eq!(lost.data["reason"], "maintenance");
+
     node.stop().await;
 }
 

@@ -118,6 +118,7 @@ impl Node {
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
+
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("history");
         let raft_settings = RaftSettings {
@@ -135,6 +136,7 @@ impl Node {
             raft_settings,
         )
         .await;
+
         let founder = |founder: &NodeId| Founder {
             id: *founder,
             api: if *founder == id {
@@ -154,6 +156,7 @@ impl Node {
             let replica = replica.clone();
             tokio::spawn(async move { replica.init(new).await });
         }
+
         let settings = Settings {
             cluster: "test".into(),
             ttl_min: Ttl::parse(500).unwrap(),
@@ -164,6 +167,7 @@ impl Node {
             disk: None,
         };
         let service = Service::start(replica.clone(), settings);
+
         let stop = CancellationToken::new();
         let access = Access::new(options.tokens, options.limits);
         let api = Api::new(service.clone(), access, options.timeouts);
@@ -171,6 +175,7 @@ impl Node {
             api.register(|registry| registry.register_collector(metrics));
         }
         let serving = tokio::spawn(http::serve(listener, None, api, stop.clone()));
+
         Self {
             at,
             service,
@@ -281,6 +286,7 @@ async fn replica(
     let snapshots = Snapshots::open(Arc::clone(&disk), &snapshots).unwrap();
     let path = directory.path().join("wal");
     let (wal, recovered) = Wal::open(disk, &path, options, Poison::new()).unwrap();
+
     let options = consensus::Options {
         identity: Arc::new(Identity::new("test", id, rand::random())),
         raft_settings,

@@ -39,6 +39,7 @@ async fn settle(node: &Node, members: &[(&str, &str)]) -> Value {
         if moving.is_empty() && rows.iter().all(|row| row["loading"] == false) {
             return ring;
         }
+
         for (member, session) in members {
             for (side, change) in [("from", "release"), ("to", "take")] {
                 let rows = moving.iter().filter(|row| row[side] == *member);
@@ -52,6 +53,7 @@ async fn settle(node: &Node, members: &[(&str, &str)]) -> Value {
                 }
             }
         }
+
         let ring = node.get(RING).await.success(200);
         for (name, session) in members {
             let body = json!({ "session": session, "epoch": ring["table"]["epoch"] });

@@ -183,6 +183,7 @@ async fn repeated_writes_take_effect_once() {
         ("POST", "/v1/locks/b/break", json!({"reason": "b"})),
     ];
     node.hold("b").await;
+
     for (nth, (method, path, body)) in calls.iter().enumerate() {
         let key = format!("once-{nth}");
         let body = body.to_string();
@@ -194,6 +195,7 @@ async fn repeated_writes_take_effect_once() {
             (&false.into(), &true.into()),
             "{path}"
         );
+
         let mut first = first;
         let mut again = again;
         for answer in [&mut first, &mut again] {
@@ -202,6 +204,7 @@ async fn repeated_writes_take_effect_once() {
         }
         assert_eq!(first, again, "{path}");
     }
+
     // After another client has acquired the lock, repeating the break with its key still has no
     // effect.
     let (_, after) = node.hold("b").await;
@@ -215,6 +218,7 @@ async fn repeated_writes_take_effect_once() {
         seen["highest_fence"], after,
         "the next holder still has its lease"
     );
+
     node.stop().await;
 }
 

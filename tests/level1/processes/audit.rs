@@ -185,9 +185,11 @@ async fn node_serves_and_stops_although_nobody_reads_its_log() {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
+
     let api = cluster.api(1);
     let is_ready = async || api.get("/readyz").await.ok()?.expect(200).ok();
     wait_for("the node", TIMEOUT, is_ready).await.unwrap();
+
     while metrics(api.url())
         .await
         .contains("lockring_log_dropped_lines_total 0")
@@ -200,6 +202,7 @@ async fn node_serves_and_stops_although_nobody_reads_its_log() {
             .await
             .contains("lockring_log_dropped_lines_total")
     );
+
     // This closes its standard input.
     let ended = tokio::time::timeout(TIMEOUT, node.wait()).await;
     assert!(ended.unwrap().unwrap().success());

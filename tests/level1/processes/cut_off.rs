@@ -78,6 +78,7 @@ impl Waiters {
             guard.release().await.unwrap();
             LOCKS[0]
         });
+
         let wait = ["--wait", "10m"];
         let exec = [["exec", LOCKS[1]], wait, ["--", "echo"], ["run", "now"]].concat();
         let campaign = [["election", "campaign"], [LOCKS[2], "--json"]].concat();
@@ -91,6 +92,7 @@ impl Waiters {
                 lock
             });
         }
+
         for lock in LOCKS {
             holders.wait_queued(lock, 1).await;
         }

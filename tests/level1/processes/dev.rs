@@ -92,6 +92,7 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
     let fields: Vec<_> = dev.ready.as_object().unwrap().keys().cloned().collect();
     assert_eq!(fields, ["nodes", "ready"]);
     assert_eq!(dev.ready["ready"], true);
+
     let nodes = dev.ready["nodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 3);
     for (node, nth) in nodes.iter().zip(0..) {
@@ -106,6 +107,7 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
         let name = std::fs::read_to_string(format!("/proc/{}/comm", node["pid"])).unwrap();
         assert_eq!(name, "lockring\n");
     }
+
     // The nodes must serve requests as soon as the line is printed.
     let body = serde_json::json!({"ttl_ms": 60_000});
     let granted = dev
@@ -115,6 +117,7 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
         .unwrap();
     let granted = granted.expect(200).unwrap();
     assert_eq!(holder_fence(&dev.api(1)).await, granted["fence"].as_u64());
+
     assert_eq!(dev.end(Signal::INT).await, Some(0));
 }
 

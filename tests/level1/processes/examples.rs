@@ -144,6 +144,7 @@ async fn permits_limit_concurrent_workers() {
             }
         }
     };
+
     let run = worker_pool::run(client(&cluster), 8, task);
     assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap(), 8);
     let most = most.load(Ordering::Relaxed);

@@ -131,6 +131,7 @@ async fn commands_that_wait_say_who_holds_the_lock() {
     let caller = Caller::of(&cluster);
     let session = caller.open("run-17").await;
     caller.acquire(&session, "job", 0).await;
+
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("messages");
     for arguments in [
@@ -145,6 +146,7 @@ async fn commands_that_wait_say_who_holds_the_lock() {
             .stderr(File::create(&file).unwrap())
             .spawn()
             .unwrap();
+
         let has_named_holder = async || {
             let messages = std::fs::read_to_string(&file).ok()?;
             messages.contains("job: held by run-17 for ").then_some(())

@@ -111,6 +111,7 @@ async fn read_events(
             continue;
         };
         streams += 1;
+
         let mut id = None;
         while let Ok(Some(line)) = lines.next_line().await {
             if let Some(text) = line.strip_prefix("id: ") {

@@ -90,6 +90,7 @@ async fn collector_with_https_gets_the_headers_for_authentication() {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let trusted = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&trusted, issued.cert.pem()).unwrap();
+
     let tls = ServerConfig::builder_with_provider(Arc::new(
         rustls::crypto::aws_lc_rs::default_provider(),
     ));
@@ -99,12 +100,14 @@ async fn collector_with_https_gets_the_headers_for_authentication() {
         .with_no_client_auth();
     let tls = tls.with_single_cert(vec![issued.cert.into()], issued.signing_key.into());
     let tls = TlsAcceptor::from(Arc::new(tls.unwrap()));
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let collector = format!("https://{}/otlp/", listener.local_addr().unwrap());
     let variables = [
         ("SSL_CERT_FILE", trusted.path().to_str().unwrap()),
         ("OTEL_EXPORTER_OTLP_HEADERS", "api-key=secret"),
     ];
+
     let head = tokio::time::timeout(TIMEOUT, async {
         let (stream, _) = listener.accept().await.unwrap();
         let mut stream = tls.accept(stream).await.unwrap();
@@ -114,6 +117,7 @@ async fn collector_with_https_gets_the_headers_for_authentication() {
         }
         head
     });
+
     let (_node, head) = tokio::join!(node_with(&collector, &variables), head);
     let head = head.unwrap();
     assert!(head.starts_with("POST /otlp/v1/traces "), "{head}");

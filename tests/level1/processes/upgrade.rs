@@ -90,6 +90,7 @@ async fn old_version_is_refused(cluster: &mut Cluster) {
     assert_eq!(exit.code(), Some(1));
     let log = cluster.log_tail(3);
     assert!(log.contains("install a newer version"), "{log}");
+
     cluster.wipe(3).unwrap();
     cluster.restart(3).unwrap();
     let replace = async || {

@@ -131,6 +131,7 @@ async fn quota_of_requests_refuses_no_renewal_or_release() {
         while send(&mut client, "GET free").await.is_ok() {}
         client.clone()
     };
+
     let renew = format!("/v1/sessions/{}/renew", lease["session"].as_str().unwrap());
     let release = json!({"session": lease["session"], "fence": lease["fence"]});
     let release = json!({"requests": [{"path": "/v1/locks/l/release", "body": release}]});
@@ -139,12 +140,14 @@ async fn quota_of_requests_refuses_no_renewal_or_release() {
     let released = api.post("/v1/batch", release).await.unwrap();
     assert_eq!(renewed.status, 200);
     assert_eq!(released.body["responses"][0]["status"], 200);
+
     let lines = "PEXPIRE lock 600000, WATCH watched, GET watched, \
         MULTI, DEL watched, LPUSH wake-up 1, EXEC";
     let mut client = use_up().await;
     for line in lines.split(", ") {
         send(&mut client, line).await.expect(line);
     }
+
     let release = Script::new(RELEASE);
     let mut release = release.key(&["lock", "mark"]);
     let released = release.arg("holder").invoke_async(&mut client).await;
@@ -159,6 +162,7 @@ async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() 
     let mut client = connect_with("a", nodes.port(1)).await;
     let wide = format!("HSET h f {}", "x".repeat(100_000));
     send(&mut client, &wide).await.unwrap();
+
     let redis = nodes.cluster.redis(1);
     let spaces = " ".repeat(1_000_000);
     let head = "POST /v1/sessions HTTP/1.1\r\nhost: x\r\nauthorization: Bearer a\r\n\
@@ -177,12 +181,14 @@ async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() 
             let _ = stream.write_all(request.as_bytes()).await;
             open.push(stream);
         }
+
         // A third of them have room. Until the others are closed, the node is still reading.
         let closed = async || metric(&api, "closed_connections_total").await - before;
         let are_idle = async || (closed().await >= 67).then_some(());
         let are_idle = wait_for("closed connections", TIMEOUT, are_idle);
         are_idle.await.unwrap();
         assert!(metric(&api, "in_flight_bytes").await <= 128 << 20);
+
         let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
         let sessions = vec![opened.unwrap().body["session"].take(); 8_192];
         let renewed = api.post("/v1/sessions/renew", json!({"sessions": sessions}));

@@ -47,9 +47,11 @@ async fn key_is_a_lock_with_a_token_and_an_expiry() {
     let ok = Value::Okay;
     let nil = Value::Nil;
     let int = Value::Int;
+
     check(&mut client, &[("SET a one NX PX 60000", ok.clone())]).await;
     let fence = send(&mut client, "FENCE a").await.unwrap();
     assert!(matches!(fence, Value::Int(1..)), "{fence:?}");
+
     let steps = [
         ("SET a two NX PX 60000", nil.clone()),
         ("SETNX a two", int(0)),
@@ -221,17 +223,20 @@ async fn handshake_and_errors_are_like_those_of_redis() {
     let nodes = Nodes::start().await;
     let url = format!("redis://127.0.0.1:{}/0?protocol=resp3", nodes.port(1));
     let mut client = connect(&url).await;
+
     let info = send(&mut client, "INFO").await.unwrap();
     let info = String::from_utf8(match info {
         Value::BulkString(bytes) => bytes,
         other => panic!("{other:?}"),
     });
     assert!(info.unwrap().contains("connected_slaves:0"));
+
     check(&mut client, &[("PING", Value::SimpleString("PONG".into()))]).await;
     check(&mut client, &[("SELECT 0", Value::Okay)]).await;
     let long_name = format!("CLIENT SETNAME {}", "x".repeat(200));
     check(&mut client, &[(&long_name, Value::Okay)]).await;
     check(&mut client, &[("SET held t", Value::Okay)]).await;
+
     for line in [
         "SELECT 16",
         "XADD a * b c",
@@ -248,6 +253,7 @@ async fn handshake_and_errors_are_like_those_of_redis() {
             ErrorKind::Server(redis::ServerErrorKind::ResponseError)
         );
     }
+
     let count = 257;
     let keys = " k".repeat(count);
     for line in [
@@ -258,6 +264,7 @@ async fn handshake_and_errors_are_like_those_of_redis() {
         let error = send(&mut client, &line).await.unwrap_err().to_string();
         assert!(error.contains("at most 256 keys"), "{error}");
     }
+
     let error = send(&mut client, "HSET held b c").await.unwrap_err();
     assert!(error.to_string().contains("WRONGTYPE"), "{error}");
     let error = send(&mut client, "XADD a * b c")

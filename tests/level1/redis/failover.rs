@@ -29,6 +29,7 @@ async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
     let leader = nodes.cluster.leader().await.unwrap();
     let clients = join_all((0..8).map(|_| nodes.connect(leader))).await;
     let mut other = nodes.connect(nodes.cluster.others(leader)[0]).await;
+
     let count = async |(nth, mut client)| {
         let mut newest = Value::Nil;
         while let Ok(number) = send(&mut client, &format!("INCR {nth}")).await {
@@ -36,6 +37,7 @@ async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
         }
         newest
     };
+
     let stop = async {
         let mut client = nodes.connect(leader).await;
         let is_busy =
@@ -51,6 +53,7 @@ async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
             .await
             .unwrap();
     };
+
     let (counted, ()) = tokio::join!(join_all(clients.into_iter().enumerate().map(count)), stop);
     for (nth, newest) in counted.into_iter().enumerate() {
         let stored = cmd("GET").arg(nth).query_async(&mut other).await;
@@ -127,10 +130,12 @@ async fn node_that_stops_lets_redisson_release_but_not_acquire() {
             .await;
         reply.map_err(|error| error.code().map(str::to_owned))
     };
+
     let acquire = "'hincrby', KEYS[1], ARGV[1], 1";
     let release = "'del', KEYS[1]";
     run(acquire, 0, holder).await.unwrap();
     run(release, 1, holder).await.unwrap();
+
     terminate(&nodes, 1);
     let mut lock = 0;
     let refused = loop {
@@ -140,6 +145,7 @@ async fn node_that_stops_lets_redisson_release_but_not_acquire() {
         }
     };
     assert_eq!(refused.as_deref(), Some("CLUSTERDOWN"));
+
     // On a busy machine, the node may have closed the connection by now.
     for (script, lock, holder) in [(release, 0, holder), (acquire, lock, "another client")] {
         assert!(matches!(

@@ -174,6 +174,7 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
         let error = result.expect_err(text).to_string();
         assert!(error.contains(why), "{text}: {error}");
     };
+
     fails("while true do end", "takes too long").await;
     // This script runs out of time or memory, whichever comes first.
     fails("local t = {} for i = 1, 1e9 do t[i] = i end", "").await;
@@ -182,17 +183,21 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
         "not enough memory",
     )
     .await;
+
     // Scripts do not have these functions and commands.
     fails("return os.time()", "global variable").await;
     fails("return io.open('/etc/passwd')", "global variable").await;
     fails("return string.find('a', 'a')", "nil").await;
     fails("return loadstring('return 1')()", "global variable").await;
     fails("return redis.call('xadd', 'a', '*', 'b', 'c')", "xadd").await;
+
     // This is not valid Lua.
     fails("return 1 +", "compiling").await;
+
     // The lock gets its fence when the changes of the script are committed.
     let set = "redis.call('set', 'a', 't') return redis.call('fence', 'a')";
     fails(set, "read its fence in a later request").await;
+
     // A script cannot leave data for later scripts.
     for variable in ["count", "redis.call", "KEYS", "redis"] {
         fails(&format!("{variable} = 1"), "cannot set").await;
@@ -202,11 +207,13 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     for table in ["redis", "string", "table", "math", "bit", "cjson"] {
         fails(&format!("table.insert({table}, 'x')"), "readonly").await;
     }
+
     // These functions do not exist. With them, a script could catch the error that ends it, or run
     // without a time limit.
     fails("pcall(function() end)", "global variable").await;
     fails("coroutine.wrap(function() end)()", "global variable").await;
     fails("return ('').rep('', 2147483647)", "nil").await;
+
     // Many references to a text take little memory, until they are copied.
     let copies = "local t = 'x' for _ = 1, 7 do \
                   local list = {} for i = 1, 100 do list[i] = t end t = list end return t";
@@ -214,12 +221,14 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     let copies = "local x, t = 'x', {} for _ = 1, 16 do x = x .. x end \
                   for i = 1, 100 do t[i] = x end redis.call('del', unpack(t))";
     fails(copies, "too large").await;
+
     // A script can write to `ARGV`, but its next run does not see that.
     let write = "local old = ARGV.count ARGV.count = 1 return old";
     for _ in 0..2 {
         let old: Value = Script::new(write).invoke_async(&mut client).await.unwrap();
         assert_eq!(old, Value::Nil);
     }
+
     // The allowed functions still work.
     let list = "local t = {'a', 'c'} table.insert(t, 2, 'b') table.insert(t, 'd') \
                 table.insert(t, 'e') return {table.remove(t), table.remove(t, 1), unpack(t)}";
@@ -327,6 +336,7 @@ async fn script_cannot_crash_a_node() {
         let error = result.expect_err(text).to_string();
         assert!(error.contains(why), "{text}: {error}");
     };
+
     // The first four have more than 2^31 elements after their bounds are converted to integers.
     for (range, why) in [
         ("0, 2147483647", "too many results"),
@@ -340,6 +350,7 @@ async fn script_cannot_crash_a_node() {
     }
     fails("unpack()", "table expected").await;
     fails("unpack('text')", "table expected").await;
+
     fails(
         "local function f() return 1 + f() end f()",
         "stack overflow",
@@ -352,6 +363,7 @@ async fn script_cannot_crash_a_node() {
     )
     .await;
     fails("string.format('%2147483647d', 1)", "invalid format").await;
+
     // Luau shortens these ranges.
     let grow = "local x = 'x' for _ = 1, 14 do x = x .. x end";
     for (text, result) in [

@@ -153,6 +153,7 @@ async fn all_nodes_name_the_leader() {
     let mut nodes = Nodes::start().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let others = nodes.cluster.others(leader);
+
     for id in [1, 2, 3] {
         let port = nodes.port(leader).to_string();
         assert_eq!(named(&nodes, id).await, ["127.0.0.1".to_owned(), port]);
@@ -165,6 +166,7 @@ async fn all_nodes_name_the_leader() {
         let others = wait_for("the other nodes", TIMEOUT, others).await;
         others.unwrap();
     }
+
     let mut watching = subscriber(&nodes, others[0]).await;
     watching.subscribe("+switch-master").await.unwrap();
     let old = nodes.port(leader);
@@ -174,6 +176,7 @@ async fn all_nodes_name_the_leader() {
         text.starts_with(&format!("lockring 127.0.0.1 {old} ")),
         "{text}"
     );
+
     let new = nodes.port(nodes.cluster.leader_among(&others).await.unwrap());
     // During the election, the node may have named another one.
     while !text.ends_with(&format!(" 127.0.0.1 {new}")) {

@@ -151,6 +151,7 @@ fn kind(schema: &Value) -> String {
         let kinds: Vec<_> = either.iter().map(kind).collect();
         return kinds.join(" or ");
     }
+
     let kinds = match &schema["type"] {
         Value::Array(kinds) => kinds.iter().filter_map(Value::as_str).collect(),
         kind => Vec::from_iter(kind.as_str()),

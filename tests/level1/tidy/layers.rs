@@ -245,6 +245,7 @@ pub(crate) fn check_core(file: &File, exports: &BTreeMap<String, String>) -> Vec
     let Some(inside) = inside.filter(|_| !is_test_file(&file.path)) else {
         return Vec::new();
     };
+
     let own = inside
         .split('/')
         .next()
@@ -253,6 +254,7 @@ pub(crate) fn check_core(file: &File, exports: &BTreeMap<String, String>) -> Vec
     if own == "lib" {
         return Vec::new();
     }
+
     let line = |module: &str| CORE.iter().position(|line| line.contains(&module));
     let Some(own_line) = line(own) else {
         return vec![format!(
@@ -266,6 +268,7 @@ pub(crate) fn check_core(file: &File, exports: &BTreeMap<String, String>) -> Vec
         // A name that the root defines itself.
         None => true,
     };
+
     let product = without_tests(&code(&file.text));
     let mut errors: Vec<String> = paths(&product)
         .iter()
@@ -302,6 +305,7 @@ pub(crate) fn check_order(root: &File, file: &File) -> Vec<String> {
     let inside = inside.trim_end_matches(".rs").trim_end_matches("/mod");
     let depth = inside.split('/').count();
     let own = inside.split('/').next().unwrap_or_default();
+
     let root = without_tests(&code(&root.text));
     let order: Vec<&str> = root
         .split(';')
@@ -311,6 +315,7 @@ pub(crate) fn check_order(root: &File, file: &File) -> Vec<String> {
     let before = before.unwrap_or_default();
     let exports = exports(&root);
     let name = folder.trim_start_matches("src/").trim_end_matches('/');
+
     let product = without_tests(&code(&file.text));
     let mut errors: Vec<String> = paths(&product)
         .iter()

@@ -149,6 +149,7 @@ fn wrong_cargo(words: &[&str], tree: &impl Lookup) -> Option<String> {
     if !CARGO_COMMANDS.contains(command) {
         return Some(format!("{command:?} is not in CARGO_COMMANDS"));
     }
+
     let split = words
         .iter()
         .position(|word| *word == "--")
@@ -156,6 +157,7 @@ fn wrong_cargo(words: &[&str], tree: &impl Lookup) -> Option<String> {
     // The words before `--` are for cargo. The rest, with the `--` itself, is for the program.
     let (own, passed) = words.split_at(split);
     let after = |flag: &str| own.iter().skip_while(|word| **word != flag).nth(1).copied();
+
     let package = after("-p").or_else(|| after("--package"));
     let folder = match package {
         None | Some("lockring") => "",
@@ -165,6 +167,7 @@ fn wrong_cargo(words: &[&str], tree: &impl Lookup) -> Option<String> {
     if !tree.exists(&in_folder(folder, "Cargo.toml")) {
         return Some(format!("there is no {}", in_folder(folder, "Cargo.toml")));
     }
+
     let manifest = tree.read(&in_folder(folder, "Cargo.toml"));
     for (flag, places) in [
         ("--test", "tests"),
@@ -183,6 +186,7 @@ fn wrong_cargo(words: &[&str], tree: &impl Lookup) -> Option<String> {
     {
         return Some(format!("there is no binary {binary:?}"));
     }
+
     let runs_lockring = *command == "run" && folder.is_empty() && after("--example").is_none();
     let passed = passed.get(1).filter(|_| runs_lockring)?;
     wrong_subcommand(passed, tree)

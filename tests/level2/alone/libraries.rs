@@ -63,6 +63,7 @@ async fn redisson_works_with_tls_and_a_token_for_a_prefix() {
     const KEYTOOL: &str =
         "keytool -importcert -noprompt -file ca.pem -keystore ca.p12 -storepass changeit";
     assert!(std::fs::read_to_string(PAGE).unwrap().contains(KEYTOOL));
+
     let files = tempfile::tempdir().unwrap();
     let lockring = env!("CARGO_BIN_EXE_lockring");
     let create = [
@@ -75,6 +76,7 @@ async fn redisson_works_with_tls_and_a_token_for_a_prefix() {
         .current_dir(&files)
         .status();
     assert!(created.unwrap().success());
+
     let names = ["127.0.0.1.pem", "127.0.0.1.key", "ca.pem", "ca.p12"];
     let [certificate, key, ca, store] = names.map(|name| files.path().join(name));
     let rules = ["", "redisson_lock__channel:{", "redisson_unlock_latch:{"];
@@ -84,6 +86,7 @@ async fn redisson_works_with_tls_and_a_token_for_a_prefix() {
         format!("[tls]\ncertificate = {certificate:?}\nkey = {key:?}\nca = {ca:?}\n");
     options.sections += &token("worker", &format!("rules = [{}]", rules.join(",")));
     options.ca = Some(std::fs::read_to_string(ca).unwrap());
+
     let cluster = Cluster::start(options).await.unwrap();
     std::fs::copy(store, cluster.dir().join("ca.p12")).unwrap();
     let nodes = Nodes { cluster };

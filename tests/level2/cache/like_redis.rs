@@ -93,6 +93,7 @@ fn random_words(rng: &mut StdRng) -> Vec<String> {
         "touch",
     ];
     let command = commands[rng.random_range(0..commands.len())];
+
     let mut words = vec![command.to_owned()];
     match command {
         "mget" | "del" | "unlink" | "exists" => {

@@ -26,6 +26,7 @@ fn blocks(language: &str, text: &str) -> Vec<&'static str> {
 #[tokio::test]
 async fn shell_examples_of_the_readme_work() {
     assert_eq!(blocks("sh", "-- dev"), ["cargo run -- dev --cache 3\n"]);
+
     let dev = Dev::settled().await;
     let api = |nth: usize| dev.ready["nodes"][nth]["api"].as_str().unwrap();
     let run = |block: &str| {
@@ -37,6 +38,7 @@ async fn shell_examples_of_the_readme_work() {
                 &format!("-u redis://{cache}"),
             );
         }
+
         let mut shell = isolated_command("sh");
         shell.env("LOCKRING_ENDPOINTS", api(0));
         let ran = shell.args(["-euc", &script]).output().unwrap();
@@ -45,6 +47,7 @@ async fn shell_examples_of_the_readme_work() {
         assert!(ran.status.success(), "{output}\n{errors}\n{script}");
         output
     };
+
     let [curl] = blocks("sh", "curl -s")[..] else {
         panic!("the README has one block of curl lines");
     };
@@ -52,6 +55,7 @@ async fn shell_examples_of_the_readme_work() {
     for expected in [r#""fence":"#, r#""state":"held""#, r#""code":"held""#] {
         assert!(output.contains(expected), "no {expected} in {output}");
     }
+
     let output = run(blocks("sh", "redis-cli")[0]);
     assert!(
         output.starts_with("OK\nalice\n") && output.contains("cache-"),

@@ -11,6 +11,7 @@ const PAGE: &str = include_str!("../../../docs/redis/README.md");
 #[tokio::test]
 async fn examples_of_the_page_work() {
     let nodes = Nodes::start().await;
+
     let mut script = String::from("set -eux\n");
     for block in PAGE.split("```").skip(1).step_by(2) {
         let (language, code) = block.split_once('\n').unwrap();
@@ -23,6 +24,7 @@ async fn examples_of_the_page_work() {
     for (port, id) in [("7422", 1), ("7432", 2)] {
         script = script.replace(port, &nodes.port(id).to_string());
     }
+
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/python/bin");
     let path = std::env::var("PATH").unwrap();
     let ran = isolated_command("bash")
@@ -33,6 +35,7 @@ async fn examples_of_the_page_work() {
     let output = String::from_utf8_lossy(&ran.stdout);
     let errors = String::from_utf8_lossy(&ran.stderr);
     assert!(ran.status.success(), "{output}\n{errors}");
+
     let words: Vec<&str> = output.split_whitespace().collect();
     let [
         "OK",

@@ -36,6 +36,7 @@ async fn http_client_gets_the_lock_after_redis_py_has_released_it() {
         .expect("tests/setup has installed it");
     let mut held = BufReader::new(holder.stdout.take().unwrap()).lines();
     assert_eq!(held.next_line().await.unwrap().as_deref(), Some("held"));
+
     let mut waiting = Vec::new();
     for nth in 1..=3 {
         let api = nodes.cluster.api(nth);
@@ -49,6 +50,7 @@ async fn http_client_gets_the_lock_after_redis_py_has_released_it() {
         let caller = Caller::of(&nodes.cluster);
         caller.wait_queued("shared", waiting.len()).await;
     }
+
     drop(holder.stdin.take());
     assert!(holder.wait().await.unwrap().success());
     let mut fences = Vec::new();

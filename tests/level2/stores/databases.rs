@@ -62,6 +62,7 @@ async fn total_after_a_pause(is_protected: bool) -> i32 {
         let protect = "SELECT lockring.protect('invoices', 'invoices/')";
         client.batch_execute(protect).await.unwrap();
     }
+
     let cluster = one_node().await;
     let start = |amount: &str, pauses: &str| {
         let mut command = isolated_command("target/tools/python/bin/python");
@@ -72,6 +73,7 @@ async fn total_after_a_pause(is_protected: bool) -> i32 {
             .stdin(Stdio::null());
         App(command.spawn().unwrap())
     };
+
     let mut paused = start("1", "pause");
     let pid = Pid::from_child(&paused.0);
     let is_paused = async || {
@@ -80,10 +82,12 @@ async fn total_after_a_pause(is_protected: bool) -> i32 {
         state.rsplit_once(')')?.1.starts_with(" T").then_some(())
     };
     wait_for("the pause", TIMEOUT, is_paused).await.unwrap();
+
     assert!(start("100", "").succeeds().await);
     kill_process(pid, Signal::CONT).unwrap();
     // It notices that it has lost the lock: before it has written, or too late.
     assert!(!paused.succeeds().await);
+
     let total = client.query_one("SELECT total FROM invoices", &[]).await;
     total.unwrap().get(0)
 }
@@ -172,11 +176,13 @@ async fn mariadb_refuses_transactions_that_have_not_entered() {
         let text = [output.stdout, output.stderr].concat();
         String::from_utf8(text).unwrap()
     };
+
     assert_eq!(run(MARIADB), "");
     let invoice = "CREATE DATABASE shop; USE shop;
         CREATE TABLE invoices (id int PRIMARY KEY, total int); INSERT INTO invoices VALUES (7, 0);
         CALL lockring.protect('shop.invoices', 'invoices/');";
     assert_eq!(run(invoice), "");
+
     // All in one connection, as with a pool. After an error, the client ignores the rest of its
     // line.
     let transactions = TRANSACTIONS
@@ -184,6 +190,7 @@ async fn mariadb_refuses_transactions_that_have_not_entered() {
         .map(|(sql, _)| format!("BEGIN; {sql}; COMMIT; "));
     let transactions = format!("USE shop; {}", transactions.collect::<String>());
     let output = run(&transactions.replace("; ", ";\n"));
+
     let states = output.lines().filter_map(|line| {
         let (_, rest) = line.strip_prefix("ERROR ")?.split_once('(')?;
         Some(rest.split_once(')')?.0)

@@ -59,10 +59,12 @@ def usual_values():
         "monitoring": {"enabled": True},
         "networkPolicy": {"enabled": True},
     }
+
     objects = render(f"--values - <<<'{json.dumps(values)}'")
     assert all("locks" in part["metadata"]["name"] for part in objects)
     used = json.dumps([part for part in objects if part["kind"] != "Role"])
     assert "locks-tokens" not in used and '"secretKeyRef": {"name": "locks"' not in used
+
     pods = list(filter(None, map(pod_of, objects)))
     assert len(pods) == 8
     for part in pods + [part for part in objects if part["kind"] == "Service"]:
@@ -75,6 +77,7 @@ def usual_values():
         assert container["resources"]["limits"]["memory"]
         assert not container["securityContext"] and "fsGroup" not in pod["spec"]["securityContext"]
         assert ("affinity" in pod["spec"]) == (container["name"] not in ("admin", "cache"))
+
     assert '"fsGroup"' not in run(f"{TEMPLATE} --set podSecurityContext.fsGroup=false")
     assert "name: shop-locks-admin" in run(f"{TEMPLATE} --set nameOverride=locks")
     assert "45 characters" in run(f"{TEMPLATE} --set fullnameOverride={'a' * 46}", check=False)

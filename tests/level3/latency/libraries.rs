@@ -32,6 +32,7 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let mut nodes = Nodes::optimized(DELAY).await;
     let mut contest = Contest::start(&nodes, Route::Sentinel, &libraries, 16, true);
     contest.next_holds(|_| true, 0).await;
+
     for _ in 0..2 {
         for id in [1, 2, 3] {
             nodes.cluster.terminate(id).await.unwrap();
@@ -41,6 +42,7 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
             contest.next_holds(|_| true, after).await;
         }
     }
+
     let mut client = nodes.connect(1).await;
     let mut held = async || -> BTreeSet<String> {
         let mut keys = redis::cmd("KEYS");
@@ -52,6 +54,7 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let before = held().await;
     sleep(Duration::from_secs(3)).await;
     assert_eq!(&before & &held().await, BTreeSet::new());
+
     let holds = contest.holds.lock().clone();
     let gaps = longest_gaps(&holds);
     println!("longest times without a lock: {gaps:?}");

@@ -100,6 +100,7 @@ impl Client {
         let Some(request) = self.behaviour.next(now_ms, &mut self.rng, others) else {
             return;
         };
+
         let node = *self.rng.pick(&up);
         let at = history.len();
         self.busy = Some(at);
@@ -111,6 +112,7 @@ impl Client {
             request: request.clone(),
             response: Response::Unknown,
         });
+
         let process = node.process.as_ref().expect("the node is up");
         let replica = process.replica.clone();
         let service = process.service.clone();

@@ -64,12 +64,14 @@ impl Comeback {
         if self.deposed_at_ms.is_none() && other.is_some() {
             self.deposed_at_ms = Some(now_ms);
         }
+
         let deposed_at_ms = self.deposed_at_ms.unwrap_or(u64::MAX / 2);
         let returns_at_ms = deposed_at_ms + self.return_after_ms;
         if now_ms > returns_at_ms && leader.is_some() && other.is_none() {
             // The node leads again.
             return true;
         }
+
         // The leader is still paused, but the other nodes can reach each other again.
         if self.apart_ms > 0 && now_ms == self.begun_ms + self.apart_ms {
             world.net.cut_only([]);
@@ -78,6 +80,7 @@ impl Comeback {
             world.nodes[self.id as usize - 1].paused_until_ms = 0;
             world.net.cut_only([]);
         }
+
         // Transfers leadership back, and tries it every 5 ms until the node leads.
         if let Some(leader) = other
             && now_ms > returns_at_ms + self.transfer_after_ms
@@ -91,6 +94,7 @@ impl Comeback {
                 let _ = replica.transfer(Some(to)).await;
             });
         }
+
         over
     }
 }

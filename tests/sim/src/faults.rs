@@ -190,6 +190,7 @@ impl Nemesis {
             }
             Kind::Members => self.change_members(world),
         }
+
         world.count(name(kind));
     }
 
@@ -280,6 +281,7 @@ impl Nemesis {
         if world.damaged_node.is_some() {
             return;
         }
+
         let founders = world.founders().len();
         let spare = self.rng.pick(&ids(world)[founders..]).to_owned();
         let by = world.nodes[leader]
@@ -290,6 +292,7 @@ impl Nemesis {
         let choice = self.rng.between(0, 2);
         let member = replica.status().members.iter().any(|it| it.id == spare);
         let at = spare as usize - 1;
+
         by.runtime.spawn(async move {
             // The change may fail. What matters is that the cluster survives it.
             let _ = match choice {
@@ -298,6 +301,7 @@ impl Nemesis {
                 _ => replica.join(spare, api(spare), address(spare)).await,
             };
         });
+
         if choice > 0 && !member && world.nodes[at].process.is_none() {
             if world.nodes[at].starts > 0 {
                 world.nodes[at].wipe(&mut world.rng);
@@ -386,6 +390,7 @@ pub fn add_again(world: &mut World) {
         .process
         .as_ref()
         .expect("the leader is up");
+
     let join_status = process.replica.join_status().borrow().clone();
     let caught_up = by.replica.view(|it| it.revision()) == process.replica.view(|it| it.revision());
     let leads = leader == at;
@@ -400,6 +405,7 @@ pub fn add_again(world: &mut World) {
         world.count("damaged node replaced");
         return;
     }
+
     if leads {
         return;
     }

@@ -173,6 +173,7 @@ impl Holder {
             }
             _ => {}
         }
+
         if ends_wait {
             self.waits = None;
         }

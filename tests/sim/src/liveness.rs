@@ -63,6 +63,7 @@ pub fn live(seed: u64) -> Operated {
     if seed % 8 == 7 && run.founders > 2 {
         return run.slow_down_one_node();
     }
+
     let (healthy, faulty) = run.draw_majority();
     for _ in 0..run.rng.between(0, 2) {
         let victim = *run.rng.pick(&run.voters);
@@ -74,6 +75,7 @@ pub fn live(seed: u64) -> Operated {
     }
     run.disturb();
     run.heal(&healthy);
+
     let within_ms = GRANT_MS_MAX * (1 + faulty.len() as u64);
     let mut counts = BTreeMap::from([("faulty voters", faulty.len() as u64)]);
     match run.world.grant_ms(&healthy, within_ms) {
@@ -88,6 +90,7 @@ pub fn live(seed: u64) -> Operated {
             "a healthy majority grants a lock: not in {within_ms} ms"
         )),
     }
+
     let violations = run.world.violations;
     Operated { violations, counts }
 }
@@ -153,6 +156,7 @@ impl Run {
         let slow = *self.rng.pick(&[leader, any]);
         let shorter_ms = self.rng.between(700, 1_500);
         let round_trip_ms = *self.rng.pick(&[shorter_ms, ROUND_TRIP_MS_MAX]);
+
         self.world.set_conditions(Conditions {
             round_trip_ms: self.rng.between(0, 80),
             sync_ms: SYNC_MS,
@@ -164,6 +168,7 @@ impl Run {
         self.note(&format!(
             "node {slow} has round trips of {round_trip_ms} ms"
         ));
+
         let healthy: Vec<_> = (1..=self.founders).filter(|id| *id != slow).collect();
         // A slow leader may still grant a lock now and then, so it must be replaced first.
         let has_healthy_leader =
@@ -174,6 +179,7 @@ impl Run {
             self.violate("a healthy majority grants a lock: not beside a slow node");
         }
         self.watch_leader(&healthy);
+
         Operated {
             violations: self.world.violations,
             counts: BTreeMap::from([("slow nodes", 1)]),
@@ -219,12 +225,14 @@ impl Run {
             self.world.send_large_command();
         }
         self.begin_change();
+
         let id = *self.rng.pick(&self.voters);
         // Without faults, each step takes a millisecond or more, and all of them less than this.
         self.world.run_for(self.rng.between(0, 60));
         if self.rng.coin() {
             self.world.until(700, |world| world.is_syncing(index(id)));
         }
+
         let length_ms = self.rng.between(0, 3_500);
         let node = &mut self.world.nodes[index(id)];
         match self.rng.between(0, 4) {
@@ -250,12 +258,14 @@ impl Run {
         let Some(at) = self.world.leader() else {
             return;
         };
+
         let choice = self.rng.between(0, 3);
         let to = *self.rng.pick(&self.voters);
         let process = self.world.nodes[at].process.as_ref();
         let process = process.expect("the leader is up");
         let runtime = &process.runtime;
         let replica = process.replica.clone();
+
         let what = match (choice, self.change) {
             (0 | 1, Change::Join(id)) => {
                 runtime.spawn(async move { replica.join(id, api(id), address(id)).await });

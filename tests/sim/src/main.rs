@@ -68,6 +68,7 @@ fn main() -> ExitCode {
             .without_time()
             .init();
     }
+
     // The name of a bug to plant, to check that the simulation finds it.
     let plant = match std::env::var(planted::VARIABLE).as_deref() {
         Err(_) | Ok("none") => None,
@@ -79,6 +80,7 @@ fn main() -> ExitCode {
             }
         },
     };
+
     let failed = match command {
         Command::Sim {
             seeds,

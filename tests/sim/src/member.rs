@@ -126,6 +126,7 @@ impl Member {
             ranges,
             epoch,
         };
+
         if self.joined && !self.releases.is_empty() && rng.happens_per_million(700_000) {
             let slots = slots(std::mem::take(&mut self.releases));
             let moves = |slot: u16| {
@@ -141,6 +142,7 @@ impl Member {
             let slots = slots(std::mem::take(&mut self.takes));
             return Some(Op::Ring(RingOp::Take(slots)));
         }
+
         let choice = if self.joined { rng.between(0, 99) } else { 0 };
         Some(match choice {
             // This changes the weight, and ends a drain.
@@ -216,15 +218,18 @@ impl Member {
         if view.epoch < self.epoch {
             return;
         }
+
         self.epoch = view.epoch;
         self.takes = Vec::new();
         self.releases = Vec::new();
+
         let mut members = view.members.iter();
         if !members.any(|row| row.member == self.name && row.session == session) {
             self.stop(now_ms, |_| true);
             self.joined = false;
             return;
         }
+
         let me = Some(&self.name);
         let table = &view.table;
         let may_serve = |slot: &u16| {
@@ -233,6 +238,7 @@ impl Member {
             table.server(*slot) == me && has_taken
         };
         let mine: Vec<u16> = recorded_slots().filter(may_serve).collect();
+
         // Slots that were assigned to this member again before the release has arrived.
         let is_own = |slot: &u16| table.owner(*slot) == me && table.server(*slot) == me;
         let back = recorded_slots().filter(|slot| is_own(slot) && !may_serve(slot));
@@ -244,6 +250,7 @@ impl Member {
         self.releases = away.map(|row| range((row.first, row.last))).collect();
         let here = here.map(|row| (row.first, row.last));
         self.takes = here.chain(back).map(range).collect();
+
         self.stop(now_ms, |slot| !mine.contains(&slot));
         if now_ms < self.certain_until_ms {
             for slot in mine {
@@ -268,6 +275,7 @@ impl Behaviour for Member {
             };
             return Some(Request::ServiceCall(request, Op::Open(new)));
         };
+
         if now_ms > self.renewed_ms + ttl_ms / 3 {
             // Sometimes set a time in the future, so that the next renewal is late.
             self.renewed_ms = now_ms
@@ -279,6 +287,7 @@ impl Behaviour for Member {
             let sessions = vec![session];
             return Some(Request::ServiceCall(request, Op::Renew(Renew { sessions })));
         }
+
         match self.choose(session, now_ms, rng) {
             Some(op) => Some(Request::ServiceCall(request, op)),
             None => {

@@ -133,12 +133,14 @@ impl Net {
         for dial in std::mem::take(&mut state.dials) {
             state.answer(dial);
         }
+
         let state = &mut *state;
         for pipes in &state.connections {
             if pipes.iter().any(|pipe| pipe.lock().has_vanished(now_ms)) {
                 pipes.iter().for_each(|pipe| pipe.lock().snap(false));
             }
         }
+
         for pipe in state.connections.iter().flatten() {
             let mut pipe = pipe.lock();
             let from = pipe.from;
@@ -147,6 +149,7 @@ impl Net {
             if has(LinkFault::Cut) || state.dark.contains(&to) {
                 continue;
             }
+
             let (least, most) = state.latency_ms;
             let more = state.slow.get(&(from, to)).copied().unwrap_or(0);
             let more = more + state.distance_ms(from, to);
@@ -158,6 +161,7 @@ impl Net {
                 |bytes| state.trace.note("bytes", &[now_ms, from, to], bytes),
             );
         }
+
         let over = |pipe: &Arc<Mutex<Pipe>>| pipe.lock().is_over();
         state.connections.retain(|pipes| !pipes.iter().all(over));
     }
@@ -271,6 +275,7 @@ impl State {
         if dial.answer.is_closed() {
             return;
         }
+
         let has = |fault| self.faults.contains(&(from, to, fault));
         let is_cut = has(LinkFault::Cut) || self.faults.contains(&(to, from, LinkFault::Cut));
         let held = is_cut || has(LinkFault::DropsNew);
@@ -284,6 +289,7 @@ impl State {
                 .send(Err(io::Error::other("certificate expired")));
             return;
         }
+
         let forth = Pipe::new(from, to);
         let back = Pipe::new(to, from);
         let near = duplex(&back, &forth);
@@ -296,6 +302,7 @@ impl State {
         if accepted {
             self.connections.push([forth, back]);
         }
+
         let refused = || Err(io::Error::from(io::ErrorKind::ConnectionRefused));
         // The caller may have timed out.
         let _ = dial

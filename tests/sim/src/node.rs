@@ -156,6 +156,7 @@ impl Node {
         self.disk.fail_sync_after(u64::MAX);
         self.disk_fault = false;
         self.starts += 1;
+
         let disk = crate::disk::NodeDisk::new(self.disk.clone(), self.id, self.trace.clone());
         let seed: u64 = lockring::random::draw();
         let runtime = Builder::new_current_thread()
@@ -164,6 +165,7 @@ impl Node {
             .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
             .build()
             .map_err(|error| error.to_string())?;
+
         let poison = Poison::new();
         let opened = runtime.block_on(self.open(setup, disk.clone(), poison.clone()));
         let (replica, service, wal, began) = match opened {
@@ -174,6 +176,7 @@ impl Node {
                 return Err(why);
             }
         };
+
         self.trace.note("start", &[now_ms, self.id], &[]);
         self.back_at_ms = None;
         self.process = Some(Process {
@@ -199,6 +202,7 @@ impl Node {
     ) -> Result<(Replica, Service, Wal, Instant), String> {
         let words = |error: &dyn std::error::Error| error.to_string();
         let began = Instant::now();
+
         let options = wal::Options {
             segment_bytes: SEGMENT_BYTES,
             files: Maintenance::Inline,
@@ -213,6 +217,7 @@ impl Node {
         let rng = Rng::of(self.incarnation, "disk");
         let syncs = [&self.sync_ms, &self.sync_ms_max].map(Arc::clone);
         tokio::spawn(write_in_turns(wal.clone(), syncs, rng));
+
         let now_ms = Arc::clone(&self.now_ms);
         let off = Arc::clone(&self.wall_off);
         let date_ms = self.date_ms;
@@ -220,6 +225,7 @@ impl Node {
             let now = now_ms.load(Ordering::Relaxed) as i64;
             (date_ms + now + off.load(Ordering::Relaxed)) as u64
         };
+
         let founder = |id: &NodeId| Founder {
             id: *id,
             api: format!("http://node-{id}"),
@@ -243,6 +249,7 @@ impl Node {
         let replica = Replica::open(options)
             .await
             .map_err(|error| words(&error))?;
+
         if setup.founders.first() == Some(&self.id) {
             // Like a script that creates the cluster after each start. If there is one already,
             // this must change nothing.
@@ -253,6 +260,7 @@ impl Node {
             let replica = replica.clone();
             tokio::spawn(async move { replica.init(new).await });
         }
+
         let service = Service::start(replica.clone(), settings(setup.poll_window));
         Ok((replica, service, wal, began))
     }

@@ -91,12 +91,14 @@ struct Operator {
 pub fn operate(seed: u64) -> Operated {
     random::set_seed(seed);
     panics::forget();
+
     let trace = Trace::default();
     let clock = Arc::new(AtomicU64::new(0));
     let net = Net::new(Rng::of(seed, "net"), trace.clone());
     let mut rng = Rng::of(seed, "operations");
     let nodes = (1..=NODES + 1).map(|id| Node::new(id, &mut rng, &net, &trace, &clock));
     let nodes: Vec<Node> = nodes.collect();
+
     // A cluster that began with one node is the easiest one to create twice.
     let founders = *rng.pick(&[1, 1, 3, 5]);
     let mut operator = Operator {
@@ -123,16 +125,19 @@ pub fn operate(seed: u64) -> Operated {
         generations: BTreeMap::new(),
         result: Operated::default(),
     };
+
     for at in 0..operator.founders.len() {
         operator.start(at);
     }
     operator.init(0);
     operator.run_for(6_000);
+
     for _ in 0..OPERATIONS {
         operator.act();
         let pause_ms = operator.rng.between(500, 6_000);
         operator.run_for(pause_ms);
     }
+
     operator.check_votes();
     operator.result
 }
@@ -397,6 +402,7 @@ impl Operator {
         for node in &mut self.nodes {
             node.kill();
         }
+
         let root = Path::new("/");
         let id = self.nodes[at].id;
         let old: Arc<dyn Disk> = Arc::new(self.nodes[at].disk.clone());
@@ -404,6 +410,7 @@ impl Operator {
         let Some(member) = saved.members.get(&id).cloned() else {
             return;
         };
+
         self.count("recover");
         let cluster_incarnation = member
             .cluster_incarnation
@@ -414,9 +421,11 @@ impl Operator {
             cluster_incarnation,
             ..member
         };
+
         let disk = FaultDisk::new();
         let created = saved.create_cluster(Arc::new(disk.clone()), root, id, member);
         created.expect("the disk works");
+
         self.generations
             .insert(cluster_incarnation.number, cluster_incarnation.generation);
         self.nodes[at].disk = disk;

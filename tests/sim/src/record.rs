@@ -88,6 +88,7 @@ fn calls(history: &[Call], clients: usize) -> Vec<Event> {
             NO_CLIENT => clients * history.len() + nth,
             client => client + clients * *abandoned,
         };
+
         let sent = Event {
             t: at(call.sent_ms, SENT),
             process: i64::try_from(process).unwrap_or(i64::MAX),
@@ -103,6 +104,7 @@ fn calls(history: &[Call], clients: usize) -> Vec<Event> {
             kind,
             ..answer
         });
+
         events.push(sent);
         events.extend(response);
     }
@@ -149,6 +151,7 @@ fn command(request: RequestId, op: &Op) -> Event {
         fence: Some(fence.number()),
         ..plain(f, Some(session))
     };
+
     let mut event = match op {
         Op::Open(new) => Event {
             ttl_ms: Some(new.ttl.ms()),
@@ -181,6 +184,7 @@ fn command(request: RequestId, op: &Op) -> Event {
         },
         _ => plain("operate", None),
     };
+
     for (name, value) in details(op) {
         if let Some(of_event) = &mut event.value {
             of_event[name] = value;
@@ -220,6 +224,7 @@ fn response_event(sent: &Event, call: &Call) -> (Kind, Event) {
         revision: call.revision(),
         ..sent.clone()
     };
+
     match &call.response {
         Response::Reply(reply) => outcome(&reply.outcome, response(json!(reply.replayed)), error),
         Response::Renewed(reply, revoked) => {
@@ -317,6 +322,7 @@ fn log(world: &World) -> Vec<Event> {
         value: Some(end),
         ..observed(world.now_ms, LOGGED)
     }];
+
     // A node that loads a snapshot does not report the revisions in it. Another node may report
     // them later than newer revisions. They then count as seen together with the next revision.
     let mut seen_ms = world.now_ms;
@@ -346,6 +352,7 @@ fn log(world: &World) -> Vec<Event> {
             });
         }
     }
+
     rows.reverse();
     rows
 }
@@ -364,6 +371,7 @@ fn watched(world: &World) -> Vec<Event> {
             value: Some(json!({"prefix": ""})),
             ..Event::default()
         };
+
         let received = watcher.received.iter().filter_map(|(at_ms, notice)| {
             let value = match notice {
                 Notice::Gap { from, to } => json!({"event": "gap", "from": from, "to": to}),
@@ -376,6 +384,7 @@ fn watched(world: &World) -> Vec<Event> {
             Some((at(*at_ms, ANSWERED), value))
         });
         let (times, received): (Vec<u64>, Vec<Value>) = received.unzip();
+
         let open = watcher.open.iter();
         let open = open.map(|(from_ms, until_ms)| {
             (
@@ -384,6 +393,7 @@ fn watched(world: &World) -> Vec<Event> {
             )
         });
         let open: Vec<(u64, u64)> = open.collect();
+
         let response = Event {
             t: at(world.now_ms, ANSWERED),
             kind: Kind::Ok,

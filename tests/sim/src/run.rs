@@ -77,6 +77,7 @@ fn new_world(seed: u64, rng: &mut Rng) -> World {
         ..RaftSettings::default()
     };
     let mut world = World::new(seed, founders, 1, raft_settings);
+
     let holders = rng.between(3, 7) as usize;
     // Computing a ring's table takes as long as about a hundred calls, so only a third of the runs
     // have a ring.
@@ -88,6 +89,7 @@ fn new_world(seed: u64, rng: &mut Rng) -> World {
     // Only a fifth of the runs have hostile clients, because large calls are slow to simulate.
     let is_attacked = Rng::of(seed, "hostile").happens_per_million(200_000);
     world.add_clients(holders, members, if is_attacked { 4 } else { 0 });
+
     if let Some(path) = std::env::var_os(TRACE_FILE)
         && let Err(error) = world.trace.write_to(path.as_ref())
     {
@@ -129,6 +131,7 @@ pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
         agree_ms: None,
         lasted_ms: 0,
     };
+
     let mut changes = draw_world(&mut world);
     if !world.until(BEGIN_MS_MAX + world.allowance_ms, |world| {
         world.leader().is_some()
@@ -138,6 +141,7 @@ pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
             .push("a new cluster elects a leader: no leader".into());
         return conclude(world, verdict);
     }
+
     nemesis.begin(&mut world);
     let mut faults_end_ms = world.now_ms + rng.between(6_000, 14_000);
     if nemesis.kinds.contains(&Kind::Isolation) {
@@ -153,6 +157,7 @@ pub fn run_with(seed: u64, mut nemesis: Nemesis) -> Verdict {
         nemesis.act(&mut world);
         world.tick();
     }
+
     if world.violations.is_empty() {
         quiet::run(&mut world, &mut Rng::of(seed, "quiet"));
     }
@@ -185,6 +190,7 @@ pub(crate) fn heal(world: &mut World) {
 /// requests. Returns how long that took.
 fn majority_serves(world: &mut World, rng: &mut Rng) -> Option<u64> {
     heal(world);
+
     let founders = world.founders().len();
     // A node with a damaged disk cannot serve requests, so it is one of the dead nodes.
     let mut dead: Vec<usize> = world
@@ -198,6 +204,7 @@ fn majority_serves(world: &mut World, rng: &mut Rng) -> Option<u64> {
             dead.push(at);
         }
     }
+
     for at in 0..world.nodes.len() {
         if dead.contains(&at) {
             // It stays down until `all_agree` restarts it.
@@ -206,6 +213,7 @@ fn majority_serves(world: &mut World, rng: &mut Rng) -> Option<u64> {
             world.nodes[at].back_at_ms = Some(world.now_ms);
         }
     }
+
     let began_ms = world.now_ms;
     let within_ms = LIVE_MS_MAX + 2 * world.allowance_ms;
     if !serves_within(world, within_ms) {
@@ -250,6 +258,7 @@ fn all_agree(world: &mut World) -> Option<u64> {
             node.back_at_ms = Some(world.now_ms);
         }
     }
+
     let began_ms = world.now_ms;
     let members = |world: &World| -> Option<Vec<usize>> {
         let leader = world.leader()?;
@@ -262,9 +271,11 @@ fn all_agree(world: &mut World) -> Option<u64> {
                 .collect(),
         )
     };
+
     // Clients continue for a while, so that there are new entries to replicate.
     world.run_for(1_000);
     world.clients_act = false;
+
     let within_ms = AGREE_MS_MAX + 4 * world.allowance_ms;
     let agreed = world.until(within_ms, |world| {
         if world.now_ms.is_multiple_of(250) {
@@ -273,6 +284,7 @@ fn all_agree(world: &mut World) -> Option<u64> {
         if !world.now_ms.is_multiple_of(20) || world.damaged_node.is_some() {
             return false;
         }
+
         let Some(members) = members(world) else {
             return false;
         };
@@ -286,6 +298,7 @@ fn all_agree(world: &mut World) -> Option<u64> {
             all.windows(2).all(|pair| pair[0] == pair[1]) && all[0].0 >= world.shared_log.newest
         })
     });
+
     if !agreed {
         let states = world.nodes.iter().map(|node| {
             let process = node.process.as_ref();
@@ -304,6 +317,7 @@ fn all_agree(world: &mut World) -> Option<u64> {
         ));
         return None;
     }
+
     scan(world);
     Some(world.now_ms - began_ms)
 }

@@ -40,12 +40,14 @@ impl SharedLog {
         applied: &AppliedEvents,
     ) -> Result<(), String> {
         self.newest = self.newest.max(applied.revision);
+
         let mut rest = applied.events.as_slice();
         while let Some(first) = rest.first() {
             let revision = first.revision;
             let count = rest.partition_point(|event| event.revision == revision);
             let (events, later) = rest.split_at(count);
             rest = later;
+
             let Some(known) = self.revisions.get(&revision) else {
                 let first_report = Revision {
                     events: events.to_vec(),

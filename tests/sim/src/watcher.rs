@@ -75,6 +75,7 @@ impl Watcher {
         if count > 0 {
             self.heard_ms = now_ms;
         }
+
         for item in items {
             let notice = match item {
                 Item::Opened(revision) => {
@@ -94,6 +95,7 @@ impl Watcher {
             };
             self.received.push((now_ms, notice));
         }
+
         if let Some((at, starts, task)) = &self.at {
             let node = &nodes[*at];
             let there = node.process.is_some() && node.starts == *starts && !task.is_finished();
@@ -101,6 +103,7 @@ impl Watcher {
             if there && !self.rng.happens_per_million(RECONNECTS_PER_MILLION) {
                 return count;
             }
+
             task.abort();
             self.at = None;
             if let Some((_, until_ms)) = self.open.last_mut() {
@@ -111,6 +114,7 @@ impl Watcher {
             self.collected = Collected::default();
             self.rests_until_ms = now_ms + PAUSE_MS;
         }
+
         if now_ms >= self.rests_until_ms {
             self.begin(nodes);
             self.heard_ms = now_ms;

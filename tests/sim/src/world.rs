@@ -101,6 +101,7 @@ impl World {
     pub fn new(seed: u64, founders: u64, spare: u64, raft_settings: RaftSettings) -> Self {
         lockring::random::set_seed(seed);
         panics::forget();
+
         let trace = Trace::default();
         let clock = Arc::new(AtomicU64::new(0));
         let net = Net::new(Rng::of(seed, "net"), trace.clone());
@@ -111,6 +112,7 @@ impl World {
         for spare in nodes.iter_mut().filter(|node| node.id > founders) {
             spare.back_at_ms = None;
         }
+
         Self {
             seed,
             now_ms: 0,
@@ -313,6 +315,7 @@ impl World {
                         "a node stops only because of its disk: node {id}: {why}"
                     ));
                 }
+
                 let node = &mut self.nodes[at];
                 // After a failed flush, the contents of the page cache cannot be trusted. So the
                 // machine loses power, too, and all unsynced writes are lost.
@@ -323,6 +326,7 @@ impl World {
             }
             return;
         }
+
         if node.back_at_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             self.start(at);
         }

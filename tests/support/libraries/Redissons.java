@@ -101,11 +101,13 @@ public class Redissons {
         }
       });
     }
+
     Thread.sleep(10_000);
     pairs.set(0);
     Thread.sleep(5_000);
     long peak = pairs.get() / 5, leastMs = 20_000;
     everyMs.set(2_000L * RUNNING.size() / peak);
+
     held.forEach(RLock::lock);
     pairs.set(0);
     for (long end = System.currentTimeMillis() + 120_000; System.currentTimeMillis() < end; ) {
@@ -113,9 +115,11 @@ public class Redissons {
       leastMs = Math.min(leastMs, lock.remainTimeToLive());
       Thread.sleep(10);
     }
+
     // A renewal is due when 20 s are left.
     System.out.printf("%d of %d pairs a second; the latest renewal was %d ms late%n",
         pairs.get() / 120, peak, 20_000 - leastMs);
+
     // These fail for a lock that was lost.
     held.forEach(RLock::unlock);
     for (var thread : RUNNING) if (thread.isDone()) thread.get();

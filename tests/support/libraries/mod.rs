@@ -119,6 +119,7 @@ impl Library {
             "phpredis" => &["php", "tests/support/libraries/php.php"],
             _ => &["node", "tests/support/libraries/node.cjs"],
         };
+
         let mut command = Command::from(isolated_command(program[0]));
         command
             .args(&program[1..])

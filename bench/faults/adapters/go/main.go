@@ -54,11 +54,13 @@ func redsyncLocks() library {
 		}
 	}
 	locks := redsync.New(pools...)
+
 	return func(name string) (held, error) {
 		mutex := locks.NewMutex(name, redsync.WithExpiry(ttl))
 		if err := mutex.Lock(); err != nil {
 			return held{}, err
 		}
+
 		isHeld := func() bool {
 			extended, err := mutex.Extend()
 			return extended && err == nil
@@ -67,6 +69,7 @@ func redsyncLocks() library {
 		if lockring == nil {
 			return held{nil, isHeld, release}, nil
 		}
+
 		fence, err := lockring.Do(background, "FENCE", name, "IFEQ", mutex.Value()).Int64()
 		if err != nil {
 			release()
@@ -79,11 +82,13 @@ func redsyncLocks() library {
 func etcdLocks() library {
 	client, err := etcd.New(etcd.Config{Endpoints: servers, DialTimeout: ttl})
 	must(err)
+
 	var mutexes sync.Map // The mutex of each lock, with its session.
 	type withSession struct {
 		*concurrency.Mutex
 		*concurrency.Session
 	}
+
 	return func(name string) (held, error) {
 		last, found := mutexes.Load(name)
 		if !found || !isOpen(last.(withSession).Done()) {
@@ -95,10 +100,12 @@ func etcdLocks() library {
 			last = withSession{concurrency.NewMutex(session, name), session}
 			mutexes.Store(name, last)
 		}
+
 		mutex := last.(withSession)
 		if err := mutex.Lock(background); err != nil {
 			return held{}, err
 		}
+
 		isHeld := func() bool {
 			limited, cancel := context.WithTimeout(background, ttl)
 			defer cancel()
@@ -114,6 +121,7 @@ func etcdLocks() library {
 func consulLocks() library {
 	client, err := api.NewClient(&api.Config{Address: servers[0]})
 	must(err)
+
 	return func(name string) (held, error) {
 		lock, err := client.LockOpts(&api.LockOptions{Key: name, SessionTTL: ttl.String()})
 		if err != nil {
@@ -123,6 +131,7 @@ func consulLocks() library {
 		if err != nil {
 			return held{}, err
 		}
+
 		release := func() { _ = lock.Unlock() }
 		read := func() (*api.KVPair, error) {
 			limited, cancel := context.WithTimeout(background, ttl)
@@ -131,11 +140,13 @@ func consulLocks() library {
 			pair, _, err := client.KV().Get(name, options.WithContext(limited))
 			return pair, err
 		}
+
 		taken, err := read()
 		if err != nil || taken == nil {
 			release()
 			return held{}, fmt.Errorf("no fence: %w", err)
 		}
+
 		isHeld := func() bool {
 			now, err := read()
 			return err == nil && now != nil && now.Session == taken.Session && isOpen(lost)

@@ -108,6 +108,7 @@ func (c command) run(ctx context.Context) {
 	default:
 		err = errors.New("unknown command " + c.Do)
 	}
+
 	switch {
 	case errors.Is(err, lockring.ErrHeld):
 		a["held"] = true

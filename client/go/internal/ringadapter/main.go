@@ -26,6 +26,7 @@ func main() {
 		io.Copy(io.Discard, os.Stdin)
 		os.Exit(0)
 	}()
+
 	ctx := context.Background()
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	client := must(lockring.NewFromEnv())
@@ -39,6 +40,7 @@ func main() {
 		Lose:         func(slots lockring.Slots) { report("lose", slots.Len()) },
 	}))
 	report("address", listener.Addr().String())
+
 	go func() {
 		<-terminated
 		report("drained", member.Drain(ctx) == nil)
@@ -52,6 +54,7 @@ func main() {
 		}
 		report("left", reasons[member.Err()])
 	}()
+
 	log.Fatal(http.Serve(listener, member.Handler(http.HandlerFunc(handle), lockring.HandlerConfig{
 		Key: func(r *http.Request) (string, bool) {
 			if r.Header.Get("Fail") == "key" {
@@ -89,12 +92,14 @@ func handle(w http.ResponseWriter, r *http.Request) {
 		}
 		return r.Context().Err() == nil
 	}
+
 	if r.Header.Get("Fail") == "handler" {
 		panic("the handler fails")
 	}
 	if ms := r.Header.Get("Sleep-Ms"); ms != "" {
 		sleep(milliseconds(ms))
 	}
+
 	guard := lockring.GuardFrom(r.Context())
 	w.Header().Set("Epoch", "0")
 	if guard != nil {
@@ -103,6 +108,7 @@ func handle(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Member", os.Args[1])
 	w.Header().Set("Saw-Forwarded", fmt.Sprint(r.Header["Lockring-Forwarded"] != nil))
 	w.Header().Set("Lockring-Forwarded", "refused")
+
 	send := func() bool {
 		_, err := w.Write(body)
 		return err == nil && http.NewResponseController(w).Flush() == nil

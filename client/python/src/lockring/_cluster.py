@@ -157,6 +157,7 @@ class Cluster:
         turns = self._release_turns if is_release else self._turns
         # The last failure of each node.
         failures: dict[Node, str] = {}
+
         while deadline.left() > 0.0:
             node = self.preferred
             try:
@@ -171,12 +172,14 @@ class Cluster:
                 finally:
                     if not wait:
                         turns.end()
+
                 if answer.status == 202:
                     # The request still waits. The same key keeps its position in the queue.
                     warns_at = math.inf
                     on_repeat()
                     await asyncio.sleep(_PAUSE_QUEUED)
                     continue
+
                 if answer.status not in (*_CANNOT_SERVE, _LIMIT):
                     self._succeeded = time.monotonic()
                     self._failure = ""
@@ -184,6 +187,7 @@ class Cluster:
                     if answer.status >= 400:
                         raise Refused(answer.body)
                     return answer
+
                 failures[node] = describe(node, Refused(answer.body))
                 if answer.status == _LIMIT:
                     on_limit()
@@ -194,14 +198,17 @@ class Cluster:
                 if node not in failures or not isinstance(error, TimeoutError):
                     failures[node] = describe(node, error)
                 self.give_up_on(node)
+
             on_repeat()
             self._failure = "; ".join(failures.values())
             warns_at = min(warns_at, time.monotonic() + self.settings.timeout)
             if time.monotonic() > warns_at and not self._has_warned:
                 self._has_warned = True
                 log(logging.WARNING, "trying again: %s", self._failure)
+
             await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), deadline.left()))
             pause = min(pause * 2, _PAUSE_MAX)
+
         why = "; ".join(failures.values()) or self._failure or "no time was left for an attempt"
         raise Unavailable(f"{request.method} {request.path}: {why}")
 
@@ -219,6 +226,7 @@ class Cluster:
             # Otherwise, the first failover would have to wait for a lookup.
             for each in self.nodes:
                 each.look_up()
+
         connection = await node.connect(pool)
         try:
             if waits:
@@ -237,9 +245,11 @@ class Cluster:
         finally:
             node.waiting.discard(connection)
         node.keep(pool, connection)
+
         self._check_cluster(node, status, headers)
         if request is _PROBE:
             return Answer(status, {}, sent)
+
         # A token must only be sent to addresses that the user has given.
         leader = headers.get("lockring-leader", "").rstrip("/")
         if status < 500:

@@ -154,6 +154,7 @@ class Hold:
         wanted = SessionTerms(self.terms.ttl, self.terms.owner, self.terms.lock_delay)
         idle = self.sessions.take_idle(wanted)
         is_replacement = False
+
         while True:
             session = idle or await self.sessions.open(wanted, deadline=self._deadline)
             refusal = None
@@ -168,6 +169,7 @@ class Hold:
                     self.sessions.close_idle()
                 elif refusal not in (*_NOT_FREE, "session_gone", "lease_ended"):
                     raise
+
             self.sessions.check_open()
             self._check_operator(session)
             if end <= time.monotonic():
@@ -175,6 +177,7 @@ class Hold:
                     raise self._not_free()
                 if is_replacement:
                     raise Unavailable(f"the sessions that waited for {self.terms} were lost")
+
             await unless(self.sessions.closed, self._learn_cause(session))
             self._check_operator(session)
             # The session was lost, for example in an outage. Another one can continue to wait.

@@ -93,6 +93,7 @@ class Member:
         #: Set when the membership has ended for good. The reason is `drained`, `stalled`, `lost`
         #: if the session has ended during a drain, or `closed` if the client was closed.
         self.left = Notice()
+
         self._sessions = sessions
         self._cluster = sessions.cluster
         ring_path = f"/v1/rings/{quote(ring, safe='')}"
@@ -104,6 +105,7 @@ class Member:
         self._take_over = take_over or _nothing
         self._give_up = give_up or _nothing
         self._lose = lose or _nothing
+
         #: Locks the following fields, and is notified when they change.
         self._changed = threading.Condition()
         #: Set and replaced when the table changes or slots are opened. Tasks wait for this.
@@ -125,6 +127,7 @@ class Member:
         self._stalled_since: Optional[float] = None
         #: The epoch of the first table with this member and its session.
         self._joined_at = 0
+
         self._session = self._join()
         for work in (self._follow, self._supervise, self._run):
             threading.Thread(target=work, daemon=True).start()
@@ -370,14 +373,17 @@ class Member:
         is_draining = False
         with self._changed:
             self._dirty.update(range(SLOTS))
+
         while not self._session.has_ended() and not self._has_left:
             if self._drains and not is_draining:
                 is_draining = self._ask_to_drain()
+
             with self._changed:
                 if self._session.remaining() == 0.0:
                     # Another member may have the slots already.
                     self._changed.wait(_PAUSE)
                     continue
+
                 epoch = self._table.epoch
                 row = self._row()
                 if row is None:
@@ -389,11 +395,13 @@ class Member:
                     # This member or an operator has started the drain.
                     self._drains = True
                     is_draining = True
+
                 due = self._update(released)
                 confirms = row.get("loading") and not due.take_over
                 if not (any(due) or confirms):
                     self._changed.wait(_PAUSE)
                     continue
+
             if due.release:
                 self._report("release", epoch, ranges=_ranges(due.release))
             elif due.give_up:

@@ -55,6 +55,7 @@ class Sessions:
         owner = _default_owner() if owner is None else owner
         times = {"ttl_ms": round(ttl * 1000), "lock_delay_ms": round(lock_delay * 1000)}
         body = {**times, "owner": owner}
+
         opened = None
         while opened is None:
             self.check_open()
@@ -68,10 +69,12 @@ class Sessions:
                 # The response to an earlier attempt was lost, and its session has already expired.
                 if refused.code != "session_gone":
                     raise
+
         session = Session(self, opened, terms, returns)
         self._open.add(session)
         self.renewals.add(session)
         self._life.add(self.cluster.settings.cluster, session.id)
+
         try:
             # So a program that starts again after a crash gets its own old locks.
             if self._reporting is None:

@@ -139,6 +139,7 @@ class Sharded:
         if not self._is_meant(request):
             await request.refuse()
             return True
+
         with ExitStack() as stack:
             try:
                 slot = stack.enter_context(self._member.serve(key))
@@ -150,6 +151,7 @@ class Sharded:
                     stack.close()
                     await request.fail(502, "this member no longer serves the key")
                 return True
+
         route = self._member._route(key)
         if request.forwarded_to and not route.is_owner:
             await request.refuse()
@@ -162,6 +164,7 @@ class Sharded:
             return True
         if route.is_moving:
             return False
+
         forwarding = create(self._forward(request, address, route.other["session"]))
         await _first(forwarding, request.following)
         return forwarding.cancelled() or forwarding.result()

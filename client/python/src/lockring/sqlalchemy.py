@@ -96,6 +96,7 @@ class fenced:
                 "the session has changes from before the lock was entered: make them inside the "
                 "fenced block, or call commit() before it"
             )
+
         # The last transaction that has entered, and the last one that has written.
         self._entered: Any = None
         self._written: Any = None
@@ -108,10 +109,12 @@ class fenced:
                 self._enter_open_transaction(connection)
             else:
                 self._enter(connection)
+
         # The transaction of the first `enter`, and what has happened to it.
         self._first = self._entered
         self._is_committed = not is_open
         self._has_failed = False
+
         self._target = target
         self._follow(connection)
         if is_session:

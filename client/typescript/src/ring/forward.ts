@@ -42,6 +42,7 @@ export class Forwarder {
   ): Promise<boolean> {
     const address = to.addresses.http!.replace(/^(?!https?:\/\/)/, "http://");
     if (!URL.canParse(address)) return false;
+
     const url = new URL(address);
     const { method, url: path } = response.req;
     const isSecure = url.protocol === "https:";
@@ -49,6 +50,7 @@ export class Forwarder {
     const agent = isSecure ? this.#secure : this.#plain;
     const headers = headersOf(response.req, body, url, to);
     const sent = request(url, { method, path, headers, agent });
+
     let wasConnected = false;
     let isLate = false;
     const stopConnecting = startTimeout(CONNECT_MS, () => {
@@ -64,12 +66,14 @@ export class Forwarder {
     });
     // This has no effect on a connection that is back in the pool.
     void closed.then(() => sent.destroy());
+
     const head = await new Promise<IncomingMessage | void>((resolve) => {
       sent.on("response", resolve).on("error", () => resolve());
       sent.on("close", resolve).end(body);
     });
     stopConnecting();
     stopWaiting();
+
     if (head?.statusCode === 421 && head.headers[FORWARDED] === "refused") {
       head.resume();
       return false;

@@ -226,9 +226,11 @@ class Router {
     if (request.readableDidRead || (request as { baseUrl?: string }).baseUrl) {
       return answer(response, 500, "put the whole Express app into `shard`, not `shard` into it");
     }
+
     const meantFor = takeForwarded(request);
     const key = this.#options.key(request);
     if (key === undefined) return this.#isForOther(meantFor) ? refuse(response) : serve();
+
     const closed = whenClosed(response);
     const routed: Routed = { response, closed, slot: slotOf(key), meantFor, serve };
     if (event === "request") {
@@ -240,6 +242,7 @@ class Router {
       }
       if (request.headers.upgrade?.toLowerCase() !== "websocket") routed.body = body;
     }
+
     const endsAt = performance.now() + (this.#options.holdMs ?? 10_000);
     while (!request.socket.destroyed && !(await this.#try(routed))) {
       const isOver = performance.now() >= endsAt;

@@ -123,6 +123,7 @@ export class OwnedSlots {
       calls.get(id)!.before.set(number, slot.before);
       slot.phase = "calling";
     };
+
     this.#slots.forEach((slot, number) => {
       const epoch = table.epochs[number];
       const server = table.server(number);
@@ -130,6 +131,7 @@ export class OwnedSlots {
       const isServer = current !== undefined && server === member;
       const isTaken = isServer && slot.released !== epoch;
       if (isServer && slot.loaded !== epoch) due.isLoaded = false;
+
       if (slot.phase === "loaded" || slot.phase === "open") {
         const stays = isTaken && isOwner && slot.session === current && slot.epoch === epoch;
         slot.phase = stays ? "open" : "closed";
@@ -137,6 +139,7 @@ export class OwnedSlots {
       if (slot.phase === "closed" && slot.requests === 0) {
         return call(isServer && slot.session === current ? "giveUp" : "lose", number);
       }
+
       if (slot.phase !== "absent") return;
       if (isTaken) {
         // Also if the slot is already moving on: its data may have been sent here.
@@ -151,6 +154,7 @@ export class OwnedSlots {
         due.take.push(number);
       }
     });
+
     return { ...due, calls: [...calls.values()] };
   }
 

@@ -127,6 +127,7 @@ impl Naive {
                 ..self.new_reply(outcome)
             });
         }
+
         let mut done = self.done.iter().chain(&self.kept);
         let Some(done) = done.find(|done| done.call.repeats(call)).cloned() else {
             let stale = seen < self.forgotten;
@@ -135,6 +136,7 @@ impl Naive {
         if done.call.op != call.op {
             return Some(self.new_reply(Outcome::Refused(Refusal::RequestIdReused)));
         }
+
         let outcome = self.with_current_expiry(done.outcome);
         let outcome = self.unless_ended(&call.op, outcome);
         // If the numbers are equal, a node has retried the command, and not the client.

@@ -30,6 +30,7 @@ impl Naive {
         for (lock, (until, _)) in &self.delays {
             due.push((*until, 3, 0, lock.clone()));
         }
+
         due.sort();
         let Some((at, kind, number, lock)) = due.first().cloned() else {
             return false;
@@ -37,6 +38,7 @@ impl Naive {
         if at > self.clock {
             return false;
         }
+
         let ticket_or_fence = || u64::try_from(number).unwrap();
         match kind {
             0 => self.expire(SessionId::from_bits(number)),
@@ -163,11 +165,13 @@ impl Naive {
                 break;
             }
             self.expire_session(session);
+
             let late =
                 |l: &Lease| l.fence == fence && l.hold_until.is_some_and(|t| t <= self.clock);
             if self.leases.iter().any(late) && self.try_count_end() {
                 self.end_hold(fence);
             }
+
             // The session may have ended before, and still have this lease.
             let holds = self.lease(session, lock).is_some();
             if holds && self.session(session).is_none() && self.try_count_end() {
@@ -176,9 +180,11 @@ impl Naive {
                 self.finish_revision();
             }
         }
+
         if self.delay(lock).is_some_and(|until| until <= self.clock) {
             self.end_delay(lock);
         }
+
         while let Some(next) = self.queue(lock).first() {
             let session = next.session;
             let ticket = next.ticket;
@@ -187,6 +193,7 @@ impl Naive {
             if !expired || !self.try_count_end() {
                 return;
             }
+
             if until <= self.clock {
                 self.time_out_one(ticket);
             } else if self.session(session).is_none() {

@@ -12,6 +12,7 @@ impl Naive {
         if !self.in_use().contains(lock) {
             return None;
         }
+
         let leases = self.leases_on(lock);
         let Some(lease) = leases.last() else {
             let until = self.delay(lock).unwrap_or(ClusterTime(0));
@@ -23,11 +24,13 @@ impl Naive {
             };
             return Some((version, None));
         };
+
         let session = self.row(lease.session).unwrap();
         let ends_at = self.ends_at(session);
         let value: String = lease.value.as_ref().map_or("", |value| value).into();
         let is_own = session.opened_for.as_ref() == Some(lock);
         let is_key = session.is_key && is_own && session.ended.is_none();
+
         let version = KeyVersion {
             fence: Some(Fence::claimed(lease.fence)),
             until: match lease.hold_until {
@@ -90,6 +93,7 @@ impl Naive {
                 let lock = step.lock.clone();
                 return Some(Refusal::KeyChanged { lock });
             }
+
             let Some(KeyChange::Set { ttl, value, .. }) = &step.change else {
                 continue;
             };
@@ -97,6 +101,7 @@ impl Naive {
                 let limit = Limit::KeyValueBytes;
                 return Some(Refusal::Limit { limit });
             }
+
             if key.is_none() {
                 let ttl = ttl.unwrap_or(Ttl::NEVER);
                 let refusal = self.refusal_to_open(&keys.new_session(nth, ttl));
@@ -106,6 +111,7 @@ impl Naive {
                 new += 1;
             }
         }
+
         let text = |message: &Message| message.text.len();
         let longest = keys.messages.iter().map(text).max();
         let most = |bound| {
@@ -136,12 +142,14 @@ impl Naive {
                 self.leases.retain(|lease| lease.fence != held.fence);
                 self.emit_end(&held, LeaseEnd::Replaced);
             }
+
             if let Some(ttl) = ttl {
                 let until = self.clock.plus_ms(ttl.ms());
                 let session = self.row_mut(held.session).unwrap();
                 session.ttl = ttl;
                 session.expires_at = until;
             }
+
             if is_replaced {
                 self.succeed(held, value, &keys.owner);
             } else if held.value != shown(value) {
@@ -149,6 +157,7 @@ impl Naive {
             }
             return;
         }
+
         let wanted = Wanted {
             lock,
             mode: Mode::Exclusive,
@@ -157,12 +166,14 @@ impl Naive {
             value: &String::new(),
         };
         let new = keys.new_session(nth, ttl.unwrap_or(Ttl::NEVER));
+
         // The bounds were checked for all keys together.
         let bounds = self.bounds;
         self.bounds.sessions = usize::MAX;
         self.bounds.locks = usize::MAX;
         self.acquire_one_lease(&new, &wanted);
         self.bounds = bounds;
+
         self.row_mut(new.session).unwrap().is_key = true;
         let lease = self.leases.iter_mut().find(|l| l.session == new.session);
         lease.unwrap().value = shown(value);

@@ -42,6 +42,7 @@ impl Naive {
         if let Some(refusal) = wanted.over_limit() {
             return Outcome::Refused(refusal);
         }
+
         let conflict = |mode| {
             let lock = lock.clone();
             Outcome::Refused(Refusal::ModeConflict { lock, mode })
@@ -54,6 +55,7 @@ impl Naive {
             Some(mode) => return conflict(mode),
             None => {}
         }
+
         if let Some(wait) = self.wait_of(id, lock).cloned() {
             if wait.mode != wanted.mode {
                 return conflict(wait.mode);
@@ -63,12 +65,14 @@ impl Naive {
                 _ => self.join_wait(wait.ticket, wanted.wait_ms),
             };
         }
+
         let refusal = self
             .too_many(id, 1)
             .or_else(|| self.refusal_of_lease(lock, wanted.mode, wanted.wait_ms));
         if let Some(refusal) = refusal {
             return Outcome::Refused(refusal);
         }
+
         let wait = self.new_wait(id, wanted);
         if self.is_grantable(lock, wanted.mode, self.bounds.holders_per_lock) {
             return self.grant_at_once(wait);
@@ -121,6 +125,7 @@ impl Naive {
                 }
             }
         }
+
         let in_use = self.in_use();
         let unused = missing.iter().filter(|want| !in_use.contains(&want.lock));
         let unused = unused.count();
@@ -136,6 +141,7 @@ impl Naive {
         if let Some(refusal) = refusal {
             return Outcome::Refused(refusal);
         }
+
         let mut leases = vec![];
         let mut hold_until = None;
         for want in wants.iter() {
@@ -164,6 +170,7 @@ impl Naive {
                 fence: grant.fence,
             });
         }
+
         Outcome::GrantedAll(GrantedAll {
             session: id,
             expires_at: self.ends_at(self.session(id).unwrap()),

@@ -162,6 +162,7 @@ impl Log {
             let id = session(self.drawn);
             return Op::Open(self.new_session(id));
         }
+
         match self.rng.random_range(0..112) {
             100.. => self.keys(),
             0..3 => {

@@ -108,6 +108,7 @@ fn keys(machine: &Machine, words: &Words<'_>) -> Keys {
             change,
         }
     });
+
     Keys {
         session: words.session(1),
         owner: Owner::default(),

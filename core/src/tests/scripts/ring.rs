@@ -35,6 +35,7 @@ pub(super) fn op(words: &Words<'_>, place: &str) -> RingOp {
             .map_or(vec![SlotRange::ALL], |s| s.split(',').map(range).collect()),
         epoch: words.number("epoch").unwrap(),
     };
+
     match words.plain[1] {
         "join" => RingOp::Join {
             ring,
@@ -92,6 +93,7 @@ pub(super) fn event(event: &RingEvent) -> String {
 pub(super) fn see(machine: &Machine, words: &Words<'_>) -> String {
     let view = machine.ring(&ring(words, 1)).view();
     let name = |member: Option<&MemberName>| member.map_or("none", MemberName::as_str).to_string();
+
     if let Some(slot) = words.number("slot") {
         let slot = u16::try_from(slot).unwrap();
         let owner = view.table.owner(slot);
@@ -103,11 +105,13 @@ pub(super) fn see(machine: &Machine, words: &Words<'_>) -> String {
             name(server)
         );
     }
+
     let mut text = format!("epoch={}", view.epoch);
     for member in &view.members {
         text += &format!(" {}:{}={}", member.member, member.state, member.slots);
         text += if member.is_stalled { ",stalled" } else { "" };
     }
+
     let mut moving: BTreeMap<(String, String), usize> = BTreeMap::new();
     for moved in view.table.moving() {
         let slots = usize::from(moved.last - moved.first) + 1;
@@ -117,5 +121,6 @@ pub(super) fn see(machine: &Machine, words: &Words<'_>) -> String {
     for ((from, to), slots) in moving {
         text += &format!(" {from}>{to}={slots}");
     }
+
     text
 }

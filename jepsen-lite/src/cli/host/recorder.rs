@@ -135,15 +135,18 @@ impl<'a> Recorder<'a> {
         let database = connect(url).await?;
         let counting = connect(url).await?;
         let following = Arc::new(connect(url).await?);
+
         database.batch_execute(REMOVE).await?;
         let installed = database.batch_execute(INSTALL).await;
         installed.context("cannot record writes in the database")?;
+
         let wall = SystemTime::now().duration_since(UNIX_EPOCH)?;
         let ttl = args.ttl;
         let wall_ms = wall.as_millis();
         let ttl_ms = ttl.as_millis();
         let begin = format!("INSERT INTO jepsen_lite.run VALUES ({wall_ms}, {ttl_ms})");
         database.batch_execute(&begin).await?;
+
         let count = counting.prepare(ENTERED).await?;
         let (sender, entered) = watch::channel(0);
         // The query fails as soon as the recorder is removed.
@@ -156,6 +159,7 @@ impl<'a> Recorder<'a> {
                 sleep(LOOK_EVERY).await;
             }
         });
+
         Ok(Self {
             url,
             args,
@@ -186,9 +190,11 @@ impl<'a> Recorder<'a> {
             .subscribe()
             .await
             .context("cannot read events")?;
+
         let database = Arc::clone(&self.following);
         let insert = "INSERT INTO jepsen_lite.events VALUES ($1::text::jsonb)";
         let insert = database.prepare(insert).await?;
+
         let taken_over = self.taken_over.clone();
         let mut holds = Holds::default();
         tokio::spawn(async move {
@@ -206,6 +212,7 @@ impl<'a> Recorder<'a> {
                 }
             }
         });
+
         Ok(())
     }
 

@@ -80,6 +80,7 @@ impl Findings {
     pub(super) fn judge(&self, out: &Path, faults: &[Fault], end: u64) -> anyhow::Result<Verdict> {
         let mut properties = Vec::from(RULES.map(|rule| self.property(rule)));
         let is_data_checked = properties[2..].iter().any(|rule| rule.checked > 0);
+
         let writes = self.writes;
         let lost = self.lost.len();
         let stopped = self.stopped;
@@ -95,6 +96,7 @@ impl Findings {
         if stopped == 0 && !self.has_violation() {
             notes.push(format!("Not checked: {REFUSAL}"));
         }
+
         let doubt = self.weakness();
         let doubt = doubt.or_else(|| self.blind_spot().filter(|_| !is_data_checked));
         let findings = checker::Findings {
@@ -106,6 +108,7 @@ impl Findings {
         if !self.has_violation() {
             properties.push(Property::of("fault-coverage", &[promise], findings));
         }
+
         say_properties(&properties);
         say(&notes.join("\n"));
         let verdict = worst(&properties);
@@ -114,6 +117,7 @@ impl Findings {
             (_, Some(why)) => format!("INCONCLUSIVE: {why}"),
             (_, None) => "no violation found: see `ok` above for what was checked".to_owned(),
         });
+
         let path = out.join("report.html");
         report::write_page(&path, &properties, &notes, &self.timelines(faults, end))?;
         say(&format!("report: {}", path.display()));

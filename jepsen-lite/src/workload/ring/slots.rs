@@ -56,6 +56,7 @@ fn check(history: &History, findings: &mut Findings) {
 fn served(history: &History) -> Vec<Served<'_>> {
     let calls = history.calls();
     let lifetimes = lifetimes(history);
+
     let mut by_session: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
     for call in calls {
         // A member ignores a table that is older than its own. Such a read has no `serves`.
@@ -65,11 +66,13 @@ fn served(history: &History) -> Vec<Served<'_>> {
             by_session.entry(call.session()).or_default().push(call);
         }
     }
+
     let mut served = Vec::new();
     for (session, of_session) in by_session {
         let Some(alive_until) = lifetimes.get(session).map(Lifetime::until) else {
             continue;
         };
+
         for (at, call) in of_session.iter().enumerate() {
             let slots = slots(call.value.as_ref());
             let next = of_session.get(at + 1);
@@ -86,6 +89,7 @@ fn served(history: &History) -> Vec<Served<'_>> {
             }
         }
     }
+
     served
 }
 

@@ -34,6 +34,7 @@ fn check_epochs(history: &History, findings: &mut Findings) {
     let reads = reads.filter(|call| call.revision.is_some() && number(call, "epoch").is_some());
     let mut reads: Vec<&Call> = reads.collect();
     reads.sort_by_key(|call| (call.revision, number(call, "epoch")));
+
     findings.checked = reads.len() as u64;
     for pair in reads.windows(2) {
         let before = number(pair[0], "epoch");
@@ -50,6 +51,7 @@ fn check_epochs(history: &History, findings: &mut Findings) {
         }
     }
     check_epochs_of_log(&history.log(), findings);
+
     // A read has a hash of the ring's table.
     let table = |call: &Call| call.value.as_ref().map(|value| value["table"].clone());
     let mut known: HashMap<Option<u64>, &Call> = HashMap::new();
@@ -82,6 +84,7 @@ fn check_epochs_of_log(log: &Log<'_>, findings: &mut Findings) {
 fn check_joins(history: &History, findings: &mut Findings) {
     let calls = history.calls();
     let lifetimes = lifetimes(history);
+
     let leaves = calls
         .iter()
         .filter(|call| ["drain", "close"].contains(&call.f.as_str()));
@@ -91,6 +94,7 @@ fn check_joins(history: &History, findings: &mut Findings) {
         let first = leaving.entry(call.session()).or_insert(call.start);
         *first = call.start.min(*first);
     }
+
     let reads: Vec<&Call> = calls
         .iter()
         .filter(|call| call.f == "ring" && call.is_ok())
@@ -100,6 +104,7 @@ fn check_joins(history: &History, findings: &mut Findings) {
         let leaves_at = leaving.get(join.session()).copied().unwrap_or(u64::MAX);
         let until = alive_until.min(leaves_at);
         let name = join.sent.as_ref().and_then(|sent| sent["join"].as_str());
+
         for read in reads.iter().filter(|read| {
             read.start >= join.stop && read.stop <= until && read.revision >= join.revision
         }) {

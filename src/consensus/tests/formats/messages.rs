@@ -44,6 +44,7 @@ pub(super) fn raft() -> Vec<(&'static str, Vec<u8>)> {
             actual: None,
         }),
     ];
+
     let append = AppendEntriesRequest::<Types> {
         vote,
         prev_log_id: last,
@@ -55,6 +56,7 @@ pub(super) fn raft() -> Vec<(&'static str, Vec<u8>)> {
         last_log_id: last,
         leadership_transfer_from: Some(Vote::new_committed(2, 2)),
     };
+
     vec![
         sample("vote request", &vote_request),
         sample("vote reply", &vote_reply),
@@ -120,6 +122,7 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         founders: vec![founder],
         is_certainly_new: true,
     };
+
     let snapshot = SnapshotDescription {
         vote: Vote::new(3, 1),
         meta: meta(),
@@ -139,6 +142,7 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         cannot_connect: vec![(3, "timed out".to_owned())],
     };
     let other_changes = [Change::Remove { id: 3 }, Change::Transfer { to: None }];
+
     vec![
         sample("kinds of calls", &CALLS),
         sample("kinds of streams", &[wire::APPEND, wire::SNAPSHOT]),
@@ -202,6 +206,7 @@ fn refusals() -> Vec<Refusal> {
         revoked: Some(Reason::parse("why").unwrap()),
         value: Some("10.0.0.1".into()),
     };
+
     let mut refusals = vec![
         Refusal::Held {
             lock: lock.clone(),
@@ -237,6 +242,7 @@ fn refusals() -> Vec<Refusal> {
         Refusal::Ring(RingRefusal::NotTheMember),
         Refusal::Ring(RingRefusal::NoExpiry),
     ];
+
     let causes = [
         SessionEndCause::NeverExisted,
         SessionEndCause::Closed,

@@ -23,18 +23,21 @@ fn old_events_are_deleted_by_number_and_by_age() {
             record(&history, step * 500, (step + 1) * 500);
             write_row(&history);
         }
+
         let page = history.since(0, usize::MAX).unwrap();
         let known = revisions(&page);
         // The history deletes only whole rows, so the number is not exact.
         assert!((3_500..=6_000).contains(&known.len()), "{}", known.len());
         assert_eq!(known, (known[0]..=20_000).collect::<Vec<_>>());
         assert_eq!(page.missing, [gap(0, known[0] - 1)]);
+
         let of_a = revisions(&history.of_lock(&lock("a"), 0, usize::MAX).unwrap());
         assert!(
             of_a[0] >= known[0] && of_a.len() > 1_100,
             "{} of a",
             of_a.len()
         );
+
         history.close();
         assert_eq!(
             revisions(&open(&dir, options).since(0, usize::MAX).unwrap()),
@@ -52,6 +55,7 @@ fn busy_lock_loses_old_events_and_quiet_locks_keep_theirs() {
         ..test_options()
     };
     let history = open(&dir, options);
+
     for revision in 1..=12_000 {
         let name = if revision % 100 == 0 { "quiet" } else { "busy" };
         history.record(
@@ -64,11 +68,13 @@ fn busy_lock_loses_old_events_and_quiet_locks_keep_theirs() {
             write_row(&history);
         }
     }
+
     let check = |history: &History| {
         // The quiet lock had 120 events. The newest 100 are always kept.
         let quiet = history.of_lock(&lock("quiet"), 2_000, usize::MAX).unwrap();
         let every_hundredth: Vec<u64> = (21..=120).map(|nth| nth * 100).collect();
         assert_eq!(revisions(&quiet), every_hundredth);
+
         let busy = history.of_lock(&lock("busy"), 0, usize::MAX).unwrap();
         let known = revisions(&busy);
         assert!((100..=2_000).contains(&known.len()), "{}", known.len());
@@ -78,11 +84,13 @@ fn busy_lock_loses_old_events_and_quiet_locks_keep_theirs() {
         assert_eq!(known, whole, "the newest of a busy lock stay");
         // An event of the quiet lock may be between the last deleted one and the first known one.
         assert!(busy.missing[0].up_to + 2 >= known[0], "{:?}", busy.missing);
+
         let all = history.since(0, usize::MAX).unwrap();
         let with_tolerance = options.events_max as usize / 8 * 9;
         assert!(all.events.len() <= with_tolerance, "{}", all.events.len());
         assert!(all.missing[0].up_to + 2 >= known[0], "{:?}", all.missing);
     };
+
     check(&history);
     history.close();
     check(&open(&dir, options));

@@ -113,10 +113,12 @@ fn events_are_found_by_lock_and_by_revision() {
     record(&history, 0, 2000);
     let last = vec![session_ended(2001), ended(2001, "ab")];
     history.record(2000, 2001, Arc::new(last));
+
     let check = |history: &History| {
         let page = history.since(1500, 100).unwrap();
         assert_eq!(revisions(&page), (1501..=1600).collect::<Vec<_>>());
         assert_eq!(page.missing, []);
+
         let page = history.of_lock(&lock("b"), 1000, 5).unwrap();
         assert_eq!(revisions(&page), [1003, 1006, 1009, 1012, 1015]);
         assert_eq!(page.events[0], ended(1003, "b"));
@@ -128,6 +130,7 @@ fn events_are_found_by_lock_and_by_revision() {
             revisions(&history.of_lock(&lock("d"), 0, 5).unwrap()),
             [0_u64; 0]
         );
+
         assert_eq!(
             revisions(&history.since(1999, 1000).unwrap()),
             [2000, 2001, 2001]
@@ -137,6 +140,7 @@ fn events_are_found_by_lock_and_by_revision() {
         assert_eq!(revisions(&history.since(9999, 1).unwrap()), [0_u64; 0]);
     };
     check(&history);
+
     assert_eq!(history.sync().unwrap(), 2001);
     history.close();
     assert!(history.since(0, 1).is_err());
@@ -296,6 +300,7 @@ fn damaged_database_reports_lost_events_as_missing() {
     history.close();
     let database = std::fs::read(whole.path().join("history/db")).unwrap();
     let conf = std::fs::read(whole.path().join("history/conf")).unwrap();
+
     let mut emptied = 0;
     for nth in 0..24 {
         let dir = tempfile::tempdir().unwrap();
@@ -314,6 +319,7 @@ fn damaged_database_reports_lost_events_as_missing() {
         }
         std::fs::write(history_dir.join("db"), damaged).unwrap();
         std::fs::write(history_dir.join("conf"), &conf).unwrap();
+
         // Damage that is found after the opening stops the history. The next start then has an
         // empty database.
         let mut starts = 0;
@@ -329,6 +335,7 @@ fn damaged_database_reports_lost_events_as_missing() {
                 }
             }
         };
+
         let known = revisions(&page);
         if known == [10_001] {
             emptied += 1;
@@ -351,6 +358,7 @@ fn damaged_database_reports_lost_events_as_missing() {
         }
         history.close();
     }
+
     assert!(emptied > 0, "no damage made the database unreadable");
 }
 

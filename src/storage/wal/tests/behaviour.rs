@@ -260,6 +260,7 @@ fn spare_segment_replaces_an_unfilled_one() {
     };
     let disk = Arc::new(crate::storage::disk::RealDisk);
     let (wal, _) = Wal::open(disk, dir.path(), options, Poison::new()).unwrap();
+
     let lengths = || -> Vec<u64> {
         let files = std::fs::read_dir(dir.path())
             .unwrap()
@@ -273,8 +274,10 @@ fn spare_segment_replaces_an_unfilled_one() {
             .map(|path| std::fs::metadata(path).unwrap().len())
             .collect()
     };
+
     append(&wal, 0..1).unwrap();
     assert_eq!(lengths().len(), 1);
+
     // The segment is now so long that the writer requests a spare one.
     append(&wal, 1..10_000).unwrap();
     let mut next = 10_000;
@@ -286,6 +289,7 @@ fn spare_segment_replaces_an_unfilled_one() {
         append(&wal, next..next + 1).unwrap();
         next += 1;
     }
+
     let lengths = lengths();
     assert!(lengths[0] < 1 << 20, "{lengths:?}");
     assert_eq!(lengths[1], 1 << 20);
@@ -340,6 +344,7 @@ fn log_without_a_thread_writes_only_when_turn_is_called() {
         Poison::new(),
     )
     .unwrap();
+
     let syncs_before = disk.syncs();
     let (done, appended) = callback();
     wal.append(0, entries(0..3), done).unwrap();
@@ -347,6 +352,7 @@ fn log_without_a_thread_writes_only_when_turn_is_called() {
     wal.save_vote(Bytes::from_static(b"me"), done).unwrap();
     assert!(appended.try_recv().is_err());
     assert_eq!(disk.syncs(), syncs_before);
+
     wal.turn();
     assert!(appended.try_recv().unwrap().is_ok());
     assert!(voted.try_recv().unwrap().is_ok());
@@ -355,6 +361,7 @@ fn log_without_a_thread_writes_only_when_turn_is_called() {
         syncs_before + 1,
         "all queued requests are one batch"
     );
+
     wal.append(3, entries(3..4), Box::new(|_| ())).unwrap();
     wal.close();
     let (_, recovered) = open(&disk, 4096).unwrap();

@@ -185,6 +185,7 @@ fn incomplete_batch_of_many_sectors_is_ignored() {
     let disk = FaultDisk::new();
     let (wal, _) = open(&disk, 1 << 20).unwrap();
     append(&wal, 0..5).unwrap();
+
     let before = disk.history().len();
     let (done, receive) = callback();
     let large = (0..9_u8)
@@ -193,6 +194,7 @@ fn incomplete_batch_of_many_sectors_is_ignored() {
     wal.append(5, large, done).unwrap();
     wait(&receive).unwrap();
     wal.close();
+
     let history = disk.history();
     let write = (before..history.len())
         .find(|nth| matches!(history[*nth], Operation::Write { .. }))
@@ -209,6 +211,7 @@ fn incomplete_batch_of_many_sectors_is_ignored() {
         }
         assert_eq!(wal.read(0..5).unwrap(), entries(0..5));
     }
+
     // The batch covers at least six sectors, and each of them survives in half of the cases. So the
     // whole batch should survive about 6 times.
     assert!(whole < 20, "{whole} of 400 tears left the batch whole");
@@ -224,6 +227,7 @@ fn second_crash_while_the_log_is_opened_loses_nothing() {
     append(&wal, 0..5).unwrap();
     append(&wal, 5..9).unwrap();
     wal.close();
+
     let last_write = disk
         .history()
         .iter()
@@ -233,6 +237,7 @@ fn second_crash_while_the_log_is_opened_loses_nothing() {
     open(&torn, 1 << 20).unwrap().0.close();
     let operations = torn.history();
     assert!(operations.len() > 4, "{operations:?}");
+
     for nth in 0..=operations.len() {
         let tears = [Tear::Nothing, Tear::Everything].into_iter();
         for tear in tears

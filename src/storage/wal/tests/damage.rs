@@ -119,11 +119,13 @@ fn full_disk_stops_the_log_and_keeps_acknowledged_entries() {
         };
         let (wal, _) = open(&disk, &poison).unwrap();
         append(&wal, 0..3).unwrap();
+
         disk.limit_capacity(Some(disk.used_bytes() + room));
         let mut safe = 3;
         while append(&wal, safe..safe + 1).is_ok() {
             safe += 1;
         }
+
         let fault = poison
             .watch()
             .borrow()
@@ -134,6 +136,7 @@ fn full_disk_stops_the_log_and_keeps_acknowledged_entries() {
         assert!(wal.purge_up_to(0, Bytes::new()).is_err());
         assert!(wal.save_committed(Bytes::new()).is_err());
         wal.close();
+
         disk.limit_capacity(None);
         let (wal, recovered) = open(&disk, &Poison::new()).unwrap();
         assert!(recovered.entries.end >= safe, "room {room}: {recovered:?}");
@@ -198,6 +201,7 @@ fn filled_segment_that_became_shorter_is_corrupt() {
         Wal::open(disk, dir.path(), options, Poison::new())
     };
     let second = crate::storage::wal::segment::path(dir.path(), 2);
+
     let (wal, _) = open().unwrap();
     let mut next = 0;
     while !second.exists() {
@@ -206,9 +210,11 @@ fn filled_segment_that_became_shorter_is_corrupt() {
     }
     append(&wal, next..next + 5).unwrap();
     wal.close();
+
     let whole = std::fs::read(&second).unwrap();
     assert_eq!(whole.len(), 1 << 20, "it was a spare segment");
     let used = whole.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+
     // Cuts in the header, in and between records, and in the unused space.
     for length in (0..used + 20).chain([whole.len() - 1]) {
         std::fs::write(&second, &whole[..length]).unwrap();
@@ -217,6 +223,7 @@ fn filled_segment_that_became_shorter_is_corrupt() {
             other => panic!("cut to {length} of {used} bytes: {other:?}"),
         }
     }
+
     std::fs::write(&second, &whole).unwrap();
     let (wal, recovered) = open().unwrap();
     assert_eq!(recovered.entries, 0..next + 5);

@@ -85,6 +85,7 @@ impl Run {
                 self.written += 1;
                 let record = Bytes::from(format!("purge {}", self.written));
                 self.wal.purge_up_to(up_to, record.clone()).unwrap();
+
                 let gone = (up_to + 1 - self.model.first).min(self.model.entries.len() as u64);
                 self.model.entries.drain(..gone as usize);
                 self.model.first = up_to + 1;
@@ -95,6 +96,7 @@ impl Run {
             }
             _ => return self.read(),
         }
+
         self.possible.push(self.model.clone());
         if self.rng.random_range(0..3) == 0 {
             wait(&receive).unwrap();

@@ -161,6 +161,7 @@ impl Operator {
         let (behind, rest) = followers.split_at(followers.len() / 2);
         let at = rest[0];
         let others = [&rest[1..], &[leader]].concat();
+
         if with_twin {
             self.count("second process with one id");
             self.nodes[TWIN].kill();
@@ -174,6 +175,7 @@ impl Operator {
                 return self.violate("members come back", at);
             }
         }
+
         self.count("lose the majority");
         behind.iter().for_each(|at| self.nodes[*at].kill());
         self.run_for(1_000);
@@ -184,6 +186,7 @@ impl Operator {
         } else {
             self.restart_empty(at);
         }
+
         behind.iter().for_each(|at| self.start(*at));
         self.run_for(3_000);
         others.iter().for_each(|at| self.start(*at));

@@ -96,6 +96,7 @@ func main() {
 	label := os.Args[1]
 	ports := os.Args[3:]
 	contenders, _ := strconv.Atoi(os.Args[2])
+
 	var nodes []string
 	for _, port := range ports {
 		nodes = append(nodes, "127.0.0.1:"+port)
@@ -109,6 +110,7 @@ func main() {
 		client = redis.NewClient(&redis.Options{Addr: nodes[0]})
 	}
 	take := libraryOf(label, client)
+
 	_, isAlone := os.LookupEnv("ALONE")
 	if contenders == 0 || isAlone {
 		ttl = time.Hour
@@ -119,6 +121,7 @@ func main() {
 		}
 		return
 	}
+
 	var all sync.WaitGroup
 	for nth := range contenders {
 		own := ""
