@@ -108,7 +108,10 @@ impl Machine {
         }
         let session = rules.sender.session();
         let alive = session.map_or(Ok(()), |session| self.check_alive(session));
-        self.effects.allowed.quotas = quotas.filter(|_| !planted::is(Plant::NoQuotaCheck));
+        self.effects.allowed.quotas = *quotas;
+        if planted::is(Plant::NoQuotaCheck) {
+            self.effects.allowed.quotas = None;
+        }
         let outcome = alive.and_then(|()| op.kind().run(self));
         let outcome = outcome.unwrap_or_else(Outcome::Refused);
         if let Some(call) = call {

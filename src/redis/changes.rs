@@ -69,7 +69,7 @@ impl Transaction<'_> {
     /// The operation that makes all changes, if there are any.
     pub(super) fn changes(&self) -> Result<Option<Keys>, Error> {
         // A script may have caught a limit error with `redis.pcall`, so check the limits again.
-        self.work.spend(0, 0)?;
+        self.work.check_limits()?;
 
         let mut steps = Vec::with_capacity(self.entries.len());
         let mut bytes = 0;
@@ -84,7 +84,7 @@ impl Transaction<'_> {
                     "the values are too large: a request can set {max} bytes"
                 )));
             }
-            self.work.spend(0, 0)?;
+            self.work.check_limits()?;
             steps.push(KeyStep {
                 lock: lock.clone(),
                 seen: entry.found.as_ref().map(|key| key.version),
@@ -146,7 +146,8 @@ impl Transaction<'_> {
         }
 
         let is_revoked = entry.found.as_ref().is_some_and(|found| found.is_revoked);
-        let is_holder =
+        // A deletion is a release if the client can have checked that the key is its own.
+        let may_be_own =
             |it: &Data| entry.is_watched || it.is_auxiliary() || it.is_held_with(self.args);
         Ok(Some(match &entry.data {
             Some(_) if is_revoked => return Err(Error::Revoked),
@@ -158,7 +159,7 @@ impl Transaction<'_> {
                     changes_holder: before.is_none_or(|before| data.has_new_holder(before)),
                 },
             },
-            None if !is_foreign && before.is_some_and(is_holder) => KeyChange::Release,
+            None if !is_foreign && before.is_some_and(may_be_own) => KeyChange::Release,
             None => {
                 let owner = &self.client.owner;
                 let reason = Reason::parse(&format!("{DELETED_BY} {owner}"));

@@ -64,6 +64,11 @@ impl Work {
         self.cpu_time.is_some()
     }
 
+    /// Fails if the request has exceeded a limit, also that of time.
+    pub(super) fn check_limits(&self) -> Result<(), Error> {
+        self.spend(0, 0)
+    }
+
     /// Counts steps and bytes. If this fails, all later calls fail, too.
     pub(super) fn spend(&self, steps: usize, bytes: usize) -> Result<(), Error> {
         self.steps.update(|before| before + steps);

@@ -98,8 +98,11 @@ fn renewed(
     renewal: Renewal,
     left: &mut usize,
 ) -> RenewedSession {
-    let all = machine.revoked_leases(session);
-    let mut all = all.filter(|_| !planted::is(Plant::HiddenRevocations));
+    let mut all = machine.revoked_leases(session).fuse();
+    if planted::is(Plant::HiddenRevocations) {
+        all.by_ref().for_each(drop);
+    }
+
     let revoked: Vec<_> = all.by_ref().take(*left).collect();
     *left -= revoked.len();
     let renewal = match (renewal, all.next()) {

@@ -291,7 +291,10 @@ impl ReplicaInner {
                     node = id,
                     "removing a member to add it again, its data or address has changed"
                 );
-                let rejoins_at = Some(addresses).filter(|_| !planted::is(Plant::ForgetsRejoining));
+                let mut rejoins_at = Some(addresses);
+                if planted::is(Plant::ForgetsRejoining) {
+                    rejoins_at = None;
+                }
                 self.drop_member(id, rejoins_at).await?;
             }
             None => {}
@@ -361,8 +364,11 @@ impl ReplicaInner {
         if member.is_none() && !self.rejoining().contains_key(&id) {
             return Err(MembershipError::NotFound(id));
         }
-        let member = member.filter(|_| planted::is(Plant::RemovedRejoins));
-        let rejoins_at = member.map(|Member { api, peer, .. }| Addresses { api, peer });
+
+        let mut rejoins_at = None;
+        if planted::is(Plant::RemovedRejoins) {
+            rejoins_at = member.map(|Member { api, peer, .. }| Addresses { api, peer });
+        }
         self.drop_member(id, rejoins_at).await
     }
 

@@ -45,8 +45,11 @@ impl Confirmations for Members {
     fn confirmed(&self) -> Confirmed {
         // If the bug `CorruptSuffixCut` is planted, this reports nothing. Otherwise, the nodes
         // would notice the lost data by themselves, and the test tools could not find the bug.
-        let raft = self.0.get();
-        let Some(raft) = raft.filter(|_| !planted::is(Plant::CorruptSuffixCut)) else {
+        if planted::is(Plant::CorruptSuffixCut) {
+            return Confirmed::default();
+        }
+
+        let Some(raft) = self.0.get() else {
             return Confirmed::default();
         };
         let metrics = raft.metrics();
@@ -397,9 +400,14 @@ impl Role {
 
 /// The target for connections to a member.
 pub(crate) fn target(id: NodeId, member: &Member) -> Target {
+    let mut incarnation = Some(member.incarnation);
+    if planted::is(Plant::ForgetfulVoter) {
+        incarnation = None;
+    }
+
     Target {
         id,
         address: member.peer.clone(),
-        incarnation: Some(member.incarnation).filter(|_| !planted::is(Plant::ForgetfulVoter)),
+        incarnation,
     }
 }
