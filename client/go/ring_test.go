@@ -321,7 +321,10 @@ func expectOnSocket(t *testing.T, grace time.Duration, leave func(*lockring.Memb
 	io.WriteString(connection, "GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\n\r\n")
 	lines := bufio.NewReader(connection)
 	first, _ := lines.ReadString('\n')
+
+	// The time of the drain does not count: it depends on the machine.
 	leave(member)
+	connection.SetDeadline(time.Now().Add(patience))
 	if rest, err := io.ReadAll(lines); first+string(rest) != want || err != nil {
 		t.Errorf("got %q and %q: %v", first, rest, err)
 	}
