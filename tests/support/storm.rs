@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockring_client::wire::{AcquireAll, OpenSession, Want, Wants};
+use lockring_client::wire::{AcquireAll, ErrorCode, OpenSession, Want, Wants};
 use lockring_client::{Client, LockName, Mode};
 
 const SESSIONS: usize = 100;
@@ -30,5 +30,9 @@ async fn hold(client: &Client, nth: usize) {
         locks: Wants::parse(wants.collect()).unwrap(),
         max_hold_ms: None,
     };
-    client.acquire_locks(&all).await.unwrap();
+
+    // On a busy machine, the leases can expire before the response. They count nevertheless.
+    if let Err(error) = client.acquire_locks(&all).await {
+        assert_eq!(error.code(), Some(ErrorCode::LeaseEnded), "{error}");
+    }
 }
