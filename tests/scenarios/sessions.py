@@ -174,8 +174,15 @@ def operator_ends_wait(cluster):
 
 def renewal_reports_end_of_wait(cluster):
     """A wait also fails if only a renewal says that an operator has ended its session."""
+    connection = threading.local()  # The proxy has a thread for each.
+
+    def hide_cause(data):
+        if b" HTTP/1.1\r\n" in data:
+            connection.renews = b"/renew " in data
+        return b"" if b'"session_gone"' in data and not connection.renews else data
+
     lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
-    balancer = cluster.start_balancer(lambda data: b"" if b'"session_gone"' in data else data)
+    balancer = cluster.start_balancer(hide_cause)
     wait = cluster.start_program([balancer.url]).wait_for("busy", ttl_ms=15_000)
     _end_waiter(cluster)
     assert "operator" in wait.answer()["error"]
