@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 /// that, 23 for their spare capacity, and 32 for the reference counts and the allocator.
 pub(crate) const OVERHEAD_BYTES: usize = 112;
 
-/// Uses are counted up to this number, so that a key that was hot once does not stay for ever.
+/// Uses are counted up to this number, so that a key that was hot once does not stay forever.
 const USES_MAX: u8 = 8;
 
 /// 2³² divided by the golden ratio. Steps of this fraction of a table spread evenly over it (a

@@ -316,7 +316,7 @@ impl Naive {
         wait.map_or(session.expires_at, |wait| wait.until)
     }
 
-    /// The end that clients are told: not after that of the lease which the session was opened for.
+    /// The end in responses. A session that was opened for one lease ends with it at the latest.
     fn promised_end(&self, session: &Session) -> Deadline {
         let lock = session.opened_for.as_ref();
         let lease = lock.and_then(|lock| self.lease(session.id, lock));

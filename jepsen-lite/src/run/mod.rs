@@ -70,7 +70,7 @@ pub(crate) struct Results {
     pub(crate) origin: Option<Origin>,
 }
 
-/// What somebody else needs to repeat a run.
+/// The versions, the seed and the command with which a run can be repeated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Origin {
     /// Of this tool, and of the server.

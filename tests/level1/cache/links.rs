@@ -191,7 +191,7 @@ async fn node_stops_although_the_lock_cluster_is_silent() {
     assert!(ended.unwrap().success());
 }
 
-/// Regression test: it refused all writes for ever.
+/// Regression test: it refused all writes forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_exits_if_the_lock_cluster_is_created_again() {
     let mut setup = Setup::new().await;
