@@ -22,7 +22,7 @@ CMD ["serve"]
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked --bin lockring && cargo build --release --locked -p jepsen-lite
+RUN cargo build --release --locked -p lockring && cargo build --release --locked -p jepsen-lite
 
 FROM node
 COPY --from=build /src/target/release/lockring /src/target/release/jepsen-lite /usr/local/bin/

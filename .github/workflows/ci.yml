@@ -33,3 +33,10 @@ jobs:
             target/tools
           key: tests-${{ hashFiles('Cargo.*', 'cluster/Dockerfile', 'tests/setup', 'tests/tools/*') }}
       - run: .ci/run
+      - name: Render the chart
+        run: target/tools/python/bin/python tests/level3/chart
+        env:
+          SECTIONS: rendering
+          WORK: ${{ runner.temp }}
+          LOCKRING: ${{ github.workspace }}/target/debug/lockring
+          LOCKRING_PLANT: none

@@ -1,10 +1,11 @@
 # Attaches the files of a version to a draft release. A person publishes them:
-# see docs/internals/releases.md.
+# see docs/internals/releases.md. A run by hand builds and tests the files, and creates no release.
 name: Release
 
 on:
   push:
     tags: ["v[0-9]*"]
+  workflow_dispatch:
 
 permissions: {}
 
@@ -19,12 +20,14 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - name: Check that the tag names this version
+        if: github.event_name == 'push'
+        run: grep --line-regexp --fixed-strings "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: .ci/prepare-runner
       # The build of the image for ARM runs a command in it.
       - run: tests/tools/apt qemu-user-static
       - run: cluster/package
-      - name: Check that the tag names this version
-        run: ls "target/package/lockring-client-${GITHUB_REF_NAME#v}.crate"
+      - run: .ci/try-release target/package
       - uses: actions/upload-artifact@v6
         with:
           name: files
@@ -33,6 +36,7 @@ jobs:
             target/package/SHA256SUMS
 
   draft:
+    if: github.event_name == 'push'
     needs: build
     runs-on: ubuntu-24.04
     timeout-minutes: 15

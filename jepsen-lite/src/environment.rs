@@ -1,4 +1,4 @@
-//! Keeps the user's settings away from the processes of a test.
+//! The environment variables of a test. The user's settings are kept away from its processes.
 //!
 //! A shell can have the addresses and credentials of a real cluster. A client that inherits them
 //! takes real locks. A node that inherits them connects to real peers, because variables override
@@ -32,4 +32,13 @@ fn is_user_setting(name: &str) -> bool {
     }
     let is_proxy = name.to_ascii_lowercase().ends_with("_proxy");
     is_proxy || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Selects the size of a test, such as its number of seeds: `short` for `cargo test`, and
+/// `thorough` if the variable `THOROUGH` is set, as `tests/run` does.
+pub fn short_or_thorough<T>(short: T, thorough: T) -> T {
+    match env::var_os("THOROUGH") {
+        None => short,
+        Some(_) => thorough,
+    }
 }

@@ -389,7 +389,10 @@ impl Membership {
     /// # Errors
     /// Any other cause than [`LeftCause::Drained`]: slots may not have been saved.
     pub async fn drain(&self) -> Result<(), LeftCause> {
-        self.shared.drain_requested.send_replace(true);
+        // Each notification makes the keeper send a request, so only the first call notifies.
+        let request = |is_requested: &mut bool| !std::mem::replace(is_requested, true);
+        self.shared.drain_requested.send_if_modified(request);
+
         match self.left().await {
             LeftCause::Drained => Ok(()),
             cause => Err(cause),

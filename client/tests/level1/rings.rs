@@ -79,6 +79,36 @@ async fn drain_ends_when_the_member_has_left_the_ring() {
     assert_eq!(ring.now().locate(b"k"), None);
 }
 
+/// Regression test: each call sent another request.
+#[tokio::test]
+async fn drain_is_requested_once_however_often_it_is_awaited() {
+    let (sender, mut drains) = tokio::sync::mpsc::unbounded_channel();
+    let fake = Fake::start(move |request| match &*request.line {
+        "PUT /v1/rings/r/members/m" => Act::ok(r#"{"epoch":2}"#),
+        "POST /v1/rings/r/members/m/drain" => {
+            sender.send(request.key.clone()).unwrap();
+            Act::ok(r#"{"epoch":2}"#)
+        }
+        line if line.starts_with("GET /v1/rings/r/watch") => stream(&ring(2, &["m", "other"])),
+        _ => healthy(request),
+    })
+    .await;
+    let client = Client::new([&*fake.url]).unwrap();
+    let ring = client.follow_ring("r").await.unwrap();
+    let member = ring.member("m").join(()).await.unwrap();
+
+    for _ in 0..5 {
+        let drained = timeout(Duration::from_millis(20), member.drain()).await;
+        assert!(drained.is_err());
+    }
+
+    // A retry has the same key.
+    let first = timeout(TIMEOUT, drains.recv()).await.unwrap().unwrap();
+    while let Ok(key) = drains.try_recv() {
+        assert_eq!(key, first);
+    }
+}
+
 /// Regression test: the member kept its session, and its state remained `Joined`.
 #[tokio::test]
 async fn member_without_slots_leaves_if_an_operator_drains_it() {

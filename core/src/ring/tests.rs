@@ -44,7 +44,7 @@ fn points_move_no_key_between_two_old_members() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut members = BTreeMap::new();
     let mut before = owners([].into_iter());
-    for step in 0..STEPS {
+    for step in 0..crate::tests::short_or_thorough(STEPS / 10, STEPS) {
         let changed = change(&mut rng, &mut members, 12);
         for (number, weight) in &members {
             points_of.entry((*number, *weight)).or_insert_with(|| {

@@ -18,6 +18,14 @@ use std::vec::Vec;
 
 use crate::*;
 
+/// Selects the size of a test. `tests/run` sets the variable.
+pub(crate) fn short_or_thorough<T>(short: T, thorough: T) -> T {
+    match std::env::var_os("THOROUGH") {
+        None => short,
+        Some(_) => thorough,
+    }
+}
+
 /// A session id that starts with this number, because `Debug` prints only the first eight digits.
 fn session(number: u128) -> SessionId {
     SessionId::from_bits(number << 96)

@@ -14,13 +14,11 @@ use std::vec::Vec;
 
 use rand::Rng;
 
-use super::bytes;
 use super::naive::Naive;
+use super::{bytes, short_or_thorough};
 use crate::*;
 use log::Log;
 
-/// The number of logs, each from its own seed.
-const SEEDS: u64 = 120;
 /// The number of entries in each log.
 const ENTRIES: usize = 400;
 
@@ -29,7 +27,11 @@ const ENTRIES: usize = 400;
 pub(super) fn seeds() -> impl Iterator<Item = u64> {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let first = number("SEED");
-    let count = number("SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
+    let default_count = match first {
+        Some(_) => 1,
+        None => short_or_thorough(15, 120),
+    };
+    let count = number("SEEDS").unwrap_or(default_count);
     let first = first.unwrap_or(1);
     first..first + count
 }

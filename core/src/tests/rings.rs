@@ -20,9 +20,6 @@ use rand::{Rng, SeedableRng};
 use super::{bytes, entry, open, session};
 use crate::*;
 
-/// Random logs in one run, unless the environment variable `SEEDS` sets their number. `SEED`
-/// sets the first seed.
-const SEEDS: u64 = 4;
 /// Entries in each log.
 const ENTRIES: usize = 120;
 
@@ -229,7 +226,8 @@ impl Simulation {
 fn at_most_one_member_serves_a_slot_and_its_epoch_rises() {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let first = number("SEED").unwrap_or(0);
-    for seed in first..first + number("SEEDS").unwrap_or(SEEDS) {
+    let count = number("SEEDS").unwrap_or(super::short_or_thorough(1, 4));
+    for seed in first..first + count {
         std::eprintln!("seed {seed}");
         let mut simulation = Simulation::new(seed);
         for step in 0..ENTRIES {

@@ -176,7 +176,8 @@ fn arbitrary_bytes_are_read_safely() {
 
     let mut rng = StdRng::seed_from_u64(2);
     let mut refused = 0;
-    for _ in 0..6_000 {
+    let attempts = super::short_or_thorough(600, 6_000);
+    for _ in 0..attempts {
         let mut bad = good.clone();
         for _ in 0..rng.random_range(1..4) {
             let at = rng.random_range(PREFIX_BYTES..bad.len());
@@ -197,7 +198,7 @@ fn arbitrary_bytes_are_read_safely() {
             Err(_) => refused += 1,
         }
     }
-    assert!(refused > 500, "only {refused} were refused");
+    assert!(refused > attempts / 12, "only {refused} were refused");
 
     for _ in 0..2_000 {
         let mut made_up = good[..PREFIX_BYTES].to_vec();

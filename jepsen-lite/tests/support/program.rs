@@ -23,10 +23,11 @@ pub(crate) fn lockring() -> PathBuf {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
         let mut build = isolated_command(cargo);
-        // Use the same targets and features as the test run, so that nothing is compiled again.
+        // Use the options of `cargo test` or of `tests/run`, so that nothing is compiled again.
         build.args(["test", "--quiet", "--workspace", "--no-run"]);
         if cfg!(feature = "planted") {
             build.args(["--features", "lockring-sim/planted,jepsen-lite/planted"]);
+            build.args(["--config", "profile.dev.package.mlua-sys.opt-level=2"]);
         }
         // Build scripts read these variables, and would run again if they differed.
         for (name, _) in std::env::vars_os() {

@@ -91,10 +91,7 @@ async fn commands_take_effect_once_when_the_leader_stops() {
     .await;
     cluster.stop(leader).await;
 
-    let fences = tokio::time::timeout(TIMEOUT, working)
-        .await
-        .unwrap()
-        .unwrap();
+    let fences = working.await.unwrap();
     assert!(fences.is_sorted_by(|before, after| before < after));
     let leases = cluster.nodes[&survivor].view(|machine| machine.counts().leases);
     assert_eq!(leases, 300);

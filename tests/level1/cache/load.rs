@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jepsen_lite::short_or_thorough;
 use parking_lot::Mutex;
 use redis::RedisError;
 use tokio::task::JoinSet;
@@ -122,6 +123,6 @@ async fn count(worker: usize, addresses: Arc<Mutex<Vec<String>>>, seen: Arc<Mute
         }
         let counter = &mut counters[step % KEYS];
         seen.lock().add(&key, counter, answer.ok(), begun.elapsed());
-        sleep(Duration::from_millis(1)).await;
+        sleep(Duration::from_millis(short_or_thorough(10, 1))).await;
     }
 }

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use jepsen_lite::ReservedPort;
+use jepsen_lite::{ReservedPort, short_or_thorough};
 use redis::{AsyncCommands, RedisError, RedisResult};
 use rustix::process::Signal;
 use tokio::process::Command;
@@ -25,7 +25,8 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
     write_all(&mut connect(&nodes[0].address).await.unwrap()).await;
     let load = Load::start(&nodes).await;
 
-    for (nth, member) in ["a", "b", "c"].into_iter().enumerate() {
+    let restarted = short_or_thorough(vec!["a"], vec!["a", "b", "c"]);
+    for (nth, member) in restarted.into_iter().enumerate() {
         // On SIGTERM, a cache node drains and then exits.
         let mut old = nodes.remove(nth);
         load.use_nodes(&nodes);

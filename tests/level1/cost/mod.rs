@@ -7,7 +7,7 @@
 //! | variable | default | |
 //! |---|---|---|
 //! | `COST_BINARY` | the debug build | an optimized build, whose steps may take 10 ms, not 1 s |
-//! | `COST_SEEDS` | `0..60` | the cases to run, or `7..8` for only one |
+//! | `COST_SEEDS` | `0..10`, or `0..60` in `tests/run` | the cases to run, or `7..8` for only one |
 
 mod http;
 mod node;
@@ -17,6 +17,7 @@ mod sizes;
 use std::ops::Range;
 use std::time::Duration;
 
+use jepsen_lite::short_or_thorough;
 use node::{Node, Request, SILENCE};
 use sizes::Sizes;
 
@@ -27,7 +28,7 @@ const CROWD: usize = 400;
 const LISTENERS: usize = 1_000;
 /// The connections whose requests wait for each other.
 const RIVALS: usize = 100;
-/// Cases that have found a defect. Each run of several cases begins with them.
+/// Cases that have found a defect. Each thorough run begins with them.
 const REGRESSIONS: [u64; 6] = [
     // Watchers of rings without members.
     1_798_429_135,
@@ -135,12 +136,18 @@ const fn has_rivals(seed: u64) -> bool {
     seed % CASES_PER_NODE == CASES_PER_NODE - 1
 }
 
-fn seeds() -> impl Iterator<Item = u64> {
-    let seeds = std::env::var("COST_SEEDS").unwrap_or("0..60".into());
+fn seeds() -> Vec<u64> {
+    let with_regressions = |seeds: Range<u64>| REGRESSIONS.into_iter().chain(seeds).collect();
+    let Ok(seeds) = std::env::var("COST_SEEDS") else {
+        return short_or_thorough((0..10).collect(), with_regressions(0..60));
+    };
+
     let (first, end) = seeds.split_once("..").expect("COST_SEEDS is FIRST..END");
     let seeds: Range<u64> = first.parse().unwrap()..end.parse().unwrap();
-    let regressions = (seeds.end - seeds.start > 1).then_some(REGRESSIONS);
-    regressions.into_iter().flatten().chain(seeds)
+    match seeds.end - seeds.start {
+        1 => seeds.collect(),
+        _ => with_regressions(seeds),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -230,11 +230,12 @@ async fn closing_is_final_while_workers_acquire_again() {
 
 /// Regression test: each session took a connection, and so did each call that might wait.
 #[tokio::test]
-async fn ten_thousand_locks_take_few_connections() {
+async fn many_locks_take_few_connections() {
+    let locks = jepsen_lite::short_or_thorough(1_000, 10_000);
     let cluster = one_node().await;
     let client = client(&cluster);
     let acquire = |nth: u32| lock(&client, &nth.to_string()).into_future();
-    let guards = futures_util::future::try_join_all((0..10_000).map(acquire))
+    let guards = futures_util::future::try_join_all((0..locks).map(acquire))
         .await
         .unwrap();
     let port = lockring_client::Endpoint::parse(&cluster.endpoints()[0])

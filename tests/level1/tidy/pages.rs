@@ -158,7 +158,8 @@ fn wrong_cargo(words: &[&str], tree: &impl Lookup) -> Option<String> {
     let (own, passed) = words.split_at(split);
     let after = |flag: &str| own.iter().skip_while(|word| **word != flag).nth(1).copied();
 
-    let package = after("-p").or_else(|| after("--package"));
+    // Each binary has the name of its package.
+    let package = ["-p", "--package", "--bin"].into_iter().find_map(after);
     let folder = match package {
         None | Some("lockring") => "",
         Some("lockring-sim") => "tests/sim",
@@ -168,7 +169,6 @@ fn wrong_cargo(words: &[&str], tree: &impl Lookup) -> Option<String> {
         return Some(format!("there is no {}", in_folder(folder, "Cargo.toml")));
     }
 
-    let manifest = tree.read(&in_folder(folder, "Cargo.toml"));
     for (flag, places) in [
         ("--test", "tests"),
         ("--example", "examples"),
@@ -180,11 +180,6 @@ fn wrong_cargo(words: &[&str], tree: &impl Lookup) -> Option<String> {
         if !tree.exists(&file) && !tree.exists(&program) {
             return Some(format!("there is no {file}"));
         }
-    }
-    if let Some(binary) = after("--bin")
-        && !manifest.contains(&format!("name = {binary:?}"))
-    {
-        return Some(format!("there is no binary {binary:?}"));
     }
 
     let runs_lockring = *command == "run" && folder.is_empty() && after("--example").is_none();

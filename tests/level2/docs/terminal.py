@@ -77,16 +77,18 @@ subprocess.run("lockring exec a --wait 1m -- true".split(), check=True)
 press("fg; echo code-$?\n", "code-123")
 
 # As in a container: process 1 leads the session and the group 1. `script` gives it a terminal.
-UNSHARE = "unshare --pid --fork --mount-proc setsid --ctty"
-if subprocess.run("unshare --pid --fork --mount-proc true".split()).returncode == 0:
-    contained = f"""script -qe /dev/null -c "exec {UNSHARE} {{}}"; echo code-$?\n"""
-    press(contained.format("lockring exec c --wait 10m -- true"), "held by anna")
-    press(CTRL_C, "code-130", "prompt:")
-    steps = "bash -c 'lockring exec e -- sed -u s/^/got-/; exit 0'"
-    press(contained.format(steps) + "one\n", "got-one")
-    press(CTRL_C, "code-130", "prompt:")
-else:
-    print("Skipped exec as process 1: that needs root")
+UNSHARE = "unshare --pid --fork --mount-proc"
+if os.geteuid() != 0:
+    UNSHARE += " --map-root-user"
+probe = subprocess.run(f"{UNSHARE} true".split())
+assert probe.returncode == 0, "this test needs root or user namespaces: see tests/README.md"
+
+contained = f"""script -qe /dev/null -c "exec {UNSHARE} setsid --ctty {{}}"; echo code-$?\n"""
+press(contained.format("lockring exec c --wait 10m -- true"), "held by anna")
+press(CTRL_C, "code-130", "prompt:")
+steps = "bash -c 'lockring exec e -- sed -u s/^/got-/; exit 0'"
+press(contained.format(steps) + "one\n", "got-one")
+press(CTRL_C, "code-130", "prompt:")
 
 # In place of the shell, as under `ssh -t`, nobody could continue it.
 press("exec lockring exec d -- sed -u s/^/got-/\none\n", "got-one")

@@ -150,13 +150,14 @@ fn crash_everywhere(segment_bytes: u64) {
     let history = disk.history();
     let mut acked = 0;
     let mut crashes = 0;
+    let stride = jepsen_lite::short_or_thorough(7, 1);
     for (nth, operation) in history.iter().enumerate() {
         if let Operation::Note(number) = operation {
             acked = *number as usize;
         }
         let mut tears = vec![Tear::Nothing, Tear::Everything];
         if let Operation::Write { bytes, .. } = operation {
-            tears.extend((1..bytes.len()).map(Tear::Prefix));
+            tears.extend((1..bytes.len()).step_by(stride).map(Tear::Prefix));
         }
         tears.extend((0..8).map(Tear::Sectors));
         for tear in tears {
@@ -166,7 +167,7 @@ fn crash_everywhere(segment_bytes: u64) {
             crashes += 1;
         }
     }
-    assert!(crashes > 1000, "only {crashes} crashes");
+    assert!(crashes > 1000 / stride, "only {crashes} crashes");
 }
 
 #[test]

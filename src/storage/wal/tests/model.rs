@@ -191,7 +191,8 @@ fn random_calls_restarts_and_crashes_match_the_model() {
     let only = std::env::var("WAL_SEED")
         .ok()
         .map(|seed| seed.parse::<u64>().unwrap());
-    let seeds = only.map_or(0..150, |seed| seed..seed + 1);
+    let count = jepsen_lite::short_or_thorough(20, 150);
+    let seeds = only.map_or(0..count, |seed| seed..seed + 1);
     for seed in seeds {
         println!("repeat with WAL_SEED={seed} cargo test -p lockring --lib wal::tests::model");
         let mut run = Run::new(seed);

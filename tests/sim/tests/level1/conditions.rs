@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
+use jepsen_lite::short_or_thorough;
 use lockring::consensus::RaftSettings;
 use lockring_core::{Close, LockName, Op, RequestId, SessionId};
 use lockring_sim::conditions::Conditions;
@@ -85,8 +86,8 @@ const LOSSES: [fn(&mut World, usize); 4] = [
 /// Regression test: with syncs or round trips of 160 ms, every election was replaced by the next.
 #[test]
 fn leader_is_replaced_under_all_conditions() {
-    let all = [(0, 0), (0, 160), (0, 500), (160, 0), (300, 0), (300, 500)];
-    for (round_trip_ms, sync_ms) in all {
+    let all = vec![(0, 0), (0, 160), (0, 500), (160, 0), (300, 0), (300, 500)];
+    for (round_trip_ms, sync_ms) in short_or_thorough(vec![(0, 160)], all) {
         for (seed, lose) in (0..).zip(LOSSES) {
             let what = format!("round trip {round_trip_ms} ms, sync {sync_ms} ms, loss {seed}");
             let mut world = cluster(seed, 3 + seed % 2 * 2, conditions(round_trip_ms, 0));
@@ -111,7 +112,7 @@ fn leader_is_replaced_under_all_conditions() {
 
 #[test]
 fn leader_whose_process_has_ended_is_replaced_at_once() {
-    for seed in 0..8 {
+    for seed in 0..short_or_thorough(2, 8) {
         let mut world = cluster(seed, 3 + seed % 2 * 2, Conditions::default());
         world.run_for(1_000 + seed * 13);
         let leader = world.leader().unwrap();

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::FutureExt;
+use jepsen_lite::short_or_thorough;
 use lockring::consensus::{MembershipError, RaftSettings, Replica};
 use lockring_sim::faults::links_where;
 use lockring_sim::liveness::{GRANT_MS_MAX, live};
@@ -165,7 +166,7 @@ fn planted_bugs_keep_a_healthy_majority_from_granting() {
 fn fixed_seeds_grant_a_lock_in_time() {
     on_simulation_thread(|| {
         // In the last one, a node whose disk hung agreed to candidates that could not win.
-        for seed in (0..8).chain([1_798_554_091]) {
+        for seed in (0..short_or_thorough(0, 8)).chain([1_798_554_091]) {
             assert_eq!(live(seed).violations, [""; 0], "seed {seed}");
         }
     });

@@ -1,6 +1,7 @@
 //! A node that has lost its links to the others must soon tell its clients, whatever happened to it
 //! before.
 
+use jepsen_lite::short_or_thorough;
 use lockring::consensus::{RaftSettings, Replica};
 use lockring_sim::faults::links_where;
 use lockring_sim::world::World;
@@ -57,7 +58,7 @@ fn node_that_continues_without_contact_gives_no_sign_of_life() {
 
 #[test]
 fn leader_that_is_cut_off_at_once_notices_it() {
-    for seed in 0..3 {
+    for seed in 0..short_or_thorough(1, 3) {
         let (mut world, leader) = cluster(seed);
         cut_off(&world, leader);
         world.run_for(TOLD_WITHIN_MS);

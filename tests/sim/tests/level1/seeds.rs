@@ -1,6 +1,7 @@
 //! Runs a few fixed seeds, and checks that runs are deterministic. `tests/run --all` searches with
 //! new seeds.
 
+use jepsen_lite::short_or_thorough;
 use lockring_sim::operations::operate;
 use lockring_sim::panics::on_simulation_thread;
 use lockring_sim::run::{Verdict, run};
@@ -30,22 +31,25 @@ fn run_without_violations(seed: u64) -> Verdict {
 #[test]
 fn runs_of_the_same_seed_are_identical() {
     on_simulation_thread(|| {
-        let traces = [1, 5].map(|seed| {
+        let mut traces = Vec::new();
+        for seed in short_or_thorough(vec![1], vec![1, 5]) {
             let one = run_without_violations(seed);
             let other = run(seed);
             assert_eq!(one.trace, other.trace, "two runs of seed {seed} differ");
             assert_eq!(one.answered, other.answered);
             assert!(one.answered > 100, "seed {seed} has too few answered calls");
-            one.trace
-        });
-        assert_ne!(traces[0], traces[1]);
+
+            assert!(!traces.contains(&one.trace), "seed {seed} has no effect");
+            traces.push(one.trace);
+        }
     });
 }
 
 #[test]
 fn fixed_seeds_have_no_violations() {
     on_simulation_thread(|| {
-        for seed in [0, 2, 3, 4, 6].into_iter().chain(REGRESSIONS) {
+        let seeds = [0, 2, 3, 4, 6].into_iter().chain(REGRESSIONS);
+        for seed in seeds.take(short_or_thorough(1, usize::MAX)) {
             run_without_violations(seed);
         }
     });
@@ -54,7 +58,7 @@ fn fixed_seeds_have_no_violations() {
 #[test]
 fn fences_rise_whatever_operators_do() {
     on_simulation_thread(|| {
-        for seed in 0..4 {
+        for seed in 0..short_or_thorough(1, 4) {
             let operated = operate(seed);
             assert!(operated.violations.is_empty(), "seed {seed}: {operated:#?}");
         }
