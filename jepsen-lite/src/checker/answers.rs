@@ -3,7 +3,7 @@
 //! The revisions in the responses determine the order of the calls, so the checker does not have to
 //! search for an order that explains all responses.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde_json::Value;
 
@@ -175,12 +175,13 @@ fn check_reads(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
     for (lock, mut reads) in reads {
         reads.sort_by_key(|read| read.revision);
         let mut events = by_lock[lock].iter().peekable();
-        let mut held: BTreeSet<u64> = BTreeSet::new();
+        // The session of each fence that is in force.
+        let mut held = BTreeMap::new();
         let mut last: Option<&Row<'_>> = None;
         for read in reads {
             while let Some(row) = events.next_if(|row| Some(row.revision) <= read.revision) {
                 if row.kind == "granted" {
-                    held.insert(row.fence);
+                    held.insert(row.fence, row.session);
                 } else if row.is_end() {
                     held.remove(&row.fence);
                 }
@@ -188,12 +189,13 @@ fn check_reads(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
             }
 
             findings.checked += 1;
-            let shown = rows(read, "holders").filter_map(|row| row["fence"].as_u64());
-            let shown: BTreeSet<u64> = shown.collect();
+            let shown: BTreeMap<_, _> = rows(read, "holders")
+                .filter_map(|row| row["fence"].as_u64().zip(row["session"].as_str()))
+                .collect();
             if shown != held {
                 let revision = read.revision.unwrap_or(0);
                 let what = format!(
-                    "{lock}: a read shows the fences {shown:?} at revision {revision}, where \
+                    "{lock}: a read shows the leases {shown:?} at revision {revision}, where \
                      {held:?} were in force"
                 );
                 let last = last.map(|row| row.event).into_iter();

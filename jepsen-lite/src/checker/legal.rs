@@ -12,7 +12,8 @@ use crate::history::{Call, History, Log, Row};
 const EXCLUSION: &str = "the service's own log never has incompatible leases at the same time";
 const MONOTONIC: &str = "fences and revisions increase";
 const LIVE_SESSION: &str = "no ended session gets a lease";
-const DEADLINE: &str = "a lease that is revoked, or has a maximum hold time, ends at its deadline";
+const DEADLINE: &str =
+    "no deadline ends a lease early, and no release succeeds after that of a revocation";
 const LOCK_DELAY: &str = "no lock is granted during its lock delay";
 
 pub(super) const RULE: Rule = Rule {

@@ -88,7 +88,11 @@ fn answers_that_contradict_the_log_are_found() {
     for (answer, wrong) in [
         (
             read(5, json!([])),
-            "shows the fences {} at revision 5, where {2}",
+            r#"shows the leases {} at revision 5, where {2: "s2"}"#,
+        ),
+        (
+            read(5, json!([{"session": "s1", "fence": 2}])),
+            r#"shows the leases {2: "s1"} at revision 5"#,
         ),
         (check_of(1, 4), "the answer to the check of fence 1"),
         (

@@ -36,6 +36,9 @@ pub const UNLED: &str = "unled";
 /// The function name of the event that relates the wall clock to the times of the history.
 pub const CLOCK: &str = "clock";
 
+/// The function name of the event at which the clients are told to stop.
+pub(crate) const STOP: &str = "stop";
+
 /// The type of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

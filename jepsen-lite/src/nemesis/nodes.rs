@@ -11,13 +11,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Fault, Faults};
+use crate::history::Event;
 use crate::random::ms;
 use crate::wait::wait_for;
 
 /// How long a node may take to shut down, or a new one to start.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a kill asks whether it hits the leader.
-const LEADER_WITHIN: Duration = Duration::from_millis(100);
 /// How long to wait for the next use of a lock, after those of a paused client have expired.
 const LATER_WITHIN: Duration = Duration::from_secs(20);
 /// How long others can use these locks, at most.
@@ -41,8 +40,8 @@ impl Faults<'_> {
         } else {
             (Signal::TERM, "shut down")
         };
-        let with_leader = match timeout(LEADER_WITHIN, target.leader_among(&victims)).await {
-            Ok(Ok(_)) => Fault::WITH_LEADER,
+        let with_leader = match latest_leader(&target.observations.lock()) {
+            Some(leader) if victims.contains(&leader) => Fault::WITH_LEADER,
             _ => "",
         };
 
@@ -206,5 +205,31 @@ impl Faults<'_> {
         joined?;
         removed?.expect(200).context("leaving")?;
         Ok(format!("node {id} joined and left through node {via}"))
+    }
+}
+
+/// The leader of the highest term that a node has reported.
+fn latest_leader(observations: &[Event]) -> Option<u64> {
+    let reports = observations.iter().filter(|event| event.f == "leader");
+    let reports = reports.filter_map(|event| event.value.as_ref());
+    let with_leader = reports.filter(|report| report["leader"].is_u64());
+    let latest = with_leader.max_by_key(|report| report["term"].as_u64())?;
+    latest["leader"].as_u64()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stale_and_silent_nodes_do_not_hide_the_latest_leader() {
+        let reports = [
+            json!({"node": 2, "leader": 2, "term": 5}),
+            json!({"node": 1, "leader": 1, "term": 4}),
+            json!({"node": 3, "leader": null, "term": 6}),
+            json!({"node": 1, "leader": null, "term": null}),
+        ];
+        let observations = reports.map(|report| Event::observed(0, "leader", report));
+        assert_eq!(latest_leader(&observations), Some(2));
     }
 }

@@ -65,7 +65,7 @@ pub(crate) struct Target {
     /// The faults that have ended.
     pub(crate) faults: Mutex<Vec<Fault>>,
     /// Observations that are added to the history.
-    pub(crate) observations: Mutex<Vec<Event>>,
+    pub(crate) observations: Arc<Mutex<Vec<Event>>>,
     /// Descriptions of damaged nodes, and whether they wrongly went on serving.
     pub(crate) damaged: Mutex<Vec<(String, bool)>>,
 }
@@ -95,7 +95,7 @@ impl Target {
             began,
             turns: Semaphore::new(TURNS as usize),
             faults: Mutex::default(),
-            observations: Mutex::default(),
+            observations: Arc::default(),
             damaged: Mutex::default(),
         }
     }

@@ -50,6 +50,8 @@ pub(crate) fn write(path: &Path, history: &History, results: &Results) -> anyhow
         && !events.is_empty()
     {
         body += &counterexample(&broken.name, words::sentences(events));
+    }
+    if shown != timeline::period(history, &[]) {
         body += "<p>The charts show only the time around this counterexample.</p>";
     }
     body += &format!("<h2>Calls</h2><p>{ABOUT_PLOTS}</p>");

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::history::{Call, CallEnd, History};
+use crate::history::{Call, CallEnd, History, STOP};
 use crate::nemesis::Fault;
 
 /// The errors with which a healthy cluster answers.
@@ -137,15 +137,20 @@ pub(super) fn seconds(nanos: u64) -> f64 {
     nanos as f64 / 1e9
 }
 
-/// The longest time without a success of these functions, from their first call to their last.
+/// The longest time without a success of these functions, from their first call to their last, or
+/// until the clients are told to stop.
 fn longest_outage(history: &History, functions: &[&str]) -> Option<Range<u64>> {
     let calls = history.calls().iter();
     let calls = calls.filter(|call| functions.contains(&call.f.as_str()));
     let first = calls.clone().map(|call| call.start).min()?;
     let last = calls.clone().map(|call| call.answered).max()?;
 
-    let mut times = vec![first, last.min(history.end())];
+    let stop = history.observed(STOP).next();
+    let end = last.min(stop.map_or(history.end(), |event| event.t));
+
+    let mut times = vec![first, end];
     times.extend(calls.filter(|call| call.is_ok()).map(|call| call.stop));
+    times.retain(|time| *time <= end);
     times.sort_unstable();
 
     let gaps = times.windows(2).map(|pair| pair[0]..pair[1]);

@@ -58,6 +58,15 @@ fn summary_has_all_outcomes_and_the_longest_outage_with_its_faults() {
     assert!(report.contains("1.50 s, from 0.10 s, during kill (node 1)."));
 }
 
+/// Regression test: few clients are left at the end, and their pauses hid the real outage.
+#[test]
+fn time_in_which_the_clients_stop_is_no_outage() {
+    let mut events = vec![Event::observed(400 * MS, "stop", json!({}))];
+    events.extend(call(1, "open", [0, 300], Kind::Ok));
+    events.extend(call(2, "acquire", [300, 9_000], Kind::Ok));
+    assert!(report(events).contains("0.30 s, from 0.00 s"));
+}
+
 #[test]
 fn wait_for_a_lock_is_no_latency() {
     for (wait_ms, expected) in [(0, Some(7.0)), (400, None)] {

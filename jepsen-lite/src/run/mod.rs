@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::checker::{self, Property, Verdict};
 use crate::clock;
-use crate::history::{Event, History};
+use crate::history::{Event, History, STOP};
 use crate::nemesis::{Fault, Nemesis, Target, clock_environment, inject, sections};
 use crate::node::log_files;
 use crate::options::{Options, Surroundings, Wiring};
@@ -205,7 +205,7 @@ async fn inject_and_check(
     mut processes: Processes,
     began: u64,
 ) -> anyhow::Result<Results> {
-    let observer = Observer::start(&target.cluster(), began);
+    let observer = Observer::start(target, began);
     let pause_ms = match plan.workloads[..] {
         [Workload::Quiet] => QUIET_MS,
         _ => PAUSE_MS,
@@ -214,7 +214,10 @@ async fn inject_and_check(
         recovered = inject(target, &plan.nemeses, plan.seed, pause_ms, plan.time) => recovered,
         error = processes.fail() => return Err(error),
     };
+
+    let stop = Event::observed(target.now(), STOP, json!({}));
     let mut events = processes.end().await?;
+    events.push(stop);
     events.extend(observer.end());
     events.extend(target.faults.lock().iter().map(Fault::event));
     events.append(&mut target.observations.lock());

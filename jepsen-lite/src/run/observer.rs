@@ -13,8 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::Api;
 use crate::clock;
-use crate::cluster::Cluster;
 use crate::history::{CLOCK, Event, UNLED};
+use crate::nemesis::Target;
 
 const EVERY: Duration = Duration::from_millis(100);
 /// A read that takes longer does not count.
@@ -25,51 +25,46 @@ const GAP_MIN: u64 = 1_000 * clock::MS;
 /// Reads from all nodes directly, without their proxies, until it is dropped.
 pub(super) struct Observer {
     began: u64,
-    observed: Arc<Mutex<Observed>>,
+    reads: Reads,
     _nodes: JoinSet<()>,
 }
 
-#[derive(Default)]
-struct Observed {
-    /// When each successful read was sent and answered.
-    reads: Vec<(u64, u64)>,
-    events: Vec<Event>,
-}
+/// When each successful read was sent and answered.
+type Reads = Arc<Mutex<Vec<(u64, u64)>>>;
 
 impl Observer {
-    pub(super) fn start(cluster: &Cluster, began: u64) -> Self {
-        let observed = Arc::<Mutex<Observed>>::default();
-        let mut nodes = JoinSet::new();
-        for id in cluster.ids() {
-            nodes.spawn(observe(
-                id,
-                cluster.operator(id),
-                began,
-                Arc::clone(&observed),
-            ));
-        }
+    /// Adds events to the observations of the target: one that relates the wall clock to the clock
+    /// of the history, and one whenever a node reports another leader or term.
+    pub(super) fn start(target: &Target, began: u64) -> Self {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH);
         let clocks = json!({"wall_ms": wall.map_or(0, |time| time.as_millis())});
         let clocks = Event::observed(since(began), CLOCK, clocks);
-        observed.lock().events.push(clocks);
+        target.observations.lock().push(clocks);
+
+        let cluster = target.cluster();
+        let reads = Reads::default();
+        let mut nodes = JoinSet::new();
+        for id in cluster.ids() {
+            let api = cluster.operator(id);
+            let events = Arc::clone(&target.observations);
+            nodes.spawn(observe(id, api, began, Arc::clone(&reads), events));
+        }
+
         Self {
             began,
-            observed,
+            reads,
             _nodes: nodes,
         }
     }
 
-    /// Stops reading. Returns an event for each change of the leader or the term that a node has
-    /// reported, one for each period without a leader, and one that relates the wall clock to the
-    /// clock of the history.
+    /// Stops reading. Returns an event for each period without a leader.
     pub(super) fn end(self) -> Vec<Event> {
-        let mut observed = std::mem::take(&mut *self.observed.lock());
+        let mut reads = std::mem::take(&mut *self.reads.lock());
         let end = since(self.began);
-        observed.reads.push((end, end));
-        let gaps = gaps(observed.reads).into_iter();
-        let unled = gaps.map(|(from, until)| Event::observed(from, UNLED, json!({"until": until})));
-        observed.events.extend(unled);
-        observed.events
+        reads.push((end, end));
+
+        let unled = |(from, until)| Event::observed(from, UNLED, json!({"until": until}));
+        gaps(reads).into_iter().map(unled).collect()
     }
 }
 
@@ -77,13 +72,13 @@ fn since(began: u64) -> u64 {
     clock::now().saturating_sub(began)
 }
 
-async fn observe(id: u64, api: Api, began: u64, observed: Arc<Mutex<Observed>>) {
+async fn observe(id: u64, api: Api, began: u64, reads: Reads, events: Arc<Mutex<Vec<Event>>>) {
     let mut last = Value::Null;
     loop {
         let sent = since(began);
         let read = timeout(READ_WITHIN, api.get("/v1/locks/pulse")).await;
         if matches!(read, Ok(Ok(answer)) if answer.status == 200) {
-            observed.lock().reads.push((sent, since(began)));
+            reads.lock().push((sent, since(began)));
         }
         let answer = timeout(READ_WITHIN, api.get("/v1/cluster")).await;
         let body = answer.ok().and_then(Result::ok).map(|answer| answer.body);
@@ -92,7 +87,7 @@ async fn observe(id: u64, api: Api, began: u64, observed: Arc<Mutex<Observed>>) 
         if last != now {
             last.clone_from(&now);
             let changed = Event::observed(since(began), "leader", now);
-            observed.lock().events.push(changed);
+            events.lock().push(changed);
         }
         sleep(EVERY).await;
     }

@@ -56,9 +56,13 @@ async fn write(client: &mut Client) {
                 let error = Some(error);
                 client.complete(Kind::Fail, Event { error, ..event });
             }
-            other => {
-                nth += u64::from(other.is_err());
+            Ok(other) => {
                 let error = Some(format!("{other:?}"));
+                client.complete(Kind::Info, Event { error, ..event });
+            }
+            Err(error) => {
+                nth += 1;
+                let error = Some(format!("{error:#}"));
                 client.complete(Kind::Info, Event { error, ..event });
             }
         }

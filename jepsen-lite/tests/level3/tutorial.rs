@@ -20,8 +20,7 @@ fn blocks() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// A shell script with all commands of the tutorial. It also saves the Java program, under the name
 /// in its first line.
 fn script(database_port: u16) -> String {
-    // `cargo build` does nothing here, because the binaries are already built. The tests in `tidy`
-    // check that the packages in the tutorial's `cargo build` exist.
+    // `cargo build` does nothing here, because the binaries are already built.
     let mut script = String::from("cargo() { test \"$1\" = build; }\n");
     for (language, code) in blocks() {
         let code = code
