@@ -89,10 +89,10 @@ pub(crate) fn token(name: &str, rights: &str) -> String {
     format!("[[tokens]]\nname = {name:?}\nsha256 = {hash:?}\n{rights}\n")
 }
 
-/// The program that `cargo build --release` has built.
+/// The program that `tests/run --part release` has built.
 pub(crate) fn optimized_binary() -> PathBuf {
     let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
     let release = debug.with_file_name("../release/lockring");
-    assert!(release.exists(), "run `cargo build --release`");
+    assert!(release.exists(), "run `tests/run --part release`");
     release
 }

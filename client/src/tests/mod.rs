@@ -124,7 +124,7 @@ fn run(seeds: std::ops::Range<u64>, world: World) -> Found {
     found
 }
 
-fn loss_is_noticed_before_the_next_grant(seeds: std::ops::Range<u64>) {
+fn check_seeds(seeds: std::ops::Range<u64>) {
     let found = run(seeds.clone(), World::CORRECT);
     let again = format!(
         "LOCKRING_SEED={} cargo test -p lockring-client --lib loss_is_noticed",
@@ -146,23 +146,15 @@ fn loss_is_noticed_before_the_next_grant(seeds: std::ops::Range<u64>) {
 }
 
 #[test]
-fn loss_is_noticed_before_the_next_grant_seeds_0_to_49() {
-    loss_is_noticed_before_the_next_grant(0..50);
-}
+fn loss_is_noticed_before_the_next_grant() {
+    check_seeds(0..50);
 
-#[test]
-fn loss_is_noticed_before_the_next_grant_seeds_50_to_99() {
-    loss_is_noticed_before_the_next_grant(50..100);
-}
-
-#[test]
-fn loss_is_noticed_before_the_next_grant_seeds_100_to_149() {
-    loss_is_noticed_before_the_next_grant(100..150);
-}
-
-#[test]
-fn loss_is_noticed_before_the_next_grant_seeds_150_to_199() {
-    loss_is_noticed_before_the_next_grant(150..200);
+    // `tests/run` sets this.
+    if std::env::var_os("THOROUGH").is_some() {
+        for first in [50, 100, 150] {
+            check_seeds(first..first + 50);
+        }
+    }
 }
 
 #[test]

@@ -221,6 +221,7 @@ impl Simulation {
     }
 }
 
+/// The environment variable `SEEDS` sets the number of random logs, and `SEED` the first seed.
 #[test]
 #[expect(clippy::print_stderr, reason = "a failure must name its seed")]
 fn at_most_one_member_serves_a_slot_and_its_epoch_rises() {
