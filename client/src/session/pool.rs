@@ -6,21 +6,27 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockring_core::{Fence, LockName};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::renewals::{Renewal, Renewals};
 use super::{Session, Sessions, Settings, Work};
 use crate::countdown::{BootTime, countdown_end, lifetime};
 use crate::error::{Error, LostCause};
 use crate::locked;
-use crate::transport::answer::Answer;
-use crate::wire::Renewed;
+use crate::transport::answer::{Answer, no_answer};
+use crate::wire::{Certainty, Renewed};
 
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Less than half of the shortest TTL, so that no idle session expires.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
+
+/// Maximum number of sessions that are being opened. Without this admission control, a burst causes
+/// a congestion collapse: requests wait for a batch until they time out, and so do their retries.
+const OPENS_MAX: usize = 256;
+/// Lets an open that was admitted at once time out by itself, because its error has the cause.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// A session for locks, with its renewals.
 #[derive(Debug)]
@@ -61,6 +67,8 @@ impl LockSession {
 pub(crate) struct SessionPool {
     pub(crate) sessions: Arc<Sessions>,
     renewals: Arc<Renewals>,
+    /// Has [`OPENS_MAX`] permits.
+    opens: Semaphore,
     /// The locks of dropped guards, until their release is done.
     pub(crate) dropped: watch::Sender<BTreeMap<Fence, LockName>>,
     /// Idle sessions, and until when they can be used. While this has an entry, even an empty one,
@@ -73,19 +81,62 @@ impl SessionPool {
         Arc::new(Self {
             renewals: Renewals::new(&sessions.transport),
             sessions,
+            opens: Semaphore::new(OPENS_MAX),
             dropped: watch::Sender::default(),
             idle: Mutex::default(),
         })
     }
 
     /// Opens a new session.
-    pub(crate) async fn open(&self, settings: &Settings) -> Result<LockSession, Error> {
-        let session = self.sessions.open(settings).await?;
+    pub(crate) async fn open(self: &Arc<Self>, settings: &Settings) -> Result<LockSession, Error> {
+        self.sessions.check_open()?;
+
+        // A task holds the permit, because the program may stop polling this future.
+        let pool = self.clone();
+        let settings = settings.clone();
+        let (mut caller, opened) = oneshot::channel();
+        self.sessions.spawn(async move {
+            let session = tokio::select! {
+                biased;
+                session = pool.open_with_permit(&settings, caller.closed()) => session,
+                error = pool.fail_if_never_answered() => Err(error),
+            };
+            let _ = caller.send(session);
+        });
+
+        let session = opened.await.unwrap_or(Err(Error::Closed))?;
         Ok(LockSession {
             renewal: self.renewals.add(session.id, session.ttl, session.end),
             session,
             released: None,
         })
+    }
+
+    async fn open_with_permit(
+        &self,
+        settings: &Settings,
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<Session, Error> {
+        let _permit = tokio::select! {
+            biased;
+            () = cancelled => return Err(Error::Closed),
+            () = self.sessions.stopped() => return Err(Error::Closed),
+            permit = self.opens.acquire() => permit,
+        };
+        self.sessions.open(settings).await
+    }
+
+    /// With wrong endpoints, each open would otherwise wait for the timeouts of all before it.
+    async fn fail_if_never_answered(&self) -> Error {
+        let transport = &self.sessions.transport;
+        let within = transport.timeouts.call;
+        sleep(within + TIMEOUT_MARGIN).await;
+        if transport.has_ever_answered() {
+            return std::future::pending().await;
+        }
+
+        let server = transport.endpoints.pick();
+        no_answer(&server, within, "timed out", Certainty::Unknown)
     }
 
     /// Takes the most recently used idle session, so that surplus sessions stay idle and are

@@ -1,6 +1,8 @@
 //! Requests of many tasks, which the client sends together.
 
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use lockring_client::wire::{Batch, ErrorCode, Problem, Reason, Release, Released};
 use lockring_client::{Client, Error, Fence, SessionId};
@@ -162,6 +164,35 @@ async fn requests_of_operators_are_sent_alone() {
         request.await.unwrap().unwrap();
     }
     assert_eq!(fake.seen().count(BATCH), 0);
+}
+
+/// Regression test: with a slow cluster, nearly all of them timed out, again and again.
+#[tokio::test]
+async fn burst_of_locks_opens_few_sessions_at_a_time() {
+    let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
+    let fake = Fake::start(move |request| {
+        if request.line == BATCH {
+            let batch: Batch = serde_json::from_str(&request.body).unwrap();
+            for open in batch.requests {
+                let _ = sender.send(open.idempotency_key);
+            }
+        }
+        Act::code(ErrorCode::Indeterminate)
+    })
+    .await;
+    let client = Client::builder().endpoint(&fake.url);
+    let client = client.timeout(Duration::from_secs(3600)).build().unwrap();
+
+    for nth in 0..1_000 {
+        tokio::spawn(client.lock(format!("lock-{nth}")).into_future());
+    }
+
+    // No call ends, and its retries keep their key.
+    let mut calls = HashSet::new();
+    for _ in 0..600 {
+        calls.insert(keys.recv().await.unwrap());
+    }
+    assert!(calls.len() <= 256, "{} calls", calls.len());
 }
 
 fn assert_repeated_with_the_same_keys(requests: &[Request]) {

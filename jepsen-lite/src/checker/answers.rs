@@ -190,7 +190,8 @@ fn check_reads(calls: &[Call], log: &Log<'_>, findings: &mut Findings) {
 
             findings.checked += 1;
             let shown: BTreeMap<_, _> = rows(read, "holders")
-                .filter_map(|row| row["fence"].as_u64().zip(row["session"].as_str()))
+                .filter_map(|row| Some((row["fence"].as_u64()?, row["session"].as_str())))
+                .map(|(fence, session)| (fence, session.unwrap_or_default()))
                 .collect();
             if shown != held {
                 let revision = read.revision.unwrap_or(0);

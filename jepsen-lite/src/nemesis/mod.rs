@@ -43,7 +43,7 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    /// The end of [`Self::what`] if the leader was among the victims.
+    /// The end of [`Self::what`] if the last known leader was among the victims.
     const WITH_LEADER: &str = ", including the leader";
 
     /// Its name in a plot.
