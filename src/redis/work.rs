@@ -27,7 +27,12 @@ pub(super) const FREE_KEY_BYTES: usize = 1200;
 const SERVING_STEPS_MAX: usize = 20_000;
 /// A step can be made slow on purpose, for example with a number of 100,000 digits. This ends such
 /// a script. Other scripts reach the limit of steps after about 25 ms.
-const CPU_TIME_MAX: Duration = Duration::from_secs(2);
+const CPU_TIME_MAX: Duration = if cfg!(debug_assertions) {
+    // Without optimization, they take a second on a slow machine.
+    Duration::from_secs(5)
+} else {
+    Duration::from_secs(2)
+};
 
 /// What a run of a request has used.
 #[derive(Debug)]

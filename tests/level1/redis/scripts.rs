@@ -407,6 +407,8 @@ async fn compiler_cannot_stop_a_node() {
 async fn operators_on_long_texts_count_for_the_time_of_a_script() {
     let nodes = Nodes::start().await;
     let mut client = nodes.connect(1).await;
+    // On a busy machine, seconds of CPU time can take minutes.
+    client.set_response_timeout(std::time::Duration::from_secs(600));
     let endless = |text| format!("while true do {text} end");
     for (text, why) in [
         (endless("x=s+s ".repeat(2_000)), "CPU time"),
