@@ -19,6 +19,8 @@ use super::{bytes, short_or_thorough};
 use crate::*;
 use log::Log;
 
+/// The number of logs in a thorough run, each from its own seed.
+const SEEDS: u64 = 120;
 /// The number of entries in each log.
 const ENTRIES: usize = 400;
 
@@ -29,7 +31,7 @@ pub(super) fn seeds() -> impl Iterator<Item = u64> {
     let first = number("SEED");
     let default_count = match first {
         Some(_) => 1,
-        None => short_or_thorough(15, 120),
+        None => short_or_thorough(15, SEEDS),
     };
     let count = number("SEEDS").unwrap_or(default_count);
     let first = first.unwrap_or(1);

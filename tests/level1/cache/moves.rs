@@ -39,7 +39,13 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
     load.next_round().await;
     let seen = load.report("rolling restart");
     assert_eq!(seen.lost, 0, "{seen:?}");
+    let mut connection = connect(&nodes[0].address).await.unwrap();
+    assert_eq!(read_all(&mut connection).await, VALUES);
 
+    let grows = short_or_thorough(false, true);
+    if !grows {
+        return;
+    }
     nodes.push(setup.start_one("d", &[]));
     nodes.push(setup.start_one("e", &[]));
     settled(&setup.cluster.api(1), &["a", "b", "c", "d", "e"]).await;

@@ -7,7 +7,7 @@
 //! | variable | default | |
 //! |---|---|---|
 //! | `COST_BINARY` | the debug build | an optimized build, whose steps may take 10 ms, not 1 s |
-//! | `COST_SEEDS` | `50..60`, or `0..60` in `tests/run` | the cases to run, or `7..8` for only one |
+//! | `COST_SEEDS` | `50..60`, in `tests/run` `0..60` | the cases to run, or `7..8` for only one |
 
 mod http;
 mod node;

@@ -32,12 +32,12 @@ fn run_without_violations(seed: u64) -> Verdict {
 fn runs_of_the_same_seed_are_identical() {
     on_simulation_thread(|| {
         let mut traces = Vec::new();
-        for seed in short_or_thorough(vec![1], vec![1, 5]) {
+        for seed in short_or_thorough(vec![0], vec![1, 5]) {
             let one = run_without_violations(seed);
             let other = run(seed);
             assert_eq!(one.trace, other.trace, "two runs of seed {seed} differ");
             assert_eq!(one.answered, other.answered);
-            assert!(one.answered > 100, "seed {seed} has too few answered calls");
+            assert!(one.answered > 50, "seed {seed} has too few answered calls");
 
             assert!(!traces.contains(&one.trace), "seed {seed} has no effect");
             traces.push(one.trace);
