@@ -183,13 +183,16 @@ async fn burst_of_locks_opens_few_sessions_at_a_time() {
     let client = Client::builder().endpoint(&fake.url);
     let client = client.timeout(Duration::from_secs(3600)).build().unwrap();
 
-    for nth in 0..1_000 {
-        tokio::spawn(client.lock(format!("lock-{nth}")).into_future());
+    // All calls begin before the server can answer one, because it runs on this thread.
+    let locks = (0..1_000).map(|nth| client.lock(format!("lock-{nth}")).into_future());
+    let mut locks: Vec<_> = locks.collect();
+    for lock in &mut locks {
+        assert!(futures_util::poll!(lock).is_pending());
     }
 
     // No call ends, and its retries keep their key.
     let mut calls = HashSet::new();
-    for _ in 0..600 {
+    for _ in 0..2_000 {
         calls.insert(keys.recv().await.unwrap());
     }
     assert!(calls.len() <= 256, "{} calls", calls.len());

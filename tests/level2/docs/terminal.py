@@ -1,6 +1,7 @@
 """Uses `lockring exec` in an interactive shell, as a person would."""
 
 import os
+import pathlib
 import pty
 import select
 import subprocess
@@ -83,7 +84,16 @@ if os.geteuid() != 0:
 probe = subprocess.run(f"{UNSHARE} true".split())
 assert probe.returncode == 0, "this test needs root or user namespaces: see tests/README.md"
 
-contained = f"""script -qe /dev/null -c "exec {UNSHARE} setsid --ctty {{}}"; echo code-$?\n"""
+# Only root can take a terminal from another session, so the one of `script` gives it up first.
+pathlib.Path("detach.py").write_text("""
+import fcntl, os, signal, sys, termios
+signal.signal(signal.SIGHUP, lambda *_: None)
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+fcntl.ioctl(0, termios.TIOCNOTTY)
+os.execvp(sys.argv[1], sys.argv[1:])
+""")
+container = f"exec python3 detach.py {UNSHARE} setsid --ctty"
+contained = f"""script -qe /dev/null -c "{container} {{}}"; echo code-$?\n"""
 press(contained.format("lockring exec c --wait 10m -- true"), "held by anna")
 press(CTRL_C, "code-130", "prompt:")
 steps = "bash -c 'lockring exec e -- sed -u s/^/got-/; exit 0'"
