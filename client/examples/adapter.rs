@@ -48,6 +48,7 @@ async fn main() -> Result<(), AnyError> {
     let client = Client::from_env()?;
     let mut locks = HashMap::new();
     let mut tasks = JoinSet::new();
+
     // This blocks only the main thread. The tasks run in the worker.
     for line in io::stdin().lock().lines() {
         let client = client.clone();
@@ -76,6 +77,7 @@ async fn main() -> Result<(), AnyError> {
             }
         }
     }
+
     drop(locks);
     tasks.join_all().await;
     // A busy machine can need longer for thousands of sessions.
@@ -169,9 +171,11 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
         }
         Err(error) => return answer(id, json!({ "error": error.to_string() })),
     };
+
     let fence = lock.fence(&acquire.name);
     answer(id, json!({ "fence": fence }));
     hold(lock, &acquire, &mut commands).await;
+
     // A release consumes the guard, so the compiler refuses any further use.
     while let Some(command) = commands.recv().await {
         answer(command.id, json!({ "valid": false, "fence": fence }));
@@ -182,6 +186,7 @@ async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Co
     let id = acquire.id;
     let mut is_lost = false;
     let mut is_revoked = false;
+
     loop {
         let command = tokio::select! {
             cause = lock.lost(), if !is_lost => {
@@ -197,6 +202,7 @@ async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Co
             command = commands.recv() => command,
         };
         let Some(command) = command else { return };
+
         match &*command.action {
             "state" => {
                 let valid = lock.is_valid();

@@ -51,23 +51,28 @@ pub async fn run(
         Err(error) if error.is_held() => return Ok(Run::Running),
         acquired => acquired?,
     };
+
     if last_run(directory)?.is_some_and(|(_, last_period)| last_period == period) {
         guard.release().await?;
         return Ok(Run::AlreadyDone);
     }
+
     if let Err(error) = guard.run(work).await {
         println!("stopped: {error}");
         return Ok(Run::Lost);
     }
+
     // Unlike a database, a file system cannot compare and write in one step. So a newer run could
     // still write between this check and the `rename`. See `lockring_client::fence`.
     let fence = guard.fence().number();
     if last_run(directory)?.is_some_and(|(last_fence, _)| last_fence > fence) {
         return Ok(Run::Lost);
     }
+
     let new = directory.join("done.new");
     std::fs::write(&new, format!("{fence} {period}\n"))?;
     std::fs::rename(new, directory.join("done"))?;
+
     guard.release().await?;
     Ok(Run::Done)
 }

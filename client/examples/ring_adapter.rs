@@ -61,6 +61,7 @@ async fn respond(head: Parts, body: Bytes) -> impl IntoResponse {
     assert_ne!(header("fail"), Some("handler"));
     let ms = header("sleep-ms").and_then(|ms| ms.parse().ok());
     sleep(Duration::from_millis(ms.unwrap_or_default())).await;
+
     let guard = head.extensions.get::<Arc<SlotGuard>>().cloned();
     let headers = [
         ("member", std::env::args().nth(1).unwrap_or_default()),
@@ -74,6 +75,7 @@ async fn respond(head: Parts, body: Bytes) -> impl IntoResponse {
         ),
         ("lockring-forwarded", "refused".to_owned()),
     ];
+
     let rest = match (header("do"), guard) {
         (Some("repeat"), _) => {
             let later = async |body| {
@@ -90,6 +92,7 @@ async fn respond(head: Parts, body: Bytes) -> impl IntoResponse {
         .boxed(),
         _ => return (headers, Body::from(body)),
     };
+
     let parts = stream::iter([body]).chain(rest).map(Ok::<_, Infallible>);
     (headers, Body::from_stream(parts))
 }
@@ -108,13 +111,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         std::process::exit(0);
     });
+
     let name = std::env::args().nth(1).ok_or("usage: ring_adapter NAME")?;
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
+
     let member = Client::from_env()?.follow_ring("test").await?.member(name);
     let member = member.ttl(time("TTL_MS")).stall_timeout(time("STALL_MS"));
     let member = Arc::new(member.address("http", &address).join(Handler).await?);
+
     let key_of = |head: &Parts| {
         assert!(head.headers.get("fail").is_none_or(|it| it != "key"));
         head.headers.get("key").cloned()
@@ -124,18 +130,21 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .hold_timeout(time("HOLD_MS"))
         .forward_timeout(time("FORWARD_MS"))
         .grace(time("GRACE_MS"));
+
     let sharded = ShardLayer::new(member.clone(), key_of).limits(limits);
     let service = Router::new().fallback(respond).layer(sharded);
     let service = service.layer(map_request(add_address));
     let service = service.into_make_service_with_connect_info::<SocketAddr>();
     tokio::spawn(axum::serve(listener, service).into_future());
     println!("{}", json!({ "address": address }));
+
     let drained = member.clone();
     tokio::spawn(async move {
         terminate.recv().await;
         let result = drained.drain().await;
         println!("{}", json!({ "drained": result.is_ok() }));
     });
+
     let why = format!("{:?}", member.left().await).to_lowercase();
     println!("{}", json!({ "left": why }));
     pending().await

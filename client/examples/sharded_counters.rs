@@ -62,6 +62,7 @@ async fn increment(
     let fence = slot.epoch().cast_signed();
     let database = &counters.database;
     let failed = |_| StatusCode::INTERNAL_SERVER_ERROR;
+
     let count = Arc::clone(
         counters
             .counts
@@ -71,6 +72,7 @@ async fn increment(
             .or_default(),
     );
     let mut count = count.lock().await;
+
     // If a statement fails, the count is not in memory, and the next request loads it again.
     let old: i64 = match count.take() {
         Some(old) => old,
@@ -80,6 +82,7 @@ async fn increment(
             .map_err(failed)?
             .get(0),
     };
+
     let new = old + 1;
     database
         .query_one(SAVE, &[&key, &fence, &new])

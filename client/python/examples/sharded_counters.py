@@ -44,6 +44,7 @@ async def main(address: str) -> int:
         if (key := key_of(scope)) is None:
             return await Response("not found", 404)(scope, receive, send)
         fence = scope["lockring.slot"].epoch
+
         async with turns[key]:
             # The count returns to memory only if it was saved.
             count = counts.pop((key, fence), None) or await database.fetchval(LOAD, key, fence)
@@ -72,6 +73,7 @@ async def main(address: str) -> int:
     server = Server(config)
     serving = asyncio.create_task(server.serve([listener]))
     print(f"listening on {address}", flush=True)
+
     await member.left
     server.should_exit = True
     await serving

@@ -47,10 +47,12 @@ func increment(w http.ResponseWriter, r *http.Request) {
 	key, _ := keyOf(r)
 	ctx := r.Context()
 	fence := lockring.GuardFrom(r.Context()).Epoch()
+
 	found, _ := counters.LoadOrStore(key, new(counter))
 	c := found.(*counter)
 	c.Lock()
 	defer c.Unlock()
+
 	var err error
 	if c.epoch != fence {
 		err = database.QueryRow(ctx, load, key, fence).Scan(&c.count)
@@ -80,6 +82,7 @@ func main() {
 	terminated, _ := signal.NotifyContext(ctx, syscall.SIGTERM, os.Interrupt)
 	database = must(pgxpool.New(ctx, os.Getenv("DATABASE_URL")))
 	listener := must(net.Listen("tcp", address))
+
 	client := must(lockring.NewFromEnv())
 	ring := must(client.FollowRing(terminated, "counters"))
 	member := must(ring.Join(terminated, lockring.MemberConfig{
@@ -88,16 +91,19 @@ func main() {
 		GiveUp:    func(_ context.Context, s lockring.Slots) error { forget(s); return nil },
 		Lose:      forget,
 	}))
+
 	http.HandleFunc("POST /counters/", increment)
 	sharded := member.Handler(http.DefaultServeMux, lockring.HandlerConfig{Key: keyOf})
 	server := http.Server{Handler: sharded}
 	go server.Serve(listener)
 	fmt.Println("listening on", address)
+
 	select {
 	case <-member.Done():
 		log.Fatal(member.Err())
 	case <-terminated.Done():
 	}
+
 	if err := member.Drain(ctx); err != nil {
 		log.Fatal(err)
 	}
