@@ -193,6 +193,8 @@ impl Generator<'_> {
                 self.node.session.to_string()
             }
             _ if field == "prefix" => json!("x".repeat(self.sizes.around(500, room))).to_string(),
+            // A longer wait is refused, unless the request asks for status 202.
+            _ if field == "wait_ms" => self.sizes.pick(&[0, 25_000]).to_string(),
             Some("object") => self.object(schema, room),
             Some("array") => {
                 let count = self.sizes.around(limit("maxItems", 2), room / 8).max(1);
