@@ -156,6 +156,9 @@ impl ClientBuilder {
     }
 
     /// Timeout of one attempt, after which another server is tried. Default: 3 s.
+    ///
+    /// Under load, requests queue in the client. That time does not count while their server
+    /// serves earlier requests.
     #[must_use]
     pub const fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.timeouts.attempt = timeout;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockring_core::{SessionId, Want};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::validity::Validity;
 use crate::countdown::{BootTime, countdown_end, millis};
@@ -13,13 +13,12 @@ use crate::log::log;
 use crate::session::{LockSession, SessionPool, Settings};
 use crate::transport::Transport;
 use crate::transport::acquire::Grant;
-use crate::transport::answer::{from_json, no_answer};
+use crate::transport::answer::{from_json, timed_out};
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
 use crate::transport::retry::Backoff;
 use crate::wire::{
-    Acquire, AcquireAll, Certainty, Closed, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode,
-    Wants, route,
+    Acquire, AcquireAll, Closed, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode, Wants, route,
 };
 
 /// The longest wait that the server accepts.
@@ -77,18 +76,28 @@ impl Acquisition {
     }
 
     pub(super) async fn acquire(&self) -> Result<(LockSession, Acquired), Error> {
-        // Each request has a timeout, but those of several requests would add up.
         let wait = self.options.wait.unwrap_or(Duration::MAX);
-        let within = wait.saturating_add(self.transport().timeouts.call);
-        let acquired = timeout(
-            within.saturating_add(TIMEOUT_MARGIN),
-            self.acquire_with_retries(wait),
-        )
-        .await;
-        acquired.unwrap_or_else(|_| {
-            let server = self.transport().endpoints.pick();
-            Err(no_answer(&server, within, "timed out", Certainty::Unknown))
-        })
+        tokio::select! {
+            biased;
+            acquired = self.acquire_with_retries(wait) => acquired,
+            error = self.time_out() => Err(error),
+        }
+    }
+
+    /// Each request has a timeout, but those of several requests would add up. With wrong
+    /// endpoints, so would those of all earlier calls that open a session.
+    async fn time_out(&self) -> Error {
+        let transport = self.transport();
+        let wait = self.options.wait;
+        let within = wait
+            .unwrap_or_default()
+            .saturating_add(transport.timeouts.call);
+        sleep(within.saturating_add(TIMEOUT_MARGIN)).await;
+
+        if wait.is_none() && transport.has_ever_answered() {
+            return std::future::pending().await;
+        }
+        timed_out(&transport.endpoints.pick(), within)
     }
 
     async fn acquire_with_retries(&self, wait: Duration) -> Result<(LockSession, Acquired), Error> {
@@ -201,7 +210,7 @@ impl Acquisition {
         let is_reused = idle.is_some();
         let mut session = match idle {
             Some(idle) => idle,
-            None => self.pool.open(&self.options.session).await?,
+            None => self.pool.open(&self.options.session, end).await?,
         };
         let validity = Arc::new(Validity::new(session.session.end));
         let mut acquired = Acquired {

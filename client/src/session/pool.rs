@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockring_core::{Fence, LockName};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::renewals::{Renewal, Renewals};
 use super::{Session, Sessions, Settings, Work};
@@ -25,8 +25,8 @@ const SWEEP_EVERY: Duration = Duration::from_millis(100);
 /// Maximum number of sessions that are being opened. Without this admission control, a burst causes
 /// a congestion collapse: requests wait for a batch until they time out, and so do their retries.
 const OPENS_MAX: usize = 256;
-/// Lets an open that was admitted at once time out by itself, because its error has the cause.
-const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+
+const NOT_ADMITTED: &str = "not sent, because too many earlier calls have no response yet";
 
 /// A session for locks, with its renewals.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ pub(crate) struct SessionPool {
     pub(crate) sessions: Arc<Sessions>,
     renewals: Arc<Renewals>,
     /// Has [`OPENS_MAX`] permits.
-    opens: Semaphore,
+    opens: Arc<Semaphore>,
     /// The locks of dropped guards, until their release is done.
     pub(crate) dropped: watch::Sender<BTreeMap<Fence, LockName>>,
     /// Idle sessions, and until when they can be used. While this has an entry, even an empty one,
@@ -81,27 +81,27 @@ impl SessionPool {
         Arc::new(Self {
             renewals: Renewals::new(&sessions.transport),
             sessions,
-            opens: Semaphore::new(OPENS_MAX),
+            opens: Arc::new(Semaphore::new(OPENS_MAX)),
             dropped: watch::Sender::default(),
             idle: Mutex::default(),
         })
     }
 
-    /// Opens a new session.
-    pub(crate) async fn open(self: &Arc<Self>, settings: &Settings) -> Result<LockSession, Error> {
-        self.sessions.check_open()?;
+    /// Opens a new session, for a caller whose wait for its lock ends at `wait_end`.
+    pub(crate) async fn open(
+        &self,
+        settings: &Settings,
+        wait_end: BootTime,
+    ) -> Result<LockSession, Error> {
+        let permit = self.admit(wait_end).await?;
 
-        // A task holds the permit, because the program may stop polling this future.
-        let pool = self.clone();
+        // A task holds the permit, because the request continues if this future is dropped.
+        let sessions = self.sessions.clone();
         let settings = settings.clone();
-        let (mut caller, opened) = oneshot::channel();
+        let (caller, opened) = oneshot::channel();
         self.sessions.spawn(async move {
-            let session = tokio::select! {
-                biased;
-                session = pool.open_with_permit(&settings, caller.closed()) => session,
-                error = pool.fail_if_never_answered() => Err(error),
-            };
-            let _ = caller.send(session);
+            let _ = caller.send(sessions.open(&settings).await);
+            drop(permit);
         });
 
         let session = opened.await.unwrap_or(Err(Error::Closed))?;
@@ -112,31 +112,23 @@ impl SessionPool {
         })
     }
 
-    async fn open_with_permit(
-        &self,
-        settings: &Settings,
-        cancelled: impl Future<Output = ()>,
-    ) -> Result<Session, Error> {
-        let _permit = tokio::select! {
-            biased;
-            () = cancelled => return Err(Error::Closed),
-            () = self.sessions.stopped() => return Err(Error::Closed),
-            permit = self.opens.acquire() => permit,
-        };
-        self.sessions.open(settings).await
-    }
-
-    /// With wrong endpoints, each open would otherwise wait for the timeouts of all before it.
-    async fn fail_if_never_answered(&self) -> Error {
+    /// Waits for a permit, but leaves half of the timeout for the requests. Under overload, each
+    /// permit would otherwise go to a caller that is about to time out.
+    async fn admit(&self, wait_end: BootTime) -> Result<OwnedSemaphorePermit, Error> {
         let transport = &self.sessions.transport;
-        let within = transport.timeouts.call;
-        sleep(within + TIMEOUT_MARGIN).await;
-        if transport.has_ever_answered() {
-            return std::future::pending().await;
-        }
+        let deadline = wait_end.plus(transport.timeouts.call / 2);
+        let within = BootTime::now().until(deadline);
 
-        let server = transport.endpoints.pick();
-        no_answer(&server, within, "timed out", Certainty::Unknown)
+        let Ok(Ok(permit)) = timeout(within, self.opens.clone().acquire_owned()).await else {
+            let server = transport.endpoints.pick();
+            return Err(no_answer(
+                &server,
+                within,
+                NOT_ADMITTED,
+                Certainty::NoEffect,
+            ));
+        };
+        Ok(permit)
     }
 
     /// Takes the most recently used idle session, so that surplus sessions stay idle and are

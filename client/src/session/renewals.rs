@@ -27,7 +27,7 @@ use crate::error::{Error, LostCause};
 use crate::locked;
 use crate::log::log;
 use crate::transport::Transport;
-use crate::transport::answer::{Answer, from_json, no_answer};
+use crate::transport::answer::{Answer, from_json, timed_out};
 use crate::transport::connection::Method;
 use crate::transport::endpoints::Server;
 use crate::transport::request::{Pool, to_json};
@@ -164,7 +164,7 @@ impl Renewals {
             Ok(Err(error)) => error,
             Err(_) => {
                 endpoints.failed(&server);
-                let error = no_answer(&server, hedge_delay, "timed out", Certainty::Unknown);
+                let error = timed_out(&server, hedge_delay);
                 self.record_failure(&sessions, begun, &error);
                 if let Ok(Ok(results)) = timeout(LATE_MAX, request).await {
                     self.record_results(&sessions, begun, results);

@@ -14,6 +14,7 @@ use crate::wire::{self, ErrorCode, LockState, Problem};
 pub(super) struct Request {
     /// Method and path.
     pub(super) line: String,
+    pub(super) host: String,
     key: Option<String>,
     pub(super) body: String,
 }
@@ -42,10 +43,31 @@ impl Request {
         let body = bytes.get(head_end..head_end + length)?;
         let request = Self {
             line: line.to_owned(),
+            host: header("host").unwrap(),
             key: header("idempotency-key"),
             body: String::from_utf8(body.to_vec()).unwrap(),
         };
         Some((request, head_end + length))
+    }
+
+    /// The requests in this one, if it is a batch.
+    pub(super) fn entries(&self) -> Option<Vec<Self>> {
+        if !self.line.ends_with(wire::route::BATCH) {
+            return None;
+        }
+
+        let entry = |entry: wire::BatchRequest| Self {
+            line: format!(
+                "{} {}",
+                entry.method.as_deref().unwrap_or("POST"),
+                entry.path
+            ),
+            host: self.host.clone(),
+            key: entry.idempotency_key,
+            body: entry.body.unwrap_or_default().get().to_owned(),
+        };
+        let batch: wire::Batch = self.body();
+        Some(batch.requests.into_iter().map(entry).collect())
     }
 
     pub(super) fn id(&self) -> Option<RequestId> {
@@ -123,6 +145,20 @@ pub(super) fn response(status: u16, body: &impl serde::Serialize) -> String {
     let length = body.len();
     let revision = "lockring-revision: 1";
     format!("HTTP/1.1 {status} X\r\n{revision}\r\ncontent-length: {length}\r\n\r\n{body}")
+}
+
+/// The response to a batch, from the responses to its entries.
+pub(super) fn batch(responses: impl Iterator<Item = String>) -> String {
+    let entry = |response: String| {
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        wire::BatchResponse {
+            status: head.split(' ').nth(1).unwrap().parse().unwrap(),
+            revision: 1,
+            body: serde_json::from_str(body).unwrap(),
+        }
+    };
+    let responses = responses.map(entry).collect();
+    response(200, &wire::BatchResponses { responses })
 }
 
 pub(super) fn problem(code: ErrorCode) -> String {

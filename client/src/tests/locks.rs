@@ -213,16 +213,6 @@ async fn cluster_that_has_never_answered_is_an_error_with_its_source() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn burst_of_locks_fails_together_if_no_node_has_ever_answered() {
-    let client = start();
-    inject(ALWAYS, "", Delay(60_000, 0));
-    let locks = (0..600).map(|_| client.lock("db").into_future());
-    let results = futures_util::future::join_all(locks).await;
-    assert!(results.iter().all(Result::is_err));
-    assert!(now_ms() <= 11_000, "{}", now_ms());
-}
-
-#[tokio::test(start_paused = true)]
 async fn observer_fails_if_no_node_has_ever_answered() {
     let client = start();
     inject(ALWAYS, "", Cut);

@@ -21,8 +21,9 @@
 //! One test runs the clock of the cluster too fast, and another reports the death of paused
 //! clients. The checker must notice that, or the other tests would prove nothing.
 //!
-//! [`locks`] and [`reuse`] test single schedules, with the faults of a script.
+//! [`locks`], [`reuse`] and [`bursts`] test single schedules, with the faults of a script.
 
+mod bursts;
 mod checker;
 mod cluster;
 mod found;

@@ -25,6 +25,8 @@ pub(super) enum Fault {
     Cut,
     /// It is not applied.
     Refuse(ErrorCode),
+    /// It is refused after so many milliseconds. In a batch, each entry is.
+    RefuseLate(u64, ErrorCode),
     Answer(serde_json::Value),
 }
 
@@ -99,6 +101,11 @@ pub(super) fn sent(suffix: &str) -> Vec<String> {
         .collect()
 }
 
+/// The number of requests to a server.
+pub(super) fn sent_to(host: &str) -> usize {
+    with(|script| script.requests.iter().filter(|it| it.host == host).count())
+}
+
 /// The sessions in the cluster. They expire only with the next request.
 pub(super) fn sessions() -> usize {
     with(|script| script.cluster.machine.sessions(None, None, 100).len())
@@ -155,6 +162,9 @@ async fn serve(mut stream: DuplexStream) {
 
         let fault = with(|script| {
             script.requests.push(request.clone());
+            script
+                .requests
+                .extend(request.entries().unwrap_or_default());
             let mut faults = script.faults.iter_mut();
             let found = faults.find(|it| it.times > 0 && request.line.ends_with(it.suffix))?;
             found.times -= 1;
@@ -173,6 +183,13 @@ async fn serve(mut stream: DuplexStream) {
                 return;
             }
             Fault::Refuse(code) => http::problem(code),
+            Fault::RefuseLate(delay, code) => {
+                pass(delay).await;
+                match request.entries() {
+                    Some(entries) => http::batch(entries.iter().map(|_| http::problem(code))),
+                    None => http::problem(code),
+                }
+            }
             Fault::Answer(body) => http::response(200, &body),
         };
         let _ = stream.write_all(answer.as_bytes()).await;
@@ -180,6 +197,10 @@ async fn serve(mut stream: DuplexStream) {
 }
 
 fn answer(request: &Request) -> String {
+    if let Some(entries) = request.entries() {
+        return http::batch(entries.iter().map(answer));
+    }
+
     let now = now_ms();
     with(|Script { cluster, rng, .. }| match request.wanted(rng) {
         Wanted::Health => http::health(),

@@ -39,6 +39,10 @@ pub(crate) fn no_answer(
     }
 }
 
+pub(crate) fn timed_out(server: &Server, within: Duration) -> Error {
+    no_answer(server, within, "timed out", Certainty::Unknown)
+}
+
 /// The error for a response that does not come from lockring, but for example from a proxy.
 fn foreign(status: u16, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     Error::Foreign {

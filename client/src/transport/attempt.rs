@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Transport;
-use super::answer::{Answer, Decode, from_json, no_answer, read};
+use super::answer::{Answer, Decode, from_json, no_answer, read, timed_out};
 use super::batch::{BatchResult, SendMode, Sender};
 use super::connection::Method;
 use super::endpoints::{HEALTH_CHECK_INTERVAL, Server};
@@ -84,13 +84,17 @@ impl Transport {
         certainty: &mut Certainty,
     ) -> Result<Answer<T>, Error> {
         if !request.fits_in_a_batch() {
-            return self.send(server, request, decode, certainty).await;
+            return self
+                .send_with_timeout(server, request, decode, certainty)
+                .await;
         }
 
         let batcher = server.batcher();
         let response = match batcher.enter(|| request.batch_entry()) {
             SendMode::Unbatched(_unbatched) => {
-                return self.send(server, request, decode, certainty).await;
+                return self
+                    .send_with_timeout(server, request, decode, certainty)
+                    .await;
             }
             SendMode::Queued(response) => response,
             SendMode::NeedsSender(response, sender) => {
@@ -99,10 +103,20 @@ impl Transport {
             }
         };
 
+        // The attempt does not time out while the server serves earlier batches. Otherwise, a burst
+        // would be sent just before it times out, and so would its retries.
+        let response = tokio::select! {
+            biased;
+            response = response => response,
+            () = batcher.stalled_for(request.attempt_timeout) => {
+                return Err(timed_out(server, request.timeout));
+            }
+        };
+
         let BatchResult {
             response,
             earlier_attempt,
-        } = response.await.unwrap_or_else(|_| {
+        } = response.unwrap_or_else(|_| {
             let why = "the task that sends requests has stopped";
             let error = no_answer(server, request.timeout, why, Certainty::Unknown);
             BatchResult {
@@ -121,6 +135,19 @@ impl Transport {
         })
     }
 
+    /// As [`Self::send`], with the timeout of an attempt.
+    async fn send_with_timeout<T>(
+        &self,
+        server: &Server,
+        request: &Request,
+        decode: Decode<T>,
+        certainty: &mut Certainty,
+    ) -> Result<Answer<T>, Error> {
+        let answer = self.send(server, request, decode, certainty);
+        let answer = timeout(request.attempt_timeout, answer).await;
+        answer.unwrap_or_else(|_| Err(timed_out(server, request.timeout)))
+    }
+
     /// Sends the queued requests to a server, until there are none.
     async fn send_batches(self: Arc<Self>, server: Arc<Server>, mut sender: Sender) {
         while let Some((requests, callers)) = sender.next() {
@@ -128,25 +155,21 @@ impl Transport {
             request.body = to_json(&Batch { requests });
 
             let mut certainty = Certainty::NoEffect;
-            let answer = self.send(&server, &request, from_json, &mut certainty);
-            let answer = timeout(request.attempt_timeout, answer).await;
-            let answer = answer.unwrap_or_else(|_| {
-                Err(no_answer(
-                    &server,
-                    request.timeout,
-                    "timed out",
-                    Certainty::Unknown,
-                ))
-            });
-
-            let responses: Vec<_> = match answer {
+            let answer = self.send_with_timeout(&server, &request, from_json, &mut certainty);
+            let responses: Vec<_> = match answer.await {
                 Ok(Answer {
                     sent,
                     body: BatchResponses { responses },
-                    ..
-                }) => responses.into_iter().map(|it| Ok((sent, it))).collect(),
+                }) => {
+                    // A node without a quorum answers, too.
+                    if responses.iter().all(|it| it.status < 500) {
+                        sender.record_progress();
+                    }
+                    responses.into_iter().map(|it| Ok((sent, it))).collect()
+                }
                 Err(error) => callers.iter().map(|_| Err(error.clone())).collect(),
             };
+
             for (caller, response) in callers.into_iter().zip(responses) {
                 // The caller may have given up.
                 let _ = caller.send(BatchResult {

@@ -8,8 +8,10 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
 
 use crate::countdown::BootTime;
 use crate::error::Error;
@@ -36,6 +38,8 @@ struct State {
     /// Number of tasks that send batches.
     senders: usize,
     queue: VecDeque<(BatchRequest, Caller)>,
+    /// When the server last served a batch.
+    last_progress: Option<Instant>,
 }
 
 /// The result of one request of a batch.
@@ -83,6 +87,18 @@ impl Batcher {
         SendMode::NeedsSender(response, sender)
     }
 
+    /// Waits until the server has served no batch for so long, counted from now at the earliest.
+    pub(crate) async fn stalled_for(&self, time: Duration) {
+        let mut since = Instant::now();
+        loop {
+            sleep_until(since + time).await;
+            match self.state().last_progress {
+                Some(progress) if progress > since => since = progress,
+                _ => return,
+            }
+        }
+    }
+
     /// Ignores poisoning, because no panic can leave the state half-changed.
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -105,6 +121,11 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
+    /// Records that the server has served a batch.
+    pub(crate) fn record_progress(&self) {
+        self.batcher.state().last_progress = Some(Instant::now());
+    }
+
     /// The requests for the next batch, without those whose callers have given up. If no request is
     /// left, returns `None`, and the task has to end.
     pub(crate) fn next(&mut self) -> Option<(Vec<BatchRequest>, Vec<Caller>)> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 use super::Transport;
-use super::answer::{Answer, Decode, no_answer};
+use super::answer::{Answer, Decode, timed_out};
 use super::endpoints::Server;
 use super::request::{Request, Wait};
 use super::retry::{Backoff, certainty_after, jittered, new_key};
@@ -44,21 +44,20 @@ impl Transport {
         loop {
             attempts += 1;
             let server = endpoints.pick();
-            let until = deadline.min(Instant::now() + request.attempt_timeout);
             let mut first_send = Certainty::NoEffect;
             let attempt = self.attempt_while_alive(&server, request, decode, &mut first_send);
-            let attempt = timeout_at(until, attempt).await;
+            let attempt = timeout_at(deadline, attempt).await;
             if first_send == Certainty::Unknown {
                 certainty = first_send;
                 request.is_in_doubt = true;
             }
 
             // If the deadline of the call has cut this attempt short, report the previous error.
-            let cause = previous_error.filter(|_| attempt.is_err() && until == deadline);
+            let cause = previous_error.filter(|_| attempt.is_err());
             let error = match attempt {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => error,
-                Err(_) => no_answer(&server, request.timeout, "timed out", Certainty::Unknown),
+                Err(_) => timed_out(&server, request.timeout),
             };
             request.is_in_doubt |= !error.is_held();
             certainty = certainty_after(certainty, &error);

@@ -1,0 +1,92 @@
+//! More calls at once than a slow cluster answers within the timeout of an attempt, which is 3 s.
+
+use tokio::task::JoinSet;
+
+use super::scripted::Fault::{Delay, RefuseLate};
+use super::scripted::*;
+use crate::wire::{Certainty, ErrorCode, Release, Released};
+use crate::{Client, Error, Fence, SessionId};
+
+/// Begins releases, which the cluster refuses because it does not know their session.
+fn releases(client: &Client, count: u64) -> JoinSet<Result<Released, Error>> {
+    let release = |number| {
+        let client = client.clone();
+        let release = Release {
+            session: SessionId::from_bits(7),
+            fence: Fence::claimed(number),
+            once_per_ms: None,
+        };
+        async move { client.release_lock("db", &release).await }
+    };
+    (1..=count).map(release).collect()
+}
+
+/// Regression test: requests were sent just before they timed out, and so were their retries.
+#[tokio::test(start_paused = true)]
+async fn queued_requests_are_sent_once_while_their_server_answers() {
+    let client = start();
+    inject(ALWAYS, "", Delay(1_000, 1_000));
+
+    for result in releases(&client, 2_000).join_all().await {
+        let error = result.unwrap_err();
+        assert!(matches!(error, Error::Refused { .. }), "{error}");
+    }
+    assert_eq!(sent("/release").len(), 2_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_requests_leave_a_server_that_is_silent_or_has_no_quorum() {
+    for fault in [Delay(60_000, 0), RefuseLate(2_000, ErrorCode::Unready)] {
+        start();
+        inject(ALWAYS, "", fault);
+        let client = Client::new(["http://a:1", "http://b:1", "http://c:1"]).unwrap();
+        let mut calls = releases(&client, 4_000);
+
+        pass(3_100).await;
+        let sent_to_first = sent_to("a:1");
+        pass(2_800).await;
+        assert!(sent_to_first > 0);
+        assert_eq!(sent_to("a:1"), sent_to_first);
+        calls.shutdown().await;
+    }
+}
+
+/// Regression test: under overload, each session was opened when its caller had no time left.
+#[tokio::test(start_paused = true)]
+async fn call_that_would_have_too_little_time_is_not_sent() {
+    let client = start();
+    inject(ALWAYS, "", Delay(1_000, 1_000));
+
+    let try_lock = |nth| client.try_lock(format!("lock-{nth}")).into_future();
+    let calls: JoinSet<_> = (0..1_500).map(try_lock).collect();
+    let results = calls.join_all().await;
+
+    let granted = results.iter().flatten().count();
+    assert!((256..1_500).contains(&granted), "{granted}");
+    assert_eq!(sent(OPEN).len(), granted);
+    for error in results.into_iter().filter_map(Result::err) {
+        assert_eq!(error.certainty(), Certainty::NoEffect, "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn locks_fail_together_if_no_node_has_ever_answered() {
+    let client = start();
+    inject(ALWAYS, "", Delay(60_000, 0));
+
+    let calls: JoinSet<_> = (0..600).map(|_| client.lock("db").into_future()).collect();
+    assert!(calls.join_all().await.iter().all(Result::is_err));
+    assert!(now_ms() <= 11_000, "{}", now_ms());
+}
+
+#[tokio::test(start_paused = true)]
+async fn locks_wait_for_a_cluster_that_first_answers_within_the_timeout() {
+    let client = start();
+    inject(ALWAYS, "", Delay(60_000, 0));
+
+    let lock = |nth| client.lock(format!("lock-{nth}")).into_future();
+    let calls: JoinSet<_> = (0..300).map(lock).collect();
+    pass(7_000).await;
+    heal();
+    assert!(calls.join_all().await.iter().all(Result::is_ok));
+}
