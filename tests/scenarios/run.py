@@ -58,7 +58,7 @@ SCENARIOS = {
     if scenario.__module__ == module.__name__ and name[0] != "_"
 }
 # These take a whole machine.
-HEAVY = {"many_locks_are_held", "many_locks_outlast_the_leader"}
+HEAVY = {"many_locks_are_held", "many_locks_outlast_the_leader", "many_requests_wait"}
 # This counts the threads of a JVM.
 ONLY_JAVA = {"many_locks_outlast_the_leader"}
 
