@@ -71,7 +71,12 @@ def grant_is_lost_and_taken_away(cluster):
         successor = cluster.start_program().wait_for("a")
         cluster.take_away("a", how)
         successor.granted()
+
+        # One answer from before the end of the lease can still be in flight.
+        left = len(lost_grants)
+        until(lambda: cluster.waiting("a") or len(lost_grants) < left)
         lost_grants.clear()
+
         until(lambda: cluster.waiting("a") or lock.is_answered())
         assert not lock.is_answered(), lock.answer()
         successor.release()
