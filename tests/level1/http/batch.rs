@@ -85,7 +85,7 @@ async fn large_responses_of_a_batch_are_limited() {
     send(&node, json!(vec![acquire; 100])).await;
     // Each of these responses contains 100 values of 1 KiB, and the limit for all responses of a
     // batch is 16 MiB. The last response is small.
-    let mut reads = vec![json!({ "method": "GET", "path": "/v1/locks/shared" }); 255];
+    let mut reads = vec![json!({ "method": "GET", "path": "/v1/locks/shared" }); 165];
     reads.push(json!({ "method": "GET", "path": "/v1/locks/free" }));
     let responses = send(&node, json!(reads)).await;
     let (read, too_large): (Vec<_>, Vec<_>) =
@@ -95,7 +95,7 @@ async fn large_responses_of_a_batch_are_limited() {
         assert_eq!(response["status"], 504);
         assert_eq!(response["body"]["code"], "indeterminate");
     }
-    assert_eq!(responses[255]["body"]["state"], "free");
+    assert_eq!(responses[165]["body"]["state"], "free");
     node.stop().await;
 }
 
