@@ -14,6 +14,7 @@ pub mod trace;
 mod log_queue;
 mod duration;
 mod program;
+mod watch;
 #[expect(clippy::disallowed_methods, reason = "measures long steps")]
 mod step;
 #[expect(clippy::disallowed_methods, reason = "measures cluster time")]

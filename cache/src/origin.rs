@@ -124,7 +124,7 @@ impl Origin {
         })
     }
 
-    pub(crate) fn wait_for(&self, key: Bytes, version: Option<SlotVersion>) -> Waiting<'_> {
+    pub(crate) fn wait_for_load(&self, key: Bytes, version: Option<SlotVersion>) -> Waiting<'_> {
         let version = Version { key, slot: version };
         let cell = (self.loading.lock().entry(version.clone()))
             .or_default()

@@ -269,7 +269,7 @@ impl Node {
             return Reply::Null;
         };
 
-        let waiting = origin.wait_for(part.args[1].clone(), version);
+        let waiting = origin.wait_for_load(part.args[1].clone(), version);
         let mut is_first = false;
         let loaded = waiting.cell.get_or_init(|| {
             is_first = true;

@@ -110,6 +110,7 @@ mod session;
 pub mod testing;
 mod transport;
 mod unfold;
+mod watch;
 pub mod wire;
 #[cfg(target_os = "linux")]
 mod witness;

@@ -32,6 +32,7 @@ use super::wire::{self, ReadPoint};
 use crate::latency::Spread;
 use crate::network::ClusterIncarnation;
 use crate::storage::wal::Wal;
+use crate::watch::WaitUntil;
 
 /// A replica of the state machine, and the only access to the log. Clones are the same replica.
 #[derive(Clone)]
@@ -148,8 +149,8 @@ impl Replica {
     /// because the state in memory may be ahead of the disk.
     pub async fn on_fatal(&self) -> Fatal {
         let mut stopped = self.inner.stopped.subscribe();
-        let fatal = stopped.wait_for(Option::is_some).await;
-        let fatal = fatal.expect("this replica has the sender").clone();
+        let fatal = stopped.wait_until(Option::is_some).await;
+        let fatal = fatal.expect("this replica has the sender");
         fatal.expect("the condition of the wait above")
     }
 
@@ -216,8 +217,8 @@ impl Replica {
     pub fn metrics(&self) -> ReplicaMetrics {
         let inner = &self.inner;
         let role = inner.role.borrow().clone();
-        let metrics = inner.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        // A copy, because the values below take other locks.
+        let metrics = inner.raft.metrics().borrow_watched().clone();
         ReplicaMetrics {
             term: role.term,
             leads_majority: role.leads_majority(&inner.links),

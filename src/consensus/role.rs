@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use super::replica::ReplicaInner;
 use super::status::Role;
 use crate::clock;
+use crate::watch::WaitUntil;
 
 /// The backoff between attempts to reach a leader. It doubles each time, and is reset when there is
 /// a new leader.
@@ -26,7 +27,7 @@ pub(super) async fn wait_for_new_leader(
     deadline: Instant,
 ) -> Duration {
     let until = deadline.min(clock::now() + backoff);
-    let new_leader = role.wait_for(|now| now.leader.is_some() && now != known);
+    let new_leader = role.wait_until(|now| now.leader.is_some() && now != known);
     match timeout_at(until, new_leader).await {
         Ok(Ok(_)) => BACKOFF_MIN,
         Ok(Err(_)) | Err(_) => (backoff * 2).min(BACKOFF_MAX),
@@ -71,7 +72,8 @@ impl ReplicaInner {
             }
         }
 
-        let reason = match &self.raft.metrics().borrow_watched().running_state {
+        let running_state = self.raft.metrics().borrow_watched().running_state.clone();
+        let reason = match running_state {
             _ if *panicked.borrow() => Some("applying an entry panicked".to_owned()),
             // When openraft stops, it sets an error, unless it has panicked.
             Ok(()) => Some("the Raft task panicked".to_owned()),

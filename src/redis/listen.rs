@@ -32,6 +32,7 @@ use crate::access::{Admitted, Charge, Phase};
 use crate::clients;
 use crate::network::{Certificate, TlsSettings};
 use crate::step::measured;
+use crate::watch::WaitUntil;
 
 /// Maximum length of a request.
 const REQUEST_BYTES_MAX: usize = 1024 * 1024;
@@ -169,7 +170,7 @@ impl Connection {
         let mut has_answered = false;
         let mut is_last = false;
         let mut roles = server.service.roles();
-        let mut quorum_lost = std::pin::pin!(roles.wait_for(|role| !role.reaches_quorum).map(drop));
+        let mut quorum_lost = std::pin::pin!(roles.wait_until(|role| !role.reaches_quorum));
 
         loop {
             budget.step().await;
@@ -223,7 +224,7 @@ impl Connection {
                 },
                 () = sleep_until(pop_deadline.unwrap_or(begun)), if pop_deadline.is_some() => {}
                 // A new client gets an answer first, which says what is wrong.
-                () = &mut quorum_lost, if has_answered => return close(stream).await,
+                _ = &mut quorum_lost, if has_answered => return close(stream).await,
                 () = stop.cancelled() => {}
                 () = sleep_until(begun + AUTHENTICATE_WITHIN), if is_anonymous => return Ok(()),
             }

@@ -37,6 +37,7 @@ use crate::storage::{
     DirectoryLock, DiskSpace, Fault, HISTORY_DIR, IdentityError, IdentityFile, LockError, Poison,
     SNAPSHOTS_DIR, WAL_DIR,
 };
+use crate::watch::WaitUntil;
 
 /// Maximum time until a request that waits for a lock is answered. To wait longer, the client
 /// repeats it. Proxies commonly time out after 30 s.
@@ -200,7 +201,7 @@ impl Node {
     pub(super) async fn failed(&self) -> String {
         let mut poison = self.poison.clone();
         let disk = async move {
-            match poison.wait_for(Option::is_some).await {
+            match poison.wait_until(Option::is_some).await {
                 Ok(fault) => fault.as_ref().map(ToString::to_string).unwrap_or_default(),
                 Err(_) => std::future::pending().await,
             }

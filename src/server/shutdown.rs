@@ -5,6 +5,8 @@ use std::io::Read;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
+use crate::watch::WaitUntil;
+
 /// Waits for the reason to shut down.
 #[derive(Debug)]
 pub struct Shutdown {
@@ -45,7 +47,7 @@ impl Shutdown {
         let parent_exited = async {
             match &mut self.parent_exited {
                 Some(exited) => {
-                    let _ = exited.wait_for(|exited| *exited).await;
+                    let _ = exited.wait_until(|exited| *exited).await;
                 }
                 None => std::future::pending().await,
             }

@@ -40,6 +40,7 @@ use crate::random;
 use crate::step::measured;
 use crate::storage::history::History;
 use crate::storage::reserve::DiskSpace;
+use crate::watch::WaitUntil;
 
 pub(crate) use crate::random::draw;
 
@@ -230,7 +231,7 @@ impl Service {
         tokio::select! {
             biased;
             () = self.inner.stopping.cancelled() => {}
-            _ = role.wait_for(|role| !role.reaches_quorum) => {}
+            _ = role.wait_until(|role| !role.reaches_quorum) => {}
         }
     }
 

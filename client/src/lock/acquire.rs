@@ -17,6 +17,7 @@ use crate::transport::answer::{from_json, timed_out};
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
 use crate::transport::retry::Backoff;
+use crate::watch::wait_until;
 use crate::wire::{
     Acquire, AcquireAll, Closed, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode, Wants, route,
 };
@@ -178,9 +179,10 @@ impl Acquisition {
             .filter(|(_, lock)| self.wants.iter().any(|want| want.lock == **lock))
             .map(|(fence, _)| *fence)
             .collect();
-        let _ = dropped
-            .wait_for(|all| !fences.iter().any(|fence| all.contains_key(fence)))
-            .await;
+        wait_until(&mut dropped, |all| {
+            !fences.iter().any(|fence| all.contains_key(fence))
+        })
+        .await;
     }
 
     /// Closes the session of an earlier wait, and fails if an operator has ended it. The client may

@@ -109,11 +109,11 @@ impl Validity {
     }
 
     pub(super) async fn lost(&self) -> LostCause {
-        self.wait_for(State::loss).await
+        self.wait_for_state(State::loss).await
     }
 
     pub(super) async fn revoked(&self) -> Revocation {
-        self.wait_for(|state| {
+        self.wait_for_state(|state| {
             let reason = state.revoked.clone()?;
             let deadline = Instant::now() + BootTime::now().until(state.lease_end);
             Some(Revocation { reason, deadline })
@@ -198,7 +198,7 @@ impl Validity {
 
     /// Waits until `check` returns a value. Each poll checks again, even without a notification:
     /// after a pause of the process, the program can run before the thread of the client.
-    async fn wait_for<T>(&self, check: impl Fn(&State) -> Option<T>) -> T {
+    async fn wait_for_state<T>(&self, check: impl Fn(&State) -> Option<T>) -> T {
         loop {
             let mut changed = pin!(self.changed.notified());
             let found = poll_fn(|context| match check(&locked(&self.state)) {

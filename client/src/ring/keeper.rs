@@ -19,6 +19,7 @@ use super::owned_slots::{Change, HandlerCall, OwnedSlots, Step};
 use super::view::{RingSnapshot, RingView};
 use crate::client::Client;
 use crate::error::{Error, LostCause};
+use crate::watch::wait_until;
 use crate::wire::{ChangeSlots, ConfirmSlots, DrainMember, ErrorCode, JoinRing, RingChanged};
 
 /// Pause between two attempts of a request.
@@ -413,7 +414,7 @@ impl<H: SlotHandler> Keeper<H> {
 async fn wait_for_other_cluster(shared: &Shared) {
     let mut state = shared.state.subscribe();
     loop {
-        let _ = state.wait_for(|it| *it == MembershipState::Lost).await;
+        wait_until(&mut state, |it| *it == MembershipState::Lost).await;
         if shared.ring.client().transport().endpoints.are_all_foreign() {
             return;
         }

@@ -15,6 +15,7 @@ use super::keeper::{Joining, Keeper};
 use super::slot_gates::SlotGates;
 use super::view::RingView;
 use crate::error::Error;
+use crate::watch::wait_until;
 
 /// Slots that this member gets or loses together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -403,8 +404,7 @@ impl Membership {
     pub async fn left(&self) -> LeftCause {
         let mut states = self.watch();
         let has_left = |state: &MembershipState| *state == MembershipState::Left;
-        let left = states.wait_for(has_left).await;
-        left.expect("the sender is in shared");
+        wait_until(&mut states, has_left).await;
         *self.shared.left.get_or_init(|| LeftCause::Lost)
     }
 

@@ -30,6 +30,7 @@ use tower::{BoxError, Layer, Service, ServiceExt};
 use super::cutoff::{Relay, cutoff, run_until};
 use super::member::{Membership, MembershipState, SlotGuard};
 use super::view::RingSnapshot;
+use crate::watch::wait_until;
 use crate::wire::RingMember;
 
 /// In a request, this header names the session of the target member. In a response, it says that
@@ -371,7 +372,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
         let mut states = self.shared.member.watch();
         let grace = self.limits.grace;
         let cutoff = async move {
-            let _ = states.wait_for(|it| *it == MembershipState::Left).await;
+            wait_until(&mut states, |it| *it == MembershipState::Left).await;
             sleep(grace).await;
         };
         let body = body_until(cutoff, boxed(body), "the forwarding member has left");

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use crate::client::Client;
 use crate::error::Error;
 use crate::transport::stream::EventStream;
+use crate::watch::wait_until;
 use crate::wire::{Ring, RingMember, route};
 
 /// Pause after the ring could not be followed, or its table was invalid.
@@ -152,8 +153,7 @@ impl RingView {
     /// Waits for a table with a higher epoch than this one.
     pub async fn newer_than(&self, epoch: u64) -> Arc<RingSnapshot> {
         let mut epochs = self.shared.epochs.subscribe();
-        let changed = epochs.wait_for(|newest| *newest > epoch).await;
-        drop(changed.expect("the sender is in self"));
+        wait_until(&mut epochs, |newest| *newest > epoch).await;
         self.now()
     }
 }

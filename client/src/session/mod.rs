@@ -21,6 +21,7 @@ use crate::transport::Transport;
 use crate::transport::answer::{from_json, no_answer};
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
+use crate::watch::wait_until;
 use crate::wire::{Certainty, Closed, OpenSession, Opened, route};
 use life::{Life, LifeRegistry};
 pub(crate) use pool::{LockSession, SessionPool};
@@ -61,7 +62,7 @@ pub(crate) struct Work(watch::Receiver<bool>);
 impl Work {
     /// Waits until the client is being closed.
     pub(crate) async fn stopped(&mut self) {
-        let _ = self.0.wait_for(|is_closed| *is_closed).await;
+        wait_until(&mut self.0, |is_closed| *is_closed).await;
     }
 }
 

@@ -13,6 +13,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::watch::wait_until;
+
 /// How long the client waits for a lookup or a connection before it tries an alternative, as in
 /// [RFC 8305](https://www.rfc-editor.org/rfc/rfc8305#section-5).
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
@@ -78,7 +80,8 @@ impl Resolver {
         };
         self.refresh(host, port);
         let mut changes = self.0.subscribe();
-        drop(timeout(within, changes.wait_for(|lookup| !lookup.is_running)).await);
+        let finished = wait_until(&mut changes, |lookup| !lookup.is_running);
+        let _ = timeout(within, finished).await;
         let lookup = self.0.borrow();
         if lookup.addresses.is_empty() {
             return Err(io::Error::other(lookup.error.clone()));

@@ -34,6 +34,7 @@ use crate::consensus::raft::EncodedEntry;
 use crate::consensus::settings::RaftSettings;
 use crate::consensus::status::Role;
 use crate::planted::{self, Plant};
+use crate::watch::WaitUntil;
 
 /// One entry is made durable while the next is being sent. If the CPU is the bottleneck, more
 /// entries in flight would only be smaller.
@@ -135,7 +136,7 @@ impl Batcher {
 
         // openraft may not reply to the callers of a deposed leader until its log is corrected. A
         // leader that cannot reach a quorum may have been deposed.
-        let deposed = role.wait_for(|role| !role.accepts_commands() || role.term != term);
+        let deposed = role.wait_until(|role| !role.accepts_commands() || role.term != term);
         tokio::select! {
             biased;
             replied = replied => if let Ok(result) = replied {

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use crate::consensus::log::applier::Raft;
 use crate::consensus::replica::ReplicaInner;
+use crate::watch::WaitUntil;
 
 /// How often the size of the log is checked.
 const TRIM_EVERY: Duration = Duration::from_secs(5);
@@ -32,7 +33,7 @@ pub(crate) async fn snapshot_when_needed(
     snapshot_bytes: u64,
 ) {
     let enough = |bytes: &u64| *bytes >= snapshot_bytes;
-    while bytes_since_snapshot.wait_for(enough).await.is_ok() {
+    while bytes_since_snapshot.wait_until(enough).await.is_ok() {
         if raft.trigger().snapshot().await.is_err() {
             return;
         }

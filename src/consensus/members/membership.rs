@@ -39,6 +39,7 @@ use crate::consensus::status::MembershipError;
 use crate::consensus::wire::{self, Change};
 use crate::network::{CallError, Target, Welcome};
 use crate::planted::{self, Plant};
+use crate::watch::WaitUntil;
 
 /// How long a new node may take to catch up. After that, the caller must retry the request.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(60);
@@ -92,7 +93,7 @@ impl ReplicaInner {
         // The leader may have been paused or cut off, and then does not reply.
         let mut role = self.role.clone();
         let deposed = async {
-            let _ = role.wait_for(|role| role.leader != Some(leader)).await;
+            let _ = role.wait_until(|role| role.leader != Some(leader)).await;
             sleep_until(self.deadline(REPORT_WITHIN)).await;
         };
         let result = tokio::select! {
@@ -157,7 +158,7 @@ impl ReplicaInner {
     /// Enables new features while this node leads. Runs until the replica stops.
     pub(crate) async fn watch_level(self: Arc<Self>) {
         let mut role = self.role.clone();
-        while role.wait_for(|role| role.is_ready_leader).await.is_ok() {
+        while role.wait_until(|role| role.is_ready_leader).await.is_ok() {
             sleep(LEVEL_CHECK_EVERY).await;
             self.raise_level().await;
         }

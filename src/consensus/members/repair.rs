@@ -27,6 +27,7 @@ use crate::consensus::raft::Addresses;
 use crate::consensus::replica::ReplicaInner;
 use crate::consensus::status::MembershipError;
 use crate::network::{CallError, Rejection, Target};
+use crate::watch::WaitUntil;
 
 /// The pause between two steps.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -38,7 +39,7 @@ impl ReplicaInner {
             return;
         }
         let mut role = self.role.clone();
-        while role.wait_for(|role| role.is_ready_leader).await.is_ok() {
+        while role.wait_until(|role| role.is_ready_leader).await.is_ok() {
             sleep(PAUSE).await;
             if let Err(error) = self.repair().await {
                 tracing::warn!(%error, "cannot take back a member yet");

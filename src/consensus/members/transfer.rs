@@ -10,6 +10,7 @@ use crate::clock::now;
 use crate::consensus::leadership::Event;
 use crate::consensus::replica::ReplicaInner;
 use crate::consensus::status::{MemberStatus, MembershipError};
+use crate::watch::WaitUntil;
 
 /// The timeout for committing the current cluster time before a transfer.
 const COMMIT_TIME_WITHIN: Duration = Duration::from_millis(500);
@@ -35,7 +36,7 @@ impl ReplicaInner {
         triggered.map_err(|_| MembershipError::Unready)?;
 
         let mut role = self.role.clone();
-        let moved = role.wait_for(|role| role.leader.is_some_and(|leader| leader != id));
+        let moved = role.wait_until(|role| role.leader.is_some_and(|leader| leader != id));
         let within = TRANSFER_WITHIN + self.links.health.timeout_margin();
         let moved = tokio::select! {
             biased;

@@ -26,6 +26,7 @@ use crate::network::{
     CallError, Calls, Confirmations, Confirmed, Dialer, Link, Position, Rejection, Target, Welcome,
 };
 use crate::planted::{self, Plant};
+use crate::watch::WaitUntil;
 
 /// How long to wait for a member's reply to a query.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -349,7 +350,7 @@ impl Links {
         let ended = CallError::NotListening;
         let has_ended = |link: &Link| matches!(link, Link::Down { why, .. } if *why == ended);
         if let Some(calls) = self.control(id)
-            && calls.link().wait_for(has_ended).await.is_ok()
+            && calls.link().wait_until(has_ended).await.is_ok()
         {
             return;
         }

@@ -40,6 +40,7 @@ use crate::consensus::log::snapshot::{Snapshot, SnapshotStore};
 use crate::consensus::raft::{Member, Types, Vote};
 use crate::consensus::wire;
 use crate::network::{CallError, Calls, Frame, FrameStream, Link, Target};
+use crate::watch::WaitUntil;
 
 /// The maximum number of requests on a log stream that have no reply yet. This many replies fit
 /// into the buffers of the sockets. With more, both nodes could block: one while it sends requests,
@@ -186,7 +187,7 @@ impl Peer {
     /// Opens a log stream when the node is reachable.
     async fn dial(&self) -> Result<FrameStream, CallError> {
         let mut link = self.control.link();
-        let up = link.wait_for(|link| matches!(link, Link::Up(_)));
+        let up = link.wait_until(|link| matches!(link, Link::Up(_)));
         if timeout(DOWN_WAIT_MAX, up).await.is_err() {
             let why = "there is no connection for calls".into();
             return Err(CallError::Unreachable { why });

@@ -30,6 +30,7 @@ use crate::consensus::role::{BACKOFF_MIN, wait_for_new_leader};
 use crate::consensus::status::ProposeError;
 use crate::consensus::wire::{self, ReadPoint};
 use crate::planted::{self, Plant};
+use crate::watch::WaitUntil;
 
 /// The timeout of a round. After a failed round, the next may find another leader.
 const ROUND_WITHIN: Duration = Duration::from_millis(500);
@@ -106,7 +107,7 @@ impl ReplicaInner {
         let point = tokio::select! {
             biased;
             point = timeout(within, self.round()) => point.ok().flatten(),
-            _ = role.wait_for(|role| role.leader != leader) => None,
+            _ = role.wait_until(|role| role.leader != leader) => None,
         };
         for read in reads {
             // The reader may have timed out.

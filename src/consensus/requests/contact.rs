@@ -19,6 +19,7 @@ use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::role::wait_for_new_leader;
 use crate::consensus::status::Role;
 use crate::planted::{self, Plant};
+use crate::watch::WaitUntil;
 
 /// The time between two barriers.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -155,7 +156,7 @@ impl ReplicaInner {
             return false;
         };
         let mut progress = self.applied.progress.subscribe();
-        let caught_up = progress.wait_for(|now| now.next_index >= point.next_index);
+        let caught_up = progress.wait_until(|now| now.next_index >= point.next_index);
         caught_up.await.is_ok()
     }
 }

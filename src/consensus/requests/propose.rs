@@ -24,6 +24,7 @@ use crate::consensus::replica::{Replica, ReplicaInner, WindowKey};
 use crate::consensus::role::{BACKOFF_MIN, wait_for_new_leader};
 use crate::consensus::status::{ProposeError, Role};
 use crate::consensus::wire;
+use crate::watch::WaitUntil;
 use crate::{clock, trace};
 
 /// The total cost of the commands in flight in one window: two full entries for the round trip of
@@ -112,13 +113,11 @@ impl ReplicaInner {
             }
             Some(leader) => {
                 let mut roles = self.role.clone();
-                let mut changed = std::pin::pin!(async {
-                    drop(roles.wait_for(|now| now != role).await);
-                });
+                let mut changed = std::pin::pin!(roles.wait_until(|now| now != role));
                 let permit = tokio::select! {
                     biased;
                     permit = self.reserve_window(leader, scheduling) => permit,
-                    () = &mut changed => return Err(Failure::NoEffect),
+                    _ = &mut changed => return Err(Failure::NoEffect),
                     () = sleep_until(deadline) => return Err(Failure::NoEffect),
                 };
 
@@ -126,7 +125,7 @@ impl ReplicaInner {
                 let reply = tokio::select! {
                     biased;
                     reply = self.forward(leader, token_id, command, permit, within) => reply?,
-                    () = changed => return Err(Failure::Unknown),
+                    _ = changed => return Err(Failure::Unknown),
                 };
 
                 // The caller may read from this node next, and must see its own write.
@@ -192,11 +191,11 @@ impl ReplicaInner {
         let mut role = self.role.clone();
         tokio::select! {
             biased;
-            applied = progress.wait_for(|now| reached(now)) => match applied {
+            applied = progress.wait_until(|now| reached(now)) => match applied {
                 Ok(_) => Ok(()),
                 Err(_) => Err(ProposeError::Stopped),
             },
-            _ = role.wait_for(|role| !role.reaches_quorum) => Err(self.unready()),
+            _ = role.wait_until(|role| !role.reaches_quorum) => Err(self.unready()),
             () = sleep_until(deadline) => Err(self.unready()),
         }
     }

@@ -13,6 +13,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("log_queue", &[]),
     ("duration", &[]),
     ("program", &[]),
+    ("watch", &[]),
     ("step", &[]),
     ("latency", &[]),
     ("clock", &["core", "planted"]),
@@ -26,7 +27,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "consensus",
         &[
-            "core", "planted", "random", "trace", "latency", "clock", "storage", "network",
+            "core", "planted", "random", "trace", "latency", "clock", "storage", "network", "watch",
         ],
     ),
     (
@@ -42,6 +43,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "step",
             "storage::history",
             "storage::reserve",
+            "watch",
         ],
     ),
     ("access", &["core", "config", "network", "service", "step"]),
@@ -49,7 +51,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "redis",
         &[
-            "core", "access", "clients", "config", "network", "program", "service", "step",
+            "core", "access", "clients", "config", "network", "program", "service", "step", "watch",
         ],
     ),
     (
@@ -86,6 +88,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "access",
             "http",
             "redis",
+            "watch",
         ],
     ),
     (

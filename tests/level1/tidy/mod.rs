@@ -73,6 +73,11 @@ fn tests_start_only_isolated_processes() {
 }
 
 #[test]
+fn no_wait_keeps_its_channel_locked() {
+    assert_none(rust_files().iter().filter_map(restricted::check_waits));
+}
+
+#[test]
 fn files_and_lines_are_short() {
     assert_none(rust_files().iter().flat_map(style::check_lengths));
 }

@@ -1,6 +1,6 @@
 //! Crates and functions that only some folders may use.
 
-use super::code::{code, paths};
+use super::code::{code, is_test_file, paths};
 use super::tree::File;
 
 /// External crates that only these folders may use.
@@ -100,6 +100,21 @@ pub(crate) fn check_commands(file: &File) -> Option<String> {
     inherits.then(|| format!("{} must use isolated_command, not Command::new", file.path))
 }
 
+/// The guard that `watch::Receiver::wait_for` returns can cause a deadlock: see `src/watch.rs`.
+pub(crate) fn check_waits(file: &File) -> Option<String> {
+    let path = file.path.as_str();
+    let folders = ["src/", "cache/src/", "client/src/"];
+    let is_product = folders.iter().any(|folder| path.starts_with(folder));
+    let drops_guard = ["src/watch.rs", "client/src/watch.rs"].contains(&path);
+    if !is_product || drops_guard || is_test_file(path) {
+        return None;
+    }
+
+    let code = code(&file.text);
+    let gets_guard = code.contains(".wait_for(") || code.contains("::wait_for(");
+    gets_guard.then(|| format!("{path} must use wait_until, not wait_for"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,6 +124,13 @@ mod tests {
         let text = "tokio::process::Command::new(program)";
         assert!(check_commands(&File::new("tests/level1/exec.rs", text)).is_some());
         assert!(check_commands(&File::new("src/program.rs", text)).is_none());
+    }
+
+    #[test]
+    fn wait_that_returns_a_guard_is_found() {
+        let text = "select! { _ = role.wait_for(is_lost) => self.unready() }";
+        assert!(check_waits(&File::new("src/consensus/role.rs", text)).is_some());
+        assert!(check_waits(&File::new("src/watch.rs", text)).is_none());
     }
 
     #[test]
