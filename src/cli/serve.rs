@@ -95,7 +95,7 @@ pub(super) struct Settings {
     /// Directory for the log, snapshots and history
     #[arg(long, value_name = "DIR", env = "LOCKRING_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// Number of worker threads; 0 means half of the cores [default: 0]
+    /// Number of worker threads; 0 means half of the cores, but at most 8 [default: 0]
     #[arg(long, value_name = "N", env = "LOCKRING_WORKERS")]
     workers: Option<u64>,
     /// Allow listening beyond loopback without TLS and tokens

@@ -30,7 +30,7 @@ pub struct NodeConfig {
     pub redis_flush: bool,
     /// The directory for the log, snapshots and history.
     pub data_dir: PathBuf,
-    /// The number of worker threads; 0 means half of the cores.
+    /// The number of worker threads; 0 means half of the cores, but at most 8.
     pub workers: usize,
     /// Leadership moves to the healthy node with the highest priority.
     pub leader_priority: u8,

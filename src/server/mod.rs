@@ -70,15 +70,13 @@ pub fn run(
     result
 }
 
-/// The runtime for this number of worker threads, where 0 means half of the cores.
+/// The runtime for this number of worker threads, where 0 means the default.
 ///
 /// # Errors
 /// When the system cannot start the threads.
 pub fn runtime(workers: usize) -> io::Result<tokio::runtime::Runtime> {
     let workers = match workers {
-        // The kernel and the thread that writes the log need the other half. Passing work between
-        // threads costs more than it gains when no core is free for it.
-        0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1)),
+        0 => default_workers(std::thread::available_parallelism().map_or(1, usize::from)),
         workers => workers,
     };
     let mut runtime = match workers {
@@ -90,6 +88,13 @@ pub fn runtime(workers: usize) -> io::Result<tokio::runtime::Runtime> {
         .thread_name("lockring")
         .worker_threads(workers)
         .build()
+}
+
+/// Half of the cores, because the kernel and the thread that writes the log need the others.
+fn default_workers(cores: usize) -> usize {
+    // Each thread takes memory, and a container without a CPU limit sees all cores of its machine.
+    const WORKERS_MAX: usize = 8;
+    (cores / 2).clamp(1, WORKERS_MAX)
 }
 
 async fn run_node(
@@ -196,5 +201,13 @@ fn limit_connections(limits: &mut Limits) {
             connections_max = limits.connections_max,
             files, "lowered `connections_max`, because the limit of open files is too low"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn large_machine_gets_at_most_eight_workers() {
+        assert_eq!([1, 2, 8, 192].map(super::default_workers), [1, 1, 4, 8]);
     }
 }

@@ -26,6 +26,7 @@ fn command(base_port: u16, arguments: &[&str]) -> Command {
         .args(["dev", "--json", "--base-port"])
         .arg(base_port.to_string())
         .args(arguments)
+        .env("LOCKRING_WORKERS", "2")
         // The container image sets these variables for a single node.
         .env("LOCKRING_DATA_DIR", "/var/lib/lockring")
         .env("LOCKRING_API_LISTEN", "0.0.0.0:7420")

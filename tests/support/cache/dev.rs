@@ -22,6 +22,7 @@ impl Dev {
     pub(crate) fn start() -> Self {
         let mut process = lockring_command()
             .env("LOCKRING_CACHE_TTL", "1h")
+            .env("LOCKRING_WORKERS", "1")
             // The user's shell can have this for another cluster.
             .env("LOCKRING_CACERT", "/nonexistent/ca.pem")
             .args(["dev", "--cache", "3", "--ephemeral", "--json"])
