@@ -85,5 +85,5 @@ groups:
       - alert: LockringCertificateExpires
         expr: lockring_certificate_seconds_left{job="lockring"} < 14 * 86400
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "The certificate of {{ $labels.instance }} or of its CA expires in {{ $value | humanizeDuration }}"
           action: Renew it, see "Renew certificates and tokens" in docs/operating.

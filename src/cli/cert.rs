@@ -83,7 +83,7 @@ impl Cert {
             params.use_authority_key_identifier_extension = true;
             set_name_and_validity(&mut params, node, self.days);
 
-            let key = KeyPair::generate()?;
+            let key = generate_key()?;
             let certificate = params.signed_by(&key, &issuer)?;
             let certificate_path = file.with_added_extension("pem");
             write_private(&certificate_path, &certificate.pem())?;
@@ -92,6 +92,11 @@ impl Cert {
         }
         Ok(())
     }
+}
+
+/// A P-256 key. Some clients of TLS 1.2, such as Envoy, accept no other curve by default.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn set_name_and_validity(params: &mut CertificateParams, name: &str, days: u32) {
@@ -115,7 +120,7 @@ fn create_authority(path: &Path, key_path: &Path) -> anyhow::Result<Issuer<'stat
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     set_name_and_validity(&mut params, "lockring CA", AUTHORITY_DAYS);
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     write_private(key_path, &key.serialize_pem())?;
     write_private(path, &params.self_signed(&key)?.pem())?;
     print::line(path.display())?;

@@ -1,5 +1,5 @@
 //! Checks the files with the certificates of this node and of the CAs when they are loaded, and
-//! measures how long the certificate of this node is still valid.
+//! measures how long they are still valid.
 //!
 //! The TLS library accepts any certificate that it can parse. A mistake would only show as a failed
 //! connection, with an error that is hard to understand. This check reports the file and what is
@@ -23,14 +23,23 @@ use crate::config::TlsFiles;
 pub const WARN_DAYS: i64 = 30;
 
 impl TlsSettings {
-    /// The time in seconds until the certificate expires, or 0 if it is not valid.
+    /// The time in seconds until a certificate in the chain of this node expires, or the last of
+    /// the trusted CAs. 0 if that has happened.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {
-        let leaf = self.leaf();
-        let parsed = X509Certificate::from_der(&leaf).ok();
-        let left = parsed.and_then(|(_, leaf)| leaf.validity().time_to_expiration());
-        left.map_or(0, |left| left.whole_seconds())
+        let chain = self.chain().iter().map(seconds_left).min();
+        // An old CA often stays in the file after it was replaced.
+        let authorities = self.authorities().iter().map(seconds_left).max();
+        chain.min(authorities).unwrap_or(0)
     }
+}
+
+fn seconds_left(der: &CertificateDer<'_>) -> i64 {
+    let Ok((_, certificate)) = X509Certificate::from_der(der) else {
+        return 0;
+    };
+    let left = certificate.validity().time_to_expiration();
+    left.map_or(0, |left| left.whole_seconds())
 }
 
 /// Checks the certificates in these files. The certificate of the node must be for the host of one
@@ -45,7 +54,15 @@ pub fn check(files: &TlsFiles, addresses: &[&str]) -> Result<(), TlsError> {
         check_validity(&files.certificate, certificate)?;
         check_purposes(certificate)
     })?;
+    for intermediate in &chain[1..] {
+        let path = &files.certificate;
+        // If the chain needs this certificate, the check of the signature fails.
+        if let Err(error) = check_with(path, intermediate, |it| check_validity(path, it)) {
+            tracing::warn!(%error, "an intermediate certificate is not valid");
+        }
+    }
     check_signature(files, &chain)?;
+
     let certificate = Certificate::new(chain[0].clone());
     if addresses.iter().any(|address| certificate.is_for(address)) {
         return Ok(());
@@ -62,9 +79,9 @@ pub fn check(files: &TlsFiles, addresses: &[&str]) -> Result<(), TlsError> {
 fn check_signature(files: &TlsFiles, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
     let path = &files.certificate;
     let ca = files.ca.display();
+    let roots = roots(&certificates(&files.ca)?)?;
     let verified = ParsedCertificate::try_from(&chain[0]).and_then(|leaf| {
         let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
-        let roots = roots(&files.ca).map_err(|why| rustls::Error::General(why.to_string()))?;
         let intermediates = &chain[1..];
         let now = UnixTime::now();
         verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, algorithms.all)
@@ -120,7 +137,9 @@ fn check_validity(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), 
         return Err(format!("it is only valid from {from} to {to}"));
     };
     if left.whole_days() < WARN_DAYS {
-        tracing::warn!(path = %path.display(), expires = %to, "a certificate expires soon");
+        let subject = certificate.subject();
+        let path = path.display();
+        tracing::warn!(%path, %subject, expires = %to, "a certificate expires soon");
     }
     Ok(())
 }
@@ -222,15 +241,33 @@ mod tests {
         assert!(seconds_left(3000) > 900 * 365 * 86_400);
     }
 
+    /// The certificate of a CA that expires in this year.
+    fn ca(year: i32) -> String {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = date_time_ymd(year, 1, 1);
+        let key = KeyPair::generate().unwrap();
+        params.self_signed(&key).unwrap().pem()
+    }
+
+    #[test]
+    fn time_left_ends_with_an_intermediate_certificate_or_the_last_ca() {
+        let seconds_left = |intermediate: String, authorities: String| {
+            let directory = tempfile::tempdir().unwrap();
+            let files = create(directory.path(), |_| {});
+            let leaf = fs::read_to_string(&files.certificate).unwrap();
+            fs::write(&files.certificate, leaf + &intermediate).unwrap();
+            fs::write(&files.ca, authorities).unwrap();
+            let settings = TlsSettings::load(&files, ClientCertificates::Unused);
+            settings.unwrap().seconds_left()
+        };
+        assert_eq!(seconds_left(ca(2020), ca(3000)), 0);
+        assert_eq!(seconds_left(ca(3000), ca(2020)), 0);
+        assert!(seconds_left(ca(3000), ca(2020) + &ca(3000)) > 0);
+    }
+
     #[test]
     fn expired_ca_is_an_error_only_if_no_other_is_valid() {
-        let ca = |year| {
-            let mut params = CertificateParams::default();
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params.not_after = date_time_ymd(year, 1, 1);
-            let key = KeyPair::generate().unwrap();
-            params.self_signed(&key).unwrap().pem()
-        };
         let old = ca(2020);
         let directory = tempfile::tempdir().unwrap();
         let files = create(directory.path(), |_| {});

@@ -17,7 +17,9 @@ use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{
+    ClientCertVerifierBuilder, NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
+};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
@@ -76,7 +78,8 @@ pub enum TlsError {
 pub struct TlsSettings(Arc<ArcSwap<Loaded>>);
 
 struct Loaded {
-    certificate: Arc<CertifiedKey>,
+    chain: Vec<CertificateDer<'static>>,
+    authorities: Vec<CertificateDer<'static>>,
     to_nodes: TlsConnector,
     for_nodes: TlsAcceptor,
     for_clients: TlsAcceptor,
@@ -109,9 +112,14 @@ impl TlsSettings {
         Ok(())
     }
 
-    /// The certificate of this node, without those of the CAs that have signed it.
-    pub(super) fn leaf(&self) -> CertificateDer<'static> {
-        self.0.load().certificate.cert[0].clone()
+    /// The certificate of this node, followed by the intermediate ones.
+    pub(super) fn chain(&self) -> Vec<CertificateDer<'static>> {
+        self.0.load().chain.clone()
+    }
+
+    /// The certificates of the trusted CAs.
+    pub(super) fn authorities(&self) -> Vec<CertificateDer<'static>> {
+        self.0.load().authorities.clone()
     }
 
     /// Connects to other nodes, with the current certificates.
@@ -155,10 +163,10 @@ impl Loaded {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let chain = certificates(&files.certificate)?;
         let key = private_key(files)?;
-        let certificate = CertifiedKey::from_der(chain, key, &provider).map_err(invalid)?;
-        let certificate = Arc::new(certificate);
-        let own = Arc::new(SingleCertAndKey::from(Arc::clone(&certificate)));
-        let roots = Arc::new(roots(&files.ca)?);
+        let certificate = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(invalid)?;
+        let own = Arc::new(SingleCertAndKey::from(certificate));
+        let authorities = certificates(&files.ca)?;
+        let roots = Arc::new(roots(&authorities)?);
 
         let to_nodes = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -173,30 +181,35 @@ impl Loaded {
                 .with_safe_default_protocol_versions()
                 .map_err(invalid)
         };
-        let required = verifier().build().map_err(invalid)?;
-        let for_nodes = server()?.with_client_cert_verifier(required);
+        let verifying_server = |verifier: ClientCertVerifierBuilder| {
+            let mut config = server()?
+                .with_client_cert_verifier(verifier.build().map_err(invalid)?)
+                .with_cert_resolver(Arc::clone(&own) as _);
+            // A resumed session would keep the client's identity after its certificate has expired.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+            Ok(config)
+        };
+
+        let for_nodes = verifying_server(verifier())?;
         let for_clients = match clients {
-            ClientCertificates::Unused => server()?.with_no_client_auth(),
-            ClientCertificates::Accepted => {
-                let optional = verifier().allow_unauthenticated().build();
-                server()?.with_client_cert_verifier(optional.map_err(invalid)?)
-            }
+            ClientCertificates::Unused => server()?.with_no_client_auth().with_cert_resolver(own),
+            ClientCertificates::Accepted => verifying_server(verifier().allow_unauthenticated())?,
         };
         Ok(Self {
-            certificate,
+            chain,
+            authorities,
             to_nodes: TlsConnector::from(Arc::new(to_nodes)),
-            for_nodes: TlsAcceptor::from(Arc::new(
-                for_nodes.with_cert_resolver(Arc::clone(&own) as _),
-            )),
-            for_clients: TlsAcceptor::from(Arc::new(for_clients.with_cert_resolver(own))),
+            for_nodes: TlsAcceptor::from(Arc::new(for_nodes)),
+            for_clients: TlsAcceptor::from(Arc::new(for_clients)),
         })
     }
 }
 
-pub(super) fn roots(ca: &PathBuf) -> Result<RootCertStore, TlsError> {
+pub(super) fn roots(authorities: &[CertificateDer<'_>]) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(ca)? {
-        roots.add(certificate).map_err(invalid)?;
+    for certificate in authorities {
+        roots.add(certificate.clone()).map_err(invalid)?;
     }
     Ok(roots)
 }

@@ -1,5 +1,5 @@
-//! Reports when the certificate of this node expires: in a metric, and in a daily warning if it is
-//! soon. The warning also covers the certificates of the CAs.
+//! Reports when the certificate chain of this node expires: in a metric, and in a daily warning if
+//! it is soon.
 //!
 //! The certificates of all nodes are often created on the same day. If they are not renewed, all
 //! nodes fail at the same time.
@@ -29,7 +29,8 @@ impl Collector for CertificateExpiry {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let to = to.encode_descriptor(
             "lockring_certificate_seconds_left",
-            "Time until the certificate of this node expires. Only with TLS",
+            "Time until a certificate in the chain of this node expires, or the last trusted CA. \
+             Only with TLS",
             None,
             MetricType::Gauge,
         )?;
@@ -50,7 +51,10 @@ pub(super) async fn warn_daily(certificate: Option<TlsSettings>, files: Option<T
         sleep(DAY).await;
         let days_left = own.seconds_left() / 86_400;
         if days_left < WARN_DAYS {
-            warn!(days_left, "the certificate of this node expires soon");
+            warn!(
+                days_left,
+                "the certificate of this node or of its CA expires soon"
+            );
         }
         let ca = files.ca.clone();
         let checked = spawn_blocking(move || check_authorities(&ca)).await;

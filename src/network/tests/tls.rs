@@ -2,6 +2,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
+use rustls::HandshakeKind;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
@@ -52,7 +54,7 @@ impl Authority {
             certificate: write("node.pem", &certificate),
             key: write("node.key", &key.serialize_pem()),
         };
-        TlsSettings::load(&files, ClientCertificates::Unused).unwrap()
+        TlsSettings::load(&files, ClientCertificates::Accepted).unwrap()
     }
 }
 
@@ -174,4 +176,33 @@ async fn no_handshake_begins_with_a_client_that_has_left() {
     let error = tls.accept_client(stream).await.unwrap_err();
     // A handshake would have failed with `UnexpectedEof`.
     assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
+}
+
+/// Regression test: a client with an expired certificate resumed its session.
+#[tokio::test]
+async fn each_connection_has_its_client_certificate_checked() {
+    let ours = Authority::new();
+    let tls = ours.settings(3000, "127.0.0.1", &ours);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+
+    for port in ["peer", "peer", "api", "api"] {
+        let server = async {
+            let (stream, _) = listener.accept().await?;
+            let mut stream = match port {
+                "peer" => tls.for_nodes().accept(stream).await?,
+                _ => tls.accept_client(stream).await?,
+            };
+            stream.shutdown().await?;
+            io::Result::Ok(stream.get_ref().1.handshake_kind())
+        };
+        let client = async {
+            let stream = TcpStream::connect(address).await?;
+            let mut stream = tls.to_nodes().connect(address.ip().into(), stream).await?;
+            // This receives the session tickets, if there are any.
+            stream.read_to_end(&mut Vec::new()).await
+        };
+        let (handshake, _) = tokio::try_join!(server, client).unwrap();
+        assert_eq!(handshake, Some(HandshakeKind::Full), "{port}");
+    }
 }

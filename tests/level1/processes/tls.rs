@@ -117,6 +117,17 @@ async fn cluster_with_tls_and_tokens_serves_only_allowed_requests() {
     assert!(refused.contains("CertificateRequired"), "{refused}");
 }
 
+/// Regression test: an update of rcgen changed its default to P-384.
+#[test]
+fn keys_have_the_curve_that_all_clients_support() {
+    let ours = Authority::new();
+    for name in ["ca.key", "127.0.0.1.key"] {
+        let pem = std::fs::read_to_string(ours.files.path().join(name)).unwrap();
+        let key = KeyPair::from_pem(&pem).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}
+
 #[test]
 fn certificate_of_a_host_named_ca_does_not_replace_the_ca() {
     let ours = Authority::new();
