@@ -17,6 +17,7 @@
 //! The rate of requests is only limited by the quotas of access tokens.
 
 use std::convert::Infallible;
+use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,9 +33,10 @@ use hyper::header::CONTENT_TYPE;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lockring_client::wire;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tower::Service as _;
 
@@ -52,6 +54,11 @@ const HEAD_BYTES_MAX: usize = 32 * 1024;
 
 /// Frames of a response up to this size are not charged to the budget.
 const SMALL_FRAME_BYTES: usize = 1024;
+
+/// The response to plain HTTP at a port with TLS. It is not an error of the API, so that clients
+/// try their other endpoints.
+const NEEDS_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\n\
+    content-length: 34\r\nconnection: close\r\n\r\nThis port needs TLS: use https://\n";
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
@@ -114,13 +121,30 @@ impl Server {
         match &self.tls {
             None => serve_requests(self, stream, peer(None)).await?,
             Some(tls) => {
-                let stream = timeout(HANDSHAKE_WITHIN, tls.accept_client(stream)).await??;
+                let stream = timeout(HANDSHAKE_WITHIN, handshake(tls, stream)).await??;
                 let peer = peer(Certificate::of(&stream));
                 serve_requests(self, stream, peer).await?;
             }
         }
         Ok(())
     }
+}
+
+/// Completes the TLS handshake. Plain HTTP gets status 400 instead of a TLS alert, which wget would
+/// take for a successful response of HTTP/0.9.
+async fn handshake(tls: &TlsSettings, mut stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    // HTTP begins with the name of a method, and TLS with a control character.
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    if !first[0].is_ascii_alphabetic() {
+        return tls.accept_client(stream).await;
+    }
+
+    stream.write_all(NEEDS_TLS).await?;
+    stream.shutdown().await?;
+    // An unread request would reset the connection, and the client could miss the response.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
+    Err(io::Error::other("the client has sent plain HTTP"))
 }
 
 /// Sets the options of a connection. It also works without them, so errors are ignored.

@@ -106,7 +106,7 @@ async fn cluster_with_tls_and_tokens_serves_only_allowed_requests() {
 
     let api = cluster.api(1);
     let plain = Api::new(&format!("http://{}", api.address()));
-    plain.get("/readyz").await.unwrap_err();
+    assert_eq!(acquire(&plain, "job").await.0, 400);
     let other = Authority::new();
     let with_other_ca = Api::trusting(api.url(), &other.pem).unwrap();
     with_other_ca.get("/readyz").await.unwrap_err();
