@@ -130,7 +130,7 @@ pub(super) async fn acquire_all(
     let leases: Vec<_> = leases.map(|lease| (&lease.lock, lease.fence)).collect();
     caller
         .service
-        .check_not_ended(&leases, begun.elapsed())
+        .confirm_grant(&leases, begun.elapsed())
         .await?;
 
     let now = caller.service.now();

@@ -1,5 +1,7 @@
 //! Requests about sessions.
 
+use std::time::Instant;
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
@@ -93,6 +95,7 @@ pub(super) async fn renew_session(
     Path(session): Path<SessionId>,
     _: Json<Nothing>,
 ) -> Result<Success, Failure> {
+    let begun = Instant::now();
     let mut answer = caller.renew(&[session]).await?;
     let renewed = answer.body[0]
         .take()
@@ -101,17 +104,18 @@ pub(super) async fn renew_session(
         Renewal::Until(deadline) => Ok((deadline, renewed)),
         Renewal::Gone(cause) => Err(Refusal::SessionGone { session, cause }),
     });
-    Ok(Success::answer(
-        renewed.accepted()?,
-        |(deadline, renewed), _| {
-            let now = caller.service.now();
-            wire::Renewed {
-                expires_in_ms: deadline.ms_left(now),
-                leases: renewed.leases,
-                revoked: revoked(renewed.revoked, now),
-            }
-        },
-    ))
+    let renewed = renewed.accepted()?;
+    let service = &caller.service;
+    service.confirm_renewal(session, begun.elapsed()).await?;
+
+    Ok(Success::answer(renewed, |(deadline, renewed), _| {
+        let now = service.now();
+        wire::Renewed {
+            expires_in_ms: deadline.ms_left(now),
+            leases: renewed.leases,
+            revoked: revoked(renewed.revoked, now),
+        }
+    }))
 }
 
 fn revoked(leases: Vec<RevokedLease>, now: ClusterTime) -> Vec<wire::RevokedLease> {

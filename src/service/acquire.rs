@@ -23,22 +23,19 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use lockring_core::{
-    Acquire, Acquirer, ClusterTime, Command, Fence, Grant, LockName, Machine, NewSession, Op,
-    Outcome, Queued, Refusal, Reply, Request,
+    Acquire, Acquirer, Command, Grant, NewSession, Op, Outcome, Queued, Refusal, Reply, Request,
 };
 use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
 use super::waiters::Waiter;
-use super::{Answer, COMMIT_WITHIN, Freshness, Key, Proposer, Service, ServiceError, outcome};
+use super::{Answer, COMMIT_WITHIN, Key, Proposer, Service, ServiceError, outcome};
 use crate::clock;
 use crate::consensus::ProposeError;
 
 /// How many times a call may propose its command. It proposes the command again if the wait has
 /// ended and the call has missed the outcome.
 const PROPOSALS_MAX: usize = 8;
-/// After this time, a grant is confirmed with a linearizable read, whatever time it has left.
-const LONG_CALL: Duration = Duration::from_secs(1);
 
 /// Whether a client accepts [`Acquired::Queued`], and when. It needs a key to poll again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,39 +113,6 @@ impl Service {
         };
         call.run(window).await
     }
-
-    /// Fails if a lease has ended during the call that has acquired it, because its client may look
-    /// only at the status. A node that was paused, or that lags, sees a grant before that end.
-    pub(crate) async fn check_not_ended(
-        &self,
-        leases: &[(&LockName, Fence)],
-        call_duration: Duration,
-    ) -> Result<(), ServiceError> {
-        let first_ended_by = |machine: &Machine, time: ClusterTime| {
-            let mut leases = leases.iter().copied();
-            let (lock, fence) = leases.find(|it| machine.lease_end(it.0, it.1) <= time)?;
-            let lock = lock.clone();
-            Some(Refusal::LeaseEnded { lock, fence })
-        };
-
-        if call_duration < LONG_CALL {
-            // The clock of this node can lag by the duration of the call.
-            let latest = self.now().plus_ms(call_duration.as_millis() as u64);
-            if self
-                .view(|machine| first_ended_by(machine, latest))
-                .is_none()
-            {
-                return Ok(());
-            }
-        }
-
-        let read = self.read(Freshness::default(), first_ended_by).await;
-        let Answer { revision, body, .. } = read.map_err(|_| ServiceError::Indeterminate)?;
-        match body {
-            Some(refusal) => Err(ServiceError::Refused { revision, refusal }),
-            None => Ok(()),
-        }
-    }
 }
 
 type Proposal = Pin<Box<dyn Future<Output = Result<Reply, ProposeError>> + Send>>;
@@ -204,7 +168,7 @@ impl AcquireCall<'_> {
             }
             let lease = [(&self.acquire.lock, grant.fence)];
             let elapsed = clock::instant() - begun;
-            self.service.check_not_ended(&lease, elapsed).await?;
+            self.service.confirm_grant(&lease, elapsed).await?;
         }
 
         self.stage = Stage::Done;

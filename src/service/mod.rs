@@ -11,6 +11,7 @@ mod acquire;
 mod activity;
 mod cluster;
 mod commit;
+mod confirm;
 mod disconnect;
 mod error;
 mod feed;

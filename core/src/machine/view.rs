@@ -55,6 +55,17 @@ impl Machine {
         }
     }
 
+    /// When a session ends, unless it is renewed.
+    ///
+    /// # Errors
+    /// [`SessionEndCause`] if it is not alive.
+    pub fn session_deadline(&self, session: SessionId) -> Result<Deadline, SessionEndCause> {
+        match self.sessions.get(session) {
+            Some(_) => Ok(self.session_end(session)),
+            None => Err(self.sessions.cause(session)),
+        }
+    }
+
     /// The number of leases of a session. 0 if it has ended.
     #[must_use]
     pub fn leases_total(&self, session: SessionId) -> u32 {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use jepsen_lite::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
+use tokio::time::sleep;
 
 use crate::support::calls::{Caller, Granted};
 use crate::support::{lockring_command, three_nodes};
@@ -102,5 +103,42 @@ async fn paused_node_does_not_report_a_lease_that_has_ended() {
     cluster.resume(follower).unwrap();
 
     let late = waiter.await.unwrap().unwrap();
+    assert!(late.status >= 400, "{}", late.body);
+}
+
+/// Regression test: as above, for a renewal that was committed during the pause.
+#[tokio::test]
+async fn paused_node_does_not_report_the_renewal_of_a_session_that_has_ended() {
+    let path = "/v1/locks/late/acquire";
+    let mut cluster = three_nodes().await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = cluster.others(leader)[0];
+    let caller = Caller::of_nodes(&cluster, cluster.others(follower));
+    let held = caller.post(path, "first", json!({"ttl_ms": 600_000})).await;
+    let held = held.expect(200).unwrap();
+
+    // The first renewal opens the follower's connection to the leader.
+    let api = cluster.api(follower);
+    let renew = format!("/v1/sessions/{}/renew", held["session"].as_str().unwrap());
+    api.post(&renew, json!({})).await.unwrap();
+
+    // It forwards the second one, and is paused before the leader answers.
+    cluster.pause(leader).unwrap();
+    let renewal = tokio::spawn(async move { api.post(&renew, json!({})).await });
+    sleep(Duration::from_millis(100)).await;
+    cluster.pause(follower).unwrap();
+    cluster.resume(leader).unwrap();
+
+    sleep(Duration::from_secs(1)).await;
+    if renewal.is_finished() {
+        // On a busy machine, the others can elect a leader and renew before the pause.
+        return;
+    }
+    let lease = json!({"session": held["session"], "fence": held["fence"]});
+    let released = caller.post("/v1/locks/late/release", "release", lease);
+    released.await.expect(200).unwrap();
+    cluster.resume(follower).unwrap();
+
+    let late = renewal.await.unwrap().unwrap();
     assert!(late.status >= 400, "{}", late.body);
 }
