@@ -59,6 +59,8 @@ pub(super) enum FromGuardian {
     Stopped(i32),
     /// SIGINT has ended the command. `Exited` follows.
     Interrupted,
+    /// The command has ended by itself, and its descendants get their grace period.
+    Finished,
     /// The command has exited, and these processes of it are being killed. `Exited` follows.
     LeftBehind(String),
     /// The command and everything that it started are dead.

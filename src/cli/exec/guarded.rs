@@ -106,6 +106,11 @@ impl GuardedCommand {
                 terminal.interrupted();
                 None
             }
+            (FromGuardian::Finished, terminal) => {
+                // Ctrl-C must reach this process again, to end the grace period.
+                *terminal = None;
+                None
+            }
             _ => None,
         };
         if let Some(signal) = signal {

@@ -23,7 +23,7 @@ use clap::Args;
 use lockring_client::BootTime;
 use rustix::io::FdFlags;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process_group};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use super::channel::{self, Channel, FromGuardian, Inherited, ToGuardian};
@@ -32,6 +32,10 @@ use super::margins::{Margins, Step};
 use super::signals::Signals;
 use crate::cli::options::block_on;
 use crate::program::this_program;
+
+/// How long the descendants of a command may run after it has ended by itself. bash does not wait
+/// for a process substitution such as `>(gzip >out)`, which ends a moment after its script.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Runs a command and kills it before its lease ends (internal)
 #[derive(Debug, Args)]
@@ -47,8 +51,8 @@ impl ExecGuardian {
     }
 
     async fn watch(self) -> anyhow::Result<()> {
-        let mut ignored_signals = Signals::catch()?;
-        let mut child_changed = signal(SignalKind::child())?;
+        let _ignored = Signals::catch()?;
+        let child_changed = signal(SignalKind::child())?;
         // In `$(…)`, a shell ignores this signal. The command must not inherit that: its read from
         // the terminal would fail, instead of stopping it until it has the terminal.
         let _caught = signal(SignalKind::from_raw(Signal::TTIN.as_raw()))?;
@@ -66,27 +70,22 @@ impl ExecGuardian {
         channel.send(&FromGuardian::Started(command.as_raw_pid()));
         let mut watch = Watch {
             channel,
+            child_changed,
             command,
             deadline: BootTime::from_nanos(start.deadline),
             margins: start.margins,
             step: Step::Run,
             exec_is_dead: false,
             exit_code: None,
+            is_aborted: false,
+            has_children: true,
         };
 
-        while watch.exit_code.is_none() {
-            let next_check = watch.take_due_step();
-            if watch.step == Step::Kill {
-                break;
-            }
-            tokio::select! {
-                message = watch.channel.next(), if !watch.exec_is_dead => watch.handle(message?),
-                _ = child_changed.recv() => {}
-                _ = ignored_signals.next() => {}
-                () = sleep(next_check) => {}
-            }
-            // Reap even without SIGCHLD: it never arrives if the parent of `exec` has blocked it.
-            watch.reap();
+        watch.run_while(|it| it.exit_code.is_none()).await?;
+        if watch.has_grace_left() {
+            watch.channel.send(&FromGuardian::Finished);
+            let descendants_ended = watch.run_while(Watch::has_grace_left);
+            let _ = timeout(GRACE_PERIOD, descendants_ended).await;
         }
 
         let exec_is_dead = watch.exec_is_dead;
@@ -110,6 +109,7 @@ impl ExecGuardian {
 /// The state of the guardian while the command runs.
 struct Watch {
     channel: Channel,
+    child_changed: unix::Signal,
     command: Pid,
     /// The time until which the lease is certainly valid.
     deadline: BootTime,
@@ -119,9 +119,35 @@ struct Watch {
     exec_is_dead: bool,
     /// The command's exit code, once it has exited.
     exit_code: Option<u8>,
+    /// Whether a signal has ended the command, or was meant to end it or its descendants.
+    is_aborted: bool,
+    has_children: bool,
 }
 
 impl Watch {
+    /// Handles messages and exits while the condition holds, and it is not time to kill.
+    async fn run_while(&mut self, condition: fn(&Self) -> bool) -> io::Result<()> {
+        while condition(self) {
+            let next_check = self.take_due_step();
+            if self.step == Step::Kill || !condition(self) {
+                break;
+            }
+            tokio::select! {
+                message = self.channel.next(), if !self.exec_is_dead => self.handle(message?),
+                _ = self.child_changed.recv() => {}
+                () = sleep(next_check) => {}
+            }
+            // Reap even without SIGCHLD: it never arrives if the parent of `exec` has blocked it.
+            self.reap();
+        }
+        Ok(())
+    }
+
+    /// Whether there are descendants that may go on after the end of the command.
+    fn has_grace_left(&self) -> bool {
+        self.has_children && self.step == Step::Run && !self.is_aborted
+    }
+
     /// Takes the step that is due, and returns the time until the next check.
     fn take_due_step(&mut self) -> Duration {
         let remaining = BootTime::now().until(self.deadline);
@@ -155,7 +181,15 @@ impl Watch {
         }
     }
 
-    fn signal(&self, signal: Signal) {
+    fn signal(&mut self, signal: Signal) {
+        if self.exit_code.is_some() {
+            // The ID of the group may have been reused, so this only ends the grace period. SIGCONT
+            // does not, because `exec` also sends it when it lends the terminal.
+            self.is_aborted |= signal != Signal::CONT;
+            return;
+        }
+        self.is_aborted |= [Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal);
+
         // The command has not been reaped, so no other group can have this ID. This fails if the
         // group is empty.
         let _ = kill_process_group(self.command, signal);
@@ -166,19 +200,17 @@ impl Watch {
     }
 
     fn reap(&mut self) {
-        let channel = &self.channel;
-        let command = self.command;
-        let exit_code = &mut self.exit_code;
-        descendants::reap(WaitOptions::UNTRACED, |pid, status| {
-            if pid != command {
+        self.has_children = descendants::reap(WaitOptions::UNTRACED, |pid, status| {
+            if pid != self.command || self.exit_code.is_some() {
                 return;
             }
+            self.is_aborted |= status.signaled();
             if status.terminating_signal() == Some(Signal::INT.as_raw()) {
-                channel.send(&FromGuardian::Interrupted);
+                self.channel.send(&FromGuardian::Interrupted);
             }
             match status.stopping_signal() {
-                Some(signal) => channel.send(&FromGuardian::Stopped(signal)),
-                None => *exit_code = Some(exit_code_of(status)),
+                Some(signal) => self.channel.send(&FromGuardian::Stopped(signal)),
+                None => self.exit_code = Some(exit_code_of(status)),
             }
         });
     }
@@ -196,7 +228,7 @@ impl Watch {
         let exit_code = &mut self.exit_code;
         let is_all_dead = descendants::kill_all(|pid, status| {
             if pid == command && !status.stopped() {
-                *exit_code = Some(exit_code_of(status));
+                exit_code.get_or_insert(exit_code_of(status));
             }
         });
         self.channel.send(&FromGuardian::Exited {

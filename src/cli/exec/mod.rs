@@ -32,7 +32,8 @@
 //!
 //! The command has its own process group. SIGTERM and forwarded signals go to the whole group;
 //! SIGKILL goes to everything that the command started, even outside the group ([`descendants`]).
-//! Processes that are left when the command exits are killed before the lock is released.
+//! Processes that are left when the command exits are killed before the lock is released. If it has
+//! ended by itself, they first get a grace period, which each of the events above ends.
 //!
 //! **Limits.** If `exec` and the guardian are both stopped, for example with the whole machine, the
 //! command may run for a moment after they continue. If both are killed, the kernel kills the
@@ -104,7 +105,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 ///
 /// If the lock can no longer be renewed, the command receives SIGTERM and then SIGKILL. It is dead
 /// before another client can acquire the lock, even if this process is stopped or killed.
-/// Background processes that the command leaves behind are killed as well, with a message.
+///
+/// If the command ends by itself, the processes that it leaves behind get 3 s to finish, with the
+/// lock held. Then they are killed, with a message, and the exit code is still that of the command.
+/// So a script must `wait` for slower ones, also for those of `>(...)`.
 ///
 /// After a pause of the whole machine, the command can run for a moment before it is killed,
 /// although another client may have the lock. To be safe against this and against delayed writes,
@@ -343,6 +347,7 @@ impl Exec {
         let mut step = Step::Run;
         let mut revoked = false;
         let mut interrupted = false;
+        let mut finished_with_lock = false;
         loop {
             // The clock is read before the remaining time: a delay between the two must shorten the
             // deadline, not extend it.
@@ -362,6 +367,9 @@ impl Exec {
                 message = command.next() => match message {
                     Some(FromGuardian::Exited { code, lease_lost }) => {
                         command.wait().await;
+                        if finished_with_lock {
+                            return Ok(Ended::Exited(code));
+                        }
                         if step != Step::Run {
                             return Ok(Ended::LeaseLost);
                         }
@@ -375,6 +383,7 @@ impl Exec {
                         }
                         return Ok(Ended::Exited(code));
                     }
+                    Some(FromGuardian::Finished) => finished_with_lock = step == Step::Run,
                     Some(FromGuardian::Interrupted) => interrupted = true,
                     Some(FromGuardian::LeftBehind(processes)) => self.report_killed(&processes),
                     Some(_) => {}
@@ -416,7 +425,8 @@ impl Exec {
     fn report_killed(&self, processes: &str) {
         print::message(format_args!(
             "lockring: killing what the command has left running, because nothing may outlive \
-             lock {}: {}. Start daemons through a service manager, such as systemctl",
+             lock {}: {}. Let the script `wait` for its processes, and start daemons through a \
+             service manager, such as systemctl",
             self.name,
             print::printable(processes)
         ));

@@ -270,6 +270,38 @@ async fn background_processes_are_killed_before_the_release() {
     assert_eq!(exec.ended().await.code(), Some(7));
 }
 
+/// A command that exits with 7, and leaves a process behind that then runs `script`.
+fn leaving_behind(script: &str) -> String {
+    format!("cd \"$0\"; (while [ -e /proc/$$ ]; do sleep 0.01; done; {script}) & exit 7")
+}
+
+/// Regression test: `tee >(gzip >out)` left a broken file.
+#[tokio::test]
+async fn descendant_may_finish_after_the_command() {
+    let cluster = three_nodes().await;
+    let mut exec = Exec::start(&cluster, "10m", &leaving_behind("sleep 0.1; : > out"));
+    assert_eq!(exec.ended().await.code(), Some(7));
+    assert!(exec.file("out").exists());
+}
+
+#[tokio::test]
+async fn signal_for_exec_ends_the_grace_period_and_is_not_forwarded() {
+    let cluster = three_nodes().await;
+    for (signal, code) in [("TERM", Some(7)), ("KILL", None)] {
+        let script = leaving_behind(&format!(
+            "trap ': > out' TERM; read _ _ _ exec _ < /proc/$PPID/stat; kill -{signal} $exec; \
+             sleep 2.5; : > out"
+        ));
+        let mut exec = Exec::start(&cluster, "10m", &script);
+        assert_eq!(exec.ended().await.code(), code);
+
+        let caller = Caller::of(&cluster);
+        let is_free = async || (caller.lock("job").await["state"] == "free").then_some(());
+        wait_for("the release", TIMEOUT, is_free).await.unwrap();
+        assert!(!exec.file("out").exists(), "{signal}");
+    }
+}
+
 /// Regression test: a restarted daemon was killed in silence, and messages were written in pieces.
 #[tokio::test]
 async fn killed_daemon_is_named_in_one_write() {
