@@ -15,6 +15,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "src/http/",
             "tests/level1/cache/",
             "tests/level1/processes/",
+            "tests/level2/docs/http.rs",
             "tests/level2/stores/",
             "bench/",
         ],
