@@ -85,7 +85,7 @@ enum Keys {
 
 /// The commands with their arity, which includes the name. A negative number `-n` means at least
 /// `n` arguments.
-const COMMANDS: [(&str, i32, Keys); 34] = {
+const COMMANDS: [(&str, i32, Keys); 33] = {
     use Keys::{All, Each, One, Pairs};
     [
         ("get", 2, One),
@@ -99,7 +99,6 @@ const COMMANDS: [(&str, i32, Keys); 34] = {
         ("ttl", 2, One),
         ("mset", -3, Pairs),
         ("incrby", 3, One),
-        ("append", 3, One),
         ("dbsize", 1, All),
         ("decr", 2, One),
         ("decrby", 3, One),

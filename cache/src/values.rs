@@ -4,7 +4,6 @@ use bytes::Bytes;
 use lockring_resp::{Glob, integer};
 
 use crate::command::Part;
-use crate::entries::Entry;
 use crate::reply::{NO_INTEGER, Refusal, Reply, SYNTAX};
 use crate::store::{NEVER, SlotVersion, Store};
 
@@ -50,13 +49,6 @@ impl Runner<'_> {
                 bulk(old)
             }
             b"getex" => return self.getex(slot, key, args),
-            b"append" => {
-                let old = self.store.peek(slot, key);
-                let expires = old.map_or(NEVER, |old| old.expires);
-                let value = [&*old.map(Entry::value).unwrap_or_default(), &*args[2]].concat();
-                self.put(slot, key, &value, expires)?;
-                Reply::count(value.len())
-            }
             b"strlen" => Reply::count(self.store.get(slot, key).map_or(0, |it| it.len())),
             b"incr" => return self.add(slot, key, 1),
             b"decr" => return self.add(slot, key, -1),

@@ -17,6 +17,7 @@ use crate::server::{self, Logging, Shutdown, ShutdownReason};
 ///
 /// The nodes of a cache share the keys. Clients can connect to any of them, and need no support for
 /// Redis Cluster. When a node joins or leaves, values move to their new nodes.
+/// A node serves its clients with one thread: to use more cores, start more nodes.
 ///
 /// Do not use the cache for locks: entries can be evicted and lost. Use `lockring exec` or the API.
 #[derive(Debug, Args)]
@@ -98,9 +99,6 @@ pub(super) struct Cache {
     /// Allow listening beyond loopback without a password
     #[arg(long, env = "LOCKRING_INSECURE")]
     insecure: bool,
-    /// Number of worker threads; 0 means half of the cores
-    #[arg(long, default_value_t = 0, value_name = "N")]
-    workers: usize,
     /// Print the listen addresses as JSON when the node is ready
     #[arg(long)]
     json: bool,
@@ -133,7 +131,8 @@ impl Cache {
         let _telemetry = server::start_logging(logging).map_err(Exit::usage)?;
         super::serve::enable_planted_bug()?;
         server::raise_open_file_limit();
-        let runtime = server::runtime(self.workers)?;
+        // The store has one lock, and glibc would keep freed values in an arena for each thread.
+        let runtime = server::runtime(1)?;
         let result = runtime.block_on(self.serve());
         runtime.shutdown_background();
         result

@@ -61,7 +61,7 @@ impl CacheNode {
         let link = Proxy::open(proxy, port.address, Duration::ZERO)?;
 
         command
-            .args(["--json", "--exit-with-parent", "--workers", "1"])
+            .args(["--json", "--exit-with-parent"])
             .args(["--member", &name, "--listen", &address])
             .args(["--announce", &link.address().to_string()])
             .args(["--memory", &format!("{MEMORY_MIB}MiB")])

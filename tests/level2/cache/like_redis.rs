@@ -87,7 +87,6 @@ fn random_words(rng: &mut StdRng) -> Vec<String> {
         "decr",
         "incrby",
         "decrby",
-        "append",
         "strlen",
         "type",
         "touch",
