@@ -3,6 +3,9 @@
 //! When a slot moves, the old owner stops serving it, sends its values, and releases it only then.
 //! So the new owner has them when it begins to serve. The epoch of the slot tells both nodes
 //! whether their values are up to date (`store.rs`), even if some were lost in transit.
+//!
+//! A node that keeps the ring waiting is stalled, and exits with all its values. So a hand-over
+//! has a deadline, after which the values that were not sent are dropped.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -10,9 +13,11 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use lockring_client::wire::MemberState;
 use lockring_client::{SlotHandler, SlotSet};
-use tokio::time::sleep;
+use lockring_core::limits::STALLED_MS;
+use tokio::time::{sleep, timeout_at};
 
 use crate::node::Node;
 use crate::peer::{MovingEntry, MovingSlot, Peer, REACH_WITHIN, Request, Response};
@@ -22,9 +27,18 @@ use crate::store::NEVER;
 const REQUEST_BYTES: usize = 1 << 20;
 /// Timeout for one request to the new owner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest hand-over. The rest of the ring's time is for the commit that releases the slots.
+const HAND_OVER_WITHIN: Duration = Duration::from_millis(STALLED_MS - 3_000);
 /// If values cannot be sent for this long, they are lost. Their slots are unavailable meanwhile.
 const SENT_WITHIN: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// The entries of a slot that its new owner has not confirmed: those below the index `end`.
+#[derive(Clone, Copy, Debug)]
+struct Unsent {
+    slot: u16,
+    end: usize,
+}
 
 /// The callbacks for slots that the node gains and loses. The cell is set once the node exists.
 #[derive(Clone, Debug, Default)]
@@ -100,75 +114,95 @@ impl Node {
 
     /// Sends the values of slots to their new owners.
     async fn migrate(&self, mut slots: Vec<u16>) {
-        loop {
-            let ring = self.ring.now();
-            let mut by_owner: BTreeMap<&str, Vec<u16>> = BTreeMap::new();
-            for slot in slots {
-                if let Some(owner) = ring.table.owner(slot) {
-                    by_owner.entry(owner.as_str()).or_default().push(slot);
-                }
-            }
-            by_owner.remove(self.config.member.as_str());
-            slots = Vec::new();
-            for (owner, of_owner) in by_owner {
-                match ring.member(owner).and_then(Peer::of) {
-                    Some(peer) => slots.extend(self.send_to(&peer, of_owner).await),
-                    None => slots.extend(of_owner),
-                }
-            }
-            if slots.is_empty() {
+        let deadline = Instant::now() + HAND_OVER_WITHIN;
+        let (unsent, cause) = loop {
+            let unsent = self.send_to_owners(slots, deadline).await;
+            if unsent.is_empty() {
                 *self.failing_since.lock() = None;
                 return;
+            }
+            if Instant::now() >= deadline {
+                *self.failing_since.lock() = None;
+                break (unsent, "the hand-over takes too long");
             }
             // The next batch does not wait again for a node that is still unreachable.
             let since = *self.failing_since.lock().get_or_insert_with(Instant::now);
             if since.elapsed() > SENT_WITHIN {
-                break;
+                break (unsent, "a node is unreachable");
             }
+
             // The new owner may be dead. Then the slots soon get another one.
             sleep(PAUSE).await;
-        }
+            slots = unsent.iter().map(|it| it.slot).collect();
+        };
 
         let mut dropped = 0;
-        let clear = self.for_each_slot(slots, |store, slot| dropped += store.clear(slot) as u64);
-        clear.await;
+        self.for_each_slot(unsent, |store, Unsent { slot, end }| {
+            dropped += store.below(slot, end).count() as u64;
+            store.clear(slot);
+        })
+        .await;
         self.counters.dropped.fetch_add(dropped, Ordering::Relaxed);
-        tracing::warn!(dropped, "could not send all values to their new nodes");
+        tracing::warn!(
+            dropped,
+            cause,
+            "could not send all values to their new nodes"
+        );
     }
 
-    /// Sends the values of slots to one node. Returns the slots for which this has failed.
-    async fn send_to(&self, peer: &Peer, mut slots: Vec<u16>) -> Vec<u16> {
-        slots.reverse();
-        // The index of the last entry that was sent, if its slot is not complete.
-        let mut sent = None;
-        while !slots.is_empty() {
-            let before = slots.clone();
-            let (request, keys) = self.next_values(&mut slots, &mut sent);
+    /// Makes one attempt for each new owner. Returns what is left.
+    async fn send_to_owners(&self, slots: Vec<u16>, deadline: Instant) -> Vec<Unsent> {
+        let ring = self.ring.now();
+        let mut by_owner: BTreeMap<&str, Vec<Unsent>> = BTreeMap::new();
+        for slot in slots {
+            if let Some(owner) = ring.table.owner(slot) {
+                let all = Unsent {
+                    slot,
+                    end: usize::MAX,
+                };
+                by_owner.entry(owner.as_str()).or_default().push(all);
+            }
+        }
+        by_owner.remove(self.config.member.as_str());
+
+        // At the same time, so that a slow owner does not use up the time of the others.
+        let mut sends = Vec::new();
+        for (owner, unsent) in &mut by_owner {
+            if let Some(peer) = ring.member(owner).and_then(Peer::of) {
+                sends.push(self.send_to(peer, unsent));
+            }
+        }
+        let _ = timeout_at(deadline.into(), join_all(sends)).await;
+        by_owner.into_values().flatten().collect()
+    }
+
+    /// Sends values to one node until a request fails, and removes from `unsent` what it confirms.
+    async fn send_to(&self, peer: Peer, unsent: &mut Vec<Unsent>) {
+        while !unsent.is_empty() {
+            let mut rest = unsent.clone();
+            let (values, keys) = self.next_values(&mut rest);
             let kept = self
                 .peers
-                .call(peer, Request::Keep(request), REQUEST_TIMEOUT)
-                .await;
-            if !matches!(kept, Ok(Response::Kept)) {
-                return before;
+                .call(&peer, Request::Keep(values), REQUEST_TIMEOUT);
+            if !matches!(kept.await, Ok(Response::Kept)) {
+                return;
             }
+
+            *unsent = rest;
             self.counters.moved.fetch_add(keys, Ordering::Relaxed);
         }
-        slots
     }
 
-    /// The next values to send, and their number. Removes the slots that are complete.
-    fn next_values(
-        &self,
-        slots: &mut Vec<u16>,
-        sent: &mut Option<usize>,
-    ) -> (Vec<MovingSlot>, u64) {
+    /// Takes the values for one request from `unsent`. Also returns their number.
+    fn next_values(&self, unsent: &mut Vec<Unsent>) -> (Vec<MovingSlot>, u64) {
         let store = self.store();
         let mut moving = Vec::new();
         let mut keys = 0;
         let mut bytes = 0;
-        while let Some(slot) = slots.last().copied() {
+        while bytes <= REQUEST_BYTES
+            && let Some(Unsent { slot, end }) = unsent.pop()
+        {
             let mut entries = Vec::new();
-            let end = sent.take().unwrap_or(usize::MAX);
             for (index, entry) in store.below(slot, end) {
                 let ttl_ms = match entry.expires {
                     NEVER => NEVER,
@@ -183,7 +217,7 @@ impl Node {
 
                 bytes += entry.bytes();
                 if bytes > REQUEST_BYTES {
-                    *sent = Some(index);
+                    unsent.push(Unsent { slot, end: index });
                     break;
                 }
             }
@@ -194,10 +228,6 @@ impl Node {
                 epoch,
                 entries,
             });
-            if sent.is_some() {
-                break;
-            }
-            slots.pop();
         }
         (moving, keys)
     }

@@ -278,10 +278,10 @@ impl Store {
         entries.filter(|(_, entry)| entry.is_live(self.now))
     }
 
-    /// Removes all keys of a slot, and returns their number.
-    pub(crate) fn clear(&mut self, slot: u16) -> usize {
+    /// Removes all keys of a slot.
+    pub(crate) fn clear(&mut self, slot: u16) {
         self.note_change(slot);
-        self.entries.remove_if(slot, |_| true)
+        self.entries.remove_if(slot, |_| true);
     }
 
     /// The epoch under which the values of a slot were stored.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use jepsen_lite::link::{Connections, Flow, Proxy};
 use jepsen_lite::{ReservedPort, wait_for};
+use lockring_core::slot_of;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, RedisResult};
 use rustix::process::Signal;
@@ -23,6 +24,8 @@ struct Pair {
     near: CacheNode,
     far: CacheNode,
     link: Proxy,
+    /// `far` can start again at its port.
+    _port: ReservedPort,
     /// A client of `near`, and a key of `far`.
     client: MultiplexedConnection,
     key: String,
@@ -59,6 +62,7 @@ impl Pair {
             near,
             far,
             link,
+            _port: port,
             client,
             key,
         }
@@ -148,6 +152,47 @@ async fn large_value_passes_a_slow_link() {
         read.map(|read| assert!(read == value))
     };
     wait_for("the value", TIMEOUT, is_read).await.unwrap();
+}
+
+/// Regression test: the old node counted as stalled although bytes flowed, and exited.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_hand_over_drops_values_and_no_old_one_returns() {
+    let mut pair = Pair::start("1h").await;
+    let api = pair.setup.cluster.api(1);
+    let slot = slot_of(pair.key.as_bytes());
+    let keys = (0_u32..).map(|nth| nth.to_be_bytes().to_vec());
+    let keys: Vec<_> = keys.filter(|key| slot_of(key) == slot).take(40).collect();
+
+    pair.far.signal(Signal::TERM);
+    pair.far.drained(&pair.setup.cluster).await;
+    settled(&api, &["near"]).await;
+    for key in &keys {
+        let () = pair.client.set(key, vec![7_u8; 1 << 20]).await.unwrap();
+    }
+
+    // The proxy forwards 64 pieces for each value, so the slot would need 40 s.
+    let slow = Flow::Late(Duration::from_millis(16));
+    pair.link.change(|link| link.there = slow);
+    let announce = pair.link.address().to_string();
+    let options = ["--listen", &pair.far.address, "--announce", &announce];
+    let mut far = pair.setup.start_one("far", &options);
+    settled(&api, &["far", "near"]).await;
+
+    let mut direct = connect(&far.address).await.unwrap();
+    let arrived: usize = direct.exists(&keys).await.unwrap();
+    assert!((1..keys.len()).contains(&arrived), "{arrived}");
+    assert!(pair.setup.log("near").contains("could not send all values"));
+
+    // Neither the request that was in flight nor the old node may bring a value back.
+    let () = direct.del(&keys).await.unwrap();
+    pair.link.change(|link| link.there = Flow::Clear);
+    pair.set(b"this follows that request").await;
+    assert_eq!(direct.exists(&keys).await, Ok(0));
+
+    far.signal(Signal::TERM);
+    far.drained(&pair.setup.cluster).await;
+    settled(&api, &["near"]).await;
+    assert_eq!(pair.client.exists(&keys).await, Ok(0));
 }
 
 /// Regression test: it got all slots, each batch after a timeout, and none of their values.
