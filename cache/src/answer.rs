@@ -8,6 +8,7 @@ use futures_util::SinkExt;
 use lockring_client::MembershipState;
 use tokio::time::{Instant, timeout};
 
+use crate::buffer;
 use crate::node::Node;
 use crate::peer::{Answer, Call, REACH_WITHIN, Request, Response, encode, frames};
 use crate::tls::Stream;
@@ -45,6 +46,7 @@ pub(crate) async fn serve(node: &Node, mut stream: Stream, nonce: &[u8]) -> io::
         }
         // Answers to requests that have arrived together are sent together.
         SinkExt::<Bytes>::flush(&mut out).await?;
+        buffer::shrink(out.write_buffer_mut());
     }
 }
 

@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::answer;
 use crate::batch::Batch;
+use crate::buffer;
 use crate::command::copy_args;
 use crate::node::Node;
 use crate::reply::Reply;
@@ -41,10 +42,9 @@ const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
 const STALLED_MAX: Duration = Duration::from_secs(60);
 /// How long a client may go on sending, and has to read, after the last reply.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of clients with more than [`KEPT_BYTES`] of requests that are not answered yet.
+/// Maximum number of clients with more than [`LARGE_BYTES`] of requests that are not answered yet.
 static LARGE_INPUTS: Semaphore = Semaphore::const_new(16);
-/// Buffer capacity that is kept for the next request.
-const KEPT_BYTES: usize = 1 << 20;
+const LARGE_BYTES: usize = 1 << 20;
 
 struct Connection {
     node: Arc<Node>,
@@ -60,7 +60,7 @@ struct Connection {
 #[derive(Default)]
 struct Input {
     bytes: BytesMut,
-    /// Needed to receive more than [`KEPT_BYTES`].
+    /// Needed to receive more than [`LARGE_BYTES`].
     permit: Option<SemaphorePermit<'static>>,
 }
 
@@ -215,7 +215,7 @@ impl Connection {
 
     /// Waits for more requests. Returns 0 when the client has closed the connection.
     async fn read(&mut self) -> io::Result<usize> {
-        let is_large = self.input.bytes.len() >= KEPT_BYTES;
+        let is_large = self.input.bytes.len() >= LARGE_BYTES;
         let read = self.input.read(&mut self.stream);
         if !self.session.is_authenticated {
             timeout_at(self.authenticate_by, read).await?
@@ -269,16 +269,12 @@ impl Connection {
 impl Input {
     /// Reads more bytes. This is cancel safe.
     async fn read(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<usize> {
-        if self.bytes.len() < KEPT_BYTES {
+        if self.bytes.len() < LARGE_BYTES {
             self.permit = None;
         } else if self.permit.is_none() {
             self.permit = LARGE_INPUTS.acquire().await.ok();
         }
-        // After a large request, replace the buffer. `capacity` does not count the answered
-        // requests at its beginning, so it is not enough to detect this.
-        if self.bytes.len() < READ_BYTES && self.bytes.try_reclaim(KEPT_BYTES + 1) {
-            self.bytes = BytesMut::from(&*self.bytes);
-        }
+        buffer::shrink(&mut self.bytes);
         self.bytes.reserve(READ_BYTES);
         stream.read_buf(&mut self.bytes).await
     }
@@ -290,13 +286,16 @@ mod tests {
 
     #[tokio::test]
     async fn large_buffer_is_released_after_the_request() {
-        // The buffer doubles when it is full, so it is only a little longer than this request.
-        let request = vec![b'x'; 4 * KEPT_BYTES - 4 * READ_BYTES];
-        let mut input = Input::default();
-        let mut stream = request.as_slice();
-        while input.read(&mut stream).await.unwrap() > 0 {}
-        input.bytes.advance(request.len());
-        input.read(&mut stream).await.unwrap();
-        assert!(!input.bytes.try_reclaim(KEPT_BYTES + 1));
+        // The buffer doubles when it is full, so it is only a little longer than the last request.
+        for length in [100_000, 600_000, 4 * LARGE_BYTES - 4 * READ_BYTES] {
+            let request = vec![b'x'; length];
+            let mut input = Input::default();
+            let mut stream = request.as_slice();
+            while input.read(&mut stream).await.unwrap() > 0 {}
+
+            input.bytes.advance(length);
+            input.read(&mut stream).await.unwrap();
+            assert!(!input.bytes.try_reclaim(buffer::KEPT_BYTES + 1), "{length}");
+        }
     }
 }

@@ -38,6 +38,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::codec::{Decoder, FramedWrite, LengthDelimitedCodec};
 
+use crate::buffer;
 use crate::command::Part;
 use crate::entries::Rank;
 use crate::reply::Reply;
@@ -360,6 +361,10 @@ pub(crate) struct Frames<R> {
 impl<R: AsyncRead + Unpin> Frames<R> {
     /// Waits for more bytes.
     pub(crate) async fn receive(&mut self) -> io::Result<()> {
+        // Otherwise, the codec has reserved the space for the rest of a frame.
+        if self.input.is_empty() {
+            buffer::shrink(&mut self.input);
+        }
         self.input.reserve(READ_BYTES);
         match self.stream.read_buf(&mut self.input).await? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -454,6 +459,7 @@ async fn run_link(
             }
             if requests.is_empty() {
                 SinkExt::<Bytes>::flush(&mut out).await?;
+                buffer::shrink(out.write_buffer_mut());
             }
         }
         Ok(())
