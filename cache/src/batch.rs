@@ -1,7 +1,19 @@
 //! Parts of commands that are run together.
+//!
+//! Only a sliding window of the parts is pending. An attempt may complete just one of them, so its
+//! cost must not depend on the length of the request.
+
+use std::iter::Peekable;
 
 use crate::command::{Part, merge};
 use crate::reply::Reply;
+
+/// Pending parts are added until they are for this many slots.
+const WINDOW: usize = 2_000;
+/// Up to this number of parts of a transaction, a node runs them together.
+pub(crate) const TRANSACTION_PARTS_MAX: usize = 10_000;
+
+type Parts = Box<dyn Iterator<Item = Part> + Send>;
 
 /// A part that waits for its reply.
 #[derive(Debug)]
@@ -14,10 +26,11 @@ pub(crate) struct Pending {
 }
 
 /// Parts of commands, with their replies in the same order.
-#[derive(Debug)]
 pub(crate) struct Batch {
     /// Sorted by the position of the reply.
     pub(crate) pending: Vec<Pending>,
+    /// The parts after the pending ones.
+    queued: Peekable<Parts>,
     replies: Vec<Option<Reply>>,
     /// The number of replies that were taken.
     taken: usize,
@@ -26,18 +39,42 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    pub(crate) fn new(parts: Vec<Part>) -> Self {
-        let replies = vec![None; parts.len()];
-        let pending = parts.into_iter().enumerate().map(|(at, part)| Pending {
-            at,
-            part,
-            is_unreachable: false,
-        });
+    pub(crate) fn new(parts: impl Iterator<Item = Part> + Send + 'static) -> Self {
+        let parts: Parts = Box::new(parts);
         Self {
-            pending: pending.collect(),
-            replies,
+            pending: Vec::new(),
+            queued: parts.peekable(),
+            replies: Vec::new(),
             taken: 0,
             size: 0,
+        }
+    }
+
+    /// Fills the window if it is half empty. It grows for a transaction that a ring with this
+    /// number of nodes could run atomically.
+    pub(crate) fn fill_window(&mut self, nodes: usize) {
+        let mut slots = self.left();
+        if slots > WINDOW / 2 {
+            return;
+        }
+
+        while slots < WINDOW + nodes * TRANSACTION_PARTS_MAX {
+            let last = self.pending.last();
+            let continues = |part: &Part| last.is_some_and(|it| it.part.is_same_transaction(part));
+            let Some(part) = self
+                .queued
+                .next_if(|part| slots < WINDOW || continues(part))
+            else {
+                return;
+            };
+
+            slots += part.slots.as_slice().len();
+            self.pending.push(Pending {
+                at: self.replies.len(),
+                part,
+                is_unreachable: false,
+            });
+            self.replies.push(None);
         }
     }
 
@@ -62,9 +99,13 @@ impl Batch {
         for pending in self.pending.extract_if(.., |pending| pending.at < end) {
             self.replies[pending.at] = Some(Reply::Error(error.into()));
         }
+        while self.replies.len() < end {
+            self.queued.next();
+            self.replies.push(Some(Reply::Error(error.into())));
+        }
     }
 
-    /// The number of slots for which parts must still be run.
+    /// The number of slots for which pending parts must still be run.
     pub(crate) fn left(&self) -> usize {
         let pending = self.pending.iter();
         pending.map(|it| it.part.slots.as_slice().len()).sum()
@@ -80,5 +121,43 @@ impl Iterator for Batch {
         self.taken += 1;
         self.size = self.size.saturating_sub(reply.size());
         Some(reply)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::repeat_n;
+
+    use super::*;
+    use crate::command::{Args, Slots};
+
+    fn parts(count: usize, transaction: u32) -> impl Iterator<Item = Part> {
+        let part = Part {
+            transaction,
+            slots: Slots::One(0),
+            args: Args::default(),
+        };
+        repeat_n(part, count)
+    }
+
+    #[test]
+    fn window_does_not_divide_a_transaction() {
+        let transaction = 3 * TRANSACTION_PARTS_MAX;
+        let all = parts(WINDOW - 1, 0).chain(parts(transaction, 1));
+        let mut batch = Batch::new(all.chain(parts(WINDOW, 0)));
+        batch.fill_window(3);
+        assert_eq!(batch.left(), WINDOW - 1 + transaction);
+    }
+
+    #[test]
+    fn refusal_includes_parts_beyond_the_window() {
+        let mut batch = Batch::new(parts(3 * WINDOW + 1, 0));
+        batch.fill_window(1);
+        assert_eq!(batch.left(), WINDOW);
+
+        batch.refuse(3 * WINDOW, "ERR");
+        batch.fill_window(1);
+        assert_eq!(batch.left(), 1);
+        assert_eq!(batch.count(), 3 * WINDOW);
     }
 }

@@ -4,24 +4,35 @@
 //! or for several whole slots. Each part is run by the node that serves its slots (`values.rs`),
 //! and the replies are combined.
 
+use std::iter;
+use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use lockring_core::{SLOTS, slot_of};
 use lockring_resp::integer;
 use serde::{Deserialize, Serialize};
 
 use crate::reply::{INVALID_CURSOR, Refusal, Reply, SYNTAX};
 
+/// Maximum number of optional arguments, apart from keys and their values. Options can be repeated,
+/// and `SCAN` reads them again for each slot.
+const OPTIONS_MAX: usize = 16;
+
 /// A command with its arguments. Its name is in lower case.
 pub(crate) type Args = Arc<[Bytes]>;
 
-/// Copies a command from the input of a connection.
-pub(crate) fn copy_args<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> Args {
-    let name = words.next().map(|name| name.to_ascii_lowercase().into());
-    name.into_iter()
-        .chain(words.map(Bytes::copy_from_slice))
-        .collect()
+/// Copies a command from the input of a connection. Its arguments share one allocation.
+pub(crate) fn copy_args<'a>(words: impl Iterator<Item = &'a [u8]> + Clone) -> Args {
+    let mut buffer = BytesMut::with_capacity(words.clone().map(<[u8]>::len).sum());
+    let copy = |(nth, word)| {
+        buffer.extend_from_slice(word);
+        if nth == 0 {
+            buffer.make_ascii_lowercase();
+        }
+        buffer.split().freeze()
+    };
+    words.enumerate().map(copy).collect()
 }
 
 /// What one node does for a command.
@@ -50,11 +61,24 @@ impl Slots {
     }
 }
 
-/// A command, divided into parts.
+/// A command, and how it is divided. Its parts are made only when they are about to run, because
+/// they take much more memory than the command.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    pub(crate) parts: Vec<Part>,
+    args: Args,
+    split: Split,
     combine: Combine,
+}
+
+/// How a command is divided into parts.
+#[derive(Clone, Debug)]
+enum Split {
+    /// One part, for the slot of its key.
+    OneKey,
+    /// A part with this name for each `width` arguments, of which the first is a key.
+    EachKey { name: &'static str, width: usize },
+    /// One part, for these whole slots.
+    Slots(Range<usize>),
 }
 
 /// How the replies of the parts are combined.
@@ -138,53 +162,28 @@ pub(crate) fn plan(args: &Args, keys_total: usize) -> Result<Option<Plan>, Refus
     if args.len() < min || (*arity > 0 && args.len() > min) || !has_all_values {
         return Err(wrong_arity(known));
     }
+    if matches!(keys, Keys::One | Keys::All) && args.len() > min + OPTIONS_MAX {
+        return Err(wrong_arity(known));
+    }
 
-    let part = |name: &'static str, args: &[Bytes]| Part {
-        transaction: 0,
-        slots: Slots::One(slot_of(&args[0])),
-        args: [&[Bytes::from_static(name.as_bytes())], args]
-            .concat()
-            .into(),
+    let each_key = |name, width| Split::EachKey { name, width };
+    let (split, combine) = match (*keys, *known) {
+        (Keys::One, _) => (Split::OneKey, Combine::Single),
+        (Keys::Each, "mget") => (each_key("get", 1), Combine::List),
+        (Keys::Each, name) => (each_key(name, 1), Combine::Sum),
+        (Keys::Pairs, _) => (each_key("set", 2), Combine::Sum),
+        (Keys::All, "scan") => {
+            let (first, end) = window(args, keys_total)?;
+            (Split::Slots(first..end), Combine::Scan(end % SLOTS))
+        }
+        (Keys::All, _) => (Split::Slots(0..SLOTS), Combine::Sum),
     };
-    let (parts, combine) = match (*keys, *known) {
-        (Keys::One, _) => {
-            let whole = Part {
-                transaction: 0,
-                slots: Slots::One(slot_of(&args[1])),
-                args: Arc::clone(args),
-            };
-            (vec![whole], Combine::Single)
-        }
-        (Keys::Each, "mget") => {
-            let parts = args[1..].chunks(1).map(|key| part("get", key));
-            (parts.collect(), Combine::List)
-        }
-        (Keys::Each, name) => {
-            let parts = args[1..].chunks(1).map(|key| part(name, key));
-            (parts.collect(), Combine::Sum)
-        }
-        (Keys::Pairs, _) => {
-            let parts = args[1..].chunks(2).map(|pair| part("set", pair));
-            (parts.collect(), Combine::Sum)
-        }
-        (Keys::All, name) => {
-            let (slots, combine) = match name {
-                "scan" => {
-                    let (first, end) = window(args, keys_total)?;
-                    (first..end, Combine::Scan(end % SLOTS))
-                }
-                _ => (0..SLOTS, Combine::Sum),
-            };
-            let slots = slots.map(|slot| slot as u16).collect();
-            let part = Part {
-                transaction: 0,
-                slots: Slots::Whole(slots),
-                args: Arc::clone(args),
-            };
-            (vec![part], combine)
-        }
-    };
-    Ok(Some(Plan { parts, combine }))
+    let args = Arc::clone(args);
+    Ok(Some(Plan {
+        args,
+        split,
+        combine,
+    }))
 }
 
 /// The slots that a `SCAN` visits. Its cursor is the next slot. As a slot is visited as a whole, no
@@ -214,9 +213,38 @@ pub(crate) fn wrong_arity(name: &str) -> Refusal {
 }
 
 impl Plan {
+    pub(crate) fn parts_total(&self) -> usize {
+        match self.split {
+            Split::OneKey | Split::Slots(_) => 1,
+            Split::EachKey { width, .. } => (self.args.len() - 1) / width,
+        }
+    }
+
+    /// The parts, with this [`Part::transaction`].
+    pub(crate) fn into_parts(self, transaction: u32) -> impl Iterator<Item = Part> {
+        (0..self.parts_total()).map(move |nth| {
+            let args: Args = match self.split {
+                Split::OneKey | Split::Slots(_) => Arc::clone(&self.args),
+                Split::EachKey { name, width } => {
+                    let own = &self.args[1 + nth * width..][..width];
+                    iter::once(name.into()).chain(own.iter().cloned()).collect()
+                }
+            };
+            let slots = match &self.split {
+                Split::OneKey | Split::EachKey { .. } => Slots::One(slot_of(&args[1])),
+                Split::Slots(slots) => Slots::Whole(slots.clone().map(|it| it as u16).collect()),
+            };
+            Part {
+                transaction,
+                slots,
+                args,
+            }
+        })
+    }
+
     /// Combines the replies of the parts.
     pub(crate) fn combine(&self, replies: impl Iterator<Item = Reply>) -> Reply {
-        let replies = replies.take(self.parts.len());
+        let replies = replies.take(self.parts_total());
         match self.combine {
             Combine::Single | Combine::Sum => merge_all(replies),
             Combine::List => {
@@ -299,14 +327,19 @@ mod tests {
         plan(&args(line), 1).unwrap().unwrap()
     }
 
+    fn part(plan: &Plan, nth: usize) -> Part {
+        plan.clone().into_parts(0).nth(nth).unwrap()
+    }
+
     #[test]
     fn a_command_has_a_part_for_each_key() {
         let mset = planned("MSET a 1 b 2");
-        assert_eq!(mset.parts[1].args, args("set b 2"));
-        assert_eq!(mset.parts[1].slots, Slots::One(slot_of(b"b")));
-        assert_eq!(planned("mget a b c").parts[2].args, args("get c"));
-        assert_eq!(planned("DEL a b").parts[0].args, args("del a"));
-        for line in ["get", "get a b", "mset a", "fill a"] {
+        assert_eq!(part(&mset, 1).args, args("set b 2"));
+        assert_eq!(part(&mset, 1).slots, Slots::One(slot_of(b"b")));
+        assert_eq!(part(&planned("mget a b c"), 2).args, args("get c"));
+        assert_eq!(part(&planned("DEL a b"), 0).args, args("del a"));
+        let many_options = format!("scan 0{}", " count 1".repeat(9));
+        for line in ["get", "get a b", "mset a", "fill a", &many_options] {
             let error = plan(&args(line), 1).unwrap_err();
             assert!(error.contains("wrong number"), "{line}: {error}");
         }
@@ -331,7 +364,7 @@ mod tests {
         let mut visited = Vec::new();
         loop {
             let scan = planned(&format!("scan {cursor} match a* count 1000"));
-            let Slots::Whole(slots) = &scan.parts[0].slots else {
+            let Slots::Whole(slots) = &part(&scan, 0).slots else {
                 panic!("a scan has whole slots")
             };
             visited.extend(slots.iter().copied());
@@ -351,7 +384,7 @@ mod tests {
     fn a_scan_visits_more_slots_if_they_have_few_keys() {
         for (keys_total, expected) in [(100, 1024), (SLOTS / 20, 200), (10 * SLOTS, 16)] {
             let scan = plan(&args("scan 0"), keys_total).unwrap().unwrap();
-            let Slots::Whole(slots) = &scan.parts[0].slots else {
+            let Slots::Whole(slots) = &part(&scan, 0).slots else {
                 panic!("a scan has whole slots")
             };
             assert_eq!(slots.len(), expected, "{keys_total} keys");

@@ -184,14 +184,22 @@ impl Connection {
     /// Runs the requests together, and sends the replies, in several pieces if they are large.
     async fn answer(&mut self, steps: Vec<(Step, Proto)>) -> io::Result<()> {
         let mut part_counts = Vec::with_capacity(steps.len());
-        let mut all = Vec::with_capacity(steps.len());
+        let mut plans = Vec::with_capacity(steps.len());
         for (number, (step, _)) in (1..).zip(&steps) {
-            let before = all.len();
-            step.add_parts(number, &mut all);
-            part_counts.push(all.len() - before);
+            let transaction = match step {
+                Step::Transaction(_) => number,
+                _ => 0,
+            };
+            let before = plans.len();
+            step.add_plans(transaction, &mut plans);
+            let added = plans[before..].iter();
+            part_counts.push(added.map(|(_, plan)| plan.parts_total()).sum());
         }
 
-        let mut batch = Batch::new(all);
+        let parts = plans
+            .into_iter()
+            .flat_map(|(transaction, plan)| plan.into_parts(transaction));
+        let mut batch = Batch::new(parts);
         let mut steps = part_counts.into_iter().zip(steps).peekable();
         while let Some((parts, _)) = steps.peek() {
             self.node.run(&mut batch, *parts).await;

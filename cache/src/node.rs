@@ -30,6 +30,8 @@ pub(crate) const TOO_LARGE: &str = "ERR the reply is too large";
 /// How long expired values are kept as a fallback if the origin fails, in milliseconds.
 const KEEPS_EXPIRED_MS: u64 = 60_000;
 
+/// After this time, a command on all keys yields. The cost of a key depends on the pattern.
+const STEP_MAX: Duration = Duration::from_millis(10);
 /// Interval of the search for values to remove.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
 
@@ -167,10 +169,10 @@ impl Node {
         };
         let mut runner = Runner { store: &mut store };
 
-        // When the replies are large, or many keys were visited or evicted, the remaining parts are
-        // left for another call. All of them, so that they stay in order.
+        // When the replies are large, many keys were removed, or whole slots have taken long, the
+        // remaining parts are left for another call. All of them, so that they stay in order.
         let len_before = runner.store.len();
-        let mut visited = 0;
+        let begun = Instant::now();
         let mut size = 0;
         let mut results = Vec::with_capacity(parts.len());
         let mut must_yield = false;
@@ -186,15 +188,17 @@ impl Node {
                 }
                 Slots::One(slot) => {
                     let reply = runner.run(part, *slot);
-                    size += reply.size();
-                    match reply {
-                        _ if size > REPLY_BYTES_MAX => {
-                            PartResult::Done(Reply::Error(TOO_LARGE.into()))
-                        }
+                    let result = match reply {
                         Reply::Null if part.name() == b"get" && self.origin.is_some() => {
                             missing(&runner, part, *slot)
                         }
                         reply => PartResult::Done(reply),
+                    };
+                    size += result.size();
+                    if size > REPLY_BYTES_MAX {
+                        PartResult::Done(Reply::Error(TOO_LARGE.into()))
+                    } else {
+                        result
                     }
                 }
                 Slots::Whole(slots) => {
@@ -205,10 +209,9 @@ impl Node {
                             other_slots.push(*slot);
                             continue;
                         }
-                        visited += runner.store.len_of(*slot);
                         let reply = runner.run(part, *slot);
                         size += reply.size();
-                        must_yield = size >= REPLY_FLUSH_BYTES || visited >= KEYS_PER_STEP;
+                        must_yield = size >= REPLY_FLUSH_BYTES || begun.elapsed() >= STEP_MAX;
                         done = Some(match done {
                             None => reply,
                             Some(done) => merge(done, reply),

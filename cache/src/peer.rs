@@ -129,6 +129,17 @@ pub(crate) enum PartResult {
     Uncertain,
 }
 
+impl PartResult {
+    /// About how much memory its values need.
+    pub(crate) fn size(&self) -> usize {
+        match self {
+            Self::Done(reply) | Self::Partly(_, Some(reply)) => reply.size(),
+            Self::Missing { old: Some(old), .. } => old.len(),
+            _ => 0,
+        }
+    }
+}
+
 /// Some or all values of a slot.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MovingSlot {

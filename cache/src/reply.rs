@@ -43,6 +43,11 @@ impl Reply {
         let more = match self {
             Self::Bulk(bytes) => bytes.len(),
             Self::Array(elements) => elements.iter().map(Self::size).sum(),
+            Self::Map(pairs) => pairs
+                .iter()
+                .map(|(key, value)| key.size() + value.size())
+                .sum(),
+            Self::Text(text) | Self::Error(Cow::Owned(text)) => text.len(),
             _ => 0,
         };
         size_of::<Self>() + more

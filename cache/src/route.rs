@@ -11,7 +11,7 @@ use lockring_client::{MembershipState, RingSnapshot};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::batch::{Batch, Pending};
+use crate::batch::{Batch, Pending, TRANSACTION_PARTS_MAX};
 use crate::command::{Part, Slots};
 use crate::node::{Node, REPLY_BYTES_MAX, REPLY_FLUSH_BYTES, TOO_LARGE};
 use crate::origin::{Found, fill};
@@ -26,10 +26,8 @@ const ALL_KEYS_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Backoff before the third attempt. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(80);
-/// Maximum number of parts in a request to another node.
+/// Maximum number of parts in a request to another node, except for a transaction.
 const PARTS_PER_REQUEST: usize = 500;
-/// The same if they belong to a transaction.
-const TRANSACTION_PARTS_MAX: usize = 10_000;
 
 impl Node {
     /// Runs parts of commands, in order for each slot, until at least the next `wanted` replies are
@@ -38,7 +36,15 @@ impl Node {
         let is_on_all_keys = |it: &Pending| matches!(it.part.slots, Slots::Whole(_));
         let mut last_progress = Instant::now();
         let mut backoff = Duration::ZERO;
-        while !batch.pending.is_empty() {
+        // This stays set, so that the waits for the windows of a long request do not add up.
+        let mut gives_up = false;
+        loop {
+            let ring = self.ring.now();
+            batch.fill_window(ring.members.len());
+            if batch.pending.is_empty() {
+                return;
+            }
+
             let is_complete = batch.has(wanted);
             if is_complete && batch.size >= REPLY_FLUSH_BYTES {
                 return;
@@ -52,7 +58,6 @@ impl Node {
             } else {
                 WAIT_MAX
             };
-            let ring = self.ring.now();
             let left = batch.left();
             let begun = Instant::now();
             self.attempt(&ring, batch).await;
@@ -70,12 +75,13 @@ impl Node {
 
             // Without the cluster, this node may know only a stale ring table.
             let is_lost = self.state() == Some(MembershipState::Lost);
-            let gives_up = is_lost || last_progress.elapsed() >= wait_max;
+            gives_up |= is_lost || last_progress.elapsed() >= wait_max;
             let must_fail = |it: &mut Pending| gives_up || it.is_unreachable && !is_on_all_keys(it);
             let failed = batch.pending.extract_if(.., must_fail).collect();
             self.fail(batch, failed).await;
             if batch.pending.is_empty() {
-                return;
+                yield_now().await;
+                continue;
             }
             // The slots are on their way to other nodes, or a node has a newer table than this one.
             let _ = timeout(backoff, self.ring.newer_than(ring.epoch())).await;
@@ -221,11 +227,12 @@ impl Node {
         let silence_max = self.config.silence_max();
         let mut results: Vec<Result<PartResult, CallError>> = Vec::new();
         let mut is_complete = true;
-        while is_complete && results.len() < parts.len() {
+        let mut size = 0;
+        while is_complete && size < REPLY_FLUSH_BYTES && results.len() < parts.len() {
             let rest = &parts[results.len()..];
             // A long request would look like a node that does not respond.
             let mut end = PARTS_PER_REQUEST.min(rest.len());
-            while end < rest.len().min(TRANSACTION_PARTS_MAX)
+            while end < rest.len().min(PARTS_PER_REQUEST + TRANSACTION_PARTS_MAX)
                 && rest[end].is_same_transaction(&rest[end - 1])
             {
                 end += 1;
@@ -240,6 +247,7 @@ impl Node {
                     let is_done =
                         |it: &_| matches!(it, PartResult::Done(_) | PartResult::Missing { .. });
                     is_complete = new.iter().all(is_done);
+                    size += new.iter().map(PartResult::size).sum::<usize>();
                     results.extend(new.into_iter().map(Ok));
                 }
                 other => {
@@ -286,7 +294,7 @@ impl Node {
         {
             let fill = fill(part, version, value.clone(), *ttl_ms);
             // If this fails, the next client loads the value again.
-            let mut batch = Batch::new(vec![fill]);
+            let mut batch = Batch::new(std::iter::once(fill));
             Box::pin(self.run(&mut batch, 1)).await;
         }
         if is_first {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use lockring_resp::{BULK_BYTES_MAX, Glob, Proto, integer};
 use subtle::ConstantTimeEq;
 
-use crate::command::{self, Args, Part, Plan, wrong_arity};
+use crate::command::{self, Args, Plan, wrong_arity};
 use crate::node::Node;
 use crate::peer::VERSION;
 use crate::reply::{NO_INTEGER, Refusal, Reply};
@@ -54,20 +54,24 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// Adds the parts that have to be run. Those of a transaction are tagged with `number`.
-    pub(crate) fn add_parts(&self, number: u32, parts: &mut Vec<Part>) {
+    /// Adds the commands that have to be run, each with this number of its transaction.
+    pub(crate) fn add_plans(&self, transaction: u32, plans: &mut Vec<(u32, Plan)>) {
         match self {
-            Self::Run(plan) => parts.extend_from_slice(&plan.parts),
+            Self::Run(plan) => plans.push((transaction, plan.clone())),
             Self::Transaction(steps) => {
-                let first = parts.len();
                 for step in steps {
-                    step.add_parts(number, parts);
-                }
-                for part in &mut parts[first..] {
-                    part.transaction = number;
+                    step.add_plans(transaction, plans);
                 }
             }
             Self::Reply(_) | Self::Close(_) | Self::Peer(_) => {}
+        }
+    }
+
+    /// About how much memory it takes in a transaction, without its arguments.
+    fn size(&self) -> usize {
+        match self {
+            Self::Reply(reply) => size_of::<Self>() + reply.size(),
+            _ => size_of::<Self>() + size_of::<Plan>(),
         }
     }
 
@@ -112,9 +116,9 @@ impl Session {
             Step::Reply(Reply::Simple(text)) if text == "MULTI" => Step::Reply(Reply::OK),
             Step::Run(_) | Step::Reply(_) => {
                 let size = |arg: &Bytes| size_of::<Bytes>() + arg.len();
-                transaction.size += args.iter().map(size).sum::<usize>();
+                transaction.size += step.size() + args.iter().map(size).sum::<usize>();
                 if transaction.size > REQUEST_BYTES_MAX {
-                    transaction.commands.clear();
+                    transaction.commands = Vec::new();
                     transaction.is_refused = true;
                     return Step::Reply(Reply::Error("ERR the transaction is too large".into()));
                 }
@@ -318,7 +322,8 @@ fn valid_name(name: &Bytes) -> Result<Bytes, Refusal> {
             "ERR Client names cannot contain spaces, newlines or special characters.".into(),
         );
     }
-    Ok(name.clone())
+    // A clone would keep the whole request in memory.
+    Ok(Bytes::copy_from_slice(name))
 }
 
 fn unknown(name: &[u8]) -> Refusal {

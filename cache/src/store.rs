@@ -15,6 +15,8 @@ use crate::entries::{Entries, Entry, OVERHEAD_BYTES, Rank};
 
 /// The expiry of a value that does not expire.
 pub(crate) const NEVER: u64 = u64::MAX;
+/// Maximum length of a key. A match with a pattern can take the product of their lengths.
+const KEY_BYTES_MAX: usize = 16 << 10;
 /// Maximum length of a key and its value together.
 const LENGTH_MAX: u64 = 8 << 20;
 /// A key and its value can take at most the memory limit divided by this.
@@ -213,6 +215,12 @@ impl Store {
         expires: u64,
         rank: Option<Rank>,
     ) -> Result<(), String> {
+        if key.len() > KEY_BYTES_MAX {
+            let length = key.len();
+            return Err(format!(
+                "ERR a key has at most {KEY_BYTES_MAX} bytes, got {length}"
+            ));
+        }
         let length = key.len() + value.unwrap_or_default().len();
         let max = LENGTH_MAX.min(self.bytes_max / MEMORY_DIVISOR);
         if length as u64 > max {
@@ -320,7 +328,7 @@ impl Store {
     }
 
     /// The same for one slot.
-    pub(crate) fn len_of(&self, slot: u16) -> usize {
+    fn len_of(&self, slot: u16) -> usize {
         self.entries.len_of(slot)
     }
 
@@ -426,6 +434,13 @@ mod tests {
 
         let [first, second] = [(); 2].map(|()| store.get(0, b"k").unwrap());
         assert_eq!(first.as_ptr(), second.as_ptr());
+    }
+
+    #[test]
+    fn length_of_a_key_is_limited() {
+        let mut store = small();
+        store.put(0, &[0; 16_384], b"", NEVER).unwrap();
+        store.put(0, &[0; 16_385], b"", NEVER).unwrap_err();
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Tests the cache tier with real processes and faults.
 
 mod clients;
+mod cost;
 mod dev;
 mod links;
 mod load;

@@ -24,7 +24,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// A running cache node. It is killed on drop.
 pub(crate) struct CacheNode {
     pub(crate) member: String,
-    process: Child,
+    pub(crate) process: Child,
     /// `HOST:PORT` for clients.
     pub(crate) address: String,
 }
