@@ -2,8 +2,8 @@
 //!
 //! Every node accepts the requests of every client. It runs those for its own slots, and sends the
 //! others to the nodes that serve them. A node is a member of the ring like any other service, with
-//! the public API of the client crate. So at most one node serves a slot at a time, also after a
-//! pause or a partition.
+//! the client crate. So at most one node serves a slot at a time, also after a pause or a
+//! partition.
 //!
 //! Values are in memory, and not replicated. They move with their slots when nodes join and leave,
 //! but are lost with a node that dies, and may be evicted. An old value never comes back after a

@@ -164,6 +164,8 @@ async fn join(node: &Arc<Node>) -> Result<Membership, String> {
     mover.0.get_or_init(|| Arc::downgrade(node));
     let member = node.ring.member(config.member.as_str());
     let member = member.ttl(config.ttl).weight(config.weight.units().into());
+    // Thousands of busy clients can delay a task of this runtime for longer than the TTL.
+    let member = member.renew_on_client_thread();
     let joined = member.address(ADDRESS, &node.address).join(mover).await;
     joined.map_err(|error| format!("cannot join the ring: {error}"))
 }

@@ -32,6 +32,7 @@ pub(super) struct Joining {
     pub(super) member: MemberName,
     pub(super) ttl: Duration,
     pub(super) stall_timeout: Duration,
+    pub(super) renews_on_client_thread: bool,
     pub(super) weight: Weight,
     pub(super) addresses: Addresses,
 }
@@ -237,7 +238,7 @@ impl<H: SlotHandler> Keeper<H> {
         self.shared.session.store(Some(session.clone()));
         self.session = Some(session.clone());
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        let renew = async move {
             let changed = || {
                 shared.set_state(if session.is_valid() {
                     MembershipState::Joined
@@ -248,8 +249,15 @@ impl<H: SlotHandler> Keeper<H> {
                 shared.gates.unused.notify_one();
             };
             Done::SessionGone(session.keep_alive(changed).await)
-        });
+        };
+
         self.shared.set_state(MembershipState::Joined);
+        if self.joining.renews_on_client_thread {
+            let runtime = self.joining.ring.client().sessions().runtime();
+            self.tasks.spawn_on(renew, runtime);
+        } else {
+            self.tasks.spawn(renew);
+        }
         self.update_table();
     }
 

@@ -121,6 +121,7 @@ pub struct MembershipBuilder {
     member: String,
     ttl: Duration,
     stall_timeout: Duration,
+    renews_on_client_thread: bool,
     weight: u64,
     addresses: BTreeMap<String, String>,
 }
@@ -163,6 +164,7 @@ impl RingView {
             member: name.into(),
             ttl: Duration::from_secs(10),
             stall_timeout: Duration::from_secs(20),
+            renews_on_client_thread: false,
             weight: 1,
             addresses: BTreeMap::new(),
         }
@@ -181,6 +183,14 @@ impl MembershipBuilder {
     /// move for 10 s. After this further time, the member leaves the ring. Default: 20 s.
     pub const fn stall_timeout(mut self, timeout: Duration) -> Self {
         self.stall_timeout = timeout;
+        self
+    }
+
+    /// Keeps the session while the runtime is busy, but also if it hangs. This is for the cache of
+    /// lockring, and can change in any version.
+    #[doc(hidden)]
+    pub const fn renew_on_client_thread(mut self) -> Self {
+        self.renews_on_client_thread = true;
         self
     }
 
@@ -210,6 +220,7 @@ impl MembershipBuilder {
             member: MemberName::parse(&self.member).map_err(|why| invalid("member name", why))?,
             ttl: self.ttl,
             stall_timeout: self.stall_timeout,
+            renews_on_client_thread: self.renews_on_client_thread,
             weight: Weight::parse(self.weight).map_err(|why| invalid("weight", why))?,
             addresses: Addresses::parse(self.addresses).map_err(|why| invalid("addresses", why))?,
             ring: self.ring,

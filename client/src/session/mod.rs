@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lockring_core::{Owner, SessionId};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
@@ -109,6 +110,11 @@ impl Sessions {
         if !*self.is_closed.borrow() {
             closing.await;
         }
+    }
+
+    /// The runtime on the thread of the client.
+    pub(crate) const fn runtime(&self) -> &Handle {
+        &self.background.runtime
     }
 
     /// Runs a task on the thread of the client. The task must keep `self` alive.

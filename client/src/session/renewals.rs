@@ -8,8 +8,8 @@
 //!   countdown, from the time when its request was sent.
 //!
 //! The first session that notices that it is due sends the request, on its runtime. The sessions
-//! for locks are one group, on the thread of the client. Each ring member is a group of its own, on
-//! the runtime of the program, so that it loses its slots if that runtime hangs.
+//! for locks are one group, on the thread of the client. Each ring member is a group of its own, by
+//! default on the runtime of the program, so that it loses its slots if that runtime hangs.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

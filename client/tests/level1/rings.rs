@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use lockring_client::{Client, Error, LeftCause, MembershipState};
 use serde_json::{Value, json};
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
 
 use crate::fake::{Act, Fake};
@@ -221,6 +222,30 @@ async fn upgraded_connection_is_closed_when_its_slot_is_lost() {
         socket.read_u8().await.unwrap_err();
     };
     timeout(TIMEOUT, talk).await.unwrap();
+}
+
+#[test]
+fn member_can_renew_while_its_runtime_is_busy() {
+    const RENEW: &str = "POST /v1/sessions/00000000000000000000000000000007/renew";
+    let server = Runtime::new().unwrap();
+    let fake = server.block_on(Fake::start(|request| match &*request.line {
+        "PUT /v1/rings/r/members/m" => Act::ok(r#"{"epoch":2}"#),
+        line if line.starts_with("GET /v1/rings/r/watch") => stream(&ring(2, &["m", "other"])),
+        _ => healthy(request),
+    }));
+
+    let client = Client::new([&*fake.url]).unwrap();
+    let program = Builder::new_current_thread().enable_all().build().unwrap();
+    let _member = program.block_on(async {
+        let ring = client.follow_ring("r").await.unwrap();
+        let member = ring.member("m").renew_on_client_thread().join(()).await;
+        fake.until("a renewal", |seen| seen.count(RENEW) > 0).await;
+        member.unwrap()
+    });
+
+    // The runtime of the program no longer runs.
+    let before = fake.seen().count(RENEW);
+    server.block_on(fake.until("more renewals", |seen| seen.count(RENEW) >= before + 2));
 }
 
 /// Regression test: the session was renewed until the table arrived.
