@@ -9,7 +9,7 @@ use lockring_client::MembershipState;
 use tokio::time::{Instant, timeout};
 
 use crate::buffer;
-use crate::node::Node;
+use crate::node::{Node, Routed};
 use crate::peer::{Answer, Call, REACH_WITHIN, Request, Response, encode, frames};
 use crate::tls::Stream;
 
@@ -56,7 +56,13 @@ async fn respond(node: &Node, until: u64, request: Request) -> Response {
         Request::Run { .. } if matches!(node.state(), None | Some(MembershipState::Lost)) => {
             Response::Lost
         }
-        Request::Run { epoch, parts } => Response::Ran(node.execute(epoch, until, &parts)),
+        Request::Run { epoch, parts } => {
+            let routed = Routed {
+                epoch,
+                deadline_ms: Some(until),
+            };
+            Response::Ran(node.execute(routed, &parts))
+        }
         Request::Keep(slots) => {
             node.store_moved(slots);
             Response::Kept

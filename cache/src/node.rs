@@ -75,6 +75,17 @@ pub(crate) struct Counters {
     pub(crate) dropped: AtomicU64,
 }
 
+/// Under which conditions parts were sent to this node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Routed {
+    /// The epoch of the ring table that routed them. If this node took a slot in a later epoch, its
+    /// parts are refused, because earlier parts for the same slot may have been refused.
+    pub(crate) epoch: u64,
+    /// From this time of [`Node::clock`] on, the sender may report a failure: see [`late_slots`].
+    /// `None` for the clients of this node.
+    pub(crate) deadline_ms: Option<u64>,
+}
+
 /// The wall clock, in milliseconds. Clients set the expiry of keys in this time.
 fn wall_millis() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -147,23 +158,22 @@ impl Node {
         self.store().len() * SLOTS / slots.max(1)
     }
 
-    /// Runs parts for the slots that this node serves. `epoch` is that of the ring table that
-    /// routed them. If this node took a slot in a later epoch, the part is refused, because earlier
-    /// parts for the same slot may have been refused.
-    ///
-    /// A write is also refused if its slot was changed at `until` or later. By then, its client may
-    /// have got an error, and may have written a newer value.
-    pub(crate) fn execute(&self, epoch: u64, until: u64, parts: &[Part]) -> Vec<PartResult> {
+    /// Runs parts for the slots that this node serves.
+    pub(crate) fn execute(&self, routed: Routed, parts: &[Part]) -> Vec<PartResult> {
         let mut store = self.store();
         // Decided once for each slot, so that all parts for it are run, or none.
         let mut guards: HashMap<u16, Option<SlotGuard>> = HashMap::with_capacity(parts.len());
-        for slot in late_slots(&store, until, parts) {
-            guards.insert(slot, None);
+        if let Some(deadline_ms) = routed.deadline_ms
+            && !planted::is(Plant::LateCacheWrite)
+        {
+            for slot in late_slots(&store, deadline_ms, parts) {
+                guards.insert(slot, None);
+            }
         }
         let mut serves = |slot: u16| {
             let guard = guards.entry(slot).or_insert_with(|| {
                 let guard = self.member.get()?.serve_slot(slot).ok()?;
-                (guard.epoch() <= epoch).then_some(guard)
+                (guard.epoch() <= routed.epoch).then_some(guard)
             });
             guard.is_some()
         };
@@ -282,20 +292,26 @@ impl Node {
     }
 }
 
-/// The slots whose writes are late: the slot was changed at `until` or later. If a write of a
-/// transaction is late, the slots of all parts are returned.
-fn late_slots<'a>(store: &'a Store, until: u64, parts: &'a [Part]) -> impl Iterator<Item = u16> {
-    let is_late =
-        move |slot: &&u16| store.changed_at(**slot) >= until && !planted::is(Plant::LateCacheWrite);
-    let writes = || parts.iter().filter(|part| !part.is_read());
-    let slots = |part: &'a Part| part.slots.as_slice().iter();
-    let transactional = writes().filter(|part| part.transaction != 0);
-    let are_all_late = transactional.flat_map(slots).any(|slot| is_late(&slot));
-    let all = parts.iter().filter(move |it| are_all_late || !it.is_read());
-    let late = all
-        .flat_map(slots)
-        .filter(move |it| are_all_late || is_late(it));
-    late.copied()
+/// The slots for which these parts must be refused, because a write is late.
+///
+/// After the deadline, the client may have got an error, and may have written a newer value. So a
+/// write is late if its slot was changed since.
+fn late_slots(store: &Store, deadline_ms: u64, parts: &[Part]) -> Vec<u16> {
+    let mut late = Vec::new();
+    for write in parts.iter().filter(|part| !part.is_read()) {
+        for &slot in write.slots.as_slice() {
+            if store.changed_at(slot) < deadline_ms {
+                continue;
+            }
+            if write.transaction != 0 {
+                // A transaction must not run in part, so nothing runs.
+                let all = parts.iter().flat_map(|part| part.slots.as_slice());
+                return all.copied().collect();
+            }
+            late.push(slot);
+        }
+    }
+    late
 }
 
 /// The result of a `get` that has missed, if there is an origin.

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::batch::{Batch, Pending, TRANSACTION_PARTS_MAX};
 use crate::command::{Part, Slots};
-use crate::node::{Node, REPLY_BYTES_MAX, REPLY_FLUSH_BYTES, TOO_LARGE};
+use crate::node::{Node, REPLY_BYTES_MAX, REPLY_FLUSH_BYTES, Routed, TOO_LARGE};
 use crate::origin::{Found, fill};
 use crate::peer::{CallError, PartResult, Peer, Request, Response, connect_within};
 use crate::reply::Reply;
@@ -209,11 +209,11 @@ impl Node {
     ) -> Vec<Result<PartResult, CallError>> {
         let epoch = ring.epoch();
         if server == self.config.member.as_str() {
-            return self
-                .execute(epoch, u64::MAX, &parts)
-                .into_iter()
-                .map(Ok)
-                .collect();
+            let routed = Routed {
+                epoch,
+                deadline_ms: None,
+            };
+            return self.execute(routed, &parts).into_iter().map(Ok).collect();
         }
 
         let Some(peer) = ring.member(server).and_then(Peer::of) else {
