@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use lockring_resp::{Parser, Proto, Replies, Step as Parsed};
+use lockring_resp::{Parsed, Parser, Proto, Replies};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -26,7 +26,7 @@ use crate::buffer;
 use crate::command::copy_args;
 use crate::node::Node;
 use crate::reply::Reply;
-use crate::session::{REQUEST_BYTES_MAX, Session, Step};
+use crate::session::{REQUEST_BYTES_MAX, RequestStep, Session};
 use crate::tls::{self, Stream};
 
 /// Bytes reserved for one read.
@@ -71,7 +71,7 @@ enum Next {
     /// The input may have more requests.
     Continue,
     Close,
-    /// See [`Step::Peer`].
+    /// See [`RequestStep::Peer`].
     Peer(Bytes),
 }
 
@@ -132,13 +132,13 @@ impl Connection {
     }
 
     /// Takes the requests that have arrived, each with the protocol version for its reply.
-    fn batch(&mut self) -> (Vec<(Step, Proto)>, Next) {
+    fn batch(&mut self) -> (Vec<(RequestStep, Proto)>, Next) {
         let mut steps = Vec::new();
         let mut bytes = 0;
         let mut args_total = 0;
         let refuse = |error: &str| {
             let error = format!("ERR Protocol error: {error}");
-            Step::Close(Reply::Error(error.into()))
+            RequestStep::Close(Reply::Error(error.into()))
         };
 
         let next = loop {
@@ -163,12 +163,12 @@ impl Connection {
             };
 
             let next = match &step {
-                Step::Close(_) => Some(Next::Close),
-                Step::Peer(nonce) => Some(Next::Peer(nonce.clone())),
+                RequestStep::Close(_) => Some(Next::Close),
+                RequestStep::Peer(nonce) => Some(Next::Peer(nonce.clone())),
                 _ if bytes > BATCH_BYTES || args_total > BATCH_ARGS => Some(Next::Continue),
                 _ => None,
             };
-            if !matches!(step, Step::Peer(_) | Step::Close(Reply::Null)) {
+            if !matches!(step, RequestStep::Peer(_) | RequestStep::Close(Reply::Null)) {
                 steps.push((step, self.session.proto));
             }
             if let Some(next) = next {
@@ -182,12 +182,12 @@ impl Connection {
     }
 
     /// Runs the requests together, and sends the replies, in several pieces if they are large.
-    async fn answer(&mut self, steps: Vec<(Step, Proto)>) -> io::Result<()> {
+    async fn answer(&mut self, steps: Vec<(RequestStep, Proto)>) -> io::Result<()> {
         let mut part_counts = Vec::with_capacity(steps.len());
         let mut plans = Vec::with_capacity(steps.len());
         for (number, (step, _)) in (1..).zip(&steps) {
             let transaction = match step {
-                Step::Transaction(_) => number,
+                RequestStep::Transaction(_) => number,
                 _ => 0,
             };
             let before = plans.len();

@@ -33,7 +33,7 @@ pub(crate) struct Session {
 /// The commands since `MULTI`.
 #[derive(Debug, Default)]
 struct Transaction {
-    commands: Vec<Step>,
+    commands: Vec<RequestStep>,
     /// About how much memory they need.
     size: usize,
     is_refused: bool,
@@ -41,19 +41,19 @@ struct Transaction {
 
 /// What happens with a request.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum RequestStep {
     Reply(Reply),
     /// Run the parts, and combine their replies.
     Run(Plan),
     /// Run all commands of a transaction together.
-    Transaction(Vec<Step>),
+    Transaction(Vec<RequestStep>),
     /// Reply, and close the connection.
     Close(Reply),
     /// The other side says that it is a node of the cache, and has sent this nonce.
     Peer(Bytes),
 }
 
-impl Step {
+impl RequestStep {
     /// Adds the commands that have to be run, each with this number of its transaction.
     pub(crate) fn add_plans(&self, transaction: u32, plans: &mut Vec<(u32, Plan)>) {
         match self {
@@ -101,53 +101,57 @@ impl Session {
     }
 
     /// Decides what to do with a request.
-    pub(crate) fn next(&mut self, node: &Node, args: &Args) -> Step {
+    pub(crate) fn next(&mut self, node: &Node, args: &Args) -> RequestStep {
         let step = self.step(node, args);
-        let step = step.unwrap_or_else(|refusal| Step::Reply(Reply::Error(refusal)));
+        let step = step.unwrap_or_else(|refusal| RequestStep::Reply(Reply::Error(refusal)));
         let Some(transaction) = &mut self.transaction else {
             return step;
         };
         // After a refusal, nothing up to `EXEC` is run.
         match step {
-            Step::Reply(error @ Reply::Error(_)) => {
+            RequestStep::Reply(error @ Reply::Error(_)) => {
                 transaction.is_refused = true;
-                Step::Reply(error)
+                RequestStep::Reply(error)
             }
-            Step::Reply(Reply::Simple(text)) if text == "MULTI" => Step::Reply(Reply::OK),
-            Step::Run(_) | Step::Reply(_) => {
+            RequestStep::Reply(Reply::Simple(text)) if text == "MULTI" => {
+                RequestStep::Reply(Reply::OK)
+            }
+            RequestStep::Run(_) | RequestStep::Reply(_) => {
                 let size = |arg: &Bytes| size_of::<Bytes>() + arg.len();
                 transaction.size += step.size() + args.iter().map(size).sum::<usize>();
                 if transaction.size > REQUEST_BYTES_MAX {
                     transaction.commands = Vec::new();
                     transaction.is_refused = true;
-                    return Step::Reply(Reply::Error("ERR the transaction is too large".into()));
+                    return RequestStep::Reply(Reply::Error(
+                        "ERR the transaction is too large".into(),
+                    ));
                 }
                 transaction.commands.push(step);
-                Step::Reply(Reply::Simple("QUEUED".into()))
+                RequestStep::Reply(Reply::Simple("QUEUED".into()))
             }
             other => other,
         }
     }
 
-    fn step(&mut self, node: &Node, args: &Args) -> Result<Step, Refusal> {
+    fn step(&mut self, node: &Node, args: &Args) -> Result<RequestStep, Refusal> {
         let name = &*args[0];
         match (name, args.len()) {
             (b"lockring.peer", 3) if args[1] == VERSION => {
-                return Ok(Step::Peer(args[2].clone()));
+                return Ok(RequestStep::Peer(args[2].clone()));
             }
             (b"lockring.peer", _) => return Err("ERR another version of the cache".into()),
             // A web page can make a browser send a request to the cache. Without this, the lines of
             // its body would be run as commands.
-            (b"post" | b"host:", _) => return Ok(Step::Close(Reply::Null)),
+            (b"post" | b"host:", _) => return Ok(RequestStep::Close(Reply::Null)),
             (b"auth", _) => {
                 self.auth(node, &args[1..])?;
-                return Ok(Step::Reply(Reply::OK));
+                return Ok(RequestStep::Reply(Reply::OK));
             }
-            (b"hello", _) => return self.hello(node, &args[1..]).map(Step::Reply),
-            (b"quit", _) => return Ok(Step::Close(Reply::OK)),
+            (b"hello", _) => return self.hello(node, &args[1..]).map(RequestStep::Reply),
+            (b"quit", _) => return Ok(RequestStep::Close(Reply::OK)),
             (b"reset", 1) => {
                 *self = Self::new(self.id, node.config.password.is_none());
-                return Ok(Step::Reply(Reply::Simple("RESET".into())));
+                return Ok(RequestStep::Reply(Reply::Simple("RESET".into())));
             }
             _ if !self.is_authenticated => return Err("NOAUTH Authentication required.".into()),
             (b"multi", 1) if self.transaction.is_some() => {
@@ -156,28 +160,29 @@ impl Session {
             (b"multi", 1) => {
                 self.transaction = Some(Transaction::default());
                 // `next` replies `OK`, and does not add this to the transaction.
-                return Ok(Step::Reply(Reply::Simple("MULTI".into())));
+                return Ok(RequestStep::Reply(Reply::Simple("MULTI".into())));
             }
             (b"exec", 1) => return self.exec(),
             (b"discard", 1) => {
                 self.end_transaction()?;
-                return Ok(Step::Reply(Reply::OK));
+                return Ok(RequestStep::Reply(Reply::OK));
             }
             _ => {}
         }
 
         if let Some(plan) = command::plan(args, node.keys_total_for(name))? {
-            return Ok(Step::Run(plan));
+            return Ok(RequestStep::Run(plan));
         }
-        self.keyless_command(node, name, args).map(Step::Reply)
+        self.keyless_command(node, name, args)
+            .map(RequestStep::Reply)
     }
 
-    fn exec(&mut self) -> Result<Step, Refusal> {
+    fn exec(&mut self) -> Result<RequestStep, Refusal> {
         let transaction = self.end_transaction()?;
         if transaction.is_refused {
             return Err("EXECABORT Transaction discarded because of previous errors.".into());
         }
-        Ok(Step::Transaction(transaction.commands))
+        Ok(RequestStep::Transaction(transaction.commands))
     }
 
     fn end_transaction(&mut self) -> Result<Transaction, Refusal> {

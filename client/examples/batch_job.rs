@@ -13,7 +13,7 @@ use std::time::Duration;
 use lockring_client::{Client, Error, Mode, MultiGuard};
 
 /// A transfer: the source account, the target account and the amount.
-pub type Step = (usize, usize, u64);
+pub type Transfer = (usize, usize, u64);
 
 /// Runs the steps one by one, and returns how many were done. Each step holds the locks of its
 /// accounts, and a shared lock of the books. A job that closes the books for the year would acquire
@@ -21,8 +21,8 @@ pub type Step = (usize, usize, u64);
 pub async fn run(
     client: Client,
     owner: &str,
-    steps: Vec<Step>,
-    apply: impl AsyncFn(&MultiGuard, Step),
+    steps: Vec<Transfer>,
+    apply: impl AsyncFn(&MultiGuard, Transfer),
 ) -> Result<usize, Error> {
     let account = |number: usize| format!("examples/account/{number}");
     let mut done = 0;
@@ -49,7 +49,7 @@ pub async fn run(
 async fn main() -> Result<(), Error> {
     let owner = format!("batch_job/{}", std::process::id());
     let steps = (0..10).map(|n| (n, n + 1, 100)).collect();
-    let apply = async |guards: &MultiGuard, (from, to, amount): Step| {
+    let apply = async |guards: &MultiGuard, (from, to, amount): Transfer| {
         for lease in guards.leases() {
             println!("{} with fence {}", lease.lock, lease.fence);
         }

@@ -9,17 +9,17 @@ use futures_core::future::BoxFuture;
 use crate::error::Error;
 
 /// Produces the next item, and returns the state for the one after it.
-type Step<S, T> = BoxFuture<'static, (Result<T, Error>, S)>;
+type NextItem<S, T> = BoxFuture<'static, (Result<T, Error>, S)>;
 
 pub(crate) struct Unfold<S, T> {
-    begin: fn(S) -> Step<S, T>,
+    begin: fn(S) -> NextItem<S, T>,
     /// `None` after a permanent error. Otherwise, a caller that ignores errors would retry in a
     /// busy loop.
-    step: Option<Step<S, T>>,
+    step: Option<NextItem<S, T>>,
 }
 
 impl<S, T> Unfold<S, T> {
-    pub(crate) fn new(state: S, begin: fn(S) -> Step<S, T>) -> Self {
+    pub(crate) fn new(state: S, begin: fn(S) -> NextItem<S, T>) -> Self {
         let step = Some(begin(state));
         Self { begin, step }
     }

@@ -37,4 +37,4 @@ pub use cluster::Cluster;
 pub use environment::{isolated_command, short_or_thorough};
 pub use options::{Options, Public, Surroundings, TOKEN, Wiring};
 pub use ports::ReservedPort;
-pub use wait::{Progress, wait_for, wait_with_progress};
+pub use wait::{WaitProgress, wait_for, wait_with_progress};

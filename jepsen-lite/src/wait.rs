@@ -16,7 +16,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The result of a check.
 #[derive(Debug)]
-pub enum Progress<T, P> {
+pub enum WaitProgress<T, P> {
     /// The work is complete.
     Done(T),
     /// How far the work has come, for example a count. Each change is progress.
@@ -52,16 +52,18 @@ pub async fn wait_for<T>(
 pub async fn wait_with_progress<T, P: PartialEq + Debug>(
     what: &str,
     stalled_max: Duration,
-    mut look: impl AsyncFnMut() -> Option<Progress<T, P>>,
+    mut look: impl AsyncFnMut() -> Option<WaitProgress<T, P>>,
 ) -> anyhow::Result<T> {
     let mut last = None;
     loop {
         let what = format!("{what}, without progress since {last:?},");
-        let is_new =
-            |now: &Progress<T, P>| !matches!(now, Progress::At(at) if Some(at) == last.as_ref());
+        let is_new = |now: &WaitProgress<T, P>| match now {
+            WaitProgress::Done(_) => true,
+            WaitProgress::At(at) => Some(at) != last.as_ref(),
+        };
         match wait_for(&what, stalled_max, async || look().await.filter(is_new)).await? {
-            Progress::Done(done) => return Ok(done),
-            Progress::At(at) => last = Some(at),
+            WaitProgress::Done(done) => return Ok(done),
+            WaitProgress::At(at) => last = Some(at),
         }
         sleep(PAUSE_MAX).await;
     }
@@ -77,8 +79,8 @@ mod tests {
             let begun = Instant::now();
             // A step takes 9 s.
             let look = async || match stops_at.min(begun.elapsed().as_secs() / 9) {
-                100 => Some(Progress::Done(())),
-                steps => Some(Progress::At(steps)),
+                100 => Some(WaitProgress::Done(())),
+                steps => Some(WaitProgress::At(steps)),
             };
             wait_with_progress("the work", Duration::from_secs(10), look).await
         };

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::{Parser, Step};
+use crate::{Parsed, Parser};
 
 /// Reads `input` as requests.
 pub fn resp(input: &[u8]) {
@@ -23,9 +23,9 @@ pub(crate) fn requests(
         loop {
             let seen = &input[start..end];
             match parser.step(seen)? {
-                Step::Incomplete => break,
-                Step::Nothing(length) => start += length,
-                Step::Command(length) => {
+                Parsed::Incomplete => break,
+                Parsed::Nothing(length) => start += length,
+                Parsed::Command(length) => {
                     let args = parser.args(&seen[..length]);
                     requests.push(args.iter().map(<[u8]>::to_vec).collect());
                     start += length;

@@ -14,7 +14,7 @@ mod request;
 
 pub use glob::Glob;
 pub use reply::{Proto, Replies};
-pub use request::{Args, BULK_BYTES_MAX, Parser, ProtocolError, Step, integer};
+pub use request::{Args, BULK_BYTES_MAX, Parsed, Parser, ProtocolError, integer};
 
 #[cfg(test)]
 #[path = "../../tests/fuzz/replay.rs"]

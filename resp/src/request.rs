@@ -25,7 +25,7 @@ pub type ProtocolError = Cow<'static, str>;
 
 /// What the input begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum Parsed {
     /// A request with this number of bytes; [`Parser::args`] has its arguments.
     Command(usize),
     /// This number of bytes without a request, such as an empty line.
@@ -83,28 +83,28 @@ pub struct Parser {
 }
 
 impl Parser {
-    /// Continues to parse. After [`Step::Incomplete`], pass the same input again, with the new
+    /// Continues to parse. After [`Parsed::Incomplete`], pass the same input again, with the new
     /// bytes at its end. After `Command(n)` or `Nothing(n)`, leave out the first `n` bytes.
-    pub fn step(&mut self, input: &[u8]) -> Result<Step, ProtocolError> {
+    pub fn step(&mut self, input: &[u8]) -> Result<Parsed, ProtocolError> {
         if self.left == 0 {
             // This also runs when all requests are answered, so an idle client needs little memory.
             self.ranges.clear();
             self.ranges.shrink_to(ARGS_KEPT);
 
             match input.first() {
-                None => return Ok(Step::Incomplete),
+                None => return Ok(Parsed::Incomplete),
                 Some(b'*') => {}
                 Some(_) => return self.inline(input),
             }
 
             let Some((number, end)) = line(input, 1, "too big mbulk count string")? else {
-                return Ok(Step::Incomplete);
+                return Ok(Parsed::Incomplete);
             };
             let count = integer(number).filter(|count| *count <= ARGS_MAX);
             let count = count.ok_or("invalid multibulk length")?;
             if count <= 0 {
                 // Redis ignores a negative count, too.
-                return Ok(Step::Nothing(end));
+                return Ok(Parsed::Nothing(end));
             }
 
             self.is_inline = false;
@@ -114,11 +114,11 @@ impl Parser {
 
         while self.left > 0 {
             if !self.read_arg(input)? {
-                return Ok(Step::Incomplete);
+                return Ok(Parsed::Incomplete);
             }
             self.left -= 1;
         }
-        Ok(Step::Command(std::mem::take(&mut self.at)))
+        Ok(Parsed::Command(std::mem::take(&mut self.at)))
     }
 
     /// The arguments of the request that [`Self::step`] has just found in `input`.
@@ -177,12 +177,12 @@ impl Parser {
         Ok(true)
     }
 
-    fn inline(&mut self, input: &[u8]) -> Result<Step, ProtocolError> {
+    fn inline(&mut self, input: &[u8]) -> Result<Parsed, ProtocolError> {
         let within = &input[..input.len().min(LINE_BYTES_MAX)];
         let Some(end) = within.iter().position(|byte| *byte == b'\n') else {
             return match within.len() {
                 LINE_BYTES_MAX => Err("too big inline request".into()),
-                _ => Ok(Step::Incomplete),
+                _ => Ok(Parsed::Incomplete),
             };
         };
         let text = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
@@ -191,8 +191,8 @@ impl Parser {
             .ok_or("unbalanced quotes in request")?;
         self.is_inline = true;
         Ok(match self.ranges.len() {
-            0 => Step::Nothing(end + 1),
-            _ => Step::Command(end + 1),
+            0 => Parsed::Nothing(end + 1),
+            _ => Parsed::Command(end + 1),
         })
     }
 }
@@ -244,8 +244,8 @@ mod tests {
         let input = format!("*100000\r\n{}", "$0\r\n\r\n".repeat(100_000));
         let mut parser = Parser::default();
         let step = parser.step(input.as_bytes());
-        assert_eq!(step, Ok(Step::Command(input.len())));
-        assert_eq!(parser.step(b""), Ok(Step::Incomplete));
+        assert_eq!(step, Ok(Parsed::Command(input.len())));
+        assert_eq!(parser.step(b""), Ok(Parsed::Incomplete));
         assert!(parser.ranges.capacity() < 2 * ARGS_KEPT);
     }
 }

@@ -7,7 +7,7 @@ use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
 
 use crate::fuzz::requests;
-use crate::{Parser, Step};
+use crate::{Parsed, Parser};
 
 /// A request with these arguments.
 fn request(args: &[&[u8]]) -> Vec<u8> {
@@ -79,7 +79,7 @@ fn invalid_and_too_long_requests_are_rejected() {
     let longest_allowed = b"*1048576\r\n$16777216\r\n";
     assert_eq!(
         Parser::default().step(longest_allowed),
-        Ok(Step::Incomplete)
+        Ok(Parsed::Incomplete)
     );
 
     for (input, error) in [

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::BufMut;
 use futures_util::FutureExt;
 use lockring_core::Owner;
-use lockring_resp::{Parser, Proto, ProtocolError, Replies, Step};
+use lockring_resp::{Parsed, Parser, Proto, ProtocolError, Replies};
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -185,9 +185,9 @@ impl Connection {
             }
             match progress {
                 None => return stream.shutdown().await,
-                Some(Progress::HasMore) => continue,
-                Some(Progress::Done) if is_last => return close(stream).await,
-                Some(Progress::Done) => {}
+                Some(InputProgress::HasMore) => continue,
+                Some(InputProgress::Done) if is_last => return close(stream).await,
+                Some(InputProgress::Done) => {}
             }
 
             let kept = KEPT_BYTES.max(4 * buffers.input.len());
@@ -296,11 +296,11 @@ impl Connection {
         let mut used = 0;
         let progress = loop {
             if requests.len() == count_max || used >= ROUND_BYTES {
-                break Progress::HasMore;
+                break InputProgress::HasMore;
             }
             let rest = &input[used..];
             let step = match parser.step(rest) {
-                Ok(Step::Incomplete) if rest.len() >= bytes_max => {
+                Ok(Parsed::Incomplete) if rest.len() >= bytes_max => {
                     Err(Cow::Borrowed("the request is too large"))
                 }
                 Ok(_) if parser.args(rest).len() > ARGS_MAX => {
@@ -310,9 +310,9 @@ impl Connection {
             };
 
             match step {
-                Ok(Step::Incomplete) => break Progress::Done,
-                Ok(Step::Nothing(length)) => used += length,
-                Ok(Step::Command(length)) => {
+                Ok(Parsed::Incomplete) => break InputProgress::Done,
+                Ok(Parsed::Nothing(length)) => used += length,
+                Ok(Parsed::Command(length)) => {
                     requests.push((std::mem::take(parser), used..used + length));
                     used += length;
                 }
@@ -321,7 +321,7 @@ impl Connection {
                     return Err(error);
                 }
                 // Answer the requests before this one first. The next call reports the error.
-                Err(_) => break Progress::HasMore,
+                Err(_) => break InputProgress::HasMore,
             }
         };
 
@@ -333,7 +333,7 @@ impl Connection {
     }
 
     /// Answers the requests that have arrived. `None` ends the connection.
-    async fn answer(&mut self, buffers: &mut Buffers) -> Option<Progress> {
+    async fn answer(&mut self, buffers: &mut Buffers) -> Option<InputProgress> {
         let Received {
             requests,
             mut used,
@@ -374,8 +374,8 @@ impl Connection {
                 used = next.start;
                 buffers.parser = Parser::default();
                 progress = match self.pop {
-                    Some(_) => Progress::Done,
-                    None => Progress::HasMore,
+                    Some(_) => InputProgress::Done,
+                    None => InputProgress::HasMore,
                 };
                 break;
             }
@@ -444,11 +444,11 @@ struct Received {
     requests: Vec<(Parser, Range<usize>)>,
     /// The number of input bytes that were consumed.
     used: usize,
-    progress: Progress,
+    progress: InputProgress,
 }
 
 /// Whether there may be more requests in the input.
-enum Progress {
+enum InputProgress {
     Done,
     HasMore,
 }

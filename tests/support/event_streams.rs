@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Progress, wait_with_progress};
+use jepsen_lite::{Cluster, WaitProgress, wait_with_progress};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -45,8 +45,8 @@ impl Streams {
     /// Waits until so many streams have delivered an event, and checks that none has ended.
     pub(crate) async fn deliver(&mut self, count: usize) {
         let look = async || match self.delivering.load(Ordering::Relaxed) {
-            now if now == count => Some(Progress::Done(())),
-            now => Some(Progress::At(now)),
+            now if now == count => Some(WaitProgress::Done(())),
+            now => Some(WaitProgress::At(now)),
         };
         let delivered = wait_with_progress("events", Duration::from_secs(60), look);
         delivered.await.unwrap();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use jepsen_lite::{Progress, wait_with_progress};
+use jepsen_lite::{WaitProgress, wait_with_progress};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -160,8 +160,8 @@ fn assert_unchanged(before: &Value, after: &Value, passed: Duration) {
 async fn wait_for_more(grants: &AtomicU64, more: u64) {
     let wanted = grants.load(Ordering::Relaxed) + more;
     let reached = async || match grants.load(Ordering::Relaxed) {
-        now if now < wanted => Some(Progress::At(now)),
-        _ => Some(Progress::Done(())),
+        now if now < wanted => Some(WaitProgress::At(now)),
+        _ => Some(WaitProgress::Done(())),
     };
     let waited = wait_with_progress("more grants", Duration::from_secs(60), reached);
     waited.await.unwrap();

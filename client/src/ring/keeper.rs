@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::heartbeat::Heartbeat;
 use super::member::{LeftCause, MembershipState, Shared, SlotHandler};
-use super::owned_slots::{Change, HandlerCall, OwnedSlots, Step};
+use super::owned_slots::{Change, HandlerCall, HandlerStep, OwnedSlots};
 use super::view::{RingSnapshot, RingView};
 use crate::client::Client;
 use crate::error::{Error, LostCause};
@@ -113,7 +113,7 @@ enum Done {
     Joined(Arc<Heartbeat>),
     /// The cluster has ended the session.
     SessionGone(LostCause),
-    HandlerReturned(Step),
+    HandlerReturned(HandlerStep),
     /// The cluster has taken or released slots, and the table shows it.
     Requested(Change),
     /// The request to confirm the loaded slots has ended.

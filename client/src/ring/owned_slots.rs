@@ -53,7 +53,7 @@ pub(super) enum HandlerCall {
 
 /// A call of the handler that is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Step {
+pub(super) struct HandlerStep {
     pub(super) call: HandlerCall,
     ownership: Ownership,
     pub(super) slots: SlotSet,
@@ -69,7 +69,7 @@ pub(super) enum Change {
 /// The handler calls and the requests that the member must start.
 #[derive(Debug, Default)]
 pub(super) struct Due {
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<HandlerStep>,
     /// Slots to take. The request must contain the epoch of the table.
     pub(super) take: Vec<SlotRange>,
     /// Slots to release, in the same way.
@@ -201,7 +201,7 @@ impl OwnedSlots {
         self.is_taking |= !take.is_empty();
         self.is_releasing |= !release.is_empty();
 
-        let step = |((call, ownership), slots): (_, Vec<(u16, u64)>)| Step {
+        let step = |((call, ownership), slots): (_, Vec<(u16, u64)>)| HandlerStep {
             call,
             ownership,
             slots: SlotSet::new(ownership.epoch, slots),
@@ -214,7 +214,7 @@ impl OwnedSlots {
     }
 
     /// Records that a call of the handler has returned.
-    pub(super) fn finish(&mut self, step: &Step) {
+    pub(super) fn finish(&mut self, step: &HandlerStep) {
         for (slot, _) in step.slots.iter() {
             let slot = &mut self.slots[usize::from(slot)];
             slot.phase = match step.call {

@@ -13,7 +13,7 @@ use lockring_core::{
 };
 
 use super::heartbeat::Heartbeat;
-use super::owned_slots::{Change, HandlerCall, OwnedSlots, Step};
+use super::owned_slots::{Change, HandlerCall, HandlerStep, OwnedSlots};
 use super::slot_gates::SlotGates;
 use crate::tests::{Rng, scripted};
 
@@ -43,7 +43,7 @@ struct Member {
     is_on_ring: bool,
     table: Arc<RingTable>,
     /// Calls of the handler in progress.
-    steps: Vec<Step>,
+    steps: Vec<HandlerStep>,
     /// Takes and releases in progress.
     changes: VecDeque<(Change, SlotsOf)>,
     confirmation: Option<RingOp>,

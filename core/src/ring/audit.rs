@@ -3,7 +3,7 @@
 use alloc::collections::BTreeSet;
 
 use super::Ring;
-use super::member::Progress;
+use super::member::MoveProgress;
 use super::ownership::takes_before_move;
 use super::slots::NO_MEMBER;
 use crate::limits;
@@ -46,7 +46,8 @@ impl Ring {
                 .get(&owner)
                 .is_some_and(|it| takes_before_move(it, planned));
             let waits = self.members.get(&planned);
-            let waits = waits.is_some_and(|it| owner == NO_MEMBER && it.progress != Progress::Idle);
+            let waits =
+                waits.is_some_and(|it| owner == NO_MEMBER && it.progress != MoveProgress::Idle);
             let served = servers[slot].is_some_and(|server| owner == server);
             check(
                 served || is_taking || waits || owner == planned,

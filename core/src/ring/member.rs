@@ -59,7 +59,7 @@ pub(crate) enum Phase {
 
 /// Whether the ring waits for a member to take, confirm or release slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Progress {
+pub(crate) enum MoveProgress {
     /// The ring does not wait for the member.
     Idle,
     /// The ring waits. The member becomes stalled at this deadline.
@@ -84,7 +84,7 @@ pub(crate) struct Member {
     /// While the member is loading slots: the epoch in which it got the last of them. `None` once
     /// it has confirmed that it serves them.
     pub(crate) loads: Option<u64>,
-    pub(crate) progress: Progress,
+    pub(crate) progress: MoveProgress,
     /// Its points on the circle; derived from its name and weight.
     #[serde(skip, default = "no_points")]
     pub(crate) points: Points,
@@ -109,7 +109,7 @@ impl Member {
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
-        self.progress == Progress::Stalled
+        self.progress == MoveProgress::Stalled
     }
 
     pub(crate) fn usage(&self) -> Usage {
@@ -167,7 +167,7 @@ impl Ring {
             addresses: new.addresses.clone(),
             phase: Phase::Joined,
             loads: same.and_then(|(_, same)| same.loads),
-            progress: same.map_or(Progress::Idle, |(_, same)| same.progress),
+            progress: same.map_or(MoveProgress::Idle, |(_, same)| same.progress),
             points: match known {
                 Some((_, known)) if known.weight == new.weight => known.points.clone(),
                 _ => point::points(&self.name, new.member, new.weight),

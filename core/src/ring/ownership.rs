@@ -31,7 +31,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use super::member::{Member, Phase, Progress};
+use super::member::{Member, MoveProgress, Phase};
 use super::point;
 use super::slots::NO_MEMBER;
 use super::{MemberNumber, Ring};
@@ -66,8 +66,8 @@ impl Ring {
             if let Phase::Lost { serves_until } = &mut member.phase {
                 *serves_until = serves_until.filter(|at| *at > clock);
             }
-            if matches!(member.progress, Progress::Due(at) if at <= clock) {
-                member.progress = Progress::Stalled;
+            if matches!(member.progress, MoveProgress::Due(at) if at <= clock) {
+                member.progress = MoveProgress::Stalled;
             }
         }
         self.waits_until = self.waits_until.filter(|at| *at > clock);
@@ -85,8 +85,8 @@ impl Ring {
     /// The next deadline of the ring.
     pub(crate) fn next_deadline(&self) -> Option<Deadline> {
         let deadline = |member: &Member| match member.progress {
-            Progress::Due(at) => Some(at),
-            Progress::Idle | Progress::Stalled => member.serves_until(),
+            MoveProgress::Due(at) => Some(at),
+            MoveProgress::Idle | MoveProgress::Stalled => member.serves_until(),
         };
         let deadlines = self.members.values().filter_map(deadline);
         deadlines.chain(self.waits_until).min()
@@ -208,7 +208,7 @@ impl Ring {
         }
     }
 
-    /// Updates the [`Progress`] of each member. Returns whether a stalled member has recovered.
+    /// Updates the [`MoveProgress`] of each member. Returns whether a stalled member has recovered.
     fn update_progress(&mut self, servers: &[Option<MemberNumber>], clock: ClusterTime) -> bool {
         let loading = self.loading(servers);
         let releasing = self.releasing(servers);
@@ -217,9 +217,9 @@ impl Ring {
             let is_awaited = loading.contains(*number) || releasing[usize::from(*number)] > 0;
             if !(member.is_alive() && is_awaited) {
                 has_recovered |= member.is_stalled();
-                member.progress = Progress::Idle;
-            } else if member.progress == Progress::Idle {
-                member.progress = Progress::Due(clock.plus_ms(STALLED_MS));
+                member.progress = MoveProgress::Idle;
+            } else if member.progress == MoveProgress::Idle {
+                member.progress = MoveProgress::Due(clock.plus_ms(STALLED_MS));
             }
         }
         has_recovered
@@ -292,7 +292,7 @@ impl Ring {
         let (_, member) = self.live_member(name, session)?;
         if member.loads.is_some_and(|since| since <= epoch) {
             member.loads = None;
-            member.progress = Progress::Idle;
+            member.progress = MoveProgress::Idle;
         }
         Ok(())
     }
@@ -341,7 +341,7 @@ impl Ring {
             && let Some(member) = self.members.get_mut(&number)
         {
             member.loads = loads.or(member.loads);
-            member.progress = Progress::Idle;
+            member.progress = MoveProgress::Idle;
         }
 
         Ok(changed)

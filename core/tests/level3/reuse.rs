@@ -22,7 +22,7 @@ pub(crate) enum World {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Step {
+pub(crate) enum ClientStep {
     Idle,
     Acquiring,
     Holding(Fence),
@@ -37,9 +37,9 @@ pub(crate) enum Message {
     Release(Fence),
     Released,
     /// When it was sent, and in which step.
-    Renew(u64, Step),
+    Renew(u64, ClientStep),
     Renewed {
-        sent: (u64, Step),
+        sent: (u64, ClientStep),
         left: u64,
         leases: u32,
         revoked: Option<(Fence, u64)>,
@@ -62,7 +62,7 @@ pub(crate) struct State {
     cluster: Cluster,
     /// Sorted, because they can arrive in any order.
     messages: Vec<Message>,
-    step: Step,
+    step: ClientStep,
     countdown: Countdown,
     /// Revoked leases, and their ends.
     revoked: Vec<(Fence, u64)>,
@@ -77,7 +77,7 @@ pub(crate) struct State {
 impl State {
     fn send_request(&mut self) {
         self.messages.push(match self.step {
-            Step::Releasing(fence) => Message::Release(fence),
+            ClientStep::Releasing(fence) => Message::Release(fence),
             _ => Message::Acquire,
         });
     }
@@ -124,10 +124,16 @@ impl State {
     /// The client receives a reply.
     fn receive(&mut self, reply: Message, world: World) {
         match (reply, self.step) {
-            (Message::Granted(fence), Step::Acquiring) => self.step = Step::Holding(fence),
-            (Message::Released, Step::Releasing(_)) => {
+            (Message::Granted(fence), ClientStep::Acquiring) => {
+                self.step = ClientStep::Holding(fence)
+            }
+            (Message::Released, ClientStep::Releasing(_)) => {
                 let reuses = !self.has_repeated || world == World::ReusesAfterARepetition;
-                self.step = if reuses { Step::Idle } else { Step::Closed };
+                self.step = if reuses {
+                    ClientStep::Idle
+                } else {
+                    ClientStep::Closed
+                };
             }
             (
                 Message::Renewed {
@@ -145,11 +151,11 @@ impl State {
                 self.countdown.extend(self.cluster.now, sent, left);
 
                 let counts = then == now || world == World::CountsLeasesOfAnyRenewal;
-                if let Step::Holding(fence) = now
+                if let ClientStep::Holding(fence) = now
                     && counts
                     && leases == 0
                 {
-                    self.step = Step::Closed;
+                    self.step = ClientStep::Closed;
                     self.has_false_loss = self.is_in_force(fence);
                 }
             }
@@ -158,7 +164,7 @@ impl State {
     }
 
     fn valid_handle(&self) -> Option<Fence> {
-        let Step::Holding(fence) = self.step else {
+        let ClientStep::Holding(fence) = self.step else {
             return None;
         };
         let now = self.cluster.now;
@@ -179,7 +185,7 @@ impl Model for World {
         vec![State {
             cluster: Cluster::new(1),
             messages: Vec::new(),
-            step: Step::Idle,
+            step: ClientStep::Idle,
             countdown: Countdown::NEW,
             revoked: Vec::new(),
             has_false_loss: false,
@@ -193,9 +199,9 @@ impl Model for World {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let next = match state.step {
             _ if !state.countdown.runs(state.cluster.now) => return,
-            Step::Closed => return,
-            Step::Idle => (state.acquisitions < 2).then_some(Action::Proceed),
-            Step::Holding(_) => Some(Action::Proceed),
+            ClientStep::Closed => return,
+            ClientStep::Idle => (state.acquisitions < 2).then_some(Action::Proceed),
+            ClientStep::Holding(_) => Some(Action::Proceed),
             _ => (!state.has_repeated).then_some(Action::Repeat),
         };
         actions.extend(next);
@@ -209,12 +215,12 @@ impl Model for World {
         let mut state = state.clone();
         match action {
             Action::Proceed => {
-                if state.step == Step::Idle {
+                if state.step == ClientStep::Idle {
                     state.acquisitions += 1;
                 }
                 state.step = match state.step {
-                    Step::Holding(fence) => Step::Releasing(fence),
-                    _ => Step::Acquiring,
+                    ClientStep::Holding(fence) => ClientStep::Releasing(fence),
+                    _ => ClientStep::Acquiring,
                 };
                 state.send_request();
             }
@@ -254,7 +260,7 @@ impl Model for World {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::<Self>::always(NOTHING_IS_LEFT, |_, it| {
-                it.step != Step::Idle || it.cluster.machine().leases_total(session(0)) == 0
+                it.step != ClientStep::Idle || it.cluster.machine().leases_total(session(0)) == 0
             }),
             Property::<Self>::always(IS_IN_FORCE, |_, it| {
                 it.valid_handle().is_none_or(|fence| it.is_in_force(fence))

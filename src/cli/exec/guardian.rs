@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use super::channel::{self, Channel, FromGuardian, Inherited, ToGuardian};
 use super::descendants;
-use super::margins::{Margins, Step};
+use super::margins::{Margins, ShutdownStep};
 use super::signals::Signals;
 use crate::cli::options::block_on;
 use crate::program::this_program;
@@ -74,7 +74,7 @@ impl ExecGuardian {
             command,
             deadline: BootTime::from_nanos(start.deadline),
             margins: start.margins,
-            step: Step::Run,
+            step: ShutdownStep::Run,
             exec_is_dead: false,
             exit_code: None,
             is_aborted: false,
@@ -114,7 +114,7 @@ struct Watch {
     /// The time until which the lease is certainly valid.
     deadline: BootTime,
     margins: Margins,
-    step: Step,
+    step: ShutdownStep,
     /// Whether the channel is closed. Waiting for more messages would return at once.
     exec_is_dead: bool,
     /// The command's exit code, once it has exited.
@@ -129,7 +129,7 @@ impl Watch {
     async fn run_while(&mut self, condition: fn(&Self) -> bool) -> io::Result<()> {
         while condition(self) {
             let next_check = self.take_due_step();
-            if self.step == Step::Kill || !condition(self) {
+            if self.step == ShutdownStep::Kill || !condition(self) {
                 break;
             }
             tokio::select! {
@@ -145,7 +145,7 @@ impl Watch {
 
     /// Whether there are descendants that may go on after the end of the command.
     fn has_grace_left(&self) -> bool {
-        self.has_children && self.step == Step::Run && !self.is_aborted
+        self.has_children && self.step == ShutdownStep::Run && !self.is_aborted
     }
 
     /// Takes the step that is due, and returns the time until the next check.
@@ -156,12 +156,12 @@ impl Watch {
         next_check
     }
 
-    fn advance_to(&mut self, step: Step) {
+    fn advance_to(&mut self, step: ShutdownStep) {
         if step <= self.step {
             return;
         }
         self.step = step;
-        if step == Step::Terminate {
+        if step == ShutdownStep::Terminate {
             self.signal(Signal::TERM);
         }
     }
@@ -176,7 +176,7 @@ impl Watch {
             }
             None => {
                 self.exec_is_dead = true;
-                self.advance_to(Step::Terminate);
+                self.advance_to(ShutdownStep::Terminate);
             }
         }
     }
@@ -233,7 +233,7 @@ impl Watch {
         });
         self.channel.send(&FromGuardian::Exited {
             code: self.exit_code.unwrap_or(u8::MAX),
-            lease_lost: self.step != Step::Run,
+            lease_lost: self.step != ShutdownStep::Run,
         });
         is_all_dead
     }

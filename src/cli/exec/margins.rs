@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The state of the command. It only moves forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Step {
+pub(super) enum ShutdownStep {
     /// It may run.
     Run,
     /// It has received SIGTERM.
@@ -55,13 +55,13 @@ impl Margins {
     }
 
     /// The step for this remaining time, and the time until the next check.
-    pub(super) fn step(&self, remaining: Duration) -> (Step, Duration) {
+    pub(super) fn step(&self, remaining: Duration) -> (ShutdownStep, Duration) {
         let (step, until) = if remaining <= self.kill {
-            (Step::Kill, CHECK_INTERVAL)
+            (ShutdownStep::Kill, CHECK_INTERVAL)
         } else if remaining <= self.terminate {
-            (Step::Terminate, remaining - self.kill)
+            (ShutdownStep::Terminate, remaining - self.kill)
         } else {
-            (Step::Run, remaining - self.terminate)
+            (ShutdownStep::Run, remaining - self.terminate)
         };
         (step, until.min(CHECK_INTERVAL))
     }
@@ -77,12 +77,12 @@ mod tests {
             let ttl = Duration::from_millis(ttl_ms);
             let margins = Margins::of(ttl);
             let at = |part: f64| margins.step(ttl.mul_f64(part)).0;
-            assert_eq!(at(1.0), Step::Run);
+            assert_eq!(at(1.0), ShutdownStep::Run);
             // Renewals have failed for almost a third of the TTL.
-            assert_eq!(at(0.34), Step::Run, "{ttl:?}");
-            assert_eq!(margins.step(margins.terminate).0, Step::Terminate);
-            assert_eq!(margins.step(margins.kill).0, Step::Kill);
-            assert_eq!(margins.step(Duration::ZERO).0, Step::Kill);
+            assert_eq!(at(0.34), ShutdownStep::Run, "{ttl:?}");
+            assert_eq!(margins.step(margins.terminate).0, ShutdownStep::Terminate);
+            assert_eq!(margins.step(margins.kill).0, ShutdownStep::Kill);
+            assert_eq!(margins.step(Duration::ZERO).0, ShutdownStep::Kill);
             assert!(margins.kill < margins.terminate);
             assert!(margins.kill >= (ttl / 10).min(KILL_MAX), "{ttl:?}");
         }
@@ -92,7 +92,7 @@ mod tests {
     fn command_can_use_nine_tenths_of_a_hold_time_that_is_shorter_than_the_ttl() {
         let max_hold = Duration::from_secs(2);
         let margins = Margins::with_max_hold(Duration::from_secs(600), max_hold);
-        assert_eq!(margins.step(max_hold / 10).0, Step::Run);
+        assert_eq!(margins.step(max_hold / 10).0, ShutdownStep::Run);
     }
 
     #[test]
@@ -101,7 +101,7 @@ mod tests {
         let remaining = margins.terminate + Duration::from_millis(3);
         assert_eq!(
             margins.step(remaining),
-            (Step::Run, Duration::from_millis(3))
+            (ShutdownStep::Run, Duration::from_millis(3))
         );
     }
 }

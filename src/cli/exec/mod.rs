@@ -71,7 +71,7 @@ use channel::FromGuardian;
 pub(super) use child::ExecChild;
 use guarded::GuardedCommand;
 pub(super) use guardian::ExecGuardian;
-use margins::{Margins, Step};
+use margins::{Margins, ShutdownStep};
 use signals::Signals;
 
 /// Invalid arguments.
@@ -344,7 +344,7 @@ impl Exec {
 
         // From here on, this must not return an error: the caller would release the lock while the
         // command runs.
-        let mut step = Step::Run;
+        let mut step = ShutdownStep::Run;
         let mut revoked = false;
         let mut interrupted = false;
         let mut finished_with_lock = false;
@@ -370,12 +370,12 @@ impl Exec {
                         if finished_with_lock {
                             return Ok(Ended::Exited(code));
                         }
-                        if step != Step::Run {
+                        if step != ShutdownStep::Run {
                             return Ok(Ended::LeaseLost);
                         }
                         if lease_lost {
                             // The guardian has noticed it first.
-                            self.report_step(Step::Terminate, guard);
+                            self.report_step(ShutdownStep::Terminate, guard);
                             return Ok(Ended::LeaseLost);
                         }
                         if interrupted {
@@ -383,29 +383,29 @@ impl Exec {
                         }
                         return Ok(Ended::Exited(code));
                     }
-                    Some(FromGuardian::Finished) => finished_with_lock = step == Step::Run,
+                    Some(FromGuardian::Finished) => finished_with_lock = step == ShutdownStep::Run,
                     Some(FromGuardian::Interrupted) => interrupted = true,
                     Some(FromGuardian::LeftBehind(processes)) => self.report_killed(&processes),
                     Some(_) => {}
                     // The guardian was killed.
                     None => {
                         descendants::kill_all(|_, _| {});
-                        let lost = step != Step::Run || !guard.is_valid();
+                        let lost = step != ShutdownStep::Run || !guard.is_valid();
                         return Ok(if lost { Ended::LeaseLost } else { Ended::GuardianKilled });
                     }
                 },
                 signal = signals.next() => command.forward(signal),
-                () = sleep(next_check), if step != Step::Kill => {}
+                () = sleep(next_check), if step != ShutdownStep::Kill => {}
                 revocation = guard.revoke_requested(), if !revoked => {
                     self.terminate(&command, &revocation);
-                    step = step.max(Step::Terminate);
+                    step = step.max(ShutdownStep::Terminate);
                     revoked = true;
                 }
                 // The lease has ended, so another client may hold the lock already. The next round
                 // finds no time left and kills the command.
-                _ = guard.lost(), if step != Step::Kill => {}
+                _ = guard.lost(), if step != ShutdownStep::Kill => {}
                 // The guardian should have killed the command by now. It is stopped or stuck.
-                () = sleep(margins.guardian_timeout()), if step == Step::Kill => {
+                () = sleep(margins.guardian_timeout()), if step == ShutdownStep::Kill => {
                     command.kill_guardian();
                 }
             }
@@ -432,19 +432,19 @@ impl Exec {
         ));
     }
 
-    fn report_step(&self, step: Step, guard: &LockGuard) {
+    fn report_step(&self, step: ShutdownStep, guard: &LockGuard) {
         let name = &self.name;
         match step {
-            Step::Run => {}
-            Step::Terminate if guard.cause_of_end() == LostCause::MaxHold => {
+            ShutdownStep::Run => {}
+            ShutdownStep::Terminate if guard.cause_of_end() == LostCause::MaxHold => {
                 print::message(format_args!(
                     "lockring: lock {name} is reaching --max-hold, terminating the command"
                 ))
             }
-            Step::Terminate => print::message(format_args!(
+            ShutdownStep::Terminate => print::message(format_args!(
                 "lockring: cannot renew lock {name}, terminating the command"
             )),
-            Step::Kill => print::message(format_args!(
+            ShutdownStep::Kill => print::message(format_args!(
                 "lockring: lost lock {name}, killing the command"
             )),
         }

@@ -41,7 +41,7 @@ use crate::consensus::net::health::SILENT_TICKS;
 use crate::consensus::raft::LogId;
 use crate::consensus::wire::{Pong, PreVote};
 use priority::Priorities;
-use progress::Progress;
+use progress::LeaderProgress;
 
 /// A voter stops waiting this much earlier than a node that asks it, because their ticks do not
 /// begin at the same time.
@@ -143,7 +143,7 @@ pub(crate) struct Leadership {
     retry_at: u64,
     last_attempt: Option<Attempt>,
     resigned_term: Option<u64>,
-    progress: Progress,
+    progress: LeaderProgress,
     priorities: Priorities,
 }
 

@@ -16,7 +16,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// The progress of the newest leader, as this node sees it.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct LeaderProgress {
     term: u64,
     /// The index after the last entry that both nodes have applied.
     applied_end: u64,
@@ -31,7 +31,7 @@ pub(super) struct Progress {
     is_challenged: bool,
 }
 
-impl Progress {
+impl LeaderProgress {
     /// Counts a tick in which the leader is up and reaches a majority. Other ticks do not count, so
     /// a leader is not stuck just because it has been cut off.
     pub(super) fn tick(&mut self, id: NodeId, leader: Pong, view: &View) {

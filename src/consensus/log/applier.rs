@@ -44,7 +44,7 @@ pub(crate) type Raft = openraft::Raft<Types, Applier>;
 
 /// How much this replica has applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct ApplyProgress {
     /// The log index after the last applied entry, or 0.
     pub(crate) next_index: u64,
     /// The revision of the state machine.
@@ -57,7 +57,7 @@ pub(crate) struct AppliedState {
     pub(crate) machine: RwLock<Machine>,
     /// The newest feature level that all members support, as far as this node knows.
     pub(crate) level: AtomicU8,
-    pub(crate) progress: watch::Sender<Progress>,
+    pub(crate) progress: watch::Sender<ApplyProgress>,
     pub(crate) events: broadcast::Sender<Arc<AppliedEvents>>,
     /// The newest term of an applied entry. The first entry applied in each term sets the anchor of
     /// `clock`.
@@ -83,7 +83,7 @@ impl AppliedState {
         let applied = Self {
             machine: RwLock::new(Machine::new()),
             level: AtomicU8::new(0),
-            progress: watch::Sender::new(Progress::default()),
+            progress: watch::Sender::new(ApplyProgress::default()),
             events: broadcast::Sender::new(SUBSCRIBER_LAG_MAX),
             anchored_term: watch::Sender::new(0),
             clock: Arc::new(clock),
@@ -180,7 +180,7 @@ impl Applier {
             shared.anchored_term.send_replace(term);
         }
         self.last_applied = Some(last);
-        shared.progress.send_replace(Progress {
+        shared.progress.send_replace(ApplyProgress {
             next_index: last.index + 1,
             revision,
         });

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::consensus::batching::batcher::Failure;
 use crate::consensus::batching::queue::{ENTRY_COST, Scheduling};
-use crate::consensus::log::applier::Progress;
+use crate::consensus::log::applier::ApplyProgress;
 use crate::consensus::replica::{Replica, ReplicaInner, WindowKey};
 use crate::consensus::role::{BACKOFF_MIN, wait_for_new_leader};
 use crate::consensus::status::{ProposeError, Role};
@@ -182,7 +182,7 @@ impl ReplicaInner {
     pub(crate) async fn wait_progress(
         &self,
         deadline: Instant,
-        reached: impl Fn(&Progress) -> bool,
+        reached: impl Fn(&ApplyProgress) -> bool,
     ) -> Result<(), ProposeError> {
         if reached(&self.applied.progress.borrow()) {
             return Ok(());

@@ -24,10 +24,10 @@ pub struct DiskStream {
     file: Arc<dyn DiskFile>,
     at: u64,
     /// The read or write in progress.
-    step: Option<BoxFuture<'static, io::Result<Step>>>,
+    step: Option<BoxFuture<'static, io::Result<IoStep>>>,
 }
 
-enum Step {
+enum IoStep {
     Read(Vec<u8>),
     Written(usize),
 }
@@ -52,8 +52,8 @@ impl DiskStream {
     fn poll_step(
         &mut self,
         context: &mut Context<'_>,
-        begin: impl FnOnce(Arc<dyn DiskFile>, u64) -> BoxFuture<'static, io::Result<Step>>,
-    ) -> Poll<io::Result<Step>> {
+        begin: impl FnOnce(Arc<dyn DiskFile>, u64) -> BoxFuture<'static, io::Result<IoStep>>,
+    ) -> Poll<io::Result<IoStep>> {
         let file = &self.file;
         let at = self.at;
         let step = self.step.get_or_insert_with(|| begin(Arc::clone(file), at));
@@ -61,8 +61,8 @@ impl DiskStream {
         self.step = None;
         if let Ok(step) = &done {
             self.at += match step {
-                Step::Read(bytes) => bytes.len() as u64,
-                Step::Written(bytes) => *bytes as u64,
+                IoStep::Read(bytes) => bytes.len() as u64,
+                IoStep::Written(bytes) => *bytes as u64,
             };
         }
         Poll::Ready(done)
@@ -81,13 +81,13 @@ impl AsyncRead for DiskStream {
                 let mut bytes = vec![0; bytes_max];
                 let read = file.read_at(&mut bytes, at)?;
                 bytes.truncate(read);
-                Ok(Step::Read(bytes))
+                Ok(IoStep::Read(bytes))
             });
             async { reading.await? }.boxed()
         }));
         match read? {
-            Step::Read(bytes) => buffer.put_slice(&bytes),
-            Step::Written(_) => return Poll::Ready(Err(interleaved_error())),
+            IoStep::Read(bytes) => buffer.put_slice(&bytes),
+            IoStep::Written(_) => return Poll::Ready(Err(interleaved_error())),
         }
         Poll::Ready(Ok(()))
     }
@@ -107,13 +107,13 @@ impl AsyncWrite for DiskStream {
                 if at / BYTES_PER_SYNC != end / BYTES_PER_SYNC {
                     file.sync_data()?;
                 }
-                Ok(Step::Written(bytes.len()))
+                Ok(IoStep::Written(bytes.len()))
             });
             async { writing.await? }.boxed()
         }));
         match written? {
-            Step::Written(bytes) => Poll::Ready(Ok(bytes)),
-            Step::Read(_) => Poll::Ready(Err(interleaved_error())),
+            IoStep::Written(bytes) => Poll::Ready(Ok(bytes)),
+            IoStep::Read(_) => Poll::Ready(Err(interleaved_error())),
         }
     }
 

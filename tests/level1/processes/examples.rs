@@ -158,9 +158,9 @@ async fn permits_limit_concurrent_workers() {
 async fn batch_jobs_in_opposite_orders_lose_no_updates() {
     let cluster = three_nodes().await;
     let accounts: Arc<[AtomicU64]> = [1_000, 1_000, 1_000].map(AtomicU64::new).into();
-    let job = |owner: &'static str, steps: Vec<batch_job::Step>| {
+    let job = |owner: &'static str, steps: Vec<batch_job::Transfer>| {
         let accounts = accounts.clone();
-        let apply = async move |guards: &MultiGuard, (from, to, amount): batch_job::Step| {
+        let apply = async move |guards: &MultiGuard, (from, to, amount): batch_job::Transfer| {
             // The locks of both accounts, and the shared lock of the books.
             assert_eq!(guards.leases().len(), 3);
             // Read, wait and write without synchronization: only the locks prevent lost updates.
@@ -206,7 +206,7 @@ fn isolated_test_cluster() -> TestCluster {
 async fn batch_job_counts_the_steps_that_were_finished_before_its_session_ended() {
     let cluster = isolated_test_cluster();
     let client = cluster.client();
-    let apply = async |guards: &MultiGuard, (.., amount): batch_job::Step| {
+    let apply = async |guards: &MultiGuard, (.., amount): batch_job::Transfer| {
         // Only the second step has the amount 0. The session ends during this step.
         if amount == 0 {
             let lock = client.get_lock(guards.leases()[0].lock.as_str()).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jepsen_lite::{Progress, wait_with_progress};
+use jepsen_lite::{WaitProgress, wait_with_progress};
 use lockring_client::Client;
 use lockring_client::wire::LocksQuery;
 
@@ -26,8 +26,8 @@ async fn ten_thousand_leases_expire_while_other_clients_continue() {
             .await;
         let locks = client.list_locks(&LocksQuery::default()).await.ok()?.locks;
         Some(match locks.into_iter().next() {
-            None => Progress::Done(()),
-            Some(first) => Progress::At(first.lock),
+            None => WaitProgress::Done(()),
+            Some(first) => WaitProgress::At(first.lock),
         })
     };
     let waited = wait_with_progress("the end of all leases", STALLED_MAX, gone);

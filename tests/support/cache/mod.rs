@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::{Api, Cluster, Progress, wait_for, wait_with_progress};
+use jepsen_lite::{Api, Cluster, WaitProgress, wait_for, wait_with_progress};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisResult};
 use rustix::process::{Pid, Signal, kill_process};
@@ -94,8 +94,8 @@ impl CacheNode {
     pub(crate) async fn ended(&mut self, cluster: &Cluster) -> ExitStatus {
         let what = format!("the end of {}", self.member);
         let exited = async || match self.status() {
-            Some(status) => Some(Progress::Done(status)),
-            None => Some(Progress::At(
+            Some(status) => Some(WaitProgress::Done(status)),
+            None => Some(WaitProgress::At(
                 ring(&cluster.api(1)).await?["table"]["epoch"].as_u64(),
             )),
         };
@@ -127,9 +127,9 @@ pub(crate) async fn settled(api: &Api, members: &[&str]) {
         let is_still = ring["table"]["moving"].as_array()?.is_empty();
         Some(
             if is_still && list.len() == members.len() && names.eq(members.iter().copied()) {
-                Progress::Done(())
+                WaitProgress::Done(())
             } else {
-                Progress::At(ring["table"]["epoch"].as_u64())
+                WaitProgress::At(ring["table"]["epoch"].as_u64())
             },
         )
     };

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jepsen_lite::{Progress, isolated_command, wait_with_progress};
+use jepsen_lite::{WaitProgress, isolated_command, wait_with_progress};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -234,9 +234,9 @@ impl Contest {
             let wanted = holds[after..].iter().filter(|hold| is_wanted(hold));
             let served: BTreeSet<_> = wanted.map(|hold| hold.library.clone()).collect();
             Some(if served.len() == self.libraries {
-                Progress::Done(())
+                WaitProgress::Done(())
             } else {
-                Progress::At(served)
+                WaitProgress::At(served)
             })
         };
         let waited = wait_with_progress("a lock for each library", 2 * TIMEOUT, look);

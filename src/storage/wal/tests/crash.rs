@@ -6,7 +6,7 @@ use crate::storage::disk::{Operation, Tear};
 
 /// One step of a run.
 #[derive(Clone, Debug)]
-enum Step {
+enum WalStep {
     /// Append this many entries.
     Append(u64),
     Vote(&'static str),
@@ -16,8 +16,8 @@ enum Step {
     Purge(u64),
 }
 
-fn steps() -> Vec<Step> {
-    use Step::{Append, Purge, TruncateAfter, Vote};
+fn steps() -> Vec<WalStep> {
+    use WalStep::{Append, Purge, TruncateAfter, Vote};
     vec![
         Vote("a"),
         Append(1),
@@ -53,16 +53,16 @@ impl State {
         self.first + self.entries.len() as u64
     }
 
-    fn after(&self, nth: usize, step: &Step) -> Self {
+    fn after(&self, nth: usize, step: &WalStep) -> Self {
         let mut next = self.clone();
         match step {
-            Step::Append(count) => next.entries.extend(written(nth, self.end(), *count)),
-            Step::Vote(vote) => next.vote = Some(Bytes::from_static(vote.as_bytes())),
-            Step::TruncateAfter(last) => {
+            WalStep::Append(count) => next.entries.extend(written(nth, self.end(), *count)),
+            WalStep::Vote(vote) => next.vote = Some(Bytes::from_static(vote.as_bytes())),
+            WalStep::TruncateAfter(last) => {
                 let keep = last.map_or(0, |last| last + 1 - self.first);
                 next.entries.truncate(keep as usize);
             }
-            Step::Purge(index) => {
+            WalStep::Purge(index) => {
                 let gone = (index + 1 - self.first).min(self.entries.len() as u64);
                 next.entries.drain(..gone as usize);
                 next.first = index + 1;
@@ -96,20 +96,20 @@ fn run(disk: &FaultDisk, segment_bytes: u64) -> Vec<State> {
     for (nth, step) in steps().iter().enumerate() {
         let state = states.last().unwrap();
         match step {
-            Step::Append(count) => {
+            WalStep::Append(count) => {
                 let (done, receive) = callback();
                 wal.append(state.end(), written(nth, state.end(), *count), done)
                     .unwrap();
                 wait(&receive).unwrap();
             }
-            Step::Vote(name) => vote(&wal, name).unwrap(),
-            Step::TruncateAfter(last) => truncate(&wal, *last).unwrap(),
-            Step::Purge(index) => wal.purge_up_to(*index, entry(*index)).unwrap(),
+            WalStep::Vote(name) => vote(&wal, name).unwrap(),
+            WalStep::TruncateAfter(last) => truncate(&wal, *last).unwrap(),
+            WalStep::Purge(index) => wal.purge_up_to(*index, entry(*index)).unwrap(),
         }
         let next = state.after(nth, step);
         states.push(next);
         // A purge is acknowledged together with the next step.
-        if !matches!(step, Step::Purge(_)) {
+        if !matches!(step, WalStep::Purge(_)) {
             disk.note(nth as u64 + 1);
         }
     }
