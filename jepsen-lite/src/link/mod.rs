@@ -33,6 +33,17 @@ pub enum Flow {
     Lost,
 }
 
+impl fmt::Display for Flow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Clear => f.write_str("delivered"),
+            Self::Late(delay) => write!(f, "delayed by {} ms", delay.as_millis()),
+            Self::Stalled => f.write_str("held back"),
+            Self::Lost => f.write_str("dropped"),
+        }
+    }
+}
+
 /// What happens to connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Connections {
@@ -56,6 +67,17 @@ pub struct Conditions {
     pub connections: Connections,
 }
 
+impl fmt::Display for Conditions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { there, back, .. } = self;
+        match self.connections {
+            Connections::Open => write!(f, "requests were {there} and responses {back}"),
+            Connections::Reset => f.write_str("connections were reset"),
+            Connections::HalfOpen => f.write_str("connections were half-open"),
+        }
+    }
+}
+
 /// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum End {
@@ -71,9 +93,9 @@ pub enum End {
 impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Node(id) => write!(f, "n{id}"),
-            Self::Worker(nth) => write!(f, "w{nth}"),
-            Self::Redis => f.write_str("redis"),
+            Self::Node(id) => write!(f, "node {id}"),
+            Self::Worker(nth) => write!(f, "worker {nth}"),
+            Self::Redis => f.write_str("Redis clients"),
         }
     }
 }

@@ -144,7 +144,7 @@ impl Faults<'_> {
             sleep(hold / 8).await;
         }
         ensure!(node.link.affected() > before, "no traffic on the link");
-        Ok(format!("Stalled to {}", node.name))
+        Ok(format!("data for {} was held back", node.name))
     }
 
     /// Restarts two cache nodes, the second one while the first one drains. In a third of the

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clap::ValueEnum;
 use rand::Rng;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::json;
@@ -46,7 +47,8 @@ impl Faults<'_> {
         let attacking = attack.start(&self.target.cluster(), HOSTILE_CONNECTIONS);
         sleep(hold).await;
         drop(attacking);
-        Ok(format!("attack: {attack:?}"))
+        let name = attack.to_possible_value().unwrap_or_default();
+        Ok(format!("a client ran the attack {}", name.get_name()))
     }
 
     /// Lowers a node's limit of open files, so that it can hardly open any more files or

@@ -261,3 +261,15 @@ async fn repeat(
         drop(turn);
     }
 }
+
+/// Names nodes in a sentence: `node 2`, or `nodes 1, 3 and 4`.
+fn name_nodes(ids: &[u64]) -> String {
+    let mut ids = ids.to_vec();
+    ids.sort_unstable();
+    let ids: Vec<_> = ids.iter().map(u64::to_string).collect();
+    match &ids[..] {
+        [] => "no node".to_owned(),
+        [only] => format!("node {only}"),
+        [others @ .., last] => format!("nodes {} and {last}", others.join(", ")),
+    }
+}

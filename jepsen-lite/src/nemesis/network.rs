@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{Faults, Target};
+use super::{Faults, Target, name_nodes};
 use crate::link::{Conditions, Connections, End, Flow};
 use crate::random::ms;
 use crate::wait::wait_for;
@@ -65,9 +65,18 @@ impl Faults<'_> {
         }
         let is_affected = target.cluster().mesh().affected() > before;
         ensure!(is_affected, "no traffic on the links that were cut");
-        let cuts = cuts.iter().map(|(from, to)| format!("{from:?} to {to:?}"));
-        let cuts: Vec<String> = cuts.collect();
-        Ok(format!("{flow:?} from {}", cuts.join(" and from ")))
+
+        let cut = if let [(from, to)] = cuts[..] {
+            format!("{} could not send to {}", name_nodes(from), name_nodes(to))
+        } else {
+            let were = if nodes.len() == 1 { "was" } else { "were" };
+            format!(
+                "{} {were} cut off from {}",
+                name_nodes(&nodes),
+                name_nodes(&others)
+            )
+        };
+        Ok(format!("{cut}; data was {flow}"))
     }
 
     /// Degrades a few links, each in a different way. Most are between nodes, because faults matter
@@ -87,7 +96,7 @@ impl Faults<'_> {
         for (from, to) in &bad {
             let conditions = conditions(rng);
             target.cluster().mesh().set(*from, *to, conditions);
-            shown.push(format!("{from}→{to} {conditions:?}"));
+            shown.push(format!("from {from} to {to}, {conditions}"));
         }
         sleep(hold).await;
         for (from, to) in bad {
@@ -146,7 +155,7 @@ impl Faults<'_> {
                 (answer.ok()?.ok()?.status == 200).then_some(())
             });
             if returned.await.is_ok() {
-                back.push(format!("{leader} after {next}"));
+                back.push(format!("node {leader} led again after node {next}"));
             }
 
             drop(late);
@@ -154,7 +163,7 @@ impl Faults<'_> {
         }
 
         ensure!(!back.is_empty(), "no leader came back");
-        Ok(format!("led again: {}", back.join(", ")))
+        Ok(back.join("; "))
     }
 }
 

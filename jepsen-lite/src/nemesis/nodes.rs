@@ -57,7 +57,10 @@ impl Faults<'_> {
             .await?;
             target.cluster().restart(*id)?;
         }
-        Ok(format!("nodes {victims:?} were {name}{with_leader}"))
+
+        let nodes = super::name_nodes(&victims);
+        let were = if victims.len() == 1 { "was" } else { "were" };
+        Ok(format!("{nodes} {were} {name}{with_leader}"))
     }
 
     pub(super) async fn pause(&mut self, hold: Duration) -> anyhow::Result<String> {
