@@ -3,14 +3,14 @@
 //! Before an update of openraft, check that these still hold:
 //!
 //! - With [`config`], it begins an election only on request, or for a transfer of leadership.
-//!   No test checks this.
+//!   Test: `node_that_is_alone_for_minutes_keeps_its_term`.
 //! - A vote request that names the voter's own vote overrides the leader lease (`serve`). So
 //!   neither a commit nor a read may rely on that lease.
 //!   Tests: `leader_whose_process_has_ended_is_replaced_at_once` for the vote, and
 //!   `late_replies_do_not_let_a_deposed_leader_return_old_data` for reads.
 //! - A restarted leader does not continue its term. It may have sent entries that its disk has
 //!   lost, and would use their log ids for others.
-//!   No test checks this.
+//!   Test: `restarted_leader_does_not_continue_its_term`.
 //! - Adding or removing one voter takes a single entry, without joint consensus (`membership`).
 //!   Test: `voters_change_without_joint_consensus`.
 //! - The bytes of its messages and entries stay the same (`tests/formats`).

@@ -2,7 +2,7 @@
 //! before.
 
 use jepsen_lite::short_or_thorough;
-use lockring::consensus::{RaftSettings, Replica};
+use lockring::consensus::{RaftSettings, Replica, Role};
 use lockring_sim::faults::links_where;
 use lockring_sim::world::World;
 
@@ -24,9 +24,13 @@ fn cut_off(world: &World, at: usize) {
     }));
 }
 
-fn reaches_quorum(world: &World, at: usize) -> bool {
+fn role(world: &World, at: usize) -> Role {
     let process = world.nodes[at].process.as_ref().expect("the node is up");
-    process.replica.role().borrow().reaches_quorum
+    process.replica.role().borrow().clone()
+}
+
+fn reaches_quorum(world: &World, at: usize) -> bool {
+    role(world, at).reaches_quorum
 }
 
 #[test]
@@ -85,4 +89,32 @@ fn time_before_the_cluster_is_created_does_not_count() {
         world.tick();
         assert!((0..3).all(|at| reaches_quorum(&world, at)));
     }
+}
+
+#[test]
+fn node_that_is_alone_for_minutes_keeps_its_term() {
+    let (mut world, leader) = cluster(1);
+    world.run_for(500);
+    let follower = (leader + 1) % 3;
+    let term = role(&world, follower).term;
+
+    for other in (0..3).filter(|at| *at != follower) {
+        world.kill(other, 600_000);
+    }
+    // This is longer than openraft's leader lease and election timeout together.
+    world.run_coarsely_for(250_000);
+    assert_eq!(role(&world, follower).term, term);
+}
+
+#[test]
+fn restarted_leader_does_not_continue_its_term() {
+    let (mut world, leader) = cluster(1);
+    world.run_for(500);
+    let before = role(&world, leader);
+
+    cut_off(&world, leader);
+    world.kill(leader, 100);
+    world.run_for(TOLD_WITHIN_MS);
+    let after = role(&world, leader);
+    assert_eq!((after.term, after.leader), (before.term, None));
 }
