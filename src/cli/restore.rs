@@ -19,9 +19,9 @@ use crate::server::data::{self, DataError, RestoreOptions};
 ///
 /// Stop all nodes first. Choose one machine with an empty data directory, and run this command
 /// there, with the same settings as `lockring serve`. Then start this node, and add the others.
-/// Fences continue far above those of the backup, so none is ever granted twice. The sessions of
-/// the backup are ended, and their locks are free, unless you add `--keep-sessions`. Leases that
-/// were granted after the backup are always lost.
+/// Fences continue far above those of the backup, so none is granted twice if the clock is right.
+/// The sessions of the backup are ended, and their locks are free, unless you add
+/// `--keep-sessions`. Leases that were granted after the backup are always lost.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
