@@ -59,6 +59,11 @@ class Soak:
         self.counts[what] += 1
         self.last_success[load] = time.monotonic()
 
+    def fail(self, load, error):
+        self.counts["errors"] += 1
+        # In UTC, as in the logs of the nodes.
+        print(f"{time.strftime('%T', time.gmtime())} {load}: {error!r}", file=sys.stderr)
+
     def turns(self):
         for nth in itertools.count():
             if self.is_over.wait(random.expovariate(self.rate)):
@@ -93,8 +98,7 @@ class Soak:
             try:
                 self.fences[program], seconds = self.deployment.answer(program)
             except Failed as error:
-                self.counts["errors"] += 1
-                print(error, file=sys.stderr)
+                self.fail(program, error)
                 continue
             assert not is_early, f"{name} was granted while a Redis client held it"
             assert self.fences[program] > newest, f"the fence of {name} has not risen"
@@ -116,8 +120,8 @@ class Soak:
                 client.set(nth, old)
                 client.set(nth, new)
                 found = client.get(nth)
-            except redis.RedisError:
-                self.counts["errors"] += 1
+            except redis.RedisError as error:
+                self.fail("cache", error)
                 continue
             assert found in (new, None), "the cache has returned an old value"
             if found:
@@ -219,6 +223,8 @@ def main():
     out = Path("target/libraries/soak.svg")
     parser.add_argument("--out", type=Path, default=out, help=f"the plot; default: {out}")
     options = parser.parse_args()
+    # The default on a large machine.
+    os.environ.setdefault("LOCKRING_WORKERS", "8")
     with Deployment(SETTINGS) as deployment:
         # Otherwise, each connection of redis-py would load all the CAs of the system.
         os.environ["SSL_CERT_FILE"] = deployment.ca
