@@ -9,14 +9,14 @@ permissions:
   contents: read
 
 jobs:
-  search:
+  long-tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        # Each run has new seeds, and prints them.
-        part: [seeds, simulation, operations, liveness]
+        # The first four have new seeds in each run, and print them. level3 has the model checker.
+        part: [seeds, simulation, operations, liveness, scenarios, level3]
     steps:
       - uses: actions/checkout@v6
         with:
