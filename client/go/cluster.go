@@ -219,6 +219,7 @@ func (c *cluster) skip(n *node) {
 func (c *cluster) heard(n *node, response *http.Response) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	n.answered = now()
 	number, digits, _ := strings.Cut(response.Header.Get("Lockring-Cluster"), "-")
 	generation, err := strconv.ParseUint(digits, 10, 64)
 	// The number becomes part of the name of a life file.
@@ -230,7 +231,6 @@ func (c *cluster) heard(n *node, response *http.Response) error {
 	}
 	c.number = number
 	c.generation = generation
-	n.answered = now()
 	for _, leader := range c.nodes {
 		if leader.url == response.Header.Get("Lockring-Leader") && leader.avoidedUntil <= now() {
 			c.next = leader

@@ -87,6 +87,7 @@ const (
 	kindWait         // waits in the queue of a lock
 	kindStream
 	kindRenewal
+	kindProbe // accepts any answer, because a gateway may answer it itself
 )
 
 // timeout returns for how long a node may be silent, from the moment that there is a connection.
@@ -178,7 +179,7 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 		return nil, err
 	}
 
-	if err := c.heard(n, response); err != nil {
+	if err := c.heard(n, response); err != nil && r.kind != kindProbe {
 		response.Body.Close()
 		return nil, err
 	}
@@ -198,7 +199,7 @@ func (r *request) read(response *http.Response, timeout *time.Timer) error {
 	}
 	content, err := io.ReadAll(io.LimitReader(response.Body, answerBytesMax))
 	switch {
-	case err != nil:
+	case err != nil || r.kind == kindProbe:
 		return err
 	case response.StatusCode == http.StatusAccepted:
 		return errQueued
@@ -242,12 +243,9 @@ func (c *cluster) probe(n *node) error {
 		return nil
 	}
 	if n.probed < asked {
-		err := c.attempt(context.Background(), n, &request{method: "GET", path: "/healthz"})
-		if _, isRefusal := err.(*Error); isRefusal {
-			err = nil
-		}
+		r := request{kind: kindProbe, method: "GET", path: "/healthz"}
+		n.probeResult = c.attempt(context.Background(), n, &r)
 		n.probed = now()
-		n.probeResult = err
 	}
 	return n.probeResult
 }

@@ -209,11 +209,13 @@ class Proxy:
     """Forwards connections to an address.
 
     `change` gets the data, and returns what arrives, or nothing to close the connection.
+    If `answer` returns a response for the data, the proxy sends that back instead.
     """
 
-    def __init__(self, target, change, host="127.0.0.1", tls=None):
+    def __init__(self, target, change, host="127.0.0.1", tls=None, answer=lambda data: None):
         self.target = target.split(":")
         self.change = change
+        self.answer = answer
         self.tls = tls
         self.listener = socket.create_server((host, 0), backlog=1024)
         self.port = self.listener.getsockname()[1]
@@ -256,6 +258,8 @@ class Proxy:
     def forward(self, source, far):
         """Returns whether the connection goes on."""
         data = source.fileobj.recv(65536)
-        if far in self.known and (data := self.change(data)):
+        if response := self.answer(data):
+            source.fileobj.sendall(response)
+        elif far in self.known and (data := self.change(data)):
             source.data.sendall(data)
         return data

@@ -156,6 +156,32 @@ def _stranger_answers(cluster, status):
     lock.release()
 
 
+def gateway_answers_probes(cluster):
+    """A wait keeps its connection, and so its place, if a gateway answers `/healthz` itself."""
+    responses = [
+        b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok",
+        b"HTTP/1.1 204 No Content\r\n\r\n",
+        b"HTTP/1.1 404 Not Found\r\ncontent-length: 2\r\n\r\nno",
+    ]
+    probes = []  # since the last acquire request
+
+    def answer(data):
+        if b"/acquire" in data:
+            probes.clear()
+        if not data.startswith(b"GET /healthz "):
+            return None
+        probes.append(data)
+        return responses[len(probes) % len(responses)]
+
+    lock = cluster.start_program().lock("a", ttl_ms=LONG_TTL)
+    gateway = cluster.start_balancer(answer=answer)
+    wait = cluster.start_program([gateway.url]).wait_for("a", ttl_ms=LONG_TTL)
+    until(lambda: len(probes) > len(responses))
+
+    lock.release()
+    wait.granted().release()
+
+
 def many_locks_are_held(cluster):
     """A program with 1,024 descriptors requests 10,000 locks at once, and keeps them for 60 s."""
     renewals = []

@@ -237,7 +237,7 @@ class Cluster:
             sent = boot_time()
             fields = {**self.settings.headers, **headers}
             status, headers = await connection.request(method, path, fields, content)
-            body = await connection.read(headers)
+            body = b"" if status == 204 else await connection.read(headers)
         except BaseException:
             # This tells the node that the client no longer waits.
             connection.close()
@@ -246,9 +246,10 @@ class Cluster:
             node.waiting.discard(connection)
         node.keep(pool, connection)
 
-        self._check_cluster(node, status, headers)
+        # Any answer counts, because a gateway may answer this path itself.
         if request is _PROBE:
             return Answer(status, {}, sent)
+        self._check_cluster(node, status, headers)
 
         # A token must only be sent to addresses that the user has given.
         leader = headers.get("lockring-leader", "").rstrip("/")
@@ -329,7 +330,7 @@ class Cluster:
                 return
             try:
                 await within(ANSWER_WITHIN, self.send(node, _PROBE, pool="probes"))
-            except (*FAILURES, ClusterChanged):
+            except FAILURES:
                 for connection in node.waiting:
                     connection.close()
 
