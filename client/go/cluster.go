@@ -101,6 +101,8 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 			if err == errQueued {
 				// A node that is stopping returns 202 at once, so this needs a short pause, too.
 				pause = 0
+			} else if isRateLimited(err) {
+				r.copies--
 			} else if r.onLimit != nil && hasCode(err, "limit") {
 				r.onLimit()
 			}

@@ -43,6 +43,7 @@ type Error struct {
 	Code   string `json:"code"`   // for programs, listed at /docs of each node
 	Detail string `json:"detail"` // for people
 	Cause  string `json:"cause"`  // with the code session_gone: why the session has ended
+	Limit  string `json:"limit"`  // with the code limit: its name
 }
 
 func (e *Error) Error() string { return fmt.Sprintf("%s [%s]", e.Detail, e.Code) }
@@ -62,6 +63,12 @@ func (e *Error) Is(target error) bool {
 func hasCode(err error, codes ...string) bool {
 	refusal, isRefusal := err.(*Error)
 	return isRefusal && slices.Contains(codes, refusal.Code)
+}
+
+// isRateLimited reports whether the rate limit has refused an attempt, which then has no effect.
+func isRateLimited(err error) bool {
+	refusal, isRefusal := err.(*Error)
+	return isRefusal && refusal.Limit == "requests_per_second"
 }
 
 // isFinal reports whether this result of a request would be the same later and at other nodes.

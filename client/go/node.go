@@ -110,10 +110,11 @@ type request struct {
 	onLine       func(line []byte) // for a stream; gets nil when it begins
 	patience     time.Duration     // for all attempts together
 	spent        *time.Duration    // of the patience, if other requests share it
-	onLimit      func()            // called when a limit or a quota refuses an attempt
+	onLimit      func()            // called when a limit other than the rate refuses an attempt
 
 	sent time.Duration // when the last attempt was sent
-	// How often the last call has sent it. This includes the repetitions by net/http.
+	// How often the last call has sent it. This includes the repetitions by net/http, but not the
+	// attempts that the rate limit has refused.
 	copies int
 }
 

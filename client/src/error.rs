@@ -160,6 +160,12 @@ impl Error {
         matches!(self.code(), Some(Held | Delayed | WaitTimeout))
     }
 
+    /// Such an attempt has no effect, and a new session would only add a request.
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        let limit = self.problem().and_then(|problem| problem.limit.as_deref());
+        limit == Some("requests_per_second")
+    }
+
     pub(crate) fn is_ended_by_operator(&self) -> bool {
         let Some(LostCause::Gone { cause, .. }) = self.session_lost() else {
             return false;

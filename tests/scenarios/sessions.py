@@ -1,8 +1,10 @@
 """Clients reuse sessions, and no acquisition affects the next one. See `docs/clients`."""
 
+import json
 import re
 import threading
 import time
+import urllib.request
 
 from program import LONG_TTL, SOON, until
 
@@ -63,6 +65,44 @@ def repeated_request_ends_its_session(cluster):
         to_drop.append(request)
         assert _use(program, ttl_ms=LONG_TTL) != _use(program, ttl_ms=LONG_TTL), request
         assert not to_drop
+
+
+def rate_limit_costs_no_session(cluster):
+    """An attempt above the rate limit spoils no session, but a lost attempt before it does."""
+    refusal = _rate_refusal(cluster)
+    to_drop = []
+    to_refuse = []
+
+    def change(data):
+        if to_drop and to_drop[0] in data:
+            to_drop.pop()
+            return b""
+        if to_refuse and to_refuse[0] in data:
+            # The request must have no effect, so it gets a path that does not exist.
+            return data.replace(to_refuse.pop(), b"/unknown/path ")
+        return refusal if data.startswith(b"HTTP/1.1 404 ") else data
+
+    program = cluster.start_program([cluster.start_balancer(change).url])
+
+    def is_reused_after_refused_acquire():
+        to_refuse.append(b"/acquire ")
+        return _use(program, ttl_ms=LONG_TTL) == _use(program, ttl_ms=LONG_TTL)
+
+    def is_reused_after_refused_open():
+        until(lambda: not cluster.sessions())
+        idle = _use(program, ttl_ms=LONG_TTL)
+        to_refuse.append(b"/sessions ")
+        _use(program, ttl_ms=LONG_TTL + 1)
+        return _use(program, ttl_ms=LONG_TTL) == idle
+
+    # On a busy machine, a session can be idle for too long.
+    until(is_reused_after_refused_acquire)
+    until(is_reused_after_refused_open)
+
+    until(lambda: not cluster.sessions())
+    to_drop.append(b"/acquire ")
+    assert not is_reused_after_refused_acquire()
+    assert not to_refuse
 
 
 def renewal_is_answered_after_release(cluster):
@@ -224,6 +264,26 @@ def operator_ends_idle_session(cluster):
     program = cluster.start_program()
     for _ in range(3):
         cluster.end_session(_use(program, ttl_ms=LONG_TTL))
+
+
+def _rate_refusal(cluster):
+    """A response as for `requests_per_second_max`, which asks for a retry at once."""
+    with urllib.request.urlopen(cluster.leader()["api"] + "/healthz", timeout=SOON) as response:
+        identity = response.headers["lockring-cluster"]
+
+    problem = {
+        "type": "about:blank",
+        "title": "Too Many Requests",
+        "status": 429,
+        "code": "limit",
+        "limit": "requests_per_second",
+        "detail": "too many requests",
+        "certainty": "no_effect",
+        "retry_after_ms": 1,
+    }
+    body = json.dumps(problem)
+    headers = f"lockring-cluster: {identity}\r\ncontent-length: {len(body)}\r\nconnection: close"
+    return f"HTTP/1.1 429 Too Many Requests\r\n{headers}\r\n\r\n{body}".encode()
 
 
 def _end_waiter(cluster):

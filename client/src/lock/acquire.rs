@@ -132,7 +132,9 @@ impl Acquisition {
             }
             let retries_until = match (&error, error.code()) {
                 // Idle sessions count towards the quota, and may belong to a replaced access token.
-                (_, Some(ErrorCode::Limit | ErrorCode::Forbidden)) if had_idle => {
+                (_, Some(ErrorCode::Limit | ErrorCode::Forbidden))
+                    if had_idle && !error.is_rate_limited() =>
+                {
                     had_idle = false;
                     self.pool.close_idle().await;
                     continue;

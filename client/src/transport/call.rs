@@ -59,7 +59,7 @@ impl Transport {
                 Ok(Err(error)) => error,
                 Err(_) => timed_out(&server, request.timeout),
             };
-            request.is_in_doubt |= !error.is_held();
+            request.is_in_doubt |= !error.is_held() && !error.is_rate_limited();
             certainty = certainty_after(certainty, &error);
 
             let may_retry = match &error {

@@ -38,8 +38,8 @@ pub(crate) struct Request {
     pub(crate) body: Vec<u8>,
     pub(crate) wait: Wait,
     pub(crate) pool: Pool,
-    /// Whether an attempt has failed, for another reason than a busy lock. A duplicate of the
-    /// request may then still reach the cluster.
+    /// Whether an attempt has failed, for another reason than a busy lock or the rate limit. A
+    /// duplicate of the request may then still reach the cluster.
     pub(crate) is_in_doubt: bool,
     /// Timeout of all attempts together.
     pub(crate) timeout: Duration,

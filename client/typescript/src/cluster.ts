@@ -42,7 +42,7 @@ export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "sign
   background?: boolean;
   /** Requests that free locks have their own turns, and continue while the client closes. */
   frees?: boolean;
-  /** Called after each attempt that has not succeeded. It has no error if it still waits. */
+  /** Called after each attempt that still waits, or with its error unless `isRateLimited`. */
   onFailure?: (error?: unknown) => void;
 }
 
@@ -186,7 +186,7 @@ export class Cluster {
         if (answer.status !== 202) return answer;
         call.onFailure?.();
       } catch (error) {
-        call.onFailure?.(error);
+        if (!isRateLimited(error)) call.onFailure?.(error);
         throwIfAborted(signals);
         if (error instanceof RefusedError) {
           // The cluster stores such a refusal with the key. All calls of this package can be sent
@@ -320,6 +320,11 @@ function unavailable(failures: Map<Node, Error>): UnavailableError {
   const [cause] = failures.values();
   const message = `no node has served the request in time: ${texts.join("; ")}`;
   return new UnavailableError(message, { cause });
+}
+
+/** Such an attempt has no effect, and a new session would only add a request. */
+function isRateLimited(error: unknown): boolean {
+  return isRefused(error, "limit") && error.problem.limit === "requests_per_second";
 }
 
 export const lockPath = (name: string): string => `/v1/locks/${encodeURIComponent(name)}`;

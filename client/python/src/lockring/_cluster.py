@@ -30,6 +30,8 @@ _WAIT_MAX = 25.0
 _CANNOT_SERVE = {502, 503, 504}
 # The status of the code `limit`. The cluster does not store it with the key of the request.
 _LIMIT = 429
+# An attempt that this limit refuses has no effect, and a new session would only add a request.
+_RATE_LIMIT = "requests_per_second"
 _PAUSE_MIN = 0.02
 _PAUSE_MAX = 1.0
 # The pause before a request that waits for a lock is repeated. Without it, the client would send
@@ -189,17 +191,19 @@ class Cluster:
                     return answer
 
                 failures[node] = describe(node, Refused(answer.body))
-                if answer.status == _LIMIT:
-                    on_limit()
-                else:
+                if answer.status != _LIMIT:
                     self.give_up_on(node)
+                    on_repeat()
+                elif answer.body.get("limit") != _RATE_LIMIT:
+                    on_limit()
+                    on_repeat()
             except FAILURES as error:
                 # A timeout does not say what is wrong, and the last attempt has almost no time.
                 if node not in failures or not isinstance(error, TimeoutError):
                     failures[node] = describe(node, error)
                 self.give_up_on(node)
+                on_repeat()
 
-            on_repeat()
             self._failure = "; ".join(failures.values())
             warns_at = min(warns_at, time.monotonic() + self.settings.timeout)
             if time.monotonic() > warns_at and not self._has_warned:

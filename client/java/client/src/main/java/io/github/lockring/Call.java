@@ -53,7 +53,7 @@ final class Call {
     return ThreadLocalRandom.current().nextLong(longest / 2, longest);
   }
 
-  /** Reports the failure of each attempt that is not final. */
+  /** Reports the failure of each attempt that is not final, except for the rate limit. */
   Call onRetry(Consumer<Throwable> listener) {
     onRetry = listener;
     return this;
@@ -161,7 +161,9 @@ final class Call {
   }
 
   private void retry(Node node, Throwable error) {
-    onRetry.accept(error);
+    if (!RefusedException.isRateLimited(error)) {
+      onRetry.accept(error);
+    }
     if (!RefusedException.hasCode(error, "limit")) {
       cluster.failed(node, error);
     }

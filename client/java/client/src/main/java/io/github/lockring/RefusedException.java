@@ -8,18 +8,21 @@ public final class RefusedException extends LockringException {
   private static final long serialVersionUID = 1;
 
   private final String code;
+  private final String limit;
   final String sessionEnd;
 
   /** Creates the exception, for example in a test. */
   public RefusedException(String code, String message) {
     super(message, null);
     this.code = code;
+    limit = "";
     sessionEnd = "";
   }
 
   RefusedException(JsonObject problem) {
     super(message(problem), null);
     code = Answer.textOrEmpty(problem, "code");
+    limit = Answer.textOrEmpty(problem, "limit");
     sessionEnd = Answer.textOrEmpty(problem, "cause");
   }
 
@@ -30,6 +33,11 @@ public final class RefusedException extends LockringException {
 
   static boolean hasCode(Throwable error, String... codes) {
     return Futures.cause(error) instanceof RefusedException e && List.of(codes).contains(e.code);
+  }
+
+  /** Such an attempt has no effect, and a new session would only add a request. */
+  static boolean isRateLimited(Throwable error) {
+    return error instanceof RefusedException e && e.limit.equals("requests_per_second");
   }
 
   boolean isTemporary() {
