@@ -25,6 +25,8 @@ const (
 	slowAfter = 250 * time.Millisecond
 	// The most simultaneous requests of a kind that takes turns. Each needs a descriptor.
 	turnsMax = 32
+	// How long the newest request goes first after a caller has given up. Releases stay in order.
+	lifoTime = time.Second
 )
 
 var errForeign = errors.New("this node belongs to another cluster than the one before")
@@ -34,8 +36,8 @@ type cluster struct {
 	token  *token
 	logger *slog.Logger
 	nodes  []*node
-	// The free turns. Other kinds of requests need none.
-	turns map[kind]chan struct{}
+	// Other kinds of requests need no turn.
+	turns map[kind]*turns
 	// When the last call had a final answer, by the clock of leases.
 	served    atomic.Int64
 	hasWarned atomic.Bool // of an outage, since then
@@ -53,7 +55,7 @@ func newCluster(config Config) (*cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &cluster{token: token, logger: config.Logger, turns: make(map[kind]chan struct{})}
+	c := &cluster{token: token, logger: config.Logger}
 	for endpoint := range strings.SplitSeq(cmp.Or(config.Endpoints, defaultEndpoints), ",") {
 		n, err := newNode(endpoint, config.TLS)
 		if err != nil {
@@ -62,11 +64,9 @@ func newCluster(config Config) (*cluster, error) {
 		c.nodes = append(c.nodes, n)
 	}
 	c.next = c.nodes[0]
-	for _, kind := range []kind{kindPlain, kindRelease} {
-		c.turns[kind] = make(chan struct{}, turnsMax)
-		for range turnsMax {
-			c.turns[kind] <- struct{}{}
-		}
+	c.turns = map[kind]*turns{
+		kindPlain:   {free: turnsMax, lifoTime: lifoTime},
+		kindRelease: {free: turnsMax},
 	}
 	return c, nil
 }
@@ -85,11 +85,15 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 	var pause backoff
 
 	for ctx.Err() == nil && *spent < c.patienceOf(ctx, r) {
+		leave := func() {}
 		if turns != nil {
+			var turn chan struct{}
+			turn, leave = turns.join()
 			limit := c.patienceOf(ctx, r)
-			left, hasTurn := c.await(ctx, turns, limit-*spent)
+			left, hasTurn := c.await(ctx, turn, limit-*spent)
 			*spent = limit - left
 			if !hasTurn {
+				leave()
 				continue
 			}
 		}
@@ -111,9 +115,7 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 		}
 		cancel()
 
-		if turns != nil {
-			turns <- struct{}{}
-		}
+		leave()
 		*spent += now() - begun
 
 		if isDone {
@@ -124,6 +126,9 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 		}
 	}
 
+	if turns != nil {
+		turns.noteGivenUp()
+	}
 	return failures.explain(cmp.Or(context.Cause(ctx), ErrUnavailable), c.nodes)
 }
 

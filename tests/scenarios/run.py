@@ -50,7 +50,10 @@ BUILDS = {
 }
 LIFE_FILES = {"holder_dies", "life_files_are_forged", "witness_sees_no_death"}
 # The scenarios for what the page of a client names as its limits.
-LIMITS = {"java": {*LIFE_FILES, "first_address_is_dead"}}
+LIMITS = {
+    "java": {*LIFE_FILES, "first_address_is_dead"},
+    "rust": {"callers_give_up_under_overload"},
+}
 SCENARIOS = {
     name: scenario
     for module in (scenarios, surroundings, features, sessions, time_limits)

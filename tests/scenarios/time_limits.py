@@ -1,11 +1,15 @@
 """How long calls wait for a cluster that does not serve them. See `docs/clients`."""
 
+import re
+import threading
 import time
 
 from program import LONG_TTL, SOON, until
 
 # Seconds for which a client retries, unless its caller wants to wait for longer.
 RETRY_TIME = 10
+# The number of simultaneous requests of a client.
+TURNS = 32
 
 
 def no_node_has_ever_answered(cluster):
@@ -72,6 +76,35 @@ def outage_during_close(cluster):
         program.process.wait(SOON)
 
     cluster.locks.clear()  # This lock may stay until its TTL has passed.
+
+
+def callers_give_up_under_overload(cluster):
+    """While callers give up, a new call overtakes those that wait for a turn. None is forgotten."""
+    is_over = threading.Event()
+    sent = set()  # Each call has its own TTL, which identifies its request for a session.
+
+    def delay(data):
+        ttl = re.search(rb'"ttl_ms": ?(\d+)', data)
+        if ttl and b'"expires_in_ms"' not in data:
+            if LONG_TTL not in sent:
+                sent.add(int(ttl[1]))
+            is_over.wait(2)
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(delay).url])
+    program.lock("first").release()  # From now on, no call has a time limit.
+    earlier = [program.request(f"a{nth}", ttl_ms=LONG_TTL + nth) for nth in range(1, 250)]
+    until(lambda: len(sent) > 1 + TURNS)
+
+    newest = program.request("newest", ttl_ms=LONG_TTL)
+    while LONG_TTL not in sent:
+        earlier.pop().send("cancel")
+        time.sleep(0.25)
+    assert len(sent) < len(earlier) - TURNS
+
+    is_over.set()
+    for call in [newest, *earlier]:
+        assert "fence" in call.answer(), call.answer()
 
 
 def quota_of_sessions_is_used_up(cluster):

@@ -1,4 +1,4 @@
-"""Tests of sessions and their renewal, without a cluster."""
+"""Tests of turns, and of sessions and their renewal, without a cluster."""
 
 import asyncio
 import itertools
@@ -13,8 +13,34 @@ from lockring._cluster import Answer, Request
 from lockring._session import Session, SessionTerms
 from lockring._sessions import Sessions
 from lockring._settings import Settings
+from lockring._turns import Turns
 
 LONG = 3600.0
+
+
+class TurnsTest(unittest.IsolatedAsyncioTestCase):
+    async def order(self, turns: Turns) -> list[int]:
+        order = []
+
+        async def call(number: int) -> None:
+            await turns.begin(lambda: LONG)
+            order.append(number)
+            turns.end()
+
+        calls = asyncio.gather(*map(call, range(6)))
+        await asyncio.sleep(0)
+        turns.end()
+        await calls
+        return order
+
+    async def test_oldest_goes_first(self) -> None:
+        self.assertEqual(await self.order(Turns(0, LONG)), [0, 1, 2, 3, 4, 5])
+
+    async def test_newest_goes_first_for_a_while_after_a_caller_has_given_up(self) -> None:
+        for lifo_time, expected in {LONG: [5, 4, 3, 0, 2, 1], 0.0: [0, 1, 2, 3, 4, 5]}.items():
+            turns = Turns(0, lifo_time)
+            turns.note_given_up()
+            self.assertEqual(await self.order(turns), expected)
 
 
 class SessionTest(unittest.IsolatedAsyncioTestCase):

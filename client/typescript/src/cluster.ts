@@ -22,6 +22,8 @@ import { pause, type Signals, throwIfAborted, Turns } from "./waiting.js";
 /** How long a request is repeated. */
 const TIMEOUT_MS = 10_000;
 export const TURNS = 32;
+/** How long the newest request goes first after a caller has given up. Releases stay in order. */
+const LIFO_MS = 1_000;
 /** A node answers a request that waits for a lock after this time, even if the lock is held. */
 const WAIT_MS_PER_ATTEMPT = 25_000;
 /** The pauses before a failed request is repeated, and before one that still waits is repeated. */
@@ -86,7 +88,7 @@ export class Cluster {
   /** The number of calls that wait for a lock. Each has a connection. */
   waits = 0;
   readonly #token: () => string | undefined;
-  readonly #turns = new Turns(TURNS);
+  readonly #turns = new Turns(TURNS, LIFO_MS);
   readonly #turnsToFree = new Turns(TURNS);
   /** The calls that free locks, what ends them, and whether one has failed during `close`. */
   readonly #freeing = new Set<Promise<unknown>>();
@@ -125,12 +127,14 @@ export class Cluster {
     const signals = [...(call.signals ?? []), call.frees ? this.#givenUp.signal : this.closed];
     const allowExit = call.background ? undefined : keepAlive();
     if (call.waitMs) this.waits++;
-    const answer = this.#repeat<Body>(call, signals);
+    const turns = call.waitMs ? undefined : call.frees ? this.#turnsToFree : this.#turns;
+    const answer = this.#repeat<Body>(call, signals, turns);
     if (call.frees) this.#freeing.add(answer);
 
     try {
       return await answer;
     } catch (error) {
+      if (!(error instanceof RefusedError)) turns?.noteGivenUp();
       const isFree = isRefused(error, "session_gone", "fence_stale");
       if (call.frees && this.closed.aborted && !isFree) this.#hasFailedToClose = true;
       throw error;
@@ -161,9 +165,8 @@ export class Cluster {
     }
   }
 
-  async #repeat<Body>(call: Call, signals: Signals): Promise<Answer<Body>> {
+  async #repeat<Body>(call: Call, signals: Signals, turns?: Turns): Promise<Answer<Body>> {
     const { waitMs = 0 } = call;
-    const turns = waitMs ? undefined : call.frees ? this.#turnsToFree : this.#turns;
     const attemptMs = ATTEMPT_MS + Math.min(waitMs, WAIT_MS_PER_ATTEMPT);
     const deadline = call.deadline ?? new Deadline(this, waitMs, call.timeoutMs);
     let request: Request | undefined;

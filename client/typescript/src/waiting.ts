@@ -1,12 +1,14 @@
 /** Waits that several signals can abort. */
 
-import { clearTimeout, setTimeout } from "./timers.js";
+import { clearTimeout, performance, setTimeout } from "./timers.js";
 
 export type Signals = readonly (AbortSignal | undefined)[];
 type Listener = (reason: unknown) => void;
 
 /** A longer timer would fire at once. */
 export const TIMER_MS_MAX = 2 ** 31 - 1;
+/** Under overload, one of so many turns still goes to the oldest task, so that none starves. */
+const OLDEST_EVERY = 4;
 
 /** Thousands of waits can share a signal, and `addEventListener` takes longer with each one. */
 const listeners = new WeakMap<AbortSignal, Set<Listener>>();
@@ -54,13 +56,22 @@ export async function pause(ms: number, signals: Signals, until?: Promise<void>)
   }
 }
 
-/** Limits how many tasks do something at the same time. The others wait in line. */
+/**
+ * Limits how many tasks do something at the same time. The others wait in line.
+ *
+ * For `lifoMs` after a task has given up, the newest goes first (adaptive LIFO). Otherwise, each
+ * turn would go to a task that is about to give up, too.
+ */
 export class Turns {
-  readonly #line = new Set<() => void>();
+  readonly #line: (() => void)[] = [];
+  readonly #lifoMs: number;
+  #lifoUntil = 0;
+  #passed = 0;
   #free: number;
 
-  constructor(count: number) {
+  constructor(count: number, lifoMs = 0) {
     this.#free = count;
+    this.#lifoMs = lifoMs;
   }
 
   /** Waits for a turn while `leftMs` returns a time. Call `end` if this returns `true`. */
@@ -69,29 +80,43 @@ export class Turns {
       this.#free--;
       return true;
     }
-    let grant!: () => void;
-    const turn = new Promise<void>((resolve) => (grant = resolve));
-    this.#line.add(grant);
+
+    let hasTurn = false;
+    let wake: () => void;
+    const turn = new Promise<void>((resolve) => (wake = resolve));
+    const grant = (): void => {
+      hasTurn = true;
+      wake();
+    };
+    this.#line.push(grant);
+
     try {
-      while (this.#line.has(grant) && leftMs() > 0) {
+      while (!hasTurn && leftMs() > 0) {
         await pause(Math.min(leftMs(), TIMER_MS_MAX), signals, turn);
       }
-      return !this.#line.has(grant);
+      return hasTurn;
     } catch (error) {
-      if (!this.#line.has(grant)) this.end();
+      if (hasTurn) this.end();
       throw error;
     } finally {
-      this.#line.delete(grant);
+      if (!hasTurn) this.#line.splice(this.#line.indexOf(grant), 1);
     }
   }
 
+  /** Notes that a task has given up, in the line or during its turn. */
+  noteGivenUp(): void {
+    this.#lifoUntil = performance.now() + this.#lifoMs;
+  }
+
   end(): void {
-    const [grant] = this.#line;
-    if (!grant) {
+    if (this.#line.length === 0) {
       this.#free++;
       return;
     }
-    this.#line.delete(grant);
-    grant();
+
+    this.#passed++;
+    const isLifo = performance.now() < this.#lifoUntil && this.#passed % OLDEST_EVERY !== 0;
+    const grant = isLifo ? this.#line.pop() : this.#line.shift();
+    grant!();
   }
 }

@@ -44,6 +44,8 @@ _SILENCE_MAX = 4.0
 _ALIVE_INTERVAL = 1.0
 # Simultaneous requests that do not wait for a lock. Releases have a separate, equal limit.
 _TURNS = 32
+# How long the newest request goes first after a caller has given up. Releases stay in order.
+_LIFO_TIME = 1.0
 
 
 class Request(NamedTuple):
@@ -96,7 +98,7 @@ class Cluster:
         self.preferred = self.nodes[0]
         #: The number of requests that wait for a lock.
         self.waits = 0
-        self._turns = Turns(_TURNS)
+        self._turns = Turns(_TURNS, _LIFO_TIME)
         self._release_turns = Turns(_TURNS)
         # When a request has last succeeded.
         self._succeeded = 0.0
@@ -134,6 +136,10 @@ class Cluster:
         try:
             deadline = deadline or Deadline(self.settings, wait, timeout)
             return await self._repeat(request, wait, deadline, on_repeat, on_limit)
+        except (asyncio.CancelledError, Unavailable):
+            if not wait:
+                self._turns_of(request).note_given_up()
+            raise
         finally:
             if wait > 0.0:
                 self.waits -= 1
@@ -155,8 +161,7 @@ class Cluster:
     ) -> Answer:
         pause = _PAUSE_MIN
         warns_at = math.inf
-        is_release = request.method == "DELETE" or request.path.endswith("/release")
-        turns = self._release_turns if is_release else self._turns
+        turns = self._turns_of(request)
         # The last failure of each node.
         failures: dict[Node, str] = {}
 
@@ -215,6 +220,10 @@ class Cluster:
 
         why = "; ".join(failures.values()) or self._failure or "no time was left for an attempt"
         raise Unavailable(f"{request.method} {request.path}: {why}")
+
+    def _turns_of(self, request: Request) -> Turns:
+        is_release = request.method == "DELETE" or request.path.endswith("/release")
+        return self._release_turns if is_release else self._turns
 
     async def _take_turn(self, turns: Turns, deadline: Deadline) -> bool:
         begun = time.monotonic()

@@ -73,7 +73,7 @@ final class Acquisition {
   }
 
   private void open() {
-    then(sessions.open(settings, deadline, result::isDone), this::begin);
+    then(sessions.open(settings, deadline, result), this::begin);
   }
 
   private void begin(Session opened) {
@@ -245,7 +245,7 @@ final class Acquisition {
       return;
     }
 
-    var close = call(Request.delete("/v1/sessions/" + session.id)).unless(result::isDone);
+    var close = call(Request.delete("/v1/sessions/" + session.id)).unlessDone(result);
     close.start(cluster.requestTurns).whenComplete((answer, error) -> closed(error));
   }
 

@@ -7,7 +7,6 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ThreadLocalRandom;
-import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 
 /**
@@ -27,12 +26,13 @@ final class Call {
   private final CompletableFuture<Answer> result = new CompletableFuture<>();
   private final Map<Node, Throwable> failures = new ConcurrentHashMap<>();
   private Consumer<Throwable> onRetry = error -> {};
-  private BooleanSupplier isAbandoned = () -> false;
+  private CompletableFuture<?> caller = result;
   private boolean waitsForLock;
   private int retries;
   private long latestEnd = Clock.FOREVER;
   private volatile long begun = Clock.now();
   private volatile CompletableFuture<?> attempt;
+  private volatile boolean isServed;
 
   Call(Cluster cluster, Request request, long wait) {
     this.cluster = cluster;
@@ -59,9 +59,9 @@ final class Call {
     return this;
   }
 
-  /** Begins no attempt once a condition is true, but lets the present one finish. */
-  Call unless(BooleanSupplier condition) {
-    isAbandoned = condition;
+  /** Begins no attempt once the caller has given up, but lets the present one finish. */
+  Call unlessDone(CompletableFuture<?> caller) {
+    this.caller = caller;
     return this;
   }
 
@@ -74,6 +74,7 @@ final class Call {
             turns.giveBack();
           }
         });
+    CompletableFuture.anyOf(result, caller).whenComplete((value, error) -> leaveLine(turns, turn));
     turn.thenRun(
         () -> {
           begun = countsFrom();
@@ -87,6 +88,15 @@ final class Call {
     waitsForLock = true;
     send();
     return supervise();
+  }
+
+  private void leaveLine(Turns turns, CompletableFuture<Boolean> turn) {
+    if (!isServed) {
+      turns.noteGivenUp();
+    }
+    if (turn.cancel(false)) {
+      result.cancel(false);
+    }
   }
 
   private CompletableFuture<Answer> supervise() {
@@ -122,7 +132,7 @@ final class Call {
   private void send() {
     if (cluster.isClosed()) {
       result.completeExceptionally(LockringClient.closed());
-    } else if (isAbandoned.getAsBoolean()) {
+    } else if (caller.isDone()) {
       result.cancel(false);
     }
     if (result.isDone()) {
@@ -153,6 +163,7 @@ final class Call {
       // A node that is stopping returns 202 at once, so this needs a pause, too.
       Threads.after(backoff(0), this::send);
     } else if (error == null || (error instanceof RefusedException e && !e.isTemporary())) {
+      isServed = true;
       cluster.served();
       Futures.settle(result, answer, error);
     } else {

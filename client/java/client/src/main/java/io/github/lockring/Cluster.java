@@ -21,7 +21,7 @@ final class Cluster {
   private static final Pattern IDENTITY = Pattern.compile("(\\p{XDigit}+)-(\\d{1,18})");
 
   final List<Node> nodes;
-  final Turns requestTurns = new Turns(32);
+  final Turns requestTurns = new Turns(32, Turns.LIFO_TIME);
   final Turns releaseTurns = new Turns(32);
   final Turns waitTurns = new Turns(256);
 

@@ -15,7 +15,6 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.function.BooleanSupplier;
 
 /** Opens the sessions of a client, has them renewed, keeps them for reuse, and closes them. */
 final class Sessions {
@@ -34,7 +33,7 @@ final class Sessions {
   private final Renewer renewer;
 
   /** Separate turns, so that opens that retry at the session quota do not block acquires. */
-  private final Turns openTurns = new Turns(32);
+  private final Turns openTurns = new Turns(32, Turns.LIFO_TIME);
 
   /** Also has the sessions that are idle, or are being closed. */
   private final Set<Session> all = ConcurrentHashMap.newKeySet();
@@ -56,13 +55,13 @@ final class Sessions {
   }
 
   CompletableFuture<Session> open(
-      Session.Settings settings, long deadline, BooleanSupplier isAbandoned) {
+      Session.Settings settings, long deadline, CompletableFuture<?> caller) {
     var body = new JsonObject();
     body.addProperty("owner", owner);
     body.addProperty("ttl_ms", settings.ttl().toMillis());
     body.addProperty("lock_delay_ms", settings.lockDelay().toMillis());
     return Call.until(cluster, Request.post("/v1/sessions", body), deadline)
-        .unless(isAbandoned)
+        .unlessDone(caller)
         .onRetry(this::freeQuota)
         .start(openTurns)
         .thenApply(

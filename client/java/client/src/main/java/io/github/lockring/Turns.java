@@ -1,18 +1,38 @@
 package io.github.lockring;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.TimeUnit.SECONDS;
 
-import java.util.LinkedHashSet;
-import java.util.Set;
+import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 
-/** A fair semaphore whose waiters need no thread. It limits the connections in use. */
+/**
+ * A semaphore whose waiters need no thread. It limits the connections in use.
+ *
+ * <p>For {@code lifoTime} after a caller has given up, the newest goes first (adaptive LIFO).
+ * Otherwise each turn would go to a caller that is about to give up, too.
+ */
 final class Turns {
-  private final Set<CompletableFuture<Boolean>> waiters = new LinkedHashSet<>();
+  static final long LIFO_TIME = SECONDS.toNanos(1);
+
+  /** Under overload, one of so many turns still goes to the oldest caller, so that none starves. */
+  private static final int OLDEST_EVERY = 4;
+
+  private final TreeMap<Long, CompletableFuture<Boolean>> waiters = new TreeMap<>();
+  private final long lifoTime;
+  private long lifoUntil;
+  private long arrived;
+  private long passed;
   private int free;
 
+  /** Turns that always go in order. */
   Turns(int count) {
+    this(count, 0);
+  }
+
+  Turns(int count, long lifoTime) {
     free = count;
+    this.lifoTime = lifoTime;
   }
 
   synchronized boolean tryTake() {
@@ -29,9 +49,15 @@ final class Turns {
       return completedFuture(true);
     }
     var turn = new CompletableFuture<Boolean>();
-    waiters.add(turn);
-    turn.whenComplete((value, error) -> forget(turn));
+    long place = arrived++;
+    waiters.put(place, turn);
+    turn.whenComplete((value, error) -> forget(place));
     return turn;
+  }
+
+  /** Notes that a caller has given up, in the line or during its turn. */
+  synchronized void noteGivenUp() {
+    lifoUntil = Clock.now() + lifoTime;
   }
 
   synchronized void giveBack() {
@@ -39,8 +65,11 @@ final class Turns {
       free++;
       return;
     }
-    var next = waiters.iterator().next();
-    waiters.remove(next);
+
+    passed++;
+    boolean isLifo = Clock.now() < lifoUntil && passed % OLDEST_EVERY != 0;
+    var next = waiters.remove(isLifo ? waiters.lastKey() : waiters.firstKey());
+
     // In this thread, waiters that give their turn back at once would overflow the stack.
     Threads.after(
         0,
@@ -55,7 +84,7 @@ final class Turns {
     return waiters.size();
   }
 
-  private synchronized void forget(CompletableFuture<Boolean> turn) {
-    waiters.remove(turn);
+  private synchronized void forget(long place) {
+    waiters.remove(place);
   }
 }
