@@ -65,12 +65,23 @@ export class Connector {
     await (this.#addresses.length > 0 ? this.#lookup?.doneOrSlow : this.#lookup?.done);
     const socket = await connectToAny(this.#addresses, this.#port);
     if (!this.#certificates) return socket;
-    const host = this.#host;
-    const servername = net.isIP(host) ? undefined : host;
-    const secure = tls.connect({ socket, host, servername, secureContext: this.#certificates() });
+    const secure = tls.connect({ socket, ...this.#tlsOptions(this.#certificates) });
     const expire = (): void => void secure.destroy(new Timeout("no TLS handshake in time"));
     await once(secure, "secureConnect").finally(startTimeout(HANDSHAKE_MS_MAX, expire));
     return secure;
+  }
+
+  /** Returns a socket that is still connecting. Node.js looks up the name, and picks an address. */
+  connectAtOnce(): net.Socket {
+    const port = this.#port;
+    if (!this.#certificates) return net.connect({ host: this.#host, port });
+    return tls.connect({ port, ...this.#tlsOptions(this.#certificates) });
+  }
+
+  #tlsOptions(certificates: Certificates): tls.ConnectionOptions {
+    const host = this.#host;
+    const servername = net.isIP(host) ? undefined : host;
+    return { host, servername, secureContext: certificates() };
   }
 }
 

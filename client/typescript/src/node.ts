@@ -9,6 +9,7 @@
 
 import * as http from "node:http";
 import type { Socket } from "node:net";
+import { urlToHttpOptions } from "node:url";
 
 import type { Certificates } from "./certificates.js";
 import { bootTime, startTimeout } from "./clock.js";
@@ -57,6 +58,7 @@ export class Node {
   readonly url: string;
   readonly connector: Connector;
   readonly #host: string;
+  readonly #origin: http.RequestOptions;
   /** What comes before the path of each request. Usually empty. */
   readonly #prefix: string;
   readonly #requests: Pool;
@@ -75,11 +77,12 @@ export class Node {
       throw new TypeError(`${endpoint} is not encrypted, but a certificate is set; use https://`);
     }
     this.#host = url.host;
+    this.#origin = urlToHttpOptions(new URL(url.origin));
     this.#prefix = url.pathname.replace(/\/+$/, "");
     this.url = url.origin + this.#prefix;
     this.connector = new Connector(url, certificates);
-    this.#requests = new Pool(this.connector);
-    this.renewals = new Pool(this.connector);
+    this.#requests = new Pool(url.protocol, this.connector);
+    this.renewals = new Pool(url.protocol, this.connector);
   }
 
   /** Sends a request once. `timeoutMs` begins when it has a connection. */
@@ -100,7 +103,9 @@ export class Node {
 
     const agent = request.isRenewal ? this.renewals : this.#requests;
     const headers = { ...request.headers, host: this.#host };
-    const sent = http.request({ method, path: this.#prefix + request.path, headers, agent });
+    const path = this.#prefix + request.path;
+    // Libraries such as global-agent wrap `http.request`, and drop the agent with its TLS settings.
+    const sent = new http.ClientRequest({ ...this.#origin, method, path, headers, agent });
 
     let fail!: (error: unknown) => void;
     let cannotServe = false;
@@ -196,9 +201,15 @@ function lacksDescriptor(error: unknown): boolean {
 
 /** Connections to a node, which are used again. */
 class Pool extends http.Agent {
-  constructor(connector: Connector) {
+  constructor(
+    readonly protocol: string,
+    connector: Connector,
+  ) {
     super({ keepAlive: true, timeout: IDLE_MS_MAX, maxFreeSockets: IDLE_CONNECTIONS_MAX });
-    this.createConnection = (_, done) => {
+    this.createConnection = (options, done) => {
+      // nock and msw call this from an agent of their own, which cannot wait for a socket.
+      if (options.agent !== this) return connector.connectAtOnce().setNoDelay().unref();
+
       connector.connect().then((socket) => done?.(null, socket), done as (error: Error) => void);
       return undefined;
     };

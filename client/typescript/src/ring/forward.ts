@@ -4,6 +4,7 @@ import http, { type IncomingMessage, type ServerResponse } from "node:http";
 import https from "node:https";
 import { pipeline } from "node:stream";
 import type { SecureContextOptions } from "node:tls";
+import { urlToHttpOptions } from "node:url";
 
 import { startTimeout } from "../clock.js";
 import { answer, FORWARDED, without } from "./messages.js";
@@ -46,10 +47,10 @@ export class Forwarder {
     const url = new URL(address);
     const { method, url: path } = response.req;
     const isSecure = url.protocol === "https:";
-    const { request } = isSecure ? https : http;
     const agent = isSecure ? this.#secure : this.#plain;
     const headers = headersOf(response.req, body, url, to);
-    const sent = request(url, { method, path, headers, agent });
+    // Wrappers of `http.request` can drop the agent.
+    const sent = new http.ClientRequest({ ...urlToHttpOptions(url), method, path, headers, agent });
 
     let wasConnected = false;
     let isLate = false;
