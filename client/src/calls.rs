@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::session::{Sessions, life};
+use crate::session::{self, Sessions};
 use crate::transport::answer::from_json;
 use crate::transport::connection::{Connection, Method};
 use crate::transport::request::to_json;
@@ -250,10 +250,10 @@ impl Client {
         Ok(granted)
     }
 
-    /// As [`life::report_death`].
+    /// As [`session::report_death`].
     #[doc(hidden)]
     pub async fn report_death(&self, session: SessionId) -> Result<(), Error> {
-        life::report_death(self.transport().clone(), session).await
+        session::report_death(self.transport().clone(), session).await
     }
 
     /// Sends a GET request without retries, and returns the connection with its response.

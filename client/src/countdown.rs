@@ -14,6 +14,8 @@
 
 use std::time::Duration;
 
+use crate::system;
+
 /// A countdown is shorter than its TTL by `TTL / DRIFT_DIVISOR`.
 pub(crate) const DRIFT_DIVISOR: u32 = 100;
 /// How often a task that waits for a time checks the boot-time clock.
@@ -26,7 +28,8 @@ pub(crate) fn lifetime(ms: Option<u64>) -> Duration {
     ms.map_or(UNLIMITED, Duration::from_millis)
 }
 
-/// A time on the boot-time clock: nanoseconds since the machine was started.
+/// A time on the boot-time clock: nanoseconds since the start of the machine, or on Windows, since
+/// the first use in this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootTime(u64);
 
@@ -41,16 +44,7 @@ impl BootTime {
         if let Some(now) = crate::tests::simulated_nanos() {
             return Self(now);
         }
-        #[cfg(any(target_os = "linux", target_os = "android"))]
-        let clock = rustix::time::ClockId::Boottime;
-        // On Apple systems, the monotonic clock continues during sleep, too. Other systems have no
-        // better clock.
-        #[cfg(not(any(target_os = "linux", target_os = "android")))]
-        let clock = rustix::time::ClockId::Monotonic;
-        let at = rustix::time::clock_gettime(clock);
-        let seconds = u64::try_from(at.tv_sec).expect("boot time counts upwards from 0");
-        let nanos = u64::try_from(at.tv_nsec).expect("nanoseconds are from 0 to 10^9");
-        Self(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
+        Self(0).plus(system::boot_time())
     }
 
     /// The inverse of [`Self::nanos`].
@@ -59,7 +53,7 @@ impl BootTime {
         Self(nanos)
     }
 
-    /// Nanoseconds since the machine was started. All processes of a machine can compare them.
+    /// Nanoseconds since the start. On Unix, all processes of a machine can compare them.
     #[must_use]
     pub const fn nanos(self) -> u64 {
         self.0

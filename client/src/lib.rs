@@ -107,6 +107,7 @@ mod lock;
 mod log;
 mod ring;
 mod session;
+mod system;
 pub mod testing;
 mod transport;
 mod unfold;

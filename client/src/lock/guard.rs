@@ -1,7 +1,6 @@
 //! Guards of leases.
 
 use std::fmt;
-use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use lockring_core::{Fence, SessionId};
@@ -99,8 +98,9 @@ impl LockGuard {
     ///
     /// When they are dead, a [witness](Client::witness) frees the locks of the client. Pass the
     /// descriptor to child processes that use the locks. Otherwise, only this process counts.
+    #[cfg(unix)]
     #[must_use]
-    pub fn life_file(&self) -> Option<BorrowedFd<'_>> {
+    pub fn life_file(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
         self.held.life.as_ref().map(|life| life.descriptor())
     }
 

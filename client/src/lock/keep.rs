@@ -26,6 +26,7 @@ pub(super) struct Held {
     /// Ordered by lock name.
     pub(super) leases: Vec<LeaseRow>,
     pub(super) validity: Arc<Validity>,
+    #[cfg_attr(windows, expect(dead_code, reason = "only Unix has life files"))]
     pub(super) life: Option<Arc<Life>>,
     pub(super) release: oneshot::Sender<ReleaseRequest>,
 }

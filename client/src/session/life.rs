@@ -31,16 +31,13 @@ use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::process::geteuid;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use super::report_death;
 use crate::error::Error;
 use crate::locked;
 use crate::log::log;
 use crate::transport::Transport;
-use crate::transport::answer::from_json;
-use crate::transport::connection::Method;
-use crate::transport::retry::Backoff;
-use crate::wire::{Closed, route};
 
 /// The environment variable that overrides the directory, which must be on a tmpfs. If this
 /// variable is empty, there are no life files.
@@ -51,9 +48,6 @@ const NEW_EXTENSION: &str = "new";
 pub(crate) const REPORTS_MAX: usize = 32;
 /// How long the first session of a client waits until the deaths of others are reported.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The backoff between attempts to report a death.
-const BACKOFF_FIRST: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The length of a line with a session.
 const LINE_BYTES: usize = 33;
 /// Maximum number of bytes that are read from a file. This is enough for 500,000 sessions.
@@ -295,30 +289,6 @@ fn create_private(directory: &Path) -> io::Result<()> {
         return Err(io::Error::other(why));
     }
     Ok(())
-}
-
-/// Ends the session of a process that is dead, so that its locks are free at once, or after
-/// their lock delay. Retries until the cluster has confirmed it, so use a timeout.
-///
-/// Only report what the kernel knows, for example from `waitpid`. A process that does not
-/// respond may continue later.
-///
-/// # Errors
-/// [`Error`]: `forbidden` if the session belongs to another access token.
-pub(crate) async fn report_death(
-    transport: Arc<Transport>,
-    session: SessionId,
-) -> Result<(), Error> {
-    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
-    loop {
-        let path = route::report_death(session);
-        let mut request = transport.request_without_key(Method::Delete, path);
-        match transport.call(&mut request, from_json::<Closed>).await {
-            Err(error) if error.session_lost().is_some() => return Ok(()),
-            Err(error) if error.is_temporary() => sleep(backoff.next()).await,
-            ended => return ended.map(drop),
-        }
-    }
 }
 
 async fn report_deaths(transport: &Arc<Transport>, files: Vec<PathBuf>) {

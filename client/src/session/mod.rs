@@ -3,6 +3,7 @@
 //! A [`Session`] is closed when it is dropped, which undoes all that was done in it. So code that
 //! fails or is cancelled has nothing to clean up.
 
+#[cfg(unix)]
 pub(crate) mod life;
 mod pool;
 pub(crate) mod renewals;
@@ -18,10 +19,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::countdown::{BootTime, countdown_end, lifetime, millis};
 use crate::error::Error;
+use crate::system::host_name;
+#[cfg(windows)]
+pub(crate) use crate::system::life;
 use crate::transport::Transport;
 use crate::transport::answer::{from_json, no_answer};
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
+use crate::transport::retry::Backoff;
 use crate::watch::wait_until;
 use crate::wire::{Certainty, Closed, OpenSession, Opened, route};
 use life::{Life, LifeRegistry};
@@ -30,6 +35,9 @@ use thread::{Background, block_for};
 
 /// The pause after a call that could not close a session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The backoff between attempts to report a death.
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 const NOT_CLOSED: &str = "not all sessions are closed, so locks may stay held until they expire";
 
@@ -215,9 +223,32 @@ impl Sessions {
     }
 }
 
+/// Ends the session of a process that is dead, so that its locks are free at once, or after
+/// their lock delay. Retries until the cluster has confirmed it, so use a timeout.
+///
+/// Only report what the kernel knows, for example from `waitpid`. A process that does not
+/// respond may continue later.
+///
+/// # Errors
+/// [`Error`]: `forbidden` if the session belongs to another access token.
+pub(crate) async fn report_death(
+    transport: Arc<Transport>,
+    session: SessionId,
+) -> Result<(), Error> {
+    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
+    loop {
+        let path = route::report_death(session);
+        let mut request = transport.request_without_key(Method::Delete, path);
+        match transport.call(&mut request, from_json::<Closed>).await {
+            Err(error) if error.session_lost().is_some() => return Ok(()),
+            Err(error) if error.is_temporary() => sleep(backoff.next()).await,
+            ended => return ended.map(drop),
+        }
+    }
+}
+
 fn default_owner() -> Option<Owner> {
-    let system = rustix::system::uname();
-    let host = system.nodename().to_string_lossy();
+    let host = host_name();
     Owner::parse(&format!("{host}/{}", std::process::id())).ok()
 }
 

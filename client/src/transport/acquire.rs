@@ -4,7 +4,6 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use rustix::process::{Resource, getrlimit};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -14,6 +13,7 @@ use super::answer::Answer;
 use super::request::{Request, Wait};
 use crate::countdown::BootTime;
 use crate::error::Error;
+use crate::system;
 use crate::wire::{ErrorCode, Granted, GrantedAll, LeaseRow, POLL_WINDOW_MS, Queued};
 
 /// Maximum pause before a queued request is repeated, even if the server asks for a longer one.
@@ -25,7 +25,7 @@ const HOLD_DIVISOR: u32 = 50;
 /// A permit for each connection on which a request may wait for a lock. Waits may take half of the
 /// file descriptors of the process. The others are for renewals, and for the program.
 static WAITS: LazyLock<Semaphore> = LazyLock::new(|| {
-    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let descriptors = system::descriptors_max();
     Semaphore::new((descriptors / 2).min(1 << 20) as usize)
 });
 

@@ -284,6 +284,7 @@ impl Endpoints {
         }
     }
 
+    #[cfg(unix)]
     pub(crate) fn cluster_number(&self) -> Option<u64> {
         let cluster = locked(&self.state).cluster;
         cluster.map(|cluster| cluster.number)

@@ -1,4 +1,4 @@
-name: macOS
+name: macOS and Windows
 
 on:
   push:
@@ -10,12 +10,17 @@ permissions:
 
 jobs:
   client:
-    runs-on: macos-latest
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.system }}
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - name: Use the oldest compiler that the crate supports
+        shell: bash
         run: rustup default "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
       - run: cargo build --locked --package lockring-client --all-features

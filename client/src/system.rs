@@ -1,0 +1,90 @@
+//! What differs between Unix and Windows.
+
+#[cfg(unix)]
+pub(crate) use unix::{boot_time, descriptors_max, host_name};
+#[cfg(windows)]
+pub(crate) use windows::{boot_time, descriptors_max, host_name, life};
+
+#[cfg(unix)]
+mod unix {
+    use std::time::Duration;
+
+    use rustix::process::{Resource, getrlimit};
+    use rustix::time::{ClockId, clock_gettime};
+
+    /// Reads a clock that continues while the machine is suspended.
+    pub(crate) fn boot_time() -> Duration {
+        #[cfg(any(target_os = "linux", target_os = "android"))]
+        let clock = ClockId::Boottime;
+        // On Apple systems, the monotonic clock continues during sleep, too. Other systems have no
+        // better clock.
+        #[cfg(not(any(target_os = "linux", target_os = "android")))]
+        let clock = ClockId::Monotonic;
+
+        Duration::try_from(clock_gettime(clock)).expect("boot time counts upwards from 0")
+    }
+
+    /// How many files and connections this process may open.
+    pub(crate) fn descriptors_max() -> u64 {
+        getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn host_name() -> String {
+        let system = rustix::system::uname();
+        system.nodename().to_string_lossy().into_owned()
+    }
+}
+
+#[cfg(windows)]
+mod windows {
+    use std::sync::LazyLock;
+    use std::time::{Duration, Instant};
+
+    /// `Instant` reads `QueryPerformanceCounter`, which counts standby and hibernation:
+    /// <https://learn.microsoft.com/windows/win32/sysinfo/acquiring-high-resolution-time-stamps>.
+    pub(crate) fn boot_time() -> Duration {
+        static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+        START.elapsed()
+    }
+
+    /// Windows has no such setting. This is its default number of ports for outgoing connections.
+    pub(crate) fn descriptors_max() -> u64 {
+        16_384
+    }
+
+    pub(crate) fn host_name() -> String {
+        std::env::var("COMPUTERNAME").unwrap_or_default()
+    }
+
+    /// There are no life files, so the locks of a dead process are free after their TTL.
+    pub(crate) mod life {
+        use std::future::{Ready, ready};
+        use std::time::Duration;
+
+        use lockring_core::SessionId;
+
+        #[derive(Debug, Default)]
+        pub(crate) struct LifeRegistry {}
+
+        #[derive(Debug)]
+        pub(crate) enum Life {}
+
+        impl LifeRegistry {
+            #[expect(clippy::unused_self, reason = "the same call as on Unix")]
+            pub(crate) fn register<T>(
+                &self,
+                _: &T,
+                _: SessionId,
+                _: Duration,
+            ) -> Ready<Option<Life>> {
+                ready(None)
+            }
+        }
+
+        impl Life {
+            pub(crate) fn end(&self) {
+                match *self {}
+            }
+        }
+    }
+}
