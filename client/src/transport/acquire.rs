@@ -93,8 +93,8 @@ impl Transport {
                     let permit = timeout_at(wait_ends, WAITS.acquire()).await;
                     permit.ok().and_then(Result::ok)
                 }
-                // These need few connections, because all but a few are sent in batches.
-                Wait::No | Wait::IfHeld => None,
+                // Others need few connections, because all but a few are sent in batches.
+                _ => None,
             };
 
             let polled = Instant::now();
@@ -122,10 +122,9 @@ impl Transport {
 
             // The holder counts the maximum hold time from when it sent the request, so after a
             // long wait little of it would be left. Repeating the request returns the same grant at
-            // once, with the remaining time and a later start. It must keep its key, so it is
-            // repeated as one that may already have had an effect.
+            // once, with the remaining time and a later start.
             request.timeout = self.timeouts.call;
-            request.wait = Wait::Queued;
+            request.wait = Wait::Granted;
             return match self.call(request, from_json::<G>).await {
                 Ok(Answer {
                     sent,

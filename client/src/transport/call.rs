@@ -32,8 +32,8 @@ impl Transport {
         let deadline = Instant::now() + request.timeout;
         let mut certainty = match request.wait {
             Wait::No | Wait::IfHeld => Certainty::NoEffect,
-            // The request is in the queue of the lock, and may be granted even if this call fails.
-            Wait::Queued => Certainty::Unknown,
+            // The lock may be granted even if this call fails.
+            Wait::Queued | Wait::Granted => Certainty::Unknown,
         };
         let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         let mut untrusted = 0;

@@ -24,6 +24,8 @@ pub(crate) enum Wait {
     IfHeld,
     /// It is in the queue of the lock already, and is repeated to wait for the grant.
     Queued,
+    /// It was granted, and is repeated to learn the remaining time of its lease.
+    Granted,
 }
 
 /// A request that may take several attempts.
@@ -49,9 +51,8 @@ pub(crate) struct Request {
 impl Request {
     /// Whether the request can be sent in a batch. Batches only contain changes of locks and
     /// sessions, because other requests are rare or have long responses. Requests of operators are
-    /// sent alone: a batch requires the permission `lock`, which their token may lack. A request
-    /// with [`Wait::Queued`] is sent alone, because the server does not let requests in a batch
-    /// wait for a lock.
+    /// sent alone: a batch requires the permission `lock`, which their token may lack. A repeated
+    /// acquire is sent alone, because the server does not let requests in a batch wait for a lock.
     pub(crate) fn fits_in_a_batch(&self) -> bool {
         let path = &self.path;
         let is_admin_request = path.ends_with("/revoke")
@@ -59,7 +60,8 @@ impl Request {
             // An operator ends a session with a reason.
             || path.contains("?reason=");
         let mut paths = [route::LOCKS, route::SESSIONS].iter();
-        let is_change = self.method != Method::Get && self.wait != Wait::Queued;
+        let is_repeated = matches!(self.wait, Wait::Queued | Wait::Granted);
+        let is_change = self.method != Method::Get && !is_repeated;
         is_change && !is_admin_request && paths.any(|start| path.starts_with(start))
     }
 
