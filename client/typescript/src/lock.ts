@@ -10,7 +10,7 @@ const forgotten = new FinalizationRegistry<Session>((session) => session.onForgo
  * A lock that this program holds, until it is released or lost.
  *
  * If this object is garbage-collected, the client warns, and the lock stays held until the client
- * is closed or the process ends.
+ * is closed, or for its TTL after the process has ended.
  */
 export class Lock {
   /** After `lockAll`, `name` and `fence` belong to the first name in its list. */

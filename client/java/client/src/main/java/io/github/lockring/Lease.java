@@ -17,8 +17,8 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * <p>A program that was paused can write before it notices a loss. So send the {@link #fence} with
  * each write, and let the database reject one that is lower than the highest that it has seen.
  *
- * <p>A lease that is never closed lasts until its client is closed, or the process ends. If the
- * garbage collector finds it, the client only logs a warning.
+ * <p>A lease that is never closed lasts until its client is closed, or for its TTL after the
+ * process has ended. If the garbage collector finds it, the client only logs a warning.
  */
 public final class Lease implements AutoCloseable {
   /**
