@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Simulates the machines in docs/operating. The test runs the commands of that page after this.
 #
 # Each machine is a directory in the current one, named by the last part of its address, and its
