@@ -7,9 +7,9 @@ import sys
 folder, url = sys.argv[1:]
 sys.path.insert(0, folder)
 
-from lockring_api import Client
-from lockring_api.api.locks import acquire, release
-from lockring_api.models import Acquire, Granted, Release, Released
+from lockring_api import Client  # noqa: E402
+from lockring_api.api.locks import acquire, release  # noqa: E402
+from lockring_api.models import Acquire, Granted, Release, Released  # noqa: E402
 
 client = Client(base_url=url)
 lock = "reports/daily"

@@ -285,6 +285,7 @@ async def ends_in_time(left: Callable[[], float], task: "asyncio.Future[Any]") -
     """
     loop = asyncio.get_running_loop()
     wakeup = asyncio.Event()
+    timer: asyncio.TimerHandle
 
     def wake(_: object = None) -> None:
         wakeup.set()

@@ -203,7 +203,9 @@ class _Interruption:
         assert task is not None, "`async with` runs in a task"
         self._task = task
         self._has_cancelled = False
-        self._others = task.cancelling() if sys.version_info >= (3, 11) else 0
+        self._others = 0
+        if sys.version_info >= (3, 11):
+            self._others = task.cancelling()
         self._watch = asyncio.ensure_future(self._run(lost))
 
     async def _run(self, lost: Notice) -> None:
@@ -216,5 +218,7 @@ class _Interruption:
         self._watch.cancel()
         if not self._has_cancelled:
             return False
-        others = self._task.uncancel() if sys.version_info >= (3, 11) else 0
+        others = 0
+        if sys.version_info >= (3, 11):
+            others = self._task.uncancel()
         return others <= self._others and isinstance(error, asyncio.CancelledError)

@@ -111,7 +111,7 @@ class fenced:
                 self._enter(connection)
 
         # The transaction of the first `enter`, and what has happened to it.
-        self._first = self._entered
+        self._first: Any = self._entered
         self._is_committed = not is_open
         self._has_failed = False
 
