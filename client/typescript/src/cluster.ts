@@ -175,7 +175,7 @@ export class Cluster {
     const failures = new Map<Node, Error>();
     const mayBeOurs = (node: Node): boolean => !(failures.get(node) instanceof Foreign);
 
-    for (let backoffMs = PAUSE_MS_MIN; ; ) {
+    for (let backoffMs = PAUSE_MS_MIN; ;) {
       const hasTurn = turns && (await this.#takeTurn(turns, deadline, signals));
       const node = [this.preferred, ...this.nodes].find(mayBeOurs)!;
       const leftMs = turns && !hasTurn ? 0 : deadline.leftMs;

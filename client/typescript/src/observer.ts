@@ -41,7 +41,7 @@ export async function* observe(
   // This only fails when a signal aborts.
   followEvents(cluster, name, signals, () => notify()).catch(() => undefined);
   try {
-    for (let last: Holder | null | undefined; ; ) {
+    for (let last: Holder | null | undefined; ;) {
       const changed = new Promise<void>((resolve) => (notify = resolve));
       const deadline = new Deadline(cluster, Infinity);
       const [leader = null] = await readHolders(cluster, name, { signals, deadline });

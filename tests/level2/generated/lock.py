@@ -2,6 +2,7 @@
 
 Arguments: the folder of the client, the URL of a node.
 """
+
 import sys
 
 folder, url = sys.argv[1:]

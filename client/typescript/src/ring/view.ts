@@ -64,7 +64,7 @@ export class View {
   }
 
   async #follow(cluster: Cluster): Promise<never> {
-    for (let pauseMs = PAUSE_MS_MIN; ; ) {
+    for (let pauseMs = PAUSE_MS_MIN; ;) {
       const node = cluster.preferred;
       const before = this.table;
       const failure = await cluster.send(node, this.#stream(), SILENCE_MS_MAX).catch((it) => it);
