@@ -90,13 +90,14 @@ impl ReplicaInner {
     pub(super) fn pong(&self) -> Pong {
         let term = self.stored_term();
         let has_majority = self.links.has_majority();
+        let applied_end = self.applied.progress.borrow().next_index;
         Pong {
             term,
             claims_leadership: has_majority
                 && self.is_elected()
                 && self.leadership.lock().is_leading(),
             log_end: self.journal.last().next_index(),
-            applied_end: self.applied.progress.borrow().next_index,
+            applied_end,
             can_lead: self.is_current() && has_majority,
             reaches_caller: true,
             priority: self.settings.leader_priority,

@@ -219,6 +219,7 @@ impl Replica {
         let role = inner.role.borrow().clone();
         // A copy, because the values below take other locks.
         let metrics = inner.raft.metrics().borrow_watched().clone();
+        let revision = inner.applied.progress.borrow().revision;
         ReplicaMetrics {
             term: role.term,
             leads_majority: role.leads_majority(&inner.links),
@@ -227,8 +228,8 @@ impl Replica {
             applied_index: metrics.last_applied.index(),
             snapshot_index: metrics.snapshot.index(),
             purged_index: metrics.purged.index(),
-            revision: inner.applied.progress.borrow().revision,
-            level: inner.applied.machine.read().level(),
+            revision,
+            level: self.view(Machine::level),
             differing_replicas: inner.differing_replicas.load(Ordering::Relaxed),
             disk_stalled: Duration::from_millis(inner.stalled_ms.load(Ordering::Relaxed)),
             syncs: inner.wal.sync_histogram(),
