@@ -188,7 +188,7 @@ impl Watch {
             self.is_aborted |= signal != Signal::CONT;
             return;
         }
-        self.is_aborted |= [Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal);
+        self.is_aborted |= signal == Signal::TERM;
 
         // The command has not been reaped, so no other group can have this ID. This fails if the
         // group is empty.

@@ -203,7 +203,7 @@ fn parse_max_hold(text: &str) -> Result<Duration, String> {
 enum Ended {
     /// By itself or by a forwarded signal, with this exit code.
     Exited(u8),
-    /// It died of SIGINT.
+    /// It died of SIGINT, or Ctrl-C has ended its grace period.
     Interrupted,
     /// It was ended because the lease was lost or revoked.
     LeaseLost,
@@ -367,7 +367,7 @@ impl Exec {
                 message = command.next() => match message {
                     Some(FromGuardian::Exited { code, lease_lost }) => {
                         command.wait().await;
-                        if finished_with_lock {
+                        if finished_with_lock && !interrupted {
                             return Ok(Ended::Exited(code));
                         }
                         if step != ShutdownStep::Run {
@@ -394,7 +394,13 @@ impl Exec {
                         return Ok(if lost { Ended::LeaseLost } else { Ended::GuardianKilled });
                     }
                 },
-                signal = signals.next() => command.forward(signal),
+                signal = signals.next() => {
+                    // No command is left to die of Ctrl-C, which must still end the user's script.
+                    if finished_with_lock && signal == Signal::INT {
+                        interrupted = terminal::is_in_foreground();
+                    }
+                    command.forward(signal);
+                }
                 () = sleep(next_check), if step != ShutdownStep::Kill => {}
                 revocation = guard.revoke_requested(), if !revoked => {
                     self.terminate(&command, &revocation);

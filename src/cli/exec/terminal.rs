@@ -25,6 +25,11 @@ pub(super) fn has_job_control() -> bool {
     getsid(None) != Ok(getpgrp())
 }
 
+/// Whether Ctrl-C reaches this process.
+pub(super) fn is_in_foreground() -> bool {
+    File::open("/dev/tty").is_ok_and(|device| tcgetpgrp(device) == Ok(getpgrp()))
+}
+
 /// The controlling terminal. Dropping this takes it back.
 pub(super) struct Terminal {
     device: File,

@@ -63,6 +63,19 @@ for name in ("sh", "bash"):
     press(f"{name} -c 'lockring exec b -- sed -u s/^/got-/; sleep 600'\none\n", "got-one")
     press(CTRL_C, "prompt:")
 
+# Ctrl-C in the grace period ends a script, too. The descendant sends its signal.
+pathlib.Path("late.py").write_text("""
+import os, signal, time
+command = os.getpgrp()
+input()
+if os.fork() == 0:
+    while os.tcgetpgrp(0) == command:
+        time.sleep(0.01)
+    os.killpg(os.tcgetpgrp(0), signal.SIGINT)
+    signal.pause()
+""")
+press("bash -c 'lockring exec b -- python3 late.py; sleep 600'\n\n", "left running", "prompt:")
+
 # A wait is shown in one line, which is erased for each update.
 subprocess.run("lockring acquire c --ttl 10m --owner anna".split(), check=True)
 press("TERM=xterm lockring exec c --wait 10m -- true\n", "held by anna", ERASE_LINE, "held by anna")
