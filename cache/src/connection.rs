@@ -111,9 +111,12 @@ impl Connection {
 
         while !node.stopping.is_cancelled() {
             let (steps, next) = self.batch();
+            let received = self.input.bytes.len();
             self.answer(steps).await?;
             match next {
                 Next::Continue => {}
+                // More requests have arrived while the replies were sent.
+                Next::Read if self.input.bytes.len() > received => {}
                 Next::Read => tokio::select! {
                     biased;
                     read = self.read() => if read? == 0 {

@@ -38,6 +38,27 @@ async fn hello_does_not_change_earlier_replies_of_its_pipeline() {
     assert_eq!(&replies, b"$-1\r\n%");
 }
 
+/// Regression test: the request was received, but not answered until another one arrived.
+#[tokio::test]
+async fn request_that_arrives_during_a_long_reply_is_answered() {
+    let setup = Setup::new().await;
+    let nodes = setup.start(&["a"], &[]).await;
+    let mut client = connect(&nodes[0].address).await.unwrap();
+    client.set("k", vec![0_u8; 4 << 20]).await.unwrap();
+
+    let mut stream = TcpStream::connect(&nodes[0].address).await.unwrap();
+    stream.write_all(b"MGET k k k k k k k k\r\n").await.unwrap();
+    stream.read_u8().await.unwrap();
+    stream.write_all(b"PING\r\n").await.unwrap();
+    stream.shutdown().await.unwrap();
+    // The node reads from the first connection before it answers this one.
+    client.exists("k").await.unwrap();
+
+    let mut replies = Vec::new();
+    stream.read_to_end(&mut replies).await.unwrap();
+    assert!(replies.ends_with(b"+PONG\r\n"));
+}
+
 /// Writes the same value to many keys in transactions, in the middle of a long pipeline, while
 /// another client reads two keys of the same node.
 #[tokio::test]
