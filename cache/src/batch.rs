@@ -12,6 +12,8 @@ use crate::reply::Reply;
 const WINDOW: usize = 2_000;
 /// Up to this number of parts of a transaction, a node runs them together.
 pub(crate) const TRANSACTION_PARTS_MAX: usize = 10_000;
+/// With replies of this size behind an incomplete one, no further ones are collected.
+const AHEAD_BYTES_MAX: usize = 16 << 20;
 
 type Parts = Box<dyn Iterator<Item = Part> + Send>;
 
@@ -36,6 +38,8 @@ pub(crate) struct Batch {
     taken: usize,
     /// The size in bytes of the replies that were not taken yet.
     pub(crate) size: usize,
+    /// Set once parts have waited for too long, so that the waits of later ones do not add up.
+    pub(crate) has_given_up: bool,
 }
 
 impl Batch {
@@ -47,6 +51,7 @@ impl Batch {
             replies: Vec::new(),
             taken: 0,
             size: 0,
+            has_given_up: false,
         }
     }
 
@@ -82,6 +87,15 @@ impl Batch {
     pub(crate) fn has(&self, replies: usize) -> bool {
         let complete = self.pending.first().map_or(self.replies.len(), |it| it.at);
         self.taken + replies <= complete
+    }
+
+    /// The position before which parts may run, while the next `wanted` replies are awaited.
+    pub(crate) const fn runnable_end(&self, wanted: usize) -> usize {
+        if self.size < AHEAD_BYTES_MAX {
+            usize::MAX
+        } else {
+            self.taken + wanted
+        }
     }
 
     /// Stores the reply of a part, and merges it with any reply for other slots of that part.

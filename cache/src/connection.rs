@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::answer;
 use crate::batch::Batch;
+use crate::budget::NO_ROOM_FOR_REPLY;
 use crate::buffer;
 use crate::command::copy_args;
 use crate::node::Node;
@@ -206,11 +207,21 @@ impl Connection {
         let mut steps = part_counts.into_iter().zip(steps).peekable();
         while let Some((parts, _)) = steps.peek() {
             self.node.run(&mut batch, *parts).await;
+
+            let mut charge = self.node.budget.charge();
             let mut out = Vec::new();
             while let Some((_, (step, proto))) = steps.next_if(|(parts, _)| batch.has(*parts)) {
-                let reply = step.reply(&mut batch);
+                let mut reply = step.reply(&mut batch);
+                if is_large_array(&reply) {
+                    charge.set(batch.size + out.len() + reply.size());
+                    if charge.is_over_budget() {
+                        reply = Reply::Error(NO_ROOM_FOR_REPLY.into());
+                    }
+                }
                 reply.write(&mut Replies::new(&mut out, proto));
             }
+
+            charge.set(batch.size + out.len());
             self.write(&out).await?;
         }
         Ok(())
@@ -230,8 +241,8 @@ impl Connection {
         let read = self.input.read(&mut self.stream);
         if !self.session.is_authenticated {
             timeout_at(self.authenticate_by, read).await?
-        } else if is_large {
-            // Other clients may wait for the permit of this input, so this client must not stall.
+        } else if is_large || self.session.has_large_transaction() {
+            // Other clients may need its permit or its part of the budget, so this client must not stall.
             timeout(STALLED_MAX, read).await?
         } else {
             read.await
@@ -275,6 +286,11 @@ impl Connection {
         };
         timeout(CLOSE_WITHIN, closed).await?
     }
+}
+
+/// Other replies have at most one value, and are not refused.
+fn is_large_array(reply: &Reply) -> bool {
+    matches!(reply, Reply::Array(_)) && reply.size() > LARGE_BYTES
 }
 
 impl Input {

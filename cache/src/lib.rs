@@ -12,6 +12,7 @@
 //! To follow a request, read `connection.rs`, then `command.rs`, `route.rs`, `node.rs` and
 //! `values.rs`. A file imports only from those before it in this list.
 
+mod budget;
 mod buffer;
 mod reply;
 mod entries;

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::budget::Budget;
 use crate::command::{Part, Slots, merge};
 use crate::config::Config;
 use crate::origin::Origin;
@@ -45,6 +46,7 @@ pub(crate) struct Node {
     /// Set once the node has joined the ring.
     pub(crate) member: OnceLock<Membership>,
     store: Mutex<Store>,
+    pub(crate) budget: Arc<Budget>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) origin: Option<Origin>,
     pub(crate) counters: Counters,
@@ -106,6 +108,7 @@ impl Node {
                 config.tls.clone(),
                 config.grace(),
             )),
+            budget: Budget::new(config.memory),
             origin,
             ring,
             address,

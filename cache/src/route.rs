@@ -12,6 +12,7 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::batch::{Batch, Pending, TRANSACTION_PARTS_MAX};
+use crate::budget::NO_ROOM_FOR_REPLY;
 use crate::command::{Part, Slots};
 use crate::node::{Node, REPLY_BYTES_MAX, REPLY_FLUSH_BYTES, Routed, TOO_LARGE};
 use crate::origin::{Found, fill};
@@ -36,8 +37,7 @@ impl Node {
         let is_on_all_keys = |it: &Pending| matches!(it.part.slots, Slots::Whole(_));
         let mut last_progress = Instant::now();
         let mut backoff = Duration::ZERO;
-        // This stays set, so that the waits for the windows of a long request do not add up.
-        let mut gives_up = false;
+        let mut charge = self.budget.charge();
         loop {
             let ring = self.ring.now();
             batch.fill_window(ring.members.len());
@@ -53,6 +53,12 @@ impl Node {
                 batch.refuse(wanted, TOO_LARGE);
                 return;
             }
+            charge.set(batch.size);
+            if !is_complete && wanted > 1 && charge.is_over_budget() {
+                batch.refuse(wanted, NO_ROOM_FOR_REPLY);
+                return;
+            }
+
             let wait_max = if batch.pending.iter().any(is_on_all_keys) {
                 ALL_KEYS_WAIT_MAX
             } else {
@@ -60,9 +66,11 @@ impl Node {
             };
             let left = batch.left();
             let begun = Instant::now();
-            self.attempt(&ring, batch).await;
+            let end = batch.runnable_end(wanted);
+            self.attempt(&ring, batch, end).await;
 
-            if batch.left() < left {
+            let has_progressed = batch.left() < left;
+            if has_progressed {
                 last_progress = Instant::now();
                 backoff = Duration::ZERO;
                 // Others can use the store between two attempts.
@@ -75,8 +83,12 @@ impl Node {
 
             // Without the cluster, this node may know only a stale ring table.
             let is_lost = self.state() == Some(MembershipState::Lost);
-            gives_up |= is_lost || last_progress.elapsed() >= wait_max;
-            let must_fail = |it: &mut Pending| gives_up || it.is_unreachable && !is_on_all_keys(it);
+            batch.has_given_up |= is_lost || last_progress.elapsed() >= wait_max;
+            // After progress, the other parts may only have yielded.
+            let gives_up = batch.has_given_up && !has_progressed;
+            let must_fail = |it: &mut Pending| {
+                (gives_up && it.at < end) || (it.is_unreachable && !is_on_all_keys(it))
+            };
             let failed = batch.pending.extract_if(.., must_fail).collect();
             self.fail(batch, failed).await;
             if batch.pending.is_empty() {
@@ -107,9 +119,12 @@ impl Node {
         }
     }
 
-    /// Sends each part to the node that serves its slots. Parts that need a retry remain pending.
-    async fn attempt(&self, ring: &RingSnapshot, batch: &mut Batch) {
-        let (groups, mut retries) = self.by_server(ring, take(&mut batch.pending));
+    /// Sends each part before the position `end` to the node that serves its slots. Parts that need
+    /// a retry remain pending.
+    async fn attempt(&self, ring: &RingSnapshot, batch: &mut Batch, end: usize) {
+        let mut runnable = take(&mut batch.pending);
+        let later = runnable.split_off(runnable.partition_point(|it| it.at < end));
+        let (groups, mut retries) = self.by_server(ring, runnable);
         let calls = groups.into_iter().map(async |(server, group)| {
             let parts = group.iter().map(|pending| pending.part.clone()).collect();
             let results = self.run_at(ring, server, parts).await;
@@ -158,6 +173,7 @@ impl Node {
         }
 
         retries.sort_by_key(|pending| pending.at);
+        retries.extend(later);
         batch.pending = retries;
     }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use lockring_resp::{BULK_BYTES_MAX, Glob, Proto, integer};
 use subtle::ConstantTimeEq;
 
+use crate::budget::{Charge, NO_ROOM_FOR_TRANSACTION};
 use crate::command::{self, Args, Plan, wrong_arity};
 use crate::node::Node;
 use crate::peer::VERSION;
@@ -31,12 +32,42 @@ pub(crate) struct Session {
 }
 
 /// The commands since `MULTI`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Transaction {
     commands: Vec<RequestStep>,
     /// About how much memory they need.
     size: usize,
+    charge: Charge,
     is_refused: bool,
+}
+
+impl Transaction {
+    fn queue(&mut self, step: RequestStep, args: &Args) -> Result<(), &'static str> {
+        if self.is_refused {
+            return Ok(());
+        }
+
+        let size = |arg: &Bytes| size_of::<Bytes>() + arg.len();
+        self.size += step.size() + args.iter().map(size).sum::<usize>();
+        if self.size > REQUEST_BYTES_MAX {
+            return Err("ERR the transaction is too large");
+        }
+        self.charge.set(self.size);
+        if self.charge.is_over_budget() {
+            return Err(NO_ROOM_FOR_TRANSACTION);
+        }
+
+        self.commands.push(step);
+        Ok(())
+    }
+
+    /// After a refusal, nothing up to `EXEC` is run.
+    fn refuse(&mut self, error: Refusal) -> RequestStep {
+        self.is_refused = true;
+        self.commands = Vec::new();
+        self.charge.set(0);
+        RequestStep::Reply(Reply::Error(error))
+    }
 }
 
 /// What happens with a request.
@@ -100,6 +131,12 @@ impl Session {
         }
     }
 
+    pub(crate) fn has_large_transaction(&self) -> bool {
+        self.transaction
+            .as_ref()
+            .is_some_and(|it| it.charge.is_large())
+    }
+
     /// Decides what to do with a request.
     pub(crate) fn next(&mut self, node: &Node, args: &Args) -> RequestStep {
         let step = self.step(node, args);
@@ -107,28 +144,15 @@ impl Session {
         let Some(transaction) = &mut self.transaction else {
             return step;
         };
-        // After a refusal, nothing up to `EXEC` is run.
         match step {
-            RequestStep::Reply(error @ Reply::Error(_)) => {
-                transaction.is_refused = true;
-                RequestStep::Reply(error)
-            }
+            RequestStep::Reply(Reply::Error(error)) => transaction.refuse(error),
             RequestStep::Reply(Reply::Simple(text)) if text == "MULTI" => {
                 RequestStep::Reply(Reply::OK)
             }
-            RequestStep::Run(_) | RequestStep::Reply(_) => {
-                let size = |arg: &Bytes| size_of::<Bytes>() + arg.len();
-                transaction.size += step.size() + args.iter().map(size).sum::<usize>();
-                if transaction.size > REQUEST_BYTES_MAX {
-                    transaction.commands = Vec::new();
-                    transaction.is_refused = true;
-                    return RequestStep::Reply(Reply::Error(
-                        "ERR the transaction is too large".into(),
-                    ));
-                }
-                transaction.commands.push(step);
-                RequestStep::Reply(Reply::Simple("QUEUED".into()))
-            }
+            RequestStep::Run(_) | RequestStep::Reply(_) => match transaction.queue(step, args) {
+                Ok(()) => RequestStep::Reply(Reply::Simple("QUEUED".into())),
+                Err(error) => transaction.refuse(error.into()),
+            },
             other => other,
         }
     }
@@ -158,7 +182,12 @@ impl Session {
                 return Err("ERR MULTI calls can not be nested".into());
             }
             (b"multi", 1) => {
-                self.transaction = Some(Transaction::default());
+                self.transaction = Some(Transaction {
+                    commands: Vec::new(),
+                    size: 0,
+                    charge: node.budget.charge(),
+                    is_refused: false,
+                });
                 // `next` replies `OK`, and does not add this to the transaction.
                 return Ok(RequestStep::Reply(Reply::Simple("MULTI".into())));
             }
