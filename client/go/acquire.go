@@ -91,11 +91,11 @@ func MaxHold(limit time.Duration) Option {
 // Lock waits for a lock until ctx is done. The end of ctx does not release the lock later.
 // The error of ctx does not say that the lock is held: the cluster may be unavailable.
 //
-// Clients get the lock in the order in which they asked for it, and continue to wait during an
-// outage of any length. But if ctx has no deadline, and no node has ever answered this client, Lock
-// fails after 10 s with an [ErrUnavailable]. If the cluster was created anew, it fails with an
-// [ErrOtherCluster]. If an operator ends its session, it fails with an [Error] that has the cause
-// ended_by_operator.
+// Clients get the lock in the order in which their requests reach the cluster, and continue to wait
+// during an outage of any length. But if ctx has no deadline, and no node has ever answered this
+// client, Lock fails after 10 s with an [ErrUnavailable]. If the cluster was created anew, it fails
+// with an [ErrOtherCluster]. If an operator ends its session, it fails with an [Error] that has the
+// cause ended_by_operator.
 //
 // Each waiting call needs a connection. If these take half of the descriptors that the process may
 // open, further calls wait outside of the queue, and so in no certain order.

@@ -23,8 +23,10 @@ const (
 	avoidedFor = 10 * time.Second
 	// If the deadline of a caller ends an attempt after this time, that counts as a timeout.
 	slowAfter = 250 * time.Millisecond
-	// The most simultaneous requests of a kind that takes turns. Each needs a descriptor.
+	// The most simultaneous plain requests. Each needs a descriptor.
 	turnsMax = 32
+	// Each lock can cost a release and a close. With fewer turns, these pile up under overload.
+	releaseTurnsMax = 2 * turnsMax
 	// How long the newest request goes first after a caller has given up. Releases stay in order.
 	lifoTime = time.Second
 )
@@ -66,7 +68,7 @@ func newCluster(config Config) (*cluster, error) {
 	c.next = c.nodes[0]
 	c.turns = map[kind]*turns{
 		kindPlain:   {free: turnsMax, lifoTime: lifoTime},
-		kindRelease: {free: turnsMax},
+		kindRelease: {free: releaseTurnsMax},
 	}
 	return c, nil
 }

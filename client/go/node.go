@@ -64,7 +64,7 @@ func newNode(endpoint string, config *tls.Config) (*node, error) {
 			DialContext:         d.dial,
 			TLSClientConfig:     config,
 			TLSHandshakeTimeout: attemptTimeout,
-			MaxIdleConnsPerHost: 2 * turnsMax,
+			MaxIdleConnsPerHost: turnsMax + releaseTurnsMax,
 			IdleConnTimeout:     30 * time.Second,
 		}
 	}

@@ -52,7 +52,7 @@ LIFE_FILES = {"holder_dies", "life_files_are_forged", "witness_sees_no_death"}
 # The scenarios for what the page of a client names as its limits.
 LIMITS = {
     "java": {*LIFE_FILES, "first_address_is_dead"},
-    "rust": {"callers_give_up_under_overload"},
+    "rust": {"callers_give_up_under_overload", "releases_have_more_turns"},
 }
 SCENARIOS = {
     name: scenario

@@ -8,7 +8,7 @@ from program import LONG_TTL, SOON, until
 
 # Seconds for which a client retries, unless its caller wants to wait for longer.
 RETRY_TIME = 10
-# The number of simultaneous requests of a client.
+# The number of simultaneous requests of a client, without its releases.
 TURNS = 32
 
 
@@ -105,6 +105,27 @@ def callers_give_up_under_overload(cluster):
     is_over.set()
     for call in [newest, *earlier]:
         assert "fence" in call.answer(), call.answer()
+
+
+def releases_have_more_turns(cluster):
+    """More releases than acquires can be in flight. Otherwise they pile up under overload."""
+    has_more = threading.Event()
+    turns = threading.Semaphore(TURNS)
+
+    def withhold(data):
+        if re.match(rb"DELETE |POST \S+/release", data):
+            if turns.acquire(blocking=False):
+                has_more.wait(2)  # After 3 s, the client would give the turn to another request.
+                turns.release()
+            else:
+                has_more.set()
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(withhold).url])
+    locks = [program.lock(f"a{nth}", ttl_ms=LONG_TTL) for nth in range(3 * TURNS)]
+    for release in [lock.send("release") for lock in locks]:
+        assert "error" not in program.answer(release)
+    assert has_more.is_set()
 
 
 def quota_of_sessions_is_used_up(cluster):

@@ -22,6 +22,8 @@ import { pause, type Signals, throwIfAborted, Turns } from "./waiting.js";
 /** How long a request is repeated. */
 const TIMEOUT_MS = 10_000;
 export const TURNS = 32;
+/** Each lock can cost a release and a close. With fewer turns, these pile up under overload. */
+const TURNS_TO_FREE = 2 * TURNS;
 /** How long the newest request goes first after a caller has given up. Releases stay in order. */
 const LIFO_MS = 1_000;
 /** A node answers a request that waits for a lock after this time, even if the lock is held. */
@@ -89,7 +91,7 @@ export class Cluster {
   waits = 0;
   readonly #token: () => string | undefined;
   readonly #turns = new Turns(TURNS, LIFO_MS);
-  readonly #turnsToFree = new Turns(TURNS);
+  readonly #turnsToFree = new Turns(TURNS_TO_FREE);
   /** The calls that free locks, what ends them, and whether one has failed during `close`. */
   readonly #freeing = new Set<Promise<unknown>>();
   readonly #givenUp = new AbortController();

@@ -22,7 +22,8 @@ export const ATTEMPT_MS = 3_000;
 export const CANNOT_SERVE = [502, 503, 504];
 /** Idle connections are closed after this time, because a firewall may have dropped them. */
 const IDLE_MS_MAX = 30_000;
-const IDLE_CONNECTIONS_MAX = 64;
+/** One for each turn, including those of releases. */
+const IDLE_CONNECTIONS_MAX = 96;
 const PING_INTERVAL_MS = 1_000;
 /** Enough for a lookup, and for attempts at several addresses. */
 const DESCRIPTORS_TO_CONNECT = 4;

@@ -42,8 +42,10 @@ _PAUSE_QUEUED = 0.05
 _SILENCE_MAX = 4.0
 # How often a node at which requests wait must give a sign of life.
 _ALIVE_INTERVAL = 1.0
-# Simultaneous requests that do not wait for a lock. Releases have a separate, equal limit.
+# Simultaneous requests that do not wait for a lock. Releases have a separate limit.
 _TURNS = 32
+# Each lock can cost a release and a close. With fewer turns, these pile up under overload.
+_RELEASE_TURNS = 2 * _TURNS
 # How long the newest request goes first after a caller has given up. Releases stay in order.
 _LIFO_TIME = 1.0
 
@@ -99,7 +101,7 @@ class Cluster:
         #: The number of requests that wait for a lock.
         self.waits = 0
         self._turns = Turns(_TURNS, _LIFO_TIME)
-        self._release_turns = Turns(_TURNS)
+        self._release_turns = Turns(_RELEASE_TURNS)
         # When a request has last succeeded.
         self._succeeded = 0.0
         # Why attempts have failed since then, and whether that was logged.

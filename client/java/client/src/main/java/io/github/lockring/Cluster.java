@@ -22,7 +22,8 @@ final class Cluster {
 
   final List<Node> nodes;
   final Turns requestTurns = new Turns(32, Turns.LIFO_TIME);
-  final Turns releaseTurns = new Turns(32);
+  // Twice the turns of requests and opens, so that releases and closes keep up under overload.
+  final Turns releaseTurns = new Turns(128);
   final Turns waitTurns = new Turns(256);
 
   private final Token token;

@@ -68,7 +68,8 @@ public final class LockringClient implements AutoCloseable {
 
   /**
    * Waits for a lock, also during an outage of any length. Callers get it in the order in which
-   * they have asked. If 256 calls of this client wait, further ones join the queue later.
+   * their requests reach the cluster. If 256 calls of this client wait, further ones join the queue
+   * later.
    *
    * @throws InterruptedException if the thread is interrupted; the client then leaves the queue,
    *     and releases the lock if it was granted at that moment
