@@ -245,12 +245,13 @@ async def run_async(do: str, of: int, command: Fields) -> Fields:
             return await asyncio.to_thread(run, do, of, command)
         end.set_result(command)
         await task
-    else:
-        # `cancel`, or `drop`: a task that is no longer needed is cancelled, too.
+    elif do == "drop":
+        # A task that is no longer needed is cancelled.
         task.cancel()
-        if do == "drop":
-            del leases[of]
-            return {"destructor": True}
+        del leases[of]
+        return {"destructor": True}
+    elif do == "cancel" and of not in leases:
+        task.cancel()
     return {}
 
 
