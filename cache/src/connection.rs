@@ -242,7 +242,7 @@ impl Connection {
         if !self.session.is_authenticated {
             timeout_at(self.authenticate_by, read).await?
         } else if is_large || self.session.has_large_transaction() {
-            // Other clients may need its permit or its part of the budget, so this client must not stall.
+            // This client must not stall, because others may need its permit or its budget.
             timeout(STALLED_MAX, read).await?
         } else {
             read.await
