@@ -111,8 +111,11 @@ impl Batch {
     pub(crate) fn refuse(&mut self, parts: usize, error: &'static str) {
         let end = self.taken + parts;
         for pending in self.pending.extract_if(.., |pending| pending.at < end) {
-            self.replies[pending.at] = Some(Reply::Error(error.into()));
+            let partial = self.replies[pending.at].replace(Reply::Error(error.into()));
+            let freed = partial.map_or(0, |reply| reply.size());
+            self.size = self.size.saturating_sub(freed);
         }
+
         while self.replies.len() < end {
             self.queued.next();
             self.replies.push(Some(Reply::Error(error.into())));
@@ -173,5 +176,17 @@ mod tests {
         batch.fill_window(1);
         assert_eq!(batch.left(), 1);
         assert_eq!(batch.count(), 3 * WINDOW);
+    }
+
+    /// Regression test: after a `KEYS` that was too large, so was the rest of its pipeline.
+    #[test]
+    fn partial_reply_does_not_count_after_its_refusal() {
+        let mut batch = Batch::new(parts(2, 0));
+        batch.fill_window(1);
+        batch.add(0, Reply::Array(vec![Reply::Null; 100]));
+
+        batch.refuse(1, "ERR");
+        batch.next();
+        assert_eq!(batch.size, 0);
     }
 }
