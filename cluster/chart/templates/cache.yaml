@@ -45,6 +45,16 @@ spec:
           ports:
             - { name: redis, containerPort: 6379 }
             - { name: metrics, containerPort: 9121 }
+          # A node answers only after it has reached the lock cluster.
+          startupProbe:
+            httpGet: { path: /healthz, port: metrics }
+            periodSeconds: 1
+            failureThreshold: 600
+          # A node that hangs still renews its session. One that is only busy must keep its values.
+          livenessProbe:
+            httpGet: { path: /healthz, port: metrics }
+            timeoutSeconds: 30
+            periodSeconds: 30
           readinessProbe:
             httpGet: { path: /readyz, port: metrics }
             periodSeconds: 2
