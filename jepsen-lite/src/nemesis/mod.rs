@@ -44,7 +44,7 @@ pub(crate) struct Fault {
 
 impl Fault {
     /// The end of [`Self::what`] if the last known leader was among the victims.
-    const WITH_LEADER: &str = ", including the leader";
+    const WITH_LEADER: &str = "; the cluster lost its leader";
 
     /// Its name in a plot.
     pub(crate) fn label(&self) -> String {

@@ -177,7 +177,7 @@ impl Faults<'_> {
         let transferred = self.target.api(leader);
         let transferred = transferred.post("/v1/cluster/transfer", json!({"to": to}));
         transferred.await?.expect(200)?;
-        Ok(format!("node {leader} handed the leadership over to {to}"))
+        Ok(format!("node {leader} made node {to} the leader"))
     }
 
     /// Adds a node to the cluster, and removes it after a while.
