@@ -1,6 +1,6 @@
 //! A batch job that moves amounts between accounts, and locks both accounts together.
 //!
-//! The client acquires them in the same order in each job. So two jobs never wait for each other.
+//! The client acquires them in the same order in each job. So two jobs cannot deadlock.
 //!
 //! Start a cluster with `lockring dev`, and several of these jobs:
 //! `cargo run -p lockring-client --example batch_job`.

@@ -113,7 +113,7 @@ func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*
 // all are lost if one is. The options apply to each of them.
 //
 // If they are not all free, it takes them one by one, in the order of their names. So two calls
-// never wait for each other. [MaxHold] then counts from the first grant.
+// cannot deadlock. [MaxHold] then counts from the first grant.
 func (c *Client) LockAll(ctx context.Context, names []string, options ...Option) (*Lock, error) {
 	return c.lock(ctx, names, settings{waits: true}, options)
 }

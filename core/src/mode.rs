@@ -130,7 +130,7 @@ mod schema {
 
     use super::{Mode, PERMITS_MAX};
 
-    const DESCRIPTION: &str = "`exclusive`: one holder at a time. `shared`: any number of shared \
+    const DESCRIPTION: &str = "`exclusive`: one holder at a time. `shared`: many shared \
         holders. `{\"permits\": k, \"of\": n}`: a semaphore with n permits, of which this lease \
         takes k. If requests name different totals, the lowest among the request and the holders \
         applies.";

@@ -16,7 +16,7 @@ use crate::server::data::Survivor;
 /// Without a quorum, a cluster grants no locks. If the lost nodes will not come back, this
 /// command turns the data of one survivor into a new cluster, of which it is the only member.
 /// Choose the survivor with the newest data. Changes that only the lost nodes had are lost. Fences
-/// continue far above all earlier ones, so none is ever granted twice.
+/// continue far above all earlier ones, so none is granted twice if the clock is right.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

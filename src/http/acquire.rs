@@ -103,7 +103,7 @@ pub(super) async fn acquire(
 /// already holds in the requested mode count as acquired.
 ///
 /// To wait for the locks, acquire them one by one, in the order of their names. If all clients do
-/// that, no two of them wait for each other.
+/// that, they cannot deadlock.
 #[utoipa::path(
     post, path = route::ACQUIRE, tag = "sessions",
     params(RequestKey), request_body = wire::AcquireAll,

@@ -55,7 +55,7 @@ export class Client {
    * Waits for a lock, which is then renewed until it is released.
    *
    * Throws a `LockTimeoutError` if the lock is not free in time, and the reason of `signal` if that
-   * aborts. During an outage, or while a quota is used up, it throws an `UnavailableError` at most
+   * aborts. During an outage, or while a quota is used up, it throws an `UnavailableError`, usually
    * 10 s after `waitMs`. Without `waitMs`, it goes on waiting, unless no node has ever answered
    * this client: then it throws that error after 10 s.
    */

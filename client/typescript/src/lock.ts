@@ -37,7 +37,8 @@ export class Lock {
 
   /**
    * Aborts with a `LockLostError` when the lock is lost. This is before another client can get it,
-   * unless an operator breaks the lock. A release aborts it with a `LockReleasedError`.
+   * unless an operator breaks the lock, or the event loop is blocked. A release aborts it with a
+   * `LockReleasedError`.
    *
    * Reading this property also checks the clock. So `lock.signal.throwIfAborted()` is right even
    * directly after a pause of the process, when timers are late.

@@ -110,9 +110,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// lock held. Then they are killed, with a message, and the exit code is still that of the command.
 /// So a script must `wait` for slower ones, also for those of `>(...)`.
 ///
-/// After a pause of the whole machine, the command can run for a moment before it is killed,
-/// although another client may have the lock. To be safe against this and against delayed writes,
-/// send the fence with each write, and reject writes with a lower fence than the highest seen.
+/// The command can outlast the lock after a pause of the whole machine, after `lockring break`, or
+/// through `sudo`, `ssh` or a container. Against this and delayed writes, send the fence with each
+/// write, and reject writes with a lower fence than the highest seen.
 ///
 /// The command receives the variables LOCKRING_LOCK, LOCKRING_FENCE and LOCKRING_SESSION.
 ///

@@ -73,7 +73,7 @@ class Client:
         - `ttl`: without renewal, the lease ends after this time. A thread renews it.
         - `timeout`: how long to wait for the lock. `None` waits for ever, 0 tries once.
           An outage can add the `timeout` of the client, and then raises `Unavailable`.
-        - `shared`: any number of clients can hold the lock together, if all of them use this.
+        - `shared`: many clients can hold the lock together, if all of them use this.
         - `permits`: with `(1, 3)`, each holder takes 1 of 3 permits.
         - `lock_delay`: if the lock is lost instead of released, nobody gets it for this time.
         - `max_hold`: the lock is lost after this time, even though it is renewed.

@@ -63,7 +63,7 @@ public final class LockRequest {
    * Requests 1 to 128 exclusive locks. They are released together, and all are lost if one is.
    *
    * <p>If they are not all free, a call that waits takes them one by one, in the order of their
-   * names. So two calls never wait for each other.
+   * names. So two calls cannot deadlock.
    */
   public static LockRequest of(String... names) {
     var distinct = Stream.of(names).map(LockRequest::checkName).distinct().toList();

@@ -94,7 +94,7 @@ public final class LockringClient implements AutoCloseable {
    * Waits for a lock for a limited time, and returns nothing if it was not free.
    *
    * @param wait how long to wait for other holders; not at all if it is zero or negative
-   * @throws UnavailableException during an outage, or while a quota is used up; at most 10 s after
+   * @throws UnavailableException during an outage, or while a quota is used up; usually 10 s after
    *     the end of the wait
    */
   public Optional<Lease> tryLock(LockRequest request, Duration wait) throws InterruptedException {
