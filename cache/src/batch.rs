@@ -27,13 +27,21 @@ pub(crate) struct Pending {
     pub(crate) is_unreachable: bool,
 }
 
+/// What has arrived of the reply to a part.
+#[derive(Default)]
+struct Collected {
+    reply: Option<Reply>,
+    /// Its share of [`Batch::size`]. This includes pieces that an error has replaced.
+    size: usize,
+}
+
 /// Parts of commands, with their replies in the same order.
 pub(crate) struct Batch {
     /// Sorted by the position of the reply.
     pub(crate) pending: Vec<Pending>,
     /// The parts after the pending ones.
     queued: Peekable<Parts>,
-    replies: Vec<Option<Reply>>,
+    replies: Vec<Collected>,
     /// The number of replies that were taken.
     taken: usize,
     /// The size in bytes of the replies that were not taken yet.
@@ -79,7 +87,7 @@ impl Batch {
                 part,
                 is_unreachable: false,
             });
-            self.replies.push(None);
+            self.replies.push(Collected::default());
         }
     }
 
@@ -100,8 +108,12 @@ impl Batch {
 
     /// Stores the reply of a part, and merges it with any reply for other slots of that part.
     pub(crate) fn add(&mut self, at: usize, reply: Reply) {
-        self.size += reply.size();
-        self.replies[at] = Some(match self.replies[at].take() {
+        let size = reply.size();
+        self.size += size;
+
+        let collected = &mut self.replies[at];
+        collected.size += size;
+        collected.reply = Some(match collected.reply.take() {
             None => reply,
             Some(other) => merge(other, reply),
         });
@@ -111,14 +123,15 @@ impl Batch {
     pub(crate) fn refuse(&mut self, parts: usize, error: &'static str) {
         let end = self.taken + parts;
         for pending in self.pending.extract_if(.., |pending| pending.at < end) {
-            let partial = self.replies[pending.at].replace(Reply::Error(error.into()));
-            let freed = partial.map_or(0, |reply| reply.size());
-            self.size = self.size.saturating_sub(freed);
+            self.replies[pending.at].reply = Some(Reply::Error(error.into()));
         }
 
         while self.replies.len() < end {
             self.queued.next();
-            self.replies.push(Some(Reply::Error(error.into())));
+            self.replies.push(Collected {
+                reply: Some(Reply::Error(error.into())),
+                size: 0,
+            });
         }
     }
 
@@ -134,9 +147,10 @@ impl Iterator for Batch {
     type Item = Reply;
 
     fn next(&mut self) -> Option<Reply> {
-        let reply = self.replies.get_mut(self.taken)?.take()?;
+        let collected = self.replies.get_mut(self.taken)?;
+        let reply = collected.reply.take()?;
         self.taken += 1;
-        self.size = self.size.saturating_sub(reply.size());
+        self.size -= collected.size;
         Some(reply)
     }
 }
@@ -180,13 +194,15 @@ mod tests {
 
     /// Regression test: after a `KEYS` that was too large, so was the rest of its pipeline.
     #[test]
-    fn partial_reply_does_not_count_after_its_refusal() {
+    fn partial_reply_does_not_count_after_its_error_is_taken() {
         let mut batch = Batch::new(parts(2, 0));
         batch.fill_window(1);
         batch.add(0, Reply::Array(vec![Reply::Null; 100]));
+        batch.add(1, Reply::Array(vec![Reply::Null; 100]));
 
         batch.refuse(1, "ERR");
-        batch.next();
+        batch.add(1, Reply::Error("TRYAGAIN".into()));
+        assert_eq!(batch.by_ref().count(), 2);
         assert_eq!(batch.size, 0);
     }
 }
