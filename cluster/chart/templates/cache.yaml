@@ -55,6 +55,7 @@ spec:
             httpGet: { path: /healthz, port: metrics }
             timeoutSeconds: 30
             periodSeconds: 30
+            terminationGracePeriodSeconds: 10
           readinessProbe:
             httpGet: { path: /readyz, port: metrics }
             periodSeconds: 2
