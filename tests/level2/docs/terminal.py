@@ -32,6 +32,14 @@ def press(keys, *expected):
         screen = screen.partition(text)[2]
 
 
+def wait_until_exec_stops():
+    stopped = f"pgrep --session {shell} --runstates T --exact lockring".split()
+    deadline = time.monotonic() + 60
+    while not subprocess.run(stopped, stdout=subprocess.PIPE).stdout:
+        assert time.monotonic() < deadline, "exec has not stopped"
+        time.sleep(0.01)
+
+
 press("", "prompt:")
 # `timeout` hides that its child is stopped.
 for command in (ASK, f"timeout 100 {ASK}", f"{ASK} | cat"):
@@ -56,6 +64,8 @@ press(f"(timeout 100 lockring exec b -- {ASK}; echo code-$?)\n", "code-143", "pr
 for job in ("{}", "({}; true)"):
     press(job.format("lockring exec a --ttl 10m -- sed -u s/^/got-/") + "\none\n", "got-one")
     press(CTRL_Z, "Stopped", "prompt:")
+    # The shell waits only for the subshell. `exec` would miss a SIGCONT before its own stop.
+    wait_until_exec_stops()
     press("fg\ntwo\n", "got-two")
     press("\x04", "prompt:")
 
