@@ -53,8 +53,10 @@ impl Node {
                 batch.refuse(wanted, TOO_LARGE);
                 return;
             }
+
             charge.set(batch.size);
-            if !is_complete && wanted > 1 && charge.is_over_budget() {
+            let is_on_many_keys = wanted > 1 || is_on_all_keys(&batch.pending[0]);
+            if !is_complete && is_on_many_keys && charge.is_over_budget() {
                 batch.refuse(wanted, NO_ROOM_FOR_REPLY);
                 return;
             }

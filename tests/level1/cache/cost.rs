@@ -42,6 +42,10 @@ async fn large_replies_and_transactions_of_all_clients_share_a_limit() {
     let mut client = connect(&nodes[0].address).await.unwrap();
     let value = vec![0_u8; 7 << 20];
     let () = client.set("k", &value).await.unwrap();
+    for nth in 0..4_500 {
+        let long_key = format!("{nth}{}", "k".repeat(16_000));
+        let () = client.set(long_key, "").await.unwrap();
+    }
 
     let mut unread = Vec::new();
     for expected in *b"**-" {
@@ -53,6 +57,10 @@ async fn large_replies_and_transactions_of_all_clients_share_a_limit() {
         assert_eq!(stream.read_u8().await.unwrap(), expected);
         unread.push(stream);
     }
+
+    // "Too large" would mean that the node has collected another 64 MiB first.
+    let error = client.keys::<_, ()>("*").await.unwrap_err();
+    assert!(error.to_string().contains("too many"), "{error}");
 
     let mut transaction = redis::pipe();
     transaction.atomic().set("other", &value);
