@@ -50,7 +50,7 @@ spec:
             httpGet: { path: /healthz, port: metrics }
             periodSeconds: 1
             failureThreshold: 600
-          # A node that hangs still renews its session. One that is only busy must keep its values.
+          # A node that hangs still renews its session. The long timeout spares a busy one.
           livenessProbe:
             httpGet: { path: /healthz, port: metrics }
             timeoutSeconds: 30
