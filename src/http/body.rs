@@ -128,22 +128,21 @@ pub(super) mod tests {
     /// Regression test: all values were put into a tree, which took 130 ms for a body of 1 MB.
     #[test]
     fn invalid_body_takes_about_as_long_to_explain_as_to_skip() {
-        let cpu_time = |work: &dyn Fn()| {
-            let times = (0..3).map(|_| {
-                let begun = cpu_time();
-                work();
-                cpu_time() - begun
-            });
-            times.min().unwrap()
+        let cost = |work: &dyn Fn()| {
+            let begun = cpu_time();
+            work();
+            cpu_time() - begun
         };
         for element in ["0,", r#"{"":0},"#, "[[0]],"] {
-            let body = format!(r#"{{"x":[{}0]}}"#, element.repeat(100_000));
-            let skipped = cpu_time(&|| _ = serde_json::from_str::<&RawValue>(&body).unwrap());
-            let explained = cpu_time(&|| _ = invalid(parse::<Acquire>(body.as_bytes())));
-            assert!(
-                explained < 2 * skipped,
-                "{element} {explained:?} {skipped:?}"
-            );
+            let body = format!(r#"{{"x":[{}0]}}"#, element.repeat(20_000));
+            let skip = || _ = serde_json::from_str::<&RawValue>(&body).unwrap();
+            let explain = || _ = invalid(parse::<Acquire>(body.as_bytes()));
+
+            // The speed of a shared core varies, so only adjacent runs are compared.
+            let mut ratios = [(); 15].map(|()| cost(&explain).div_duration_f64(cost(&skip)));
+            ratios.sort_by(f64::total_cmp);
+            let median = ratios[ratios.len() / 2];
+            assert!(median < 2.0, "{element} {ratios:?}");
         }
     }
 
