@@ -1,6 +1,7 @@
 //! The limits of an access token apply to both ports, and never take a lock from its holder.
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use jepsen_lite::{Api, wait_for};
 use redis::{Script, Value};
 use serde_json::json;
@@ -94,13 +95,17 @@ async fn token_that_stores_too_much_can_only_extend_and_release() {
 /// Regression test: the reserve ran out, because each mark is larger than its lock.
 #[tokio::test]
 async fn full_token_can_release_all_its_reentrant_locks_at_once() {
+    // The timeout of a request includes the time for those ahead of it in the pipeline.
+    const IN_FLIGHT: usize = 32;
+
     let (nodes, _) = with_quotas("stored_mib_max = 1").await;
     let client = connect_with("a", nodes.port(1)).await;
     let acquires = (0..1_500).map(async |nth| {
         let acquired = send(&mut client.clone(), &format!("HSET {nth} holder 2")).await;
         acquired.ok().map(|_| nth.to_string())
     });
-    let locks: Vec<_> = join_all(acquires).await.into_iter().flatten().collect();
+    let acquired: Vec<_> = stream::iter(acquires).buffered(IN_FLIGHT).collect().await;
+    let locks: Vec<_> = acquired.into_iter().flatten().collect();
     assert!((1_000..1_500).contains(&locks.len()), "{}", locks.len());
     let release = Script::new(RELEASE);
     release.load_async(&mut client.clone()).await.unwrap();
@@ -114,7 +119,7 @@ async fn full_token_can_release_all_its_reentrant_locks_at_once() {
                 .await;
             assert_eq!(released, Ok(Value::Okay));
         });
-        join_all(releases).await;
+        let () = stream::iter(releases).buffered(IN_FLIGHT).collect().await;
     }
 }
 
