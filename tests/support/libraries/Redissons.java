@@ -16,7 +16,7 @@ import org.redisson.api.RedissonClient;
 import org.redisson.config.Config;
 
 /**
- * Uses Redisson with its default timeouts; see {@code tests/support/libraries/mod.rs}.
+ * Runs scenarios with Redisson; see {@code tests/support/libraries/mod.rs}.
  *
  * <p>Arguments: a scenario, ports of all nodes.
  */
@@ -33,8 +33,9 @@ public class Redissons {
         case "waiters" -> waiters(atLeader(new Config(), "redis"));
         case "tls" -> tls("worker");
         case "watchdog-sentinel" -> watchdog(port -> atLeader(new Config(), "redis"));
-        case "watchdog-balanced" -> watchdog(port -> at(port, 1));
-        case "watchdog-defaults" -> watchdog(port -> at(port, 100));
+        // With the settings for a load balancer in docs/redis/libraries.md.
+        case "watchdog-balanced" -> watchdog(port -> at(port, 1, 10_000));
+        case "watchdog-defaults" -> watchdog(port -> at(port, 100, 3_000));
         default -> throw new IllegalArgumentException(words[0]);
       }
     } catch (Throwable error) {
@@ -52,9 +53,9 @@ public class Redissons {
     return Redisson.create(config);
   }
 
-  static RedissonClient at(String port, int renewedTogether) {
+  static RedissonClient at(String port, int renewedTogether, int timeoutMs) {
     var config = new Config().setLockWatchdogBatchSize(renewedTogether);
-    config.useSingleServer().setAddress("redis://127.0.0.1:" + port);
+    config.useSingleServer().setAddress("redis://127.0.0.1:" + port).setTimeout(timeoutMs);
     return Redisson.create(config);
   }
 
