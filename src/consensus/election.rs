@@ -59,10 +59,10 @@ impl ReplicaInner {
     /// Returns the result as an event, if the state machine needs it.
     async fn execute(&self, action: Action) -> Option<Event> {
         match action {
-            Action::Ask { round, pre_vote } => {
-                let agrees = |id| self.request_pre_vote(id, pre_vote);
-                let has_majority = self.links.majority_agrees(agrees).await;
-                return Some(Event::Answered {
+            Action::RequestPreVote { round, pre_vote } => {
+                let grants = |id| self.request_pre_vote(id, pre_vote);
+                let has_majority = self.links.majority_agrees(grants).await;
+                return Some(Event::PreVoteFinished {
                     round,
                     has_majority,
                 });
@@ -76,13 +76,13 @@ impl ReplicaInner {
                     let _ = self.raft.trigger().elect(pre_vote).await;
                 }
             }
-            Action::GiveUp(leader) => {
+            Action::ReportStuckLeader(leader) => {
                 tracing::warn!(
                     leader,
                     "the leader answers, but this node gets no commits in time"
                 );
             }
-            Action::HandOver(to) => {
+            Action::TransferLeadership(to) => {
                 let _permit = self.change_permit.try_acquire().ok()?;
                 tracing::info!(
                     to,
@@ -90,11 +90,11 @@ impl ReplicaInner {
                 );
                 if let Err(error) = self.transfer(Some(to)).await {
                     tracing::warn!(%error, "cannot transfer leadership");
-                    return Some(Event::HandOverFailed(to));
+                    return Some(Event::TransferFailed(to));
                 }
             }
-            // Only `answer_pre_vote` gets this.
-            Action::Agree => {}
+            // Only `handle_pre_vote` gets this.
+            Action::GrantPreVote => {}
         }
         None
     }
@@ -117,9 +117,11 @@ impl ReplicaInner {
     }
 
     /// Handles the pre-vote of another node, and returns whether this node grants it.
-    pub(super) async fn answer_pre_vote(&self, candidate: NodeId, request: PreVote) -> bool {
-        let agrees = || self.decide(Event::Asked(candidate, request)) == Some(Action::Agree);
-        if agrees() {
+    pub(super) async fn handle_pre_vote(&self, candidate: NodeId, request: PreVote) -> bool {
+        let grants = || {
+            self.decide(Event::PreVoteRequested(candidate, request)) == Some(Action::GrantPreVote)
+        };
+        if grants() {
             return true;
         }
         let Some(leader) = self.leadership.lock().leader() else {
@@ -127,6 +129,6 @@ impl ReplicaInner {
         };
         // The candidate may have noticed the exit of the leader a moment before this node.
         let _ = timeout(EXIT_NOTICED_WITHIN, self.links.wait_for_exit(leader)).await;
-        agrees()
+        grants()
     }
 }

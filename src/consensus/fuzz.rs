@@ -10,7 +10,7 @@ use super::batching::batcher::Failure;
 use super::log::journal;
 use super::raft::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 use super::status::NodeReport;
-use super::wire::{Change, Pong, PreVote, ReadPoint, decode};
+use super::wire::{Change, Pong, PreVote, ReadIndex, decode};
 
 /// Decodes `input` as every type that a node receives or stores. Applies the commands to a state
 /// machine, and then checks that its snapshot can be read.
@@ -23,7 +23,7 @@ pub fn message(input: &[u8]) {
     let _ = decode::<Result<StreamAppendResult<Types>, String>>(input);
     let _ = decode::<StreamAppendResult<Types>>(input);
     let _ = decode::<Result<Reply, Failure>>(input);
-    let _ = decode::<Option<ReadPoint>>(input);
+    let _ = decode::<Option<ReadIndex>>(input);
     let _ = decode::<NodeReport>(input);
     let _ = decode::<Pong>(input);
     let _ = decode::<PreVote>(input);

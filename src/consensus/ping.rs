@@ -74,7 +74,7 @@ impl ReplicaInner {
             answer.claims_leadership = false;
         }
         self.links.health.record_pong(id, answer, sent);
-        Some(Event::Heard(id, answer))
+        Some(Event::PongReceived(id, answer))
     }
 
     /// Pings a member, and returns its answer.
@@ -123,7 +123,7 @@ impl ReplicaInner {
 
     /// Whether this node may become a candidate. A voter may do so until its removal is committed,
     /// because it may be the only node that has that entry.
-    fn is_voter(&self) -> bool {
+    fn may_campaign(&self) -> bool {
         let incarnation = self.links.dialer.identity().incarnation;
         let votes_in = |members: &Membership| {
             let own = members.membership().get_node(&self.id);
@@ -143,8 +143,8 @@ impl ReplicaInner {
             .nodes()
             .map(|(id, _)| *id)
             .filter(|id| *id != self.id);
-        let matched = links.confirmed().positions.into_iter();
-        let voters: Vec<_> = members.voter_ids().filter(|id| *id != self.id).collect();
+        let matched = links.acknowledged().positions.into_iter();
+        let other_voters: Vec<_> = members.voter_ids().filter(|id| *id != self.id).collect();
         let round_trip = |id: &NodeId| Some((*id, links.health.round_trip(*id)?.median));
         let reaches_quorum = self.role.borrow().reaches_quorum;
 
@@ -156,15 +156,15 @@ impl ReplicaInner {
             timeout_margin: links.health.timeout_margin(),
             term: self.journal.term(),
             is_elected: self.is_elected(),
-            is_voter: self.is_voter(),
+            may_campaign: self.may_campaign(),
             has_majority: links.has_majority(),
             reaches_quorum,
             contact_limit: self.settings.contact_limit(),
             last_log_id: self.journal.last(),
             snapshot_bytes: self.snapshots.received_bytes.load(Relaxed),
             own: self.pong(),
-            round_trips: voters.iter().filter_map(round_trip).collect(),
-            voters,
+            round_trips: other_voters.iter().filter_map(round_trip).collect(),
+            other_voters,
             peers: others.map(|id| (id, links.peer(id))).collect(),
             matched_ends: matched.map(|(id, at)| (id, at.log_end)).collect(),
         }

@@ -28,7 +28,7 @@ use super::status::{
     AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberStatus, NodeReport, ReplicaMetrics, Role,
 };
 use super::tasks::{OwnThread, Tasks};
-use super::wire::{self, ReadPoint};
+use super::wire::{self, ReadIndex};
 use crate::latency::Spread;
 use crate::network::ClusterIncarnation;
 use crate::storage::wal::Wal;
@@ -63,7 +63,7 @@ pub(super) struct ReplicaInner {
     /// Why this replica has failed.
     pub(super) stopped: watch::Sender<Option<Fatal>>,
     /// The reads that wait for the next round, see `barrier.rs`.
-    pub(super) reads: Mutex<Vec<oneshot::Sender<Option<ReadPoint>>>>,
+    pub(super) reads: Mutex<Vec<oneshot::Sender<Option<ReadIndex>>>>,
     pub(super) reads_waiting: Notify,
     /// Held while the members or the leader are changed, so that there is one change at a time.
     pub(super) change_permit: Semaphore,
@@ -110,7 +110,7 @@ impl Replica {
     /// The current cluster time. It is exact on the leader, and a lower bound on other nodes.
     pub fn now(&self) -> ClusterTime {
         let role = self.inner.role.borrow().clone();
-        let leader_time = if role.is_ready_leader {
+        let leader_time = if role.has_applied_own_term {
             self.inner.applied.clock.now(role.term)
         } else {
             None

@@ -48,14 +48,14 @@ impl ReplicaInner {
                 (now.vote.leader_id.term, now.current_leader, now.state)
             };
             let is_time_started = *anchored_term.borrow_and_update() == term;
-            let is_ready_leader =
+            let has_applied_own_term =
                 state == ServerState::Leader && leader == Some(self.id) && is_time_started;
 
             role.send_if_modified(|known| {
                 let role = Role {
                     term,
                     leader,
-                    is_ready_leader,
+                    has_applied_own_term,
                     reaches_quorum: known.reaches_quorum,
                 };
                 let differs = *known != role;
@@ -81,7 +81,7 @@ impl ReplicaInner {
             Err(fatal) => Some(fatal.to_string()),
         };
         role.send_modify(|role| {
-            role.is_ready_leader = false;
+            role.has_applied_own_term = false;
             role.leader = None;
             role.reaches_quorum = false;
         });

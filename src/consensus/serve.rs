@@ -23,8 +23,8 @@ use super::raft::{Member, Runtime, Types};
 use super::replica::ReplicaInner;
 use super::wire;
 use crate::network::{
-    Certificate, Confirmed, ConnectedPeer, Frame, FrameReceiver, FrameStream, Hello, PeerHandler,
-    Purpose, Rejection,
+    Acknowledged, Certificate, ConnectedPeer, Frame, FrameReceiver, FrameStream, Hello,
+    PeerHandler, Purpose, Rejection,
 };
 use crate::storage::wal::Wal;
 use crate::{random, trace};
@@ -105,8 +105,8 @@ impl ReplicaInner {
                 ..self.pong()
             })),
             wire::PRE_VOTE => {
-                let agrees = self.answer_pre_vote(from.id, wire::decode(&body)?);
-                Ok(wire::encode(&agrees.await))
+                let granted = self.handle_pre_vote(from.id, wire::decode(&body)?);
+                Ok(wire::encode(&granted.await))
             }
             wire::VOTE => self.vote(from.id, wire::decode(&body)?).await,
             wire::HEARTBEAT => {
@@ -123,15 +123,15 @@ impl ReplicaInner {
                 self.decide(Event::Election { candidate, term });
                 Ok(reply(self.raft.handle_transfer_leader(request).await))
             }
-            wire::READ_POINT => {
-                let is_ready_leader = self.role.borrow().is_ready_leader;
-                let point = if is_ready_leader {
-                    self.read_point().await
+            wire::READ_INDEX => {
+                let has_applied_own_term = self.role.borrow().has_applied_own_term;
+                let index = if has_applied_own_term {
+                    self.read_index().await
                 } else {
                     None
                 };
                 self.links.commit_interest(from.id).need_next();
-                Ok(wire::encode(&point))
+                Ok(wire::encode(&index))
             }
             wire::CHANGE => Ok(wire::encode(
                 &self.change_as_leader(wire::decode(&body)?).await,
@@ -159,12 +159,22 @@ impl ReplicaInner {
             let term = request.vote.leader_id.term;
             self.decide(Event::Election { candidate, term });
         }
-        // openraft rejects candidates during its leader lease, unless the leader of this node has
-        // transferred its leadership. A majority has agreed already that the leader is lost, see
-        // `leadership`, so every election counts as such a transfer.
+        self.override_leader_lease(&mut request).await;
+        Ok(reply(self.raft.vote(request).await))
+    }
+
+    /// Makes openraft consider a vote request although its leader lease has not expired.
+    ///
+    /// openraft rejects candidates while it has recently heard from a leader, unless that leader
+    /// has started a leadership transfer (Raft dissertation, §4.2.3). The lease is as long as
+    /// openraft's election timeout, which `raft::config` sets to minutes. Our pre-vote protects the
+    /// leader from disruption instead, so every request is marked as part of such a transfer.
+    ///
+    /// The term and log checks of the vote still apply. Only lease reads (§6.4.1) would become
+    /// unsafe, and we do not use them.
+    async fn override_leader_lease(&self, request: &mut VoteRequest<Types>) {
         let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await;
         request.leadership_transfer_from = own_vote.ok();
-        Ok(reply(self.raft.vote(request).await))
     }
 
     /// Passes a request that is not about consensus to the handler of a higher layer.
@@ -249,11 +259,11 @@ impl PeerHandler for ReplicaInner {
         }
     }
 
-    fn confirmed(&self) -> Confirmed {
-        self.links.confirmed()
+    fn acknowledged(&self) -> Acknowledged {
+        self.links.acknowledged()
     }
 
-    fn admit(&self, hello: &Hello, confirmed: &Confirmed) -> Result<(), Rejection> {
+    fn admit(&self, hello: &Hello, acknowledged: &Acknowledged) -> Result<(), Rejection> {
         admission::check_cluster_incarnation(
             hello,
             self.links.dialer.identity(),
@@ -262,7 +272,7 @@ impl PeerHandler for ReplicaInner {
         let member = self.links.member(hello.from);
         admission::check(hello, member.as_ref())?;
         if member.is_some_and(|member| member.incarnation == hello.from_incarnation) {
-            confirmed.check(hello.from, hello.position)?;
+            acknowledged.check(hello.from, hello.position)?;
         }
         self.links.hint_reachable(hello.from);
         Ok(())

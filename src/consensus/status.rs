@@ -20,7 +20,7 @@ pub struct Role {
     pub leader: Option<NodeId>,
     /// Whether this node is the leader and has applied an entry of its term, which starts cluster
     /// time. It may have lost its majority since.
-    pub is_ready_leader: bool,
+    pub has_applied_own_term: bool,
     /// Whether the periodic read barriers of this node succeed. If not, its clients have to
     /// continue at another node: it fails their requests at once, and does not report `leader` to
     /// them.
@@ -33,7 +33,7 @@ impl Default for Role {
         Self {
             term: 0,
             leader: None,
-            is_ready_leader: false,
+            has_applied_own_term: false,
             reaches_quorum: true,
         }
     }
@@ -47,7 +47,7 @@ impl Role {
 
     /// Whether this node queues commands for its own log.
     pub(super) const fn accepts_commands(&self) -> bool {
-        self.is_ready_leader && self.reaches_quorum
+        self.has_applied_own_term && self.reaches_quorum
     }
 }
 

@@ -24,8 +24,8 @@ pub(super) const HEARTBEAT: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
 /// Asks the leader to commit a command.
 pub(super) const PROPOSE: u8 = 5;
-/// Asks the leader for a [`ReadPoint`].
-pub(super) const READ_POINT: u8 = 6;
+/// Asks the leader for a [`ReadIndex`].
+pub(super) const READ_INDEX: u8 = 6;
 /// Asks the leader to make a [`Change`].
 pub(super) const CHANGE: u8 = 7;
 /// Asks for the status of a node.
@@ -81,7 +81,7 @@ pub(super) struct PreVote {
 
 /// What a linearizable read must wait for, and the time of the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReadPoint {
+pub(super) struct ReadIndex {
     /// The index after the last log entry that the read must see.
     pub(super) next_index: u64,
     pub(super) now: ClusterTime,

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::{CallError, Rejection};
 use super::frame::{Frame, PeerLimits};
-use super::hello::{Confirmed, Hello};
+use super::hello::{Acknowledged, Hello};
 use super::stream::FrameStream;
 use super::tls::Certificate;
 
@@ -42,10 +42,10 @@ pub trait PeerHandler: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Rejection>> + Send;
 
     /// The log positions that other nodes have acknowledged. It is called before each handshake.
-    fn confirmed(&self) -> Confirmed;
+    fn acknowledged(&self) -> Acknowledged;
 
     /// Decides whether a node may connect, by the membership, its incarnation and its position.
-    fn admit(&self, hello: &Hello, confirmed: &Confirmed) -> Result<(), Rejection>;
+    fn admit(&self, hello: &Hello, acknowledged: &Acknowledged) -> Result<(), Rejection>;
 
     /// Handles a call. The future is dropped at the caller's deadline and at the end of the
     /// connection, so it must be cancellation-safe. It shares a task with the other calls of its

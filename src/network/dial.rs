@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::error::{CallError, Rejection};
 use super::frame::PeerLimits;
-use super::hello::{self, Confirmations, Identity, Purpose, Target, Welcome};
+use super::hello::{self, Acknowledgements, Identity, Purpose, Target, Welcome};
 use super::stream::FrameStream;
 use super::transport::Transport;
 use crate::planted::{self, Plant};
@@ -18,7 +18,7 @@ pub struct Dialer {
     transport: Arc<dyn Transport>,
     identity: Arc<Identity>,
     limits: PeerLimits,
-    confirmations: Option<Arc<dyn Confirmations>>,
+    acknowledgements: Option<Arc<dyn Acknowledgements>>,
 }
 
 impl Dialer {
@@ -28,14 +28,14 @@ impl Dialer {
             transport,
             identity,
             limits,
-            confirmations: None,
+            acknowledgements: None,
         }
     }
 
     /// Refuses nodes that have lost data which they had acknowledged.
     #[must_use]
-    pub fn with_confirmations(mut self, confirmations: Arc<dyn Confirmations>) -> Self {
-        self.confirmations = Some(confirmations);
+    pub fn with_acknowledgements(mut self, acknowledgements: Arc<dyn Acknowledgements>) -> Self {
+        self.acknowledgements = Some(acknowledgements);
         self
     }
 
@@ -86,8 +86,8 @@ impl Dialer {
     ) -> Result<(Welcome, FrameStream), CallError> {
         // Read before connecting, because the node may acknowledge newer entries after it has sent
         // its position.
-        let confirmations = self.confirmations.as_ref();
-        let confirmed = confirmations.map(|confirmations| confirmations.confirmed());
+        let acknowledgements = self.acknowledgements.as_ref();
+        let acknowledged = acknowledgements.map(|acknowledgements| acknowledgements.acknowledged());
 
         let duplex = self.transport.connect(&target.address).await;
         let duplex = duplex.map_err(|why| match why.kind() {
@@ -114,8 +114,8 @@ impl Dialer {
                 };
                 return Err(CallError::Refused(rejection));
             }
-            if let Some(confirmed) = confirmed {
-                let checked = confirmed.check(id, welcome.position);
+            if let Some(acknowledged) = acknowledged {
+                let checked = acknowledged.check(id, welcome.position);
                 checked.map_err(CallError::Refused)?;
             }
         }

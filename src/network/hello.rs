@@ -188,17 +188,17 @@ pub struct Welcome {
 /// before the handshake, and the other node must read its own position during it. Otherwise, the
 /// other node could seem to have lost its newest entries.
 #[derive(Clone, Debug, Default)]
-pub struct Confirmed {
+pub struct Acknowledged {
     /// The term in which this node was the leader.
     pub term: u64,
     pub positions: BTreeMap<NodeId, Position>,
 }
 
-impl Confirmed {
+impl Acknowledged {
     /// Refuses a node that has lost data which it had acknowledged to this node.
     pub fn check(&self, node: NodeId, position: Position) -> Result<(), Rejection> {
-        let is_behind = self.positions.get(&node).is_some_and(|confirmed| {
-            position.term < confirmed.term || position.log_end < confirmed.log_end
+        let is_behind = self.positions.get(&node).is_some_and(|acknowledged| {
+            position.term < acknowledged.term || position.log_end < acknowledged.log_end
         });
         // If the node has seen a newer term, a newer leader may have replaced the end of its log.
         if is_behind && position.term <= self.term {
@@ -208,9 +208,9 @@ impl Confirmed {
     }
 }
 
-/// The source of [`Confirmed`] for the connections that this node opens.
-pub trait Confirmations: Send + Sync + std::fmt::Debug {
-    fn confirmed(&self) -> Confirmed;
+/// The source of [`Acknowledged`] for the connections that this node opens.
+pub trait Acknowledgements: Send + Sync + std::fmt::Debug {
+    fn acknowledged(&self) -> Acknowledged;
 }
 
 /// The dialer's side of the handshake. `hello` is called when the challenge has arrived: by then,

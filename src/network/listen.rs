@@ -215,8 +215,8 @@ async fn do_handshake<H: PeerHandler>(
 ) -> io::Result<Result<Accepted<'_>, Rejection>> {
     let duplex = incoming.open.await?;
     let certificate = duplex.certificate.clone();
-    // This must be read before the hello, see `Confirmed`.
-    let confirmed = shared.handler.confirmed();
+    // This must be read before the hello, see `Acknowledged`.
+    let acknowledged = shared.handler.acknowledged();
     let (received, mut stream) =
         hello::read_hello(duplex, &shared.identity, &shared.limits).await?;
 
@@ -228,7 +228,7 @@ async fn do_handshake<H: PeerHandler>(
             let checked = shared.handler.check_certificate(&hello, certificate);
             checked.await?;
         }
-        shared.handler.admit(&hello, &confirmed)?;
+        shared.handler.admit(&hello, &acknowledged)?;
         let permit = shared.connections.try_acquire();
         Ok((hello, permit.map_err(|_| Rejection::TooManyConnections)?))
     };

@@ -42,7 +42,7 @@ pub use dial::Dialer;
 pub use error::{CallError, Rejection};
 pub use frame::{Frame, PeerLimits};
 pub use hello::{
-    ClusterIncarnation, Confirmations, Confirmed, Hello, Identity, Position, Purpose, Target,
+    Acknowledged, Acknowledgements, ClusterIncarnation, Hello, Identity, Position, Purpose, Target,
     Welcome,
 };
 pub use listen::Listener;

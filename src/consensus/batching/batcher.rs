@@ -260,7 +260,7 @@ impl Writer {
                 () = sleep(CREDIT_EVERY), if needs_credit => {}
                 () = sleep_until(opens_at.unwrap_or(written_at)), if opens_at.is_some() => {}
                 changed = self.role.changed() => if changed.is_err() { return },
-                _ = timer.tick(), if role.is_ready_leader => {
+                _ = timer.tick(), if role.has_applied_own_term => {
                     // An entry in flight causes a check when it is applied.
                     self.check_deadlines = in_flight.is_empty();
                 }
@@ -359,7 +359,7 @@ mod tests {
         watch::Sender::new(Role {
             term: 1,
             leader: Some(1),
-            is_ready_leader: true,
+            has_applied_own_term: true,
             reaches_quorum: true,
         })
     }

@@ -69,7 +69,7 @@ pub(crate) enum State {
     /// Knows of neither a leader nor an election.
     Leaderless,
     /// Waits for the answers to its pre-vote.
-    Asking {
+    PreCandidate {
         round: u64,
     },
     /// Has agreed to the pre-vote of another node, and leaves the election to it.
@@ -95,11 +95,11 @@ pub(crate) enum Event {
     /// The view has changed in a way that must not wait for the next tick.
     Changed,
     /// A member has answered a ping.
-    Heard(NodeId, Pong),
+    PongReceived(NodeId, Pong),
     /// A node asks for a pre-vote.
-    Asked(NodeId, PreVote),
+    PreVoteRequested(NodeId, PreVote),
     /// A pre-vote of this node has ended.
-    Answered {
+    PreVoteFinished {
         round: u64,
         has_majority: bool,
     },
@@ -110,22 +110,22 @@ pub(crate) enum Event {
     },
     /// This leader begins to transfer its leadership.
     Resign,
-    /// The node of an [`Action::HandOver`] has not taken over.
-    HandOverFailed(NodeId),
+    /// The node of an [`Action::TransferLeadership`] has not taken over.
+    TransferFailed(NodeId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Send a pre-vote to the voters, and report the result as [`Event::Answered`].
-    Ask { round: u64, pre_vote: PreVote },
-    /// Grant the pre-vote of an [`Event::Asked`].
-    Agree,
+    /// Send a pre-vote to the voters, and report the result as [`Event::PreVoteFinished`].
+    RequestPreVote { round: u64, pre_vote: PreVote },
+    /// Grant the pre-vote of an [`Event::PreVoteRequested`].
+    GrantPreVote,
     /// Start an election, and increase the term by this number.
     Campaign(u64),
     /// Tell the operator that this leader is stuck.
-    GiveUp(NodeId),
+    ReportStuckLeader(NodeId),
     /// Transfer leadership to this voter.
-    HandOver(NodeId),
+    TransferLeadership(NodeId),
 }
 
 #[derive(Debug, Default)]
@@ -163,13 +163,13 @@ impl Leadership {
         match event {
             Event::Tick => return self.tick(view),
             Event::Changed => return self.start_pre_vote(view),
-            Event::Asked(candidate, request) => {
-                return self.answer_pre_vote(candidate, request, view);
+            Event::PreVoteRequested(candidate, request) => {
+                return self.handle_pre_vote(candidate, request, view);
             }
-            Event::Answered {
+            Event::PreVoteFinished {
                 round,
                 has_majority,
-            } if self.state == (State::Asking { round }) => {
+            } if self.state == (State::PreCandidate { round }) => {
                 self.state = State::Leaderless;
                 self.retry_at = view.tick + 1 + view.jitter;
                 if !has_majority {
@@ -177,15 +177,15 @@ impl Leadership {
                 }
                 return Some(self.campaign(view));
             }
-            Event::Heard(leader, pong) if self.can_follow(pong, view) => {
+            Event::PongReceived(leader, pong) if self.can_follow(pong, view) => {
                 self.state = State::Following { leader, since };
             }
             Event::Election { candidate, term } if term > view.term => {
                 self.await_election(candidate, term, view);
             }
             Event::Resign => self.resigned_term = Some(view.term),
-            Event::HandOverFailed(to) => self.priorities.record_failure(to),
-            Event::Answered { .. } | Event::Heard(..) | Event::Election { .. } => {}
+            Event::TransferFailed(to) => self.priorities.record_failure(to),
+            Event::PreVoteFinished { .. } | Event::PongReceived(..) | Event::Election { .. } => {}
         }
 
         self.apply_view(view);
@@ -245,8 +245,8 @@ impl Leadership {
     /// its leader or candidate has not ended.
     fn is_waiting_at(&self, tick: u64, view: &View) -> bool {
         let (node, since) = match self.state {
-            State::Starting => return tick < SILENT_TICKS && !view.voters.is_empty(),
-            State::Asking { .. } => return true,
+            State::Starting => return tick < SILENT_TICKS && !view.other_voters.is_empty(),
+            State::PreCandidate { .. } => return true,
             State::Leaderless | State::Leading | State::Resigned => return false,
             State::Following { leader, since } => (leader, since),
             State::Yielding { candidate, since }
@@ -254,7 +254,7 @@ impl Leadership {
                 candidate, since, ..
             } => (candidate, since + view.election_margin()),
         };
-        tick < since + SILENT_TICKS && !view.has_ended(node)
+        tick < since + SILENT_TICKS && !view.has_exited(node)
     }
 
     /// Whether the sender of this pong is a leader to follow.
@@ -273,13 +273,16 @@ impl Leadership {
                 term: view.term,
                 tick: view.tick,
             });
-            return self.priorities.preferred(view).map(Action::HandOver);
+            return self
+                .priorities
+                .preferred(view)
+                .map(Action::TransferLeadership);
         }
         if let Some((leader, pong)) = view.claimed_leader() {
             self.progress.tick(leader, pong, view);
             if self.leader() == Some(leader) && self.progress.is_stuck(pong.term, view) {
                 self.state = State::Leaderless;
-                return Some(Action::GiveUp(leader));
+                return Some(Action::ReportStuckLeader(leader));
             }
         }
         self.start_pre_vote(view)
@@ -287,18 +290,18 @@ impl Leadership {
 
     fn start_pre_vote(&mut self, view: &View) -> Option<Action> {
         let pre_vote = self.pre_vote(view);
-        let can_win = view.is_voter && view.has_majority && view.can_vote_in_time();
+        let can_win = view.may_campaign && view.has_majority && view.can_vote_in_time();
         let is_due = view.tick >= self.retry_at && !self.must_back_off(pre_vote, view);
         if self.state != State::Leaderless || !can_win || !is_due {
             return None;
         }
         self.rounds += 1;
         let round = self.rounds;
-        self.state = State::Asking { round };
-        Some(Action::Ask { round, pre_vote })
+        self.state = State::PreCandidate { round };
+        Some(Action::RequestPreVote { round, pre_vote })
     }
 
-    fn answer_pre_vote(
+    fn handle_pre_vote(
         &mut self,
         candidate: NodeId,
         request: PreVote,
@@ -310,7 +313,9 @@ impl Leadership {
                 self.is_waiting_at(view.tick + VOTER_TICKS_EARLIER, view)
             }
             State::Leading => view.has_majority,
-            State::Asking { .. } => rank(view.id, self.pre_vote(view)) > rank(candidate, request),
+            State::PreCandidate { .. } => {
+                rank(view.id, self.pre_vote(view)) > rank(candidate, request)
+            }
             State::Starting | State::Leaderless | State::Yielding { .. } | State::Resigned => false,
         };
         let would_vote = request.last_log_id >= view.last_log_id && view.can_vote_in_time();
@@ -321,17 +326,17 @@ impl Leadership {
             self.yielded_to.insert(candidate);
             let since = view.tick;
             self.state = State::Yielding { candidate, since };
-        } else if matches!(self.state, State::Asking { .. }) {
+        } else if matches!(self.state, State::PreCandidate { .. }) {
             self.state = State::Leaderless;
         }
-        Some(Action::Agree)
+        Some(Action::GrantPreVote)
     }
 
     fn campaign(&mut self, view: &View) -> Action {
         // openraft does not adopt the term of a candidate with a shorter log. So the node with the
         // longest log could lag behind, and always choose a term in which the others have voted.
         let voter_terms = view
-            .voters
+            .other_voters
             .iter()
             .filter_map(|id| Some(view.pong(*id)?.term));
         let highest = voter_terms.max().unwrap_or(0);
@@ -380,7 +385,7 @@ fn backoff_ticks(request: PreVote, view: &View) -> u64 {
         return 0;
     };
     let terms_ago = view.term.saturating_sub(failed_term);
-    BACKOFF_STEP_TICKS * (view.voters.len() as u64).saturating_sub(terms_ago)
+    BACKOFF_STEP_TICKS * (view.other_voters.len() as u64).saturating_sub(terms_ago)
 }
 
 /// Breaks the tie between concurrent pre-votes: the more up-to-date log wins, then the higher

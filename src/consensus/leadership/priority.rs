@@ -63,8 +63,8 @@ pub(super) struct Priorities {
 
 impl Priorities {
     pub(super) fn tick(&mut self, view: &View) {
-        self.records.retain(|id, _| view.voters.contains(id));
-        for id in &view.voters {
+        self.records.retain(|id, _| view.other_voters.contains(id));
+        for id in &view.other_voters {
             let leads = view.pong(*id).is_some_and(|other| other.claims_leadership);
             let record = self.records.entry(*id).or_default();
             record.tick(view.tick_length, leads, view.can_take_over(*id));

@@ -50,13 +50,13 @@ impl Node {
             id: 2,
             tick_length: Duration::from_millis(100),
             term: 1,
-            is_voter: true,
+            may_campaign: true,
             has_majority: true,
             reaches_quorum: true,
             contact_limit: Duration::from_secs(2),
             round_trips: [1, 3].map(|id| (id, Duration::ZERO)).into(),
             peers: [1, 3].map(|id| (id, PeerState::Up(pong("")))).into(),
-            voters: vec![1, 3],
+            other_voters: vec![1, 3],
             ..View::default()
         };
         Self {
@@ -76,7 +76,7 @@ impl Node {
         self.step(Event::Tick);
         for (id, peer) in self.view.peers.clone() {
             if let Some(pong) = peer.pong() {
-                self.step(Event::Heard(id, pong));
+                self.step(Event::PongReceived(id, pong));
             }
         }
     }
@@ -106,14 +106,14 @@ impl Node {
             "silent" => {
                 view.peers.insert(number, PeerState::Silent);
             }
-            "ended" => {
+            "exited" => {
                 let why = CallError::NotListening;
                 let since = clock::instant();
                 view.peers.insert(number, PeerState::Down { why, since });
                 self.step(Event::Changed);
             }
-            "alone" => view.voters.clear(),
-            "learner" => view.is_voter = false,
+            "alone" => view.other_voters.clear(),
+            "learner" => view.may_campaign = false,
             "no-majority" => view.has_majority = false,
             "reaches-quorum" => view.reaches_quorum = true,
             "no-quorum" => view.reaches_quorum = false,
@@ -125,15 +125,15 @@ impl Node {
             "sync-ms" => view.own.sync.max = Duration::from_millis(number),
             "margin-ms" => view.timeout_margin = Duration::from_millis(number),
             "snapshot-bytes" => view.snapshot_bytes = number,
-            "asked-by" => {
+            "pre-vote" => {
                 let asked = PreVote {
                     last_log_id: last_log_id(status.log_end),
                     priority: status.priority,
                     failed_term: field(line, "failed"),
                 };
-                self.step(Event::Asked(number, asked));
+                self.step(Event::PreVoteRequested(number, asked));
             }
-            "round" => self.step(Event::Answered {
+            "round" => self.step(Event::PreVoteFinished {
                 round: number,
                 has_majority: line.ends_with("won"),
             }),
@@ -142,7 +142,7 @@ impl Node {
                 term: status.term,
             }),
             "resign" => self.step(Event::Resign),
-            "not-taken-by" => self.step(Event::HandOverFailed(number)),
+            "transfer-failed" => self.step(Event::TransferFailed(number)),
             _ => panic!("unknown command: {line}"),
         }
     }
@@ -184,7 +184,7 @@ fn only_one_node_becomes_a_candidate() {
 }
 
 #[test]
-fn progress_is_the_sign_of_life() {
+fn leader_that_commits_nothing_is_replaced() {
     check(include_str!("scripts/progress.txt"));
 }
 
@@ -194,6 +194,6 @@ fn distant_leader_is_replaced_by_a_near_one() {
 }
 
 #[test]
-fn leader_hands_over() {
-    check(include_str!("scripts/hand-over.txt"));
+fn leader_transfers_leadership() {
+    check(include_str!("scripts/transfer.txt"));
 }

@@ -40,7 +40,7 @@ pub(crate) struct View {
     /// Whether this node has won the election of this term.
     pub(crate) is_elected: bool,
     /// Whether it may become a candidate.
-    pub(crate) is_voter: bool,
+    pub(crate) may_campaign: bool,
     /// Whether the voters that are up are a majority.
     pub(crate) has_majority: bool,
     /// Whether its read barriers succeed, and for how long they may fail; see `contact`.
@@ -53,7 +53,7 @@ pub(crate) struct View {
     pub(crate) own: Pong,
     /// The other members, and those of them that vote.
     pub(crate) peers: BTreeMap<NodeId, PeerState>,
-    pub(crate) voters: Vec<NodeId>,
+    pub(crate) other_voters: Vec<NodeId>,
     /// The median round trips to the other voters.
     pub(crate) round_trips: BTreeMap<NodeId, Duration>,
     /// The index after the last entry that each member has confirmed to this leader.
@@ -69,7 +69,7 @@ impl View {
     /// does not vote, such as a leader that is stuck. So the margin also covers the usual syncs of
     /// the slowest voter.
     pub(super) fn election_margin(&self) -> u64 {
-        let voters = self.voters.iter().filter_map(|id| self.pong(*id));
+        let voters = self.other_voters.iter().filter_map(|id| self.pong(*id));
         let slowest_other = voters.map(|pong| pong.sync.median).max();
         let slowest = self.own.sync.median.max(slowest_other.unwrap_or_default());
         let syncs = slowest.min(SLOWEST_SYNC_MAX) * ELECTION_SYNCS;
@@ -86,8 +86,8 @@ impl View {
         self.peers.get(&id)?.pong()
     }
 
-    pub(super) fn has_ended(&self, id: NodeId) -> bool {
-        self.peers.get(&id).is_some_and(PeerState::has_ended)
+    pub(super) fn has_exited(&self, id: NodeId) -> bool {
+        self.peers.get(&id).is_some_and(PeerState::has_exited)
     }
 
     /// The other member that claims leadership in the highest term, and its last pong. Terms before
@@ -115,8 +115,8 @@ impl View {
             .filter(|(other, _)| self.pong(**other).is_some())
             .filter(|(_, trip)| **trip * DISTANT_FACTOR <= round_trip)
             .count();
-        let own_vote = if self.is_voter { 1 } else { 0 };
-        2 * (nearer + own_vote) > self.voters.len() + own_vote
+        let own_vote = if self.may_campaign { 1 } else { 0 };
+        2 * (nearer + own_vote) > self.other_voters.len() + own_vote
     }
 
     /// Whether another voter could take over from this node: it can lead, its disk is not much
@@ -132,7 +132,10 @@ impl View {
     /// The next leader among the eligible voters that are not down: preferably one that can take
     /// over, then the one with the highest priority, and then the most up-to-date one.
     pub(crate) fn successor(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let others = self.peers.iter().filter(|(id, _)| self.voters.contains(id));
+        let others = self
+            .peers
+            .iter()
+            .filter(|(id, _)| self.other_voters.contains(id));
         let others = others.filter(|(id, peer)| !peer.is_down() && is_eligible(**id));
         others.map(|(id, _)| *id).max_by_key(|id| {
             let priority = self.pong(*id).map(|pong| pong.priority);

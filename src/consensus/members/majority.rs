@@ -32,7 +32,7 @@ impl ReplicaInner {
              --help`"
         );
         // This call may be a retry of an earlier one, whose change is in the log.
-        if self.is_committed() {
+        if self.is_membership_committed() {
             Err(MembershipError::Refused(why))
         } else {
             Err(MembershipError::Indeterminate(format!(
@@ -84,9 +84,9 @@ impl ReplicaInner {
     }
 
     /// Waits until the newest membership is committed. Until then, openraft refuses other changes.
-    pub(crate) async fn wait_committed(&self) -> Result<(), MembershipError> {
+    pub(crate) async fn wait_membership_committed(&self) -> Result<(), MembershipError> {
         let committed = async {
-            while !self.is_committed() {
+            while !self.is_membership_committed() {
                 sleep(CHECK_EVERY).await;
             }
         };
@@ -98,7 +98,7 @@ impl ReplicaInner {
     }
 
     /// Whether no change of the members is in progress.
-    pub(crate) fn is_committed(&self) -> bool {
+    pub(crate) fn is_membership_committed(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         *metrics.membership_config.log_id() <= metrics.local_committed

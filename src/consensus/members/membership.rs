@@ -116,7 +116,7 @@ impl ReplicaInner {
     /// Makes a change if this node is the leader. Returns the leader after the change.
     pub(crate) async fn change_as_leader(&self, change: Change) -> Result<NodeId, MembershipError> {
         let id = self.id;
-        if !self.role.borrow().is_ready_leader {
+        if !self.role.borrow().has_applied_own_term {
             return Err(MembershipError::Unready);
         }
         if !matches!(change, Change::Transfer { .. }) {
@@ -143,9 +143,9 @@ impl ReplicaInner {
         step: impl Future<Output = Result<T, MembershipError>>,
     ) -> Result<T, MembershipError> {
         let _permit = self.change_permit.acquire().await;
-        self.wait_committed().await?;
+        self.wait_membership_committed().await?;
         // The change before may have deposed or removed this node.
-        if !self.role.borrow().is_ready_leader || self.links.member(self.id).is_none() {
+        if !self.role.borrow().has_applied_own_term || self.links.member(self.id).is_none() {
             return Err(MembershipError::Unready);
         }
         let before = self.links.membership();
@@ -158,7 +158,11 @@ impl ReplicaInner {
     /// Enables new features while this node leads. Runs until the replica stops.
     pub(crate) async fn watch_level(self: Arc<Self>) {
         let mut role = self.role.clone();
-        while role.wait_until(|role| role.is_ready_leader).await.is_ok() {
+        while role
+            .wait_until(|role| role.has_applied_own_term)
+            .await
+            .is_ok()
+        {
             sleep(LEVEL_CHECK_EVERY).await;
             self.raise_level().await;
         }

@@ -39,7 +39,11 @@ impl ReplicaInner {
             return;
         }
         let mut role = self.role.clone();
-        while role.wait_until(|role| role.is_ready_leader).await.is_ok() {
+        while role
+            .wait_until(|role| role.has_applied_own_term)
+            .await
+            .is_ok()
+        {
             sleep(PAUSE).await;
             if let Err(error) = self.repair().await {
                 tracing::warn!(%error, "cannot take back a member yet");
@@ -55,7 +59,7 @@ impl ReplicaInner {
         // would wait in the log, and take effect when the member returns with its data.
         let permit = || {
             let permit = self.change_permit.try_acquire().ok();
-            let can_commit = self.is_committed() && self.links.has_majority();
+            let can_commit = self.is_membership_committed() && self.links.has_majority();
             permit.filter(|_| self.links.membership() == before && can_commit)
         };
 

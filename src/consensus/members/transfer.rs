@@ -75,7 +75,7 @@ impl ReplicaInner {
             if to == self.id || members.iter().any(has_all) {
                 return Ok(to);
             }
-            if now() >= deadline || !self.role.borrow().is_ready_leader {
+            if now() >= deadline || !self.role.borrow().has_applied_own_term {
                 let why = format!("node {to} has not stored the newest entries");
                 return Err(MembershipError::Refused(why));
             }

@@ -60,7 +60,7 @@ impl PeerState {
     }
 
     /// Whether its machine replies, but has no process at its address.
-    pub(crate) fn has_ended(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         matches!(self, Self::Down { why, .. } if *why == CallError::NotListening)
     }
 }

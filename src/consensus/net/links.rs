@@ -23,7 +23,8 @@ use crate::consensus::raft::{Member, Membership, check_majority};
 use crate::consensus::status::Role;
 use crate::consensus::wire;
 use crate::network::{
-    CallError, Calls, Confirmations, Confirmed, Dialer, Link, Position, Rejection, Target, Welcome,
+    Acknowledged, Acknowledgements, CallError, Calls, Dialer, Link, Position, Rejection, Target,
+    Welcome,
 };
 use crate::planted::{self, Plant};
 use crate::watch::WaitUntil;
@@ -41,23 +42,23 @@ impl std::fmt::Debug for Members {
     }
 }
 
-impl Confirmations for Members {
+impl Acknowledgements for Members {
     /// The leader knows which entries each member has confirmed.
-    fn confirmed(&self) -> Confirmed {
+    fn acknowledged(&self) -> Acknowledged {
         // If the bug `CorruptSuffixCut` is planted, this reports nothing. Otherwise, the nodes
         // would notice the lost data by themselves, and the test tools could not find the bug.
         if planted::is(Plant::CorruptSuffixCut) {
-            return Confirmed::default();
+            return Acknowledged::default();
         }
 
         let Some(raft) = self.0.get() else {
-            return Confirmed::default();
+            return Acknowledged::default();
         };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        let mut confirmed = Confirmed {
+        let mut acknowledged = Acknowledged {
             term: metrics.current_term,
-            ..Confirmed::default()
+            ..Acknowledged::default()
         };
         for (id, last) in metrics.replication.iter().flatten() {
             if let Some(last) = last {
@@ -65,10 +66,10 @@ impl Confirmations for Members {
                     term: last.leader_id.term,
                     log_end: last.index + 1,
                 };
-                confirmed.positions.insert(*id, position);
+                acknowledged.positions.insert(*id, position);
             }
         }
-        confirmed
+        acknowledged
     }
 }
 
@@ -103,7 +104,7 @@ impl Links {
         let members = Arc::<Members>::default();
         Arc::new(Self {
             id,
-            dialer: dialer.with_confirmations(Arc::clone(&members) as Arc<dyn Confirmations>),
+            dialer: dialer.with_acknowledgements(Arc::clone(&members) as Arc<dyn Acknowledgements>),
             members,
             open: Mutex::default(),
             commit_interest: Mutex::default(),
@@ -129,8 +130,8 @@ impl Links {
     }
 
     /// The positions that the members have confirmed to this node.
-    pub(crate) fn confirmed(&self) -> Confirmed {
-        self.members.confirmed()
+    pub(crate) fn acknowledged(&self) -> Acknowledged {
+        self.members.acknowledged()
     }
 
     /// Asks the other members whether the data of this node can be used, and returns the reason if
@@ -395,7 +396,7 @@ impl Role {
     /// Whether this node is a ready leader, and a majority of the voters is up. Without a majority,
     /// openraft still reports a leader, but that leader cannot commit anything.
     pub(in crate::consensus) fn leads_majority(&self, links: &Links) -> bool {
-        self.is_ready_leader && links.has_majority()
+        self.has_applied_own_term && links.has_majority()
     }
 }
 

@@ -25,10 +25,11 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep_until, timeout, timeout_at};
 
 use crate::clock;
+use crate::consensus::raft::LogId;
 use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::role::{BACKOFF_MIN, wait_for_new_leader};
 use crate::consensus::status::ProposeError;
-use crate::consensus::wire::{self, ReadPoint};
+use crate::consensus::wire::{self, ReadIndex};
 use crate::planted::{self, Plant};
 use crate::watch::WaitUntil;
 
@@ -51,11 +52,11 @@ impl Replica {
             if !known.reaches_quorum {
                 return Err(inner.unready());
             }
-            let point = timeout_at(deadline, inner.read_point()).await;
-            if let Ok(Some(point)) = point {
+            let index = timeout_at(deadline, inner.read_index()).await;
+            if let Ok(Some(index)) = index {
                 let applied = inner
-                    .wait_progress(deadline, |progress| progress.next_index >= point.next_index);
-                return applied.await.map(|()| point.now);
+                    .wait_progress(deadline, |progress| progress.next_index >= index.next_index);
+                return applied.await.map(|()| index.now);
             }
             if role.has_changed().is_err() {
                 return Err(ProposeError::Stopped);
@@ -69,16 +70,16 @@ impl Replica {
 }
 
 impl ReplicaInner {
-    /// Returns a point that covers everything committed before this call, or `None` if there is
-    /// no confirmed leader.
-    pub(crate) async fn read_point(&self) -> Option<ReadPoint> {
-        let (sender, point) = oneshot::channel();
+    /// Returns a read index that covers everything committed before this call, or `None` if there
+    /// is no confirmed leader.
+    pub(crate) async fn read_index(&self) -> Option<ReadIndex> {
+        let (sender, index) = oneshot::channel();
         self.reads.lock().push(sender);
         self.reads_waiting.notify_one();
-        point.await.ok()?
+        index.await.ok()?
     }
 
-    /// Runs the rounds for [`Self::read_point`].
+    /// Runs the rounds for [`Self::read_index`].
     pub(crate) async fn confirm_reads(self: Arc<Self>) {
         let mut rounds = FuturesUnordered::new();
         let mut began_at = clock::now();
@@ -89,7 +90,7 @@ impl ReplicaInner {
                 Some(()) = rounds.next() => {}
                 () = self.reads_waiting.notified(), if can_begin => {
                     began_at = clock::now();
-                    rounds.push(self.confirm(std::mem::take(&mut *self.reads.lock())));
+                    rounds.push(self.serve_reads(std::mem::take(&mut *self.reads.lock())));
                 }
                 () = sleep_until(began_at + ROUND_GAP), if !can_begin => {}
             }
@@ -97,52 +98,58 @@ impl ReplicaInner {
     }
 
     /// Runs one round, and sends its result to these reads.
-    async fn confirm(&self, reads: Vec<oneshot::Sender<Option<ReadPoint>>>) {
+    async fn serve_reads(&self, reads: Vec<oneshot::Sender<Option<ReadIndex>>>) {
         if reads.is_empty() {
             return;
         }
         let mut role = self.role.clone();
         let leader = role.borrow().leader;
         let within = ROUND_WITHIN + self.links.health.link_margin();
-        let point = tokio::select! {
+        let index = tokio::select! {
             biased;
-            point = timeout(within, self.round()) => point.ok().flatten(),
+            index = timeout(within, self.confirmed_read_index()) => index.ok().flatten(),
             _ = role.wait_until(|role| role.leader != leader) => None,
         };
         for read in reads {
             // The reader may have timed out.
-            let _ = read.send(point);
+            let _ = read.send(index);
         }
     }
 
-    async fn round(&self) -> Option<ReadPoint> {
+    async fn confirmed_read_index(&self) -> Option<ReadIndex> {
         let role = self.role.borrow().clone();
         let leader = role.leader?;
         if leader != self.id {
-            let point = self.links.ask(leader, wire::READ_POINT, &(), ROUND_WITHIN);
-            return point.await.ok()?;
+            let index = self.links.ask(leader, wire::READ_INDEX, &(), ROUND_WITHIN);
+            return index.await.ok()?;
         }
         let clock = &self.applied.clock;
         if planted::is(Plant::StaleLeaderRead) {
             let applied = self.raft.metrics().borrow_watched().last_applied;
             let next_index = applied?.index() + 1;
             let now = clock.now(role.term)?;
-            return Some(ReadPoint { next_index, now });
+            return Some(ReadIndex { next_index, now });
         }
-        // This only finds the entry to wait for: the last committed one, or the first one of this
-        // leader if that is later. It does not confirm leadership.
-        let linearizer = self
-            .raft
-            .get_read_linearizer(LinearizerOption::new(None, true));
-        let linearizer = linearizer.await.ok()?;
-        let read = linearizer.read_log_id();
+        let read = self.unconfirmed_read_index().await?;
         let term = read.committed_leader_id().term;
         if !self.confirm_leadership(term).await {
             return None;
         }
         let now = clock.now(term)?;
         let next_index = read.index() + 1;
-        Some(ReadPoint { next_index, now })
+        Some(ReadIndex { next_index, now })
+    }
+
+    /// Returns the last entry that a read must see: the last committed one, or the first one of
+    /// this leader's term if that is later. `None` if openraft does not consider this node the
+    /// leader.
+    ///
+    /// This call does not prove leadership, because openraft answers it from its leader lease. The
+    /// caller must follow it with [`Self::confirm_leadership`].
+    async fn unconfirmed_read_index(&self) -> Option<LogId> {
+        let within_lease = LinearizerOption::new(None, true);
+        let linearizer = self.raft.get_read_linearizer(within_lease).await.ok()?;
+        Some(*linearizer.read_log_id().log_id())
     }
 
     /// Whether a majority has not voted in a later term than `term`. Then no leader of a later term

@@ -66,7 +66,7 @@ impl ReplicaInner {
         };
         let mut others = voters.into_iter().filter(|other| *other != id);
         if let Some(other) = others.find(cannot_reach_this_node)
-            && !role.is_ready_leader
+            && !role.has_applied_own_term
         {
             return Err(format!(
                 "node {other} does not reach node {id} at its peer address"
@@ -152,11 +152,11 @@ impl ReplicaInner {
     /// Waits until this node has applied everything that was committed when this was called.
     /// Returns `false` if there is no confirmed leader.
     async fn catch_up(&self) -> bool {
-        let Some(point) = self.read_point().await else {
+        let Some(index) = self.read_index().await else {
             return false;
         };
         let mut progress = self.applied.progress.subscribe();
-        let caught_up = progress.wait_until(|now| now.next_index >= point.next_index);
+        let caught_up = progress.wait_until(|now| now.next_index >= index.next_index);
         caught_up.await.is_ok()
     }
 }

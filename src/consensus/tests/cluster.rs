@@ -239,7 +239,7 @@ impl Cluster {
                 .values()
                 .map(|replica| (replica.id(), replica.role().borrow().clone()))
                 .collect();
-            let (leader, _) = roles.iter().find(|(_, role)| role.is_ready_leader)?;
+            let (leader, _) = roles.iter().find(|(_, role)| role.has_applied_own_term)?;
             let agreed = roles.iter().all(|(_, role)| role.leader == Some(*leader));
             agreed.then_some(*leader)
         })

@@ -87,7 +87,7 @@ async fn node_with_data_from_before_a_recovery_cannot_join() {
     cluster.start(1).await;
     let recovered = &cluster.nodes[&1];
     eventually("a leader", || {
-        recovered.role().borrow().is_ready_leader.then_some(())
+        recovered.role().borrow().has_applied_own_term.then_some(())
     })
     .await;
     let joined = recovered.join(2, "http://node-2".into(), peer(2)).await;

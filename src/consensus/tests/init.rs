@@ -132,7 +132,7 @@ async fn old_nodes_stop_when_they_meet_the_recovered_cluster() {
     }
     let recovered = &cluster.nodes[&1];
     eventually("a leader", || {
-        recovered.role().borrow().is_ready_leader.then_some(())
+        recovered.role().borrow().has_applied_own_term.then_some(())
     })
     .await;
     cluster.stop_all().await;

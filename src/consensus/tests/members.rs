@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::cluster::{Cluster, TIMEOUT, certificate, eventually, granted, open_session, peer};
 use crate::consensus::{JoinStatus, MembershipError, RaftSettings};
 use crate::network::{
-    CallError, Certificate, Confirmed, ConnectedPeer, Dialer, FrameStream, Hello, Identity,
+    Acknowledged, CallError, Certificate, ConnectedPeer, Dialer, FrameStream, Hello, Identity,
     Listener, PeerHandler, PeerLimits, Purpose, Rejection, Target,
 };
 
@@ -421,11 +421,11 @@ impl PeerHandler for SilentNode {
         Ok(())
     }
 
-    fn confirmed(&self) -> Confirmed {
-        Confirmed::default()
+    fn acknowledged(&self) -> Acknowledged {
+        Acknowledged::default()
     }
 
-    fn admit(&self, _: &Hello, _: &Confirmed) -> Result<(), Rejection> {
+    fn admit(&self, _: &Hello, _: &Acknowledged) -> Result<(), Rejection> {
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncWriteExt, sink};
 use tokio::runtime::{Builder, Runtime};
 
 use super::*;
-use crate::network::{Certificate, Confirmed, Duplex, Target, transfer};
+use crate::network::{Acknowledged, Certificate, Duplex, Target, transfer};
 use crate::random;
 
 /// Accepts all peers that have the key, returns the body of each call, and receives transfers.
@@ -20,11 +20,11 @@ impl PeerHandler for Node {
         Ok(())
     }
 
-    fn confirmed(&self) -> Confirmed {
-        Confirmed::default()
+    fn acknowledged(&self) -> Acknowledged {
+        Acknowledged::default()
     }
 
-    fn admit(&self, _: &Hello, _: &Confirmed) -> Result<(), Rejection> {
+    fn admit(&self, _: &Hello, _: &Acknowledged) -> Result<(), Rejection> {
         Ok(())
     }
 

@@ -149,13 +149,13 @@ struct GrowingLogs {
     listener: Arc<Mutex<Position>>,
 }
 
-impl Confirmations for GrowingLogs {
+impl Acknowledgements for GrowingLogs {
     /// Both nodes call this before the handshake. The dialer's log grows first. So if the dialer
     /// had already read its position for the hello, it would seem to have lost data.
-    fn confirmed(&self) -> Confirmed {
+    fn acknowledged(&self) -> Acknowledged {
         self.dialer.lock().log_end += 1;
         let positions = [(1, *self.dialer.lock()), (2, *self.listener.lock())];
-        Confirmed {
+        Acknowledged {
             term: 0,
             positions: BTreeMap::from(positions),
         }
@@ -167,15 +167,15 @@ impl PeerHandler for GrowingLogs {
         Ok(())
     }
 
-    fn confirmed(&self) -> Confirmed {
-        Confirmations::confirmed(self)
+    fn acknowledged(&self) -> Acknowledged {
+        Acknowledgements::acknowledged(self)
     }
 
     /// The listener calls this after it has read its position for the reply. So its log grows
     /// before the reply is sent.
-    fn admit(&self, hello: &Hello, confirmed: &Confirmed) -> Result<(), Rejection> {
+    fn admit(&self, hello: &Hello, acknowledged: &Acknowledged) -> Result<(), Rejection> {
         self.listener.lock().log_end += 1;
-        confirmed.check(hello.from, hello.position)
+        acknowledged.check(hello.from, hello.position)
     }
 
     async fn call(&self, _: ConnectedPeer, _: u8, body: Bytes) -> Result<Bytes, String> {
@@ -212,7 +212,7 @@ async fn only_nodes_that_have_lost_data_are_refused_while_logs_grow() {
         with_log(1, &logs.dialer),
         limits(),
     );
-    let healthy = healthy.with_confirmations(logs);
+    let healthy = healthy.with_acknowledgements(logs);
     within(healthy.handshake(&target)).await.unwrap();
 
     let without_log = dialer(&network, 1);

@@ -54,11 +54,11 @@ impl PeerHandler for TestNode {
         }
     }
 
-    fn confirmed(&self) -> Confirmed {
-        Confirmed::default()
+    fn acknowledged(&self) -> Acknowledged {
+        Acknowledged::default()
     }
 
-    fn admit(&self, hello: &Hello, _: &Confirmed) -> Result<(), Rejection> {
+    fn admit(&self, hello: &Hello, _: &Acknowledged) -> Result<(), Rejection> {
         let members = self.members.lock();
         if members.is_empty() {
             return Ok(());

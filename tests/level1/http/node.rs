@@ -189,7 +189,9 @@ impl Node {
     /// Waits until this node is the leader.
     pub(crate) async fn wait_until_leader(&self) {
         let mut role = self.replica.role();
-        role.wait_for(|role| role.is_ready_leader).await.unwrap();
+        role.wait_for(|role| role.has_applied_own_term)
+            .await
+            .unwrap();
     }
 
     /// Stops the node: first it answers all open requests, then it closes the log.

@@ -359,7 +359,7 @@ impl World {
         let process = self.nodes[at].process.as_ref().expect("the node is up");
         let replica = process.replica.clone();
         process.runtime.spawn(async move {
-            while replica.role().borrow().is_ready_leader {
+            while replica.role().borrow().has_applied_own_term {
                 let command = Op::Close(Close::done(SessionId::from_bits(u128::MAX))).into();
                 let within = Duration::from_millis(GRANT_MS_MAX);
                 let replica = replica.clone();

@@ -168,7 +168,7 @@ impl Operator {
         (0..NODES as usize).find(|at| {
             let leads = self
                 .replica(*at)
-                .is_some_and(|it| it.role().borrow().is_ready_leader);
+                .is_some_and(|it| it.role().borrow().has_applied_own_term);
             leads && self.is_current(*at)
         })
     }

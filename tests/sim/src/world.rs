@@ -440,7 +440,7 @@ impl World {
         let leading = (0..self.nodes.len()).filter_map(|at| {
             let process = self.nodes[at].process.as_ref()?;
             let role = process.replica.role().borrow().clone();
-            role.is_ready_leader.then_some((role.term, at))
+            role.has_applied_own_term.then_some((role.term, at))
         });
         leading.max().map(|(_, at)| at)
     }

@@ -17,7 +17,7 @@ use super::{cluster_incarnation, entry, lock, log_id, meta, session};
 use crate::consensus::batching::batcher::Failure;
 use crate::consensus::net::snapshot_stream::SnapshotDescription;
 use crate::consensus::raft::{LogEntry, Types, Vote};
-use crate::consensus::wire::{self, Change, ReadPoint};
+use crate::consensus::wire::{self, Change, ReadIndex};
 use crate::consensus::{Founder, MembershipError, NewCluster, NodeReport};
 use crate::latency::Spread;
 use crate::network::{Identity, Position, Purpose, Rejection, Target, Welcome, hello};
@@ -129,7 +129,7 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         index: 7,
         id: "a".to_owned(),
     };
-    let point = ReadPoint {
+    let index = ReadIndex {
         next_index: 8,
         now: ClusterTime(1_000),
     };
@@ -152,7 +152,7 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         sample("other changes", &other_changes),
         sample("change errors", &change_errors()),
         sample("new cluster", &new_cluster),
-        sample("read point", &point),
+        sample("read index", &index),
         sample("report", &report),
         sample("pong", &pong()),
         sample("pre-vote", &pre_vote()),
@@ -282,7 +282,7 @@ const CALLS: [u8; 14] = [
     wire::HEARTBEAT,
     wire::TRANSFER,
     wire::PROPOSE,
-    wire::READ_POINT,
+    wire::READ_INDEX,
     wire::CHANGE,
     wire::REPORT,
     wire::CHECKSUM,

@@ -69,7 +69,7 @@ fn run(seed: u64, late_ms: u64) -> (Vec<String>, usize) {
     world.net.cut_only(links);
     let leads = |world: &World, at: usize| {
         let process = world.nodes[at].process.as_ref().unwrap();
-        process.replica.role().borrow().is_ready_leader
+        process.replica.role().borrow().has_applied_own_term
     };
     assert!(world.until(3_000, |world| others.iter().any(|at| leads(world, *at))));
     let new = others.into_iter().find(|at| leads(&world, *at)).unwrap();
