@@ -7,7 +7,7 @@ use openraft::raft::{
 };
 
 use super::batching::batcher::Failure;
-use super::log::journal;
+use super::log::store;
 use super::raft::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 use super::status::NodeReport;
 use super::wire::{Change, Pong, PreVote, ReadIndex, decode};
@@ -27,8 +27,8 @@ pub fn message(input: &[u8]) {
     let _ = decode::<NodeReport>(input);
     let _ = decode::<Pong>(input);
     let _ = decode::<PreVote>(input);
-    let _ = journal::decode::<Vote>(input);
-    let _ = journal::decode::<LogId>(input);
+    let _ = store::decode::<Vote>(input);
+    let _ = store::decode::<LogId>(input);
 
     let mut machine = Machine::thaw(input).unwrap_or_default();
     // By then, all sessions of the snapshot that can expire have expired.
@@ -42,10 +42,10 @@ pub fn message(input: &[u8]) {
     }
     let request = decode::<AppendEntriesRequest<Types>>(input);
     let mut entries = request.map_or(Vec::new(), |request| request.entries);
-    entries.extend(journal::decode::<LogEntry>(input));
+    entries.extend(store::decode::<LogEntry>(input));
     for entry in entries {
         if let EntryPayload::Normal(proposal) = entry.payload
-            && journal::check_level(proposal.entry().level).is_ok()
+            && store::check_level(proposal.entry().level).is_ok()
         {
             apply(proposal.entry());
         }

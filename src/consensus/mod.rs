@@ -1,25 +1,28 @@
-//! The replicated log: every node accepts commands, and every node applies them to its state
-//! machine.
+//! The replicated log, built on openraft. Every node accepts commands, and every node applies the
+//! committed commands to its state machine.
 //!
-//! **The path of a command:** [`Replica::propose`] passes it to the `batcher` of the leader. A
-//! follower sends it to the leader over a connection of `links`. The batcher takes commands
-//! from its fair `queue`, and puts them into one log entry. openraft stores the entry through
-//! `journal` and sends it to the other nodes through `peers`. When a majority has it on disk,
-//! `applier` applies it, and the reply returns to the caller.
+//! `docs/internals/raft.md` states what safety depends on, and lists each deviation from Raft with
+//! its argument. "§" in this module refers to Diego Ongaro's dissertation, [Consensus: Bridging
+//! Theory and Practice](https://github.com/ongardie/dissertation).
 //!
-//! **Errors** say whether the command had no effect, or whether that is unknown.
+//! **Writes:** [`Replica::propose`] passes a command to the leader's `batcher`; a follower forwards
+//! the command over a connection from `links`. The batcher takes commands from its fair `queue` and
+//! puts them into one log entry. openraft appends the entry to the log `store` and replicates it
+//! through `peers`. Once a majority has persisted the entry, `applier` applies it and the reply
+//! returns to the caller. An error tells the caller whether the command had no effect or whether
+//! its outcome is unknown.
 //!
-//! **Reads** do not use the log; see `barrier`.
+//! **Reads** bypass the log. `barrier` makes them linearizable with ReadIndex.
 //!
-//! **Failures and timeouts:** the nodes `ping` each other. From the responses, `health` derives
-//! which nodes are up and how long timeouts must be, and `leadership` decides when to replace the
-//! leader.
+//! **Failure detection and elections:** the nodes `ping` each other. From the responses, `health`
+//! derives which nodes are up and how long timeouts must be, and `leadership` decides when to start
+//! an election.
 //!
-//! A file imports only from those before it in the list below, so read them in this order. The
-//! same holds within each folder.
+//! A file imports only from the files before it in the list below, so read them in this order. The
+//! same holds within each directory.
 //!
-//! Only this module uses openraft. The state machine reads no clock: each entry contains its time,
-//! from `clock.rs`.
+//! Only this module uses openraft. The state machine reads no clock: the leader stamps each entry
+//! with the cluster time from `clock.rs`.
 
 mod settings;
 mod status;

@@ -11,8 +11,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::batching::batcher::{Batcher, Writer};
 use super::log::applier::{AppliedState, Applier, Raft};
-use super::log::journal::Journal;
 use super::log::snapshot::SnapshotStore;
+use super::log::store::LogStore;
 use super::maintenance::compaction::snapshot_when_needed;
 use super::net::links::Links;
 use super::net::peers::Peers;
@@ -67,7 +67,7 @@ pub enum OpenError {
 }
 
 impl Replica {
-    /// Opens a replica like [`Replica::open`], but runs it on a thread of its own.
+    /// Opens a replica like [`Replica::open`], but runs it on a dedicated thread.
     pub async fn open_on_own_thread(options: Options) -> Result<Self, OpenError> {
         let thread = OwnThread::start().map_err(OpenError::Thread)?;
         let opened = thread.spawn(Self::open(options)).await;
@@ -78,19 +78,20 @@ impl Replica {
         })
     }
 
-    /// Opens a replica in the current runtime, continues its log, and starts to serve other nodes.
+    /// Opens a replica in the current runtime, recovers its state from disk, and starts serving
+    /// other nodes.
     pub async fn open(options: Options) -> Result<Self, OpenError> {
         let identity = Arc::clone(&options.identity);
         let settings = options.raft_settings;
         let position = Arc::clone(&identity.position);
-        let journal = Journal::open(options.wal.clone(), &options.recovered, position);
-        let journal = journal.map_err(OpenError::Storage)?;
+        let log_store = LogStore::open(options.wal.clone(), &options.recovered, position);
+        let log_store = log_store.map_err(OpenError::Storage)?;
         let (applied, states) = AppliedState::new(options.clock.clone(), &settings);
         let files = options.snapshots.clone();
         let snapshots = offload(move || SnapshotStore::open(files)).await.flatten();
         let snapshots = Arc::new(snapshots.map_err(OpenError::Storage)?);
 
-        let stored = stored_cluster_incarnation(&journal, &snapshots);
+        let stored = stored_cluster_incarnation(&log_store, &snapshots);
         if let Some(stored) = stored.map_err(OpenError::Storage)? {
             identity.cluster_incarnation.get_or_init(|| stored);
         }
@@ -103,11 +104,11 @@ impl Replica {
         let peers = Peers {
             links: Arc::clone(&links),
             snapshots: Arc::clone(&snapshots),
-            log_end: journal.end(),
+            log_end: log_store.end(),
         };
 
         let config = Arc::new(raft::config(&settings));
-        let raft = Raft::new(id, config, peers, journal.clone(), applier);
+        let raft = Raft::new(id, config, peers, log_store.clone(), applier);
         let raft = raft::Runtime::scope(random::draw(), raft).await;
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
         // openraft replies when it has published the state that it has read from the disk.
@@ -126,7 +127,7 @@ impl Replica {
             settings,
             raft,
             wal: options.wal.clone(),
-            journal,
+            log_store,
             snapshots,
             applied,
             links,
@@ -156,14 +157,14 @@ impl Replica {
 /// The cluster that the data belongs to. Also checks that the log continues the snapshot: openraft
 /// does that only if the log says that later entries are committed.
 fn stored_cluster_incarnation(
-    journal: &Journal,
+    log_store: &LogStore,
     snapshots: &SnapshotStore,
 ) -> io::Result<Option<ClusterIncarnation>> {
     let newest = snapshots.current().map(|(meta, _)| meta);
-    journal.check_continues(newest.as_ref().and_then(|meta| meta.last_log_id))?;
+    log_store.check_continues(newest.as_ref().and_then(|meta| meta.last_log_id))?;
     match newest {
         Some(meta) => Ok(raft::cluster_incarnation(meta.last_membership.membership())),
-        None => journal.cluster_incarnation(),
+        None => log_store.cluster_incarnation(),
     }
 }
 

@@ -1,13 +1,14 @@
-//! Pings all other members at each tick. Each responds with its status, a [`Pong`]. These responses
-//! and the state of this node form the [`View`] from which `leadership` decides.
+//! Pings every other member once per tick. Each member responds with its status, a [`Pong`]. The
+//! responses and the local state form the [`View`] on which `leadership` bases its decisions.
 //!
-//! **Why not openraft's heartbeats?** A follower answers those only when its disk has caught up,
-//! and the next one waits for that answer. So they mistake a slow disk or a long link for a
-//! failure. A ping touches no disk and does not wait for earlier ones, so its rate is the same
-//! under all conditions.
+//! **Why not openraft's heartbeats?** Only the leader sends heartbeats, whereas every node needs to
+//! know the health and latency of every other node. openraft also keeps only one heartbeat in
+//! flight per follower, and the follower handles it in its Raft task, which blocks while a vote or
+//! a truncation is being fsynced. Pings overlap and are handled outside that task, so their rate
+//! depends on neither the round-trip time nor the disk.
 //!
-//! Only responses show that a member is up, and incoming pings do not. If this node cannot connect
-//! to the leader, it cannot serve its clients.
+//! Only a response shows that a member is up; an incoming ping does not. A node that cannot connect
+//! to the leader cannot serve its clients, even if the leader can connect to that node.
 
 use std::mem::discriminant;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,7 +31,7 @@ use crate::{clock, random};
 const PING_TIMEOUT: Duration = Duration::from_millis(700);
 
 impl ReplicaInner {
-    /// Begins the next tick, and returns its calls to the other members.
+    /// Starts the next tick, and returns the RPCs to send in it.
     pub(super) fn begin_tick(&self) -> Vec<BoxFuture<'_, Option<Event>>> {
         let membership = self.links.membership().unwrap_or_default();
         self.wal.resample_slow_sync();
@@ -46,8 +47,8 @@ impl ReplicaInner {
         };
         let mut calls: Vec<_> = others().map(|id| self.probe(id).boxed()).collect();
 
-        // Send heartbeats only if they are needed: a member learns the leader and the commit index
-        // from them, or the leader learns of a later term.
+        // Pings detect failures, so heartbeats are sent only on demand: when a member has yet to
+        // learn the leader or the commit index, or when it reports a higher term.
         let own = self.pong();
         let differs = |other: Pong| other.term != own.term || other.applied_end < own.applied_end;
         if self.is_elected()
@@ -68,8 +69,8 @@ impl ReplicaInner {
     async fn probe(&self, id: NodeId) -> Option<Event> {
         let sent = clock::instant();
         let mut answer = self.ping(id).await?;
-        // Commands have a connection of their own. If that is down, this node cannot use the member
-        // as its leader.
+        // Commands use a separate connection. While that connection is down, this node cannot use
+        // the member as its leader.
         if self.links.failure(id, wire::WORK).is_some() {
             answer.claims_leadership = false;
         }
@@ -77,7 +78,7 @@ impl ReplicaInner {
         Some(Event::PongReceived(id, answer))
     }
 
-    /// Pings a member, and returns its answer.
+    /// Pings a member, and returns its response.
     pub(super) async fn ping(&self, id: NodeId) -> Option<Pong> {
         let calls = self.links.calls(id, &self.links.member(id)?, wire::CONTROL);
         let election = Duration::from_millis(self.settings.election_ms);
@@ -96,7 +97,7 @@ impl ReplicaInner {
             claims_leadership: has_majority
                 && self.is_elected()
                 && self.leadership.lock().is_leading(),
-            log_end: self.journal.last().next_index(),
+            log_end: self.log_store.last().next_index(),
             applied_end,
             can_lead: self.is_current() && has_majority,
             reaches_caller: true,
@@ -105,24 +106,30 @@ impl ReplicaInner {
         }
     }
 
-    /// The term of the vote on the disk of this node.
+    /// The term of this node's persisted vote.
     pub(super) fn stored_term(&self) -> u64 {
         self.links.dialer.identity().position.lock().term
     }
 
-    /// Whether this node has won the election of the newest term that it knows. It may not have
-    /// committed an entry yet, may have lost its majority, or may be transferring its leadership.
+    /// Whether this node has won the election for the highest term that it knows. It may not have
+    /// committed an entry yet, may have lost its majority, or may be transferring leadership.
     pub(super) fn is_elected(&self) -> bool {
-        let term = self.journal.term();
+        let term = self.log_store.term();
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        // The metrics stay as they are when openraft stops, and while it stores a later vote.
+        // The metrics are stale after openraft has stopped, and while it persists a later vote.
         let are_current = self.role.has_changed().is_ok() && metrics.vote.leader_id.term == term;
         are_current && metrics.state == ServerState::Leader
     }
 
-    /// Whether this node may become a candidate. A voter may do so until its removal is committed,
-    /// because it may be the only node that has that entry.
+    /// Whether this node may become a candidate.
+    ///
+    /// **The incarnation check is required for safety.** A node that replaces a member with the
+    /// same ID replays old memberships that list its predecessor as a voter. openraft compares only
+    /// IDs, so it would count this node's vote as the predecessor's (§3.8).
+    ///
+    /// A removed voter may campaign until its removal is committed, because it may be the only node
+    /// that has the entry. Its own vote then does not count (§4.2.2).
     fn may_campaign(&self) -> bool {
         let incarnation = self.links.dialer.identity().incarnation;
         let votes_in = |members: &Membership| {
@@ -154,13 +161,13 @@ impl ReplicaInner {
             tick_length: self.settings.tick(),
             jitter: random::between(0, 2),
             timeout_margin: links.health.timeout_margin(),
-            term: self.journal.term(),
+            term: self.log_store.term(),
             is_elected: self.is_elected(),
             may_campaign: self.may_campaign(),
             has_majority: links.has_majority(),
             reaches_quorum,
             contact_limit: self.settings.contact_limit(),
-            last_log_id: self.journal.last(),
+            last_log_id: self.log_store.last(),
             snapshot_bytes: self.snapshots.received_bytes.load(Relaxed),
             own: self.pong(),
             round_trips: other_voters.iter().filter_map(round_trip).collect(),
@@ -170,7 +177,7 @@ impl ReplicaInner {
         }
     }
 
-    /// Gives an event to the state machine of `leadership`.
+    /// Feeds an event to the `leadership` state machine, and returns the resulting action.
     pub(super) fn decide(&self, event: Event) -> Option<Action> {
         let view = self.view();
         let mut machine = self.leadership.lock();

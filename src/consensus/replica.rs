@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use super::batching::batcher::Batcher;
 use super::leadership::Leadership;
 use super::log::applier::{AppliedState, Raft};
-use super::log::journal::Journal;
 use super::log::snapshot::SnapshotStore;
+use super::log::store::LogStore;
 use super::net::health::PeerState;
 use super::net::links::{Links, RequestHandler};
 use super::raft::Member;
@@ -50,7 +50,7 @@ pub(super) struct ReplicaInner {
     pub(super) settings: RaftSettings,
     pub(super) raft: Raft,
     pub(super) wal: Wal,
-    pub(super) journal: Journal,
+    pub(super) log_store: LogStore,
     pub(super) snapshots: Arc<SnapshotStore>,
     pub(super) applied: Arc<AppliedState>,
     pub(super) links: Arc<Links>,
@@ -73,7 +73,7 @@ pub(super) struct ReplicaInner {
     pub(super) differing_replicas: AtomicUsize,
     /// For how long the disk has not finished a write to the log.
     pub(super) stalled_ms: AtomicU64,
-    /// Until when this node counts as current, see `contact.rs`.
+    /// Until when this node is considered up to date, see `contact.rs`.
     pub(super) current_until: Mutex<Option<Instant>>,
     pub(super) leadership: Arc<Mutex<Leadership>>,
 }
@@ -163,7 +163,7 @@ impl Replica {
         status
     }
 
-    /// Requests the report of a member, which may be this node. The error says why there is none.
+    /// Requests the report of a member, which may be this node.
     pub async fn report(&self, id: NodeId, within: Duration) -> Result<NodeReport, String> {
         if id == self.id() {
             return Ok(self.inner.report());
@@ -184,7 +184,7 @@ impl Replica {
         answer.await.ok()
     }
 
-    /// Whether `id` is this node, or a member that answers its pings.
+    /// Whether `id` is this node, or a member that responds to pings.
     pub fn is_up(&self, id: NodeId) -> bool {
         self.inner.links.is_up(id)
     }
@@ -213,6 +213,11 @@ impl Replica {
         self.inner.links.health.round_trip(id)
     }
 
+    /// How many invariant violations the state machine has reported since this node started.
+    pub fn invariant_violations(&self) -> u64 {
+        self.inner.applied.violations.total()
+    }
+
     /// Values for the metrics.
     pub fn metrics(&self) -> ReplicaMetrics {
         let inner = &self.inner;
@@ -231,6 +236,7 @@ impl Replica {
             revision,
             level: self.view(Machine::level),
             differing_replicas: inner.differing_replicas.load(Ordering::Relaxed),
+            invariant_violations: self.invariant_violations(),
             disk_stalled: Duration::from_millis(inner.stalled_ms.load(Ordering::Relaxed)),
             syncs: inner.wal.sync_histogram(),
             round_trips: inner.links.health.round_trip_histograms(),

@@ -1,4 +1,4 @@
-//! Handles the requests of other nodes.
+//! Handles the RPCs and streams that other nodes send to this node, and admits their connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,8 +36,8 @@ const COMMIT_WITHIN: Duration = Duration::from_secs(10);
 const RESUME_CHECK_EVERY: Duration = Duration::from_millis(5);
 
 impl ReplicaInner {
-    /// Handles the log stream of a leader. Ends after the first reply that is not a success,
-    /// because the leader's later requests are then invalid.
+    /// Handles a leader's stream of AppendEntries requests. The stream is closed after the first
+    /// rejection, because the requests pipelined behind the rejected one are invalid too.
     async fn append(&self, stream: FrameStream) {
         let (mut sender, receiver) = stream.split();
         // openraft reads the requests in its own task. `ended` stops that task when this function
@@ -154,7 +154,7 @@ impl ReplicaInner {
 
     async fn vote(&self, from: NodeId, mut request: VoteRequest<Types>) -> Result<Bytes, String> {
         self.role.borrow().check_term(&request.vote)?;
-        if request.last_log_id >= self.journal.last() {
+        if request.last_log_id >= self.log_store.last() {
             let candidate = from;
             let term = request.vote.leader_id.term;
             self.decide(Event::Election { candidate, term });
@@ -197,8 +197,9 @@ fn reply_frame(reply: AppendResult<Types>) -> Frame {
 
 /// The requests on a log stream, until it is closed or a request is invalid.
 ///
-/// If the disk is too slow, the stream waits. Otherwise the log would block this thread.
-/// It also waits while a distant leader is being replaced.
+/// The stream applies backpressure while the WAL queue is full, because appending would block this
+/// thread. It also pauses while a distant leader is being replaced, see
+/// [`Leadership::defers_entries`]. To Raft, both pauses are ordinary message delays.
 fn requests(
     receiver: FrameReceiver,
     wal: Wal,

@@ -28,8 +28,9 @@ use openraft::{EntryPayload, OptionalSend};
 use parking_lot::RwLock;
 use tokio::sync::{broadcast, mpsc, watch};
 
-use super::journal;
 use super::snapshot::{Snapshot, SnapshotStore};
+use super::violations::Violations;
+use super::store;
 use crate::clock::ClusterClock;
 use crate::consensus::raft::{EncodedEntry, LogId, Membership, SnapshotMeta, Types, start_numbers};
 use crate::consensus::settings::RaftSettings;
@@ -67,6 +68,7 @@ pub(crate) struct AppliedState {
     pub(crate) bytes_since_snapshot: watch::Sender<u64>,
     /// Whether applying an entry has panicked.
     pub(crate) panicked: watch::Sender<bool>,
+    pub(crate) violations: Violations,
     /// Takes the states that are to be compared with those of other replicas.
     pub(crate) states_to_compare: mpsc::Sender<Frozen>,
     /// How often the states are compared, in milliseconds of cluster time.
@@ -89,6 +91,7 @@ impl AppliedState {
             clock: Arc::new(clock),
             bytes_since_snapshot: watch::Sender::new(0),
             panicked: watch::Sender::new(false),
+            violations: Violations::default(),
             states_to_compare,
             compare_every_ms: settings.compare_every_ms,
         };
@@ -154,6 +157,7 @@ impl Applier {
             }
             (outcome, revision)
         };
+        shared.violations.record(revision, &outcome.violations);
 
         if !outcome.events.is_empty() || !outcome.messages.is_empty() {
             let applied = Arc::new(AppliedEvents {
@@ -218,7 +222,7 @@ impl RaftStateMachine<Types> for Applier {
             match &entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(proposal) => {
-                    journal::check_level(proposal.entry().level)?;
+                    store::check_level(proposal.entry().level)?;
                     bytes += proposal.size() as u64;
                     replies = self.apply_entry(entry.log_id.leader_id.term, proposal);
                 }

@@ -14,8 +14,8 @@ use lockring_core::{Command, EndSession, Entry, Event, Machine, NodeId, Op, Reas
 use openraft::EntryPayload;
 use openraft::vote::RaftLeaderId;
 
-use super::journal::{self, Journal};
 use super::snapshot;
+use super::store::{self, LogStore};
 use crate::clock;
 use crate::consensus::raft::{
     LogEntry, LogId, Member, Membership, SnapshotMeta, Vote, start_numbers,
@@ -85,7 +85,7 @@ impl Saved {
             ));
         }
         for index in next..log.entries().end {
-            saved.apply(journal::decode(&log.read(index)?)?);
+            saved.apply(store::decode(&log.read(index)?)?);
         }
         Ok(saved)
     }
@@ -172,7 +172,7 @@ impl Saved {
             poison.clone(),
         );
         let (wal, _) = opened.map_err(io::Error::other)?;
-        Journal::create(&wal, &Vote::new(term, id), last)?;
+        LogStore::create(&wal, &Vote::new(term, id), last)?;
         wal.close();
         poison.check()?;
 

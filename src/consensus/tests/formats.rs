@@ -25,7 +25,7 @@ use openraft::entry::RaftEntry;
 use openraft::vote::RaftLeaderId;
 
 use super::cluster::lock;
-use crate::consensus::log::journal;
+use crate::consensus::log::store;
 use crate::consensus::raft::{
     self, EncodedEntry, LogEntry, LogId, Member, Membership, SnapshotMeta, Types, Vote,
 };
@@ -277,7 +277,7 @@ fn meta() -> SnapshotMeta {
 
 /// Samples of stored data, and of the replies to commands.
 fn stored() -> Vec<(&'static str, Vec<u8>)> {
-    let log_entry = |payload| journal::encode(&LogEntry::new(log_id(), payload)).to_vec();
+    let log_entry = |payload| store::encode(&LogEntry::new(log_id(), payload)).to_vec();
     let membership = meta().last_membership.membership().clone();
     let mut machine = Machine::new();
     let applied = machine.apply(3, &entry());
@@ -291,8 +291,8 @@ fn stored() -> Vec<(&'static str, Vec<u8>)> {
             "log membership",
             log_entry(EntryPayload::Membership(membership)),
         ),
-        ("log vote", journal::encode(&Vote::new(3, 1)).to_vec()),
-        ("log position", journal::encode(&log_id()).to_vec()),
+        ("log vote", store::encode(&Vote::new(3, 1)).to_vec()),
+        ("log position", store::encode(&log_id()).to_vec()),
         ("machine", snapshot),
         ("snapshot meta", wire::encode(&meta()).to_vec()),
         ("events", postcard::to_allocvec(&applied.events).unwrap()),

@@ -97,9 +97,9 @@ async fn voters_change_without_joint_consensus() {
     for id in 2..=5 {
         cluster.nodes[&1].remove(id).await.unwrap();
     }
-    let mut journal = cluster.nodes[&1].inner.journal.clone();
+    let mut log_store = cluster.nodes[&1].inner.log_store.clone();
     let mut sizes = Vec::new();
-    for entry in journal.try_get_log_entries(..).await.unwrap() {
+    for entry in log_store.try_get_log_entries(..).await.unwrap() {
         if let EntryPayload::Membership(members) = entry.payload {
             assert_eq!(members.get_joint_config().len(), 1);
             sizes.push(members.voter_ids().count());

@@ -6,7 +6,7 @@ mod data_loss;
 mod failover;
 mod formats;
 mod init;
-mod journal;
+mod log_store;
 mod members;
 mod poison;
 mod time;

@@ -69,6 +69,16 @@ async fn entry_stamped_in_another_term_is_ignored() {
 }
 
 #[tokio::test]
+async fn invariant_violations_are_counted() {
+    let (_directory, mut applier) = applier();
+    for (at, total) in [(500, 0), (499, 1), (498, 2), (501, 2)] {
+        let tick = Entry::tick(1, ClusterTime(at), 0);
+        applier.apply_entry(1, &EncodedEntry::new(tick));
+        assert_eq!(applier.applied.violations.total(), total);
+    }
+}
+
+#[tokio::test]
 async fn first_entry_of_a_term_starts_cluster_time() {
     let (_directory, mut applier) = applier();
     apply(&mut applier, 1, 1, 1).await;

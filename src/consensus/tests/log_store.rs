@@ -13,15 +13,15 @@ use tempfile::TempDir;
 use crate::clock::ClusterClock;
 use crate::consensus::RaftSettings;
 use crate::consensus::log::applier::{AppliedState, Applier};
-use crate::consensus::log::journal::Journal;
 use crate::consensus::log::snapshot::SnapshotStore;
+use crate::consensus::log::store::LogStore;
 use crate::consensus::raft::{EncodedEntry, LogEntry, LogId, Types, Vote};
 use crate::storage::Poison;
 use crate::storage::disk::RealDisk;
 use crate::storage::snapshots::Snapshots;
 use crate::storage::wal::{Maintenance, Options, Wal};
 
-fn open(directory: &TempDir) -> Journal {
+fn open(directory: &TempDir) -> LogStore {
     let options = Options {
         segment_bytes: 64 << 10,
         cache_bytes: 4 << 10,
@@ -31,26 +31,26 @@ fn open(directory: &TempDir) -> Journal {
     let path = directory.path().join("wal");
     let opened = Wal::open(Arc::new(RealDisk), &path, options, Poison::new());
     let (wal, recovered) = opened.unwrap();
-    Journal::open(wal, &recovered, Arc::default()).unwrap()
+    LogStore::open(wal, &recovered, Arc::default()).unwrap()
 }
 
 struct Builder;
 
-impl StoreBuilder<Types, Journal, Applier, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, Journal, Applier), StorageError<Types>> {
+impl StoreBuilder<Types, LogStore, Applier, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, Applier), StorageError<Types>> {
         let directory = TempDir::new().unwrap();
-        let journal = open(&directory);
+        let log_store = open(&directory);
         let snapshots = directory.path().join("snapshots");
         let snapshots = Snapshots::open(Arc::new(RealDisk), &snapshots).unwrap();
         let snapshots = Arc::new(SnapshotStore::open(snapshots).unwrap());
         let (applied, _) = AppliedState::new(ClusterClock::default(), &RaftSettings::default());
         let applier = Applier::new(applied, snapshots, None);
-        Ok((directory, journal, applier))
+        Ok((directory, log_store, applier))
     }
 }
 
 #[tokio::test]
-async fn journal_passes_the_test_suite_of_openraft() {
+async fn log_store_passes_the_test_suite_of_openraft() {
     Suite::test_all(Builder).await.unwrap();
 }
 
@@ -70,62 +70,65 @@ fn leader(term: u64) -> openraft::alias::LeaderIdOf<Types> {
     openraft::vote::RaftLeaderId::new(term, 1)
 }
 
-async fn append(journal: &mut Journal, entries: impl Iterator<Item = LogEntry> + Send) {
+async fn append(log_store: &mut LogStore, entries: impl Iterator<Item = LogEntry> + Send) {
     let entries: Vec<_> = entries.collect();
     let (sender, flushed) = Types::oneshot();
-    let appended = journal.append(entries, IOFlushed::signal(sender)).await;
+    let appended = log_store.append(entries, IOFlushed::signal(sender)).await;
     appended.unwrap();
     flushed.await.unwrap().unwrap();
 }
 
-async fn terms_and_indexes(journal: &mut Journal) -> Vec<(u64, u64)> {
-    let entries = journal.try_get_log_entries(0..).await.unwrap();
+async fn terms_and_indexes(log_store: &mut LogStore) -> Vec<(u64, u64)> {
+    let entries = log_store.try_get_log_entries(0..).await.unwrap();
     let id = |entry: &LogEntry| (entry.log_id.leader_id.term, entry.log_id.index);
     entries.iter().map(id).collect()
 }
 
 #[tokio::test]
-async fn journal_is_unchanged_after_a_restart() {
+async fn log_store_is_unchanged_after_a_restart() {
     let directory = TempDir::new().unwrap();
-    let mut journal = open(&directory);
+    let mut log_store = open(&directory);
     let vote = Vote::new_committed(3, 1);
-    journal.save_vote(&vote).await.unwrap();
-    append(&mut journal, (0..2_000).map(|index| entry(3, index))).await;
-    journal
+    log_store.save_vote(&vote).await.unwrap();
+    append(&mut log_store, (0..2_000).map(|index| entry(3, index))).await;
+    log_store
         .truncate_after(Some(log_id(3, 1_499)))
         .await
         .unwrap();
-    append(&mut journal, (1_500..1_510).map(|index| entry(4, index))).await;
-    journal
+    append(&mut log_store, (1_500..1_510).map(|index| entry(4, index))).await;
+    log_store
         .save_committed(Some(log_id(3, 1_400)))
         .await
         .unwrap();
-    journal.purge(log_id(3, 99)).await.unwrap();
-    let before = terms_and_indexes(&mut journal).await;
-    drop(journal);
+    log_store.purge(log_id(3, 99)).await.unwrap();
+    let before = terms_and_indexes(&mut log_store).await;
+    drop(log_store);
 
-    let mut journal = open(&directory);
-    assert_eq!(journal.read_vote().await.unwrap(), Some(vote));
-    assert_eq!(terms_and_indexes(&mut journal).await, before);
+    let mut log_store = open(&directory);
+    assert_eq!(log_store.read_vote().await.unwrap(), Some(vote));
+    assert_eq!(terms_and_indexes(&mut log_store).await, before);
     assert_eq!(before.first(), Some(&(3, 100)));
     assert_eq!(before.last(), Some(&(4, 1_509)));
-    let state = journal.get_log_state().await.unwrap();
+    let state = log_store.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(log_id(3, 99)));
     assert_eq!(state.last_log_id, Some(log_id(4, 1_509)));
-    let committed = journal.read_committed().await.unwrap();
+    let committed = log_store.read_committed().await.unwrap();
     assert_eq!(committed, Some(log_id(3, 1_400)));
 }
 
 #[tokio::test]
 async fn message_to_a_node_is_limited_in_bytes_and_never_empty() {
     let directory = TempDir::new().unwrap();
-    let mut journal = open(&directory);
+    let mut log_store = open(&directory);
     // Together, these entries count as more than the 2 MiB that a message may contain.
     let count = 30_000;
-    append(&mut journal, (0..count).map(|index| entry(1, index))).await;
+    append(&mut log_store, (0..count).map(|index| entry(1, index))).await;
     let mut next = 0;
     while next < count {
-        let entries = journal.limited_get_log_entries(next, count).await.unwrap();
+        let entries = log_store
+            .limited_get_log_entries(next, count)
+            .await
+            .unwrap();
         assert_eq!(entries[0].log_id.index, next);
         assert!(entries.len() < 25_000, "{}", entries.len());
         next += entries.len() as u64;
@@ -141,19 +144,19 @@ fn entries_that_are_deleted_during_a_read_are_returned() {
         .unwrap();
     runtime.block_on(async {
         let directory = TempDir::new().unwrap();
-        let mut journal = open(&directory);
-        append(&mut journal, (0..10).map(|index| entry(1, index))).await;
-        drop(journal);
+        let mut log_store = open(&directory);
+        append(&mut log_store, (0..10).map(|index| entry(1, index))).await;
+        drop(log_store);
         // After a restart, no entries are kept in decoded form.
-        let mut journal = open(&directory);
-        append(&mut journal, (10..20).map(|index| entry(1, index))).await;
+        let mut log_store = open(&directory);
+        append(&mut log_store, (10..20).map(|index| entry(1, index))).await;
 
         // The only thread that can read the log is busy until the entries are deleted.
         let (release, released) = std::sync::mpsc::channel();
         tokio::task::spawn_blocking(move || released.recv());
-        let mut reader = journal.clone();
+        let mut reader = log_store.clone();
         let delete = async {
-            journal.purge(log_id(1, 19)).await.unwrap();
+            log_store.purge(log_id(1, 19)).await.unwrap();
             release.send(()).unwrap();
         };
         let (read, ()) = tokio::join!(reader.try_get_log_entries(5..15), delete);

@@ -40,7 +40,7 @@ const MESSAGE_BYTES_MAX: usize = 2 << 20;
 
 /// The log. Clones are the same log.
 #[derive(Clone, Debug)]
-pub(crate) struct Journal {
+pub(crate) struct LogStore {
     wal: Wal,
     state: Arc<Mutex<State>>,
     /// The index after the entry that was appended last.
@@ -124,8 +124,8 @@ fn memory(entry: &LogEntry) -> usize {
     size(entry) + commands * size_of::<Command>()
 }
 
-impl Journal {
-    /// Creates the journal for a log that was just opened.
+impl LogStore {
+    /// Creates the log store for a log that was just opened.
     pub(crate) fn open(
         wal: Wal,
         recovered: &Recovered,
@@ -151,14 +151,14 @@ impl Journal {
             last,
             recent: Recent::default(),
         };
-        let journal = Self {
+        let log_store = Self {
             end: watch::Sender::new(wal.entries().end),
             wal,
             state: Arc::new(Mutex::new(state)),
             position,
         };
-        journal.update_position(&journal.state.lock());
-        Ok(journal)
+        log_store.update_position(&log_store.state.lock());
+        Ok(log_store)
     }
 
     /// Checks that no entry is missing between the newest snapshot and the log.
@@ -352,7 +352,7 @@ fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
     start..end
 }
 
-impl RaftLogReader<Types> for Journal {
+impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -369,7 +369,7 @@ impl RaftLogReader<Types> for Journal {
     }
 }
 
-impl RaftLogStorage<Types> for Journal {
+impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
