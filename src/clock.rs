@@ -1,26 +1,27 @@
-//! Cluster time: milliseconds that pass only while there is a leader.
+//! Cluster time: a replicated clock, in milliseconds, that advances only while there is a leader.
 //!
-//! **Problem:** all replicas must agree when a lease ends. Wall clocks jump, differ and can be set.
-//! If a lease ends too early, two clients are in the same critical section.
+//! All replicas must agree on when a lease expires, and a lease that expires early puts two clients
+//! into the same critical section. As in the Raft dissertation (§6.3), the leader therefore stamps
+//! each entry with the time, and the state machine uses only these stamps. We do not stamp
+//! wall-clock time, because wall clocks jump and differ between hosts.
 //!
-//! **Solution:** only the leader measures time, and only while it leads. When it applies the first
-//! entry of its own term, it sets an *anchor*: the state machine's clock, and the monotonic time of
-//! this moment. From then on, it stamps each entry with `anchor + elapsed`. Two stamps of the same
-//! term differ by the time that has really passed between them. Between the last stamp of one
-//! leader and the first of the next, no cluster time passes. So **cluster time never runs faster
-//! than real time**, whatever happens to leaders, wall clocks and virtual machines. A failover
-//! makes leases longer by the time without a leader, and never shorter.
+//! When a leader applies the first entry of its own term, it sets an *anchor*: the state machine's
+//! clock, paired with the current monotonic time. It then stamps each entry with `anchor +
+//! elapsed`. Two stamps of the same term differ by the real time between them, and no cluster time
+//! passes between one leader's last stamp and the next leader's anchor. So **cluster time never
+//! runs faster than real time**. A failover extends leases by the time without a leader, and never
+//! shortens them.
 //!
-//! This depends on two rules. An anchor is valid only in its own term: a leader that is elected
-//! again needs a new one, because others may have led and advanced the clock since. And each stamp
-//! contains its term, so that the state machine can ignore an entry that was stamped in one term
-//! and entered the log in a later one.
+//! This depends on two rules:
 //!
-//! The leader measures with `CLOCK_MONOTONIC_RAW`. The usual `CLOCK_MONOTONIC` can run 8 % fast for
-//! minutes, while `chronyd` corrects the time of day after a virtual machine was paused. Clients
-//! only allow for a difference of 1 %.
+//! - An anchor is valid only in its own term. A re-elected leader needs a new anchor, because other
+//!   leaders may have advanced the clock in between.
+//! - Each stamp contains its term, and the state machine ignores an entry that was stamped in one
+//!   term and appended in another.
 //!
-//! The state machine never reads this clock. It only uses the stamps of the entries.
+//! The leader measures with `CLOCK_MONOTONIC_RAW`. `CLOCK_MONOTONIC` can run 8 % fast for minutes,
+//! while `chronyd` slews the clock after a virtual machine was paused, and clients allow for only 1
+//! % of drift.
 
 use std::fmt;
 use std::sync::Arc;

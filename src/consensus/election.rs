@@ -1,5 +1,5 @@
-//! Connects the state machine of `leadership` to this node: gives it events, and executes its
-//! actions. Nothing is decided here.
+//! Drives the `leadership` state machine: feeds it timer ticks and network events, and executes the
+//! actions that it returns. All decisions are made in `leadership`.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::wire::{self, PreVote};
 /// How long a voter may take to respond to a pre-vote, in addition to the round trip.
 const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long a voter may take to notice that the process of the leader has ended.
+/// How long a voter may take to detect that the leader's process has exited.
 const EXIT_NOTICED_WITHIN: Duration = Duration::from_millis(60);
 
 impl ReplicaInner {
@@ -127,7 +127,7 @@ impl ReplicaInner {
         let Some(leader) = self.leadership.lock().leader() else {
             return false;
         };
-        // The candidate may have noticed the exit of the leader a moment before this node.
+        // The pre-candidate may have detected the leader's exit a moment before this node.
         let _ = timeout(EXIT_NOTICED_WITHIN, self.links.wait_for_exit(leader)).await;
         grants()
     }

@@ -1,20 +1,38 @@
-//! The types and settings for openraft.
+//! The type configuration and the settings for openraft.
 //!
-//! Before an update of openraft, check that these still hold:
+//! # Upgrade checklist
 //!
-//! - With [`config`], it begins an election only on request, or for a transfer of leadership.
-//!   Test: `node_that_is_alone_for_minutes_keeps_its_term`.
-//! - A vote request that names the voter's own vote overrides the leader lease (`serve`). So
-//!   neither a commit nor a read may rely on that lease.
-//!   Tests: `leader_whose_process_has_ended_is_replaced_at_once` for the vote, and
-//!   `late_replies_do_not_let_a_deposed_leader_return_old_data` for reads.
-//! - A restarted leader does not continue its term. It may have sent entries that its disk has
-//!   lost, and would use their log ids for others.
-//!   Test: `restarted_leader_does_not_continue_its_term`.
-//! - Adding or removing one voter takes a single entry, without joint consensus (`membership`).
-//!   Test: `voters_change_without_joint_consensus`.
-//! - The bytes of its messages and entries stay the same (`tests/formats`).
-//!   Test: `formats_of_stored_and_sent_data_are_unchanged`.
+//! We rely on the following behaviour of openraft; `docs/internals/raft.md` explains why. Check
+//! each item against the source of the new version before you upgrade.
+//!
+//! - With [`config`], openraft starts an election only when we trigger one, or for a leadership
+//!   transfer. Test: `node_that_is_alone_for_minutes_keeps_its_term`.
+//! - A vote request whose `leadership_transfer_from` equals the voter's own vote overrides the
+//!   leader lease (`override_leader_lease` in `serve`). Neither a commit nor a read may therefore
+//!   depend on that lease. Tests: `leader_whose_process_has_ended_is_replaced_at_once` for the
+//!   vote, and `late_replies_do_not_let_a_deposed_leader_return_old_data` for reads.
+//! - A vote is granted or counted only after `save_vote` has returned, and the read index of a new
+//!   leader is at least the first entry of its term. ReadIndex in `barrier` needs both.
+//! - A restarted leader does not resume its term. It may have replicated entries that never reached
+//!   its own disk, and would reuse their log IDs for different entries (§10.2.1,
+//!   <https://github.com/canonical/raft/issues/320>). Test:
+//!   `restarted_leader_does_not_continue_its_term`.
+//! - Adding or removing one voter takes a single entry, without joint consensus (§4.1). Nothing
+//!   would complete a joint configuration after a leader failure, and [`check_majority`] cannot
+//!   count one. Test: `voters_change_without_joint_consensus`.
+//! - A leader rejects a membership change until it has committed an entry in its own term
+//!   (`UncommittedLeaderLog`), and while an earlier change is uncommitted (`InProgress`). The first
+//!   rule is the fix for [the 2015 bug in single-server
+//!   changes](https://gist.github.com/ongardie/a11f32b70581e20d6bcd). Our own checks read a role
+//!   that may be stale, so they do not replace either rule. No test of ours covers the first rule:
+//!   read `ensure_leader_log_committed`.
+//! - The membership in the server metrics lags the leader's log by at most one change. `barrier`
+//!   counts its majority in that membership, and `membership` builds `SetNodes` from it.
+//! - A write fails with `ForwardToLeader` only if its entry was never appended, because `batcher`
+//!   reports that error as "no effect". A truncated entry must fail with a different error
+//!   (`LogEntryDiscarded`), since a later leader can still commit it.
+//! - The encodings of its messages and entries are unchanged (`tests/formats`). Test:
+//!   `formats_of_stored_and_sent_data_are_unchanged`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,13 +75,14 @@ pub struct Member {
     pub api: String,
     /// The address for connections of other nodes.
     pub peer: String,
-    /// The random number of its data directory. A node with another number has lost its data, and
-    /// so does not know for which leaders it has voted.
+    /// The random ID of the member's data directory. A node with the same node ID and a different
+    /// incarnation does not have the member's vote and log, so it must not count as that member.
     pub incarnation: u64,
     /// Identifies the cluster, and is equal for all members. It is stored here because an openraft
     /// membership only has data for each node. This way, it is in every log and snapshot.
     pub cluster_incarnation: ClusterIncarnation,
-    /// The nodes that were removed only to be added again. This is also equal for all members.
+    /// The nodes that were removed as the first step of a replacement, and are to be added again.
+    /// Like `cluster_incarnation`, this field is equal for all members.
     pub rejoining: BTreeMap<NodeId, Addresses>,
 }
 
@@ -74,8 +93,8 @@ pub struct Addresses {
     pub peer: String,
 }
 
-/// Lets fences and revisions start above those of earlier clusters, if this entry creates the
-/// cluster.
+/// If this is the entry that creates the cluster, advances fencing tokens and revisions past those
+/// of earlier clusters.
 pub(super) fn start_numbers(
     machine: &mut Machine,
     log_id: LogId,
@@ -96,8 +115,8 @@ pub(super) fn cluster_incarnation(
     nodes.next().map(|(_, member)| member.cluster_incarnation)
 }
 
-/// How much higher a received term may be than that of this node. A term above that is an error or
-/// an attack: if a node accepted the highest possible term, no leader could be elected any more.
+/// How far a received term may exceed this node's term. A larger jump indicates a bug or an attack:
+/// once a node has accepted the maximum term, no further election is possible.
 const TERM_LEAP_MAX: u64 = 1 << 32;
 
 /// The voters that are up are not a majority.
@@ -202,10 +221,10 @@ impl<'de> Deserialize<'de> for EncodedEntry {
 
 /// Creates the configuration of openraft.
 ///
-/// Its timers cannot adapt, so `ping` and `leadership` do their work. But openraft also takes its
-/// timeouts from them: for a heartbeat, for a vote, and for how long ago a majority may have
-/// replied to a leader that accepts a write. So they are at least as long as the disk stall after
-/// which a node stops.
+/// openraft's timers are fixed at startup, so `ping` and `leadership` replace them (§9.6). openraft
+/// also derives three limits from its timer settings: the heartbeat timeout, the vote timeout, and
+/// the leader lease, without which it rejects writes. The values are therefore at least as long as
+/// the disk stall after which a node stops.
 pub(super) fn config(settings: &RaftSettings) -> openraft::Config {
     openraft::Config {
         cluster_name: "lockring".into(),
@@ -215,8 +234,8 @@ pub(super) fn config(settings: &RaftSettings) -> openraft::Config {
         enable_elect: false,
         // Otherwise a restarted leader campaigns without a pre-vote, and can depose its successor.
         enable_leader_restore: Some(false),
-        // We elect inside the leader lease, so a leader with a valid lease may have been deposed.
-        // `barrier` confirms each read with a majority instead.
+        // Our elections override the leader lease, so a leader with a valid lease may have been
+        // deposed, and lease reads (§6.4.1) would be stale. `barrier` uses ReadIndex instead.
         enable_local_lease_read: Some(false),
         // A relaxed read is valid only on the leader, and makes the followers apply entries later.
         enable_relaxed_read: Some(false),

@@ -1,4 +1,4 @@
-//! Derives the role of this node from openraft's metrics, and reports why openraft has stopped.
+//! Derives this node's [`Role`] from openraft's metrics, and reports why openraft has stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl ReplicaInner {
     /// Updates the role until openraft has stopped.
     pub(super) async fn watch_role(self: Arc<Self>, role: Arc<watch::Sender<Role>>) {
         let mut metrics = self.raft.server_metrics();
-        // The first entry of each term starts cluster time.
+        // Applying the first entry of a term anchors cluster time for that term.
         let mut anchored_term = self.applied.anchored_term.subscribe();
         let mut panicked = self.applied.panicked.subscribe();
 

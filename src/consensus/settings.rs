@@ -5,7 +5,8 @@ use std::time::Duration;
 /// The settings of Raft. Only `outcomes_max` and `compare_every_ms` must be equal on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftSettings {
-    /// This node starts an election if the leader is silent for up to twice this time.
+    /// Half the election timeout: this node starts an election after the leader has been
+    /// unresponsive for up to twice this time.
     pub election_ms: u64,
     /// Leadership moves to the healthy voter with the highest priority.
     pub leader_priority: u8,
@@ -37,8 +38,8 @@ impl RaftSettings {
         Duration::from_millis(self.election_ms / 3)
     }
 
-    /// How long the read barriers of this node may fail before it sends its clients to other nodes.
-    /// A shorter limit would make them change their node at each election.
+    /// How long this node's read barriers may fail before it sends its clients to other nodes. With
+    /// a shorter limit, clients would switch nodes at every election.
     pub(super) fn contact_limit(&self) -> Duration {
         Duration::from_millis(6 * self.election_ms).max(Duration::from_secs(2))
     }

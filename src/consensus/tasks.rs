@@ -40,7 +40,7 @@ impl Tasks {
     }
 }
 
-/// The runtime of a replica, with a thread of its own.
+/// A dedicated single-threaded runtime for a replica.
 ///
 /// An entry passes through several tasks until it is committed. In a runtime that also serves
 /// clients, each of these tasks would wait behind the callers that the previous entry has woken.

@@ -1,7 +1,7 @@
-//! The messages between nodes: kinds of calls, kinds of streams, and their bodies.
+//! The messages between nodes: the kinds of RPCs (*calls*) and streams, and their bodies.
 //!
-//! A body is a version byte, followed by postcard. During an upgrade, nodes may run different
-//! versions, so a body of an unknown version is rejected with an error.
+//! A body is a version byte followed by a postcard encoding. Nodes may run different versions
+//! during an upgrade, so a body with an unknown version is rejected with an error.
 
 use bytes::Bytes;
 use lockring_core::{ClusterTime, NodeId};
@@ -17,7 +17,7 @@ pub(super) const WORK: u8 = 2;
 
 // Kinds of calls.
 pub(super) const VOTE: u8 = 1;
-/// Asks a voter whether it agrees to a [`PreVote`].
+/// Asks a voter to grant a [`PreVote`].
 pub(super) const PRE_VOTE: u8 = 2;
 pub(super) const HEARTBEAT: u8 = 3;
 /// The leader transfers its leadership to another node.
@@ -52,10 +52,10 @@ const VERSION: u8 = 5;
 /// The response to a ping: the status of the responding node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Pong {
-    /// The term of the vote on its disk.
+    /// The term of the responder's persisted vote. ReadIndex relies on this field, see `barrier`.
     pub(super) term: u64,
-    /// Whether it has won the election of this term, a majority answers its pings, and it is not
-    /// transferring its leadership.
+    /// Whether the responder has won the election for this term, gets ping responses from a
+    /// majority, and is not transferring leadership.
     pub(super) claims_leadership: bool,
     /// The index after the last entry in its log.
     pub(super) log_end: u64,
@@ -63,14 +63,14 @@ pub(super) struct Pong {
     pub(super) applied_end: u64,
     /// Whether it has caught up with the leader, and reaches a majority.
     pub(super) can_lead: bool,
-    /// Whether its own pings of the caller are answered.
+    /// Whether the caller responds to the responder's own pings.
     pub(super) reaches_caller: bool,
     pub(super) priority: u8,
-    /// How long its recent disk syncs have taken.
+    /// Its recent fsync latency.
     pub(super) sync: Spread,
 }
 
-/// The request of a node that wants to become a candidate.
+/// A pre-vote request (§9.6): would the voter vote for this node?
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PreVote {
     pub(super) last_log_id: Option<LogId>,
@@ -79,7 +79,8 @@ pub(super) struct PreVote {
     pub(super) failed_term: Option<u64>,
 }
 
-/// What a linearizable read must wait for, and the time of the leader.
+/// The result of ReadIndex (§6.4): how much of the log a linearizable read must see, and the
+/// leader's cluster time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReadIndex {
     /// The index after the last log entry that the read must see.
@@ -87,7 +88,7 @@ pub(super) struct ReadIndex {
     pub(super) now: ClusterTime,
 }
 
-/// A change of the members or the leader.
+/// A membership change or a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Change {
     Join {

@@ -1,16 +1,16 @@
-//! Puts commands into log entries, on the leader.
+//! Batches commands into log entries on the leader (§10.2.2).
 //!
-//! An entry contains all commands that are queued when it is written, as far as
-//! [`super::queue`] allows. So one disk sync and one message to each node serve many callers. On a
-//! fast network, only two entries are in flight at a time; meanwhile, further commands are queued
-//! for the next one. So entries grow with the load, and a single caller does not wait for others.
-//! If links or disks are slow, more entries are in flight, see [`Window`].
+//! An entry contains all commands that are queued when it is written, up to the limits of
+//! [`super::queue`], so one fsync and one message per follower serve many callers. On a fast
+//! network, only two entries are in flight at a time, and further commands queue for the next
+//! entry. Batches therefore grow with the load, and a single caller never waits for a batch to
+//! fill. With slow networks or disks, the pipeline is deeper; see [`Window`].
 //!
-//! The batcher also writes entries without commands while a lease or another deadline of the state
-//! machine is pending: when it is due, because the state machine has no clock, and regularly before
-//! that, because the next leader continues from the time of the last entry. So after a change of
-//! the leader, a deadline is late by a few seconds at most, however long nothing else happened.
-//! Without deadlines, an idle cluster writes nothing.
+//! The state machine has no clock, so the batcher also writes entries without commands while a
+//! lease or another deadline is pending. It writes one when the deadline is due, and others
+//! periodically before that, because the next leader resumes cluster time from the last entry. A
+//! leader change therefore delays a deadline by at most a few seconds, however long the cluster was
+//! idle. An idle cluster without deadlines writes nothing.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! How the leader turns the commands of many callers into log entries.
+//! Batching on the leader: how the commands of many callers become log entries.
 
 pub(super) mod queue;
 pub(super) mod batcher;

@@ -1,18 +1,18 @@
-//! Divides the log between access tokens: decides which commands go into the next entry.
+//! Fair queueing between access tokens: decides which commands go into the next log entry.
 //!
-//! Each token has a queue of its own, in which renewals and releases come first. The tokens take
-//! turns, and pay the cost of each command from their credit. This is
-//! [deficit round robin](https://doi.org/10.1109/90.502236), with one difference: a token without
-//! credit waits even if the entry has room. Otherwise it would fill all entries in flight, and each
-//! command of another token would wait for these.
+//! Each token has its own queue, in which renewals and releases have priority. The queues are
+//! served round-robin, and each command's cost is deducted from its token's credit. This is
+//! [deficit round robin](https://doi.org/10.1109/90.502236), except that it is not work-conserving:
+//! a token without credit waits even if the entry has room. Otherwise that token would fill all
+//! in-flight entries, and every command of another token would wait behind them.
 //!
-//! Credit grows with time. So on a fast network entries are small, and on a slow one they are full:
-//! the round trip does not limit a token. If only one token is active, it needs no credit. A short
-//! queue of small commands uses no credit either, because it drains quickly. So ordinary clients
-//! can use all the capacity that the others leave.
+//! Credit accrues with time, so entries are small on a fast network and full on a slow one, and the
+//! round-trip time does not limit a token's throughput. A token needs no credit if it is the only
+//! active one. A short queue of small commands uses no credit either, because it drains quickly.
+//! Ordinary clients can therefore use all spare capacity.
 //!
-//! The queue needs no limit. A command leaves it when its caller gives up, and until then it counts
-//! against the memory budget of its client.
+//! The queue needs no size limit. A command is removed when its caller times out or cancels, and
+//! until then it is charged to the client's memory budget.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,27 +1,29 @@
-//! Decides when this node asks for a pre-vote, agrees to one, becomes a candidate, gives up on a
-//! leader, or transfers its leadership. It is a pure state machine: an [`Event`] and a [`View`] go
-//! in, and an [`Action`] comes out. `election` connects it to the node, and `scripts/` has an
-//! example of each rule.
+//! Decides when this node requests or grants a pre-vote, becomes a candidate, stops following a
+//! leader, or transfers leadership. This is a pure state machine: it takes an [`Event`] and a
+//! [`View`], and returns an [`Action`]. `election` drives it, and `scripts/` contains an example of
+//! each rule.
 //!
-//! openraft has timers for elections, but they are fixed when it starts. Short ones give no leader
-//! on slow disks, because each election is replaced by the next before its votes are stored. Long
-//! ones make every failover slow. So `raft::config` turns them off, and these rules apply:
+//! openraft's election timeouts are fixed at startup. Short timeouts elect no leader on slow disks,
+//! because each election is superseded before its votes are persisted. Long timeouts make every
+//! failover slow. `raft::config` therefore disables them, and these rules apply instead:
 //!
-//! 1. **The leader is lost** if it has been silent for [`SILENT_TICKS`], if its process has ended,
-//!    or if its commits do not reach this node in time (see `progress`). Each follower judges that
-//!    by itself.
-//! 2. **A majority must agree** before the term rises. This is Raft's pre-vote. A voter agrees if
-//!    it has lost the leader as well, its log is not ahead, and its disk works. Of two nodes that
-//!    ask at the same time, only the one with the higher [`Rank`] goes on, so that votes are rarely
-//!    split.
-//! 3. **The election timeout adapts.** It includes the timeout margin, which also counts a sync
-//!    that has not finished yet. Until it expires, the nodes that know of the election start no
-//!    other.
-//! 4. **Failed candidates and deposed leaders back off**, see [`backoff_ticks`]. Such a node is
-//!    never excluded, because it may have the only complete log.
+//! 1. **Failure detection.** A follower considers the leader failed if the leader has not responded
+//!    for [`SILENT_TICKS`], if its process has exited, or if its commits stop arriving (see
+//!    `progress`). Each follower decides independently.
+//! 2. **Pre-vote** (§9.6). A node increments its term only after a majority has granted its
+//!    pre-vote. A voter grants the pre-vote if it has lost the leader too, the pre-candidate's log
+//!    is at least as up to date as its own, and its disk is responsive. Of two concurrent
+//!    pre-candidates, only the one with the higher [`Rank`] proceeds, which makes split votes rare.
+//! 3. **Adaptive election timeout.** The timeout includes the timeout margin, which also accounts
+//!    for an fsync that is still in progress. A node that knows of an election starts no other
+//!    until the timeout expires.
+//! 4. **Backoff.** Failed candidates and deposed leaders wait longer, see [`backoff_ticks`]. They
+//!    are never excluded, because one of them may have the only up-to-date log.
 //!
-//! **Safety does not depend on these rules.** They only protect a leader from needless elections.
-//! Reads do not rely on that: the leader confirms each of them with a majority, see `barrier`.
+//! **Safety depends on one condition here:** a node starts a pre-vote only if
+//! [`View::may_campaign`] is set, which keeps a replacement node from being elected under its
+//! predecessor's identity. All other rules affect only liveness, because Raft is safe whenever
+//! elections start. Reads do not rely on these rules either, see `barrier`.
 
 mod view;
 mod progress;
@@ -43,8 +45,8 @@ use crate::consensus::wire::{Pong, PreVote};
 use priority::Priorities;
 use progress::LeaderProgress;
 
-/// A voter stops waiting this much earlier than a node that asks it, because their ticks do not
-/// begin at the same time.
+/// A voter considers the leader failed this many ticks earlier when it handles a pre-vote, because
+/// its ticks are not synchronized with the pre-candidate's.
 const VOTER_TICKS_EARLIER: u64 = 2;
 
 /// The unit of [`backoff_ticks`]: enough time for another node to start a pre-vote, even if it has
@@ -53,7 +55,7 @@ const BACKOFF_STEP_TICKS: u64 = 4;
 /// For how long the backoff applies after a node has lost an election or was deposed.
 const FAILURE_TICKS: u64 = 600;
 
-/// Each term that a candidate skips costs it a sync.
+/// How many terms a candidate may skip. Each skipped term costs an fsync.
 const SKIPPED_TERMS_MAX: u64 = 2;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,24 +70,25 @@ pub(crate) enum State {
     },
     /// Knows of neither a leader nor an election.
     Leaderless,
-    /// Waits for the answers to its pre-vote.
+    /// Has requested pre-votes, and waits for the responses.
     PreCandidate {
         round: u64,
     },
-    /// Has agreed to the pre-vote of another node, and leaves the election to it.
+    /// Has granted another node's pre-vote, and holds back its own so that the other node can
+    /// campaign.
     Yielding {
         candidate: NodeId,
         since: u64,
     },
-    /// Waits for the result of an election, which may be its own.
+    /// Waits for the result of an election, in which this node is the candidate or a voter.
     Electing {
         candidate: NodeId,
         term: u64,
         since: u64,
     },
     Leading,
-    /// Has begun to transfer its leadership. openraft accepts no more writes in this term, even if
-    /// that fails.
+    /// Has started a leadership transfer. openraft accepts no more writes in this term, even if the
+    /// transfer fails.
     Resigned,
 }
 
@@ -94,11 +97,11 @@ pub(crate) enum Event {
     Tick,
     /// The view has changed in a way that must not wait for the next tick.
     Changed,
-    /// A member has answered a ping.
+    /// A member has responded to a ping.
     PongReceived(NodeId, Pong),
-    /// A node asks for a pre-vote.
+    /// Another node requests a pre-vote.
     PreVoteRequested(NodeId, PreVote),
-    /// A pre-vote of this node has ended.
+    /// This node's pre-vote round has been won or lost.
     PreVoteFinished {
         round: u64,
         has_majority: bool,
@@ -110,7 +113,7 @@ pub(crate) enum Event {
     },
     /// This leader begins to transfer its leadership.
     Resign,
-    /// The node of an [`Action::TransferLeadership`] has not taken over.
+    /// The target of an [`Action::TransferLeadership`] has not become the leader.
     TransferFailed(NodeId),
 }
 
@@ -133,8 +136,8 @@ pub(crate) struct Leadership {
     state: State,
     /// The last tick with a leader or an election.
     leaderless_since: u64,
-    /// The nodes to which this one has yielded since then. Each gets one turn. Otherwise a node
-    /// that never gets a majority could keep this one from asking.
+    /// The pre-candidates to which this node has yielded since `leaderless_since`. It yields to
+    /// each only once; otherwise a pre-candidate that never wins could starve this node.
     yielded_to: BTreeSet<NodeId>,
     /// How many pre-votes this node has started.
     rounds: u64,
@@ -200,14 +203,15 @@ impl Leadership {
         }
     }
 
-    /// The leader that answers pings, but on which this node has given up.
+    /// The leader that responds to pings, but that this node no longer follows; see `progress`.
     pub(crate) fn stuck_leader(&self, view: &View) -> Option<NodeId> {
         let (leader, pong) = view.claimed_leader()?;
         self.progress.is_stuck(pong.term, view).then_some(leader)
     }
 
-    /// Whether the entries of this term's leader must wait. A distant leader goes on sending them,
-    /// so the log of each candidate could be out of date when its request for a vote arrives.
+    /// Whether AppendEntries requests of this term must be delayed. A distant leader keeps
+    /// replicating while it is being replaced, so a candidate's log could otherwise always be out
+    /// of date by the time its vote request arrives.
     pub(crate) const fn defers_entries(&self, term: u64) -> bool {
         self.progress.is_challenged(term)
     }
@@ -241,8 +245,8 @@ impl Leadership {
         };
     }
 
-    /// Whether the current state still waits at this tick: it has not timed out, and the process of
-    /// its leader or candidate has not ended.
+    /// Whether the current state is still valid at this tick: it has not timed out, and the process
+    /// of its leader or candidate has not exited.
     fn is_waiting_at(&self, tick: u64, view: &View) -> bool {
         let (node, since) = match self.state {
             State::Starting => return tick < SILENT_TICKS && !view.other_voters.is_empty(),
@@ -371,15 +375,16 @@ impl Leadership {
         }
     }
 
-    /// The voters check this, too: the node that asks may have lost the leader long before them.
+    /// Voters enforce the backoff too, because the pre-candidate may have lost the leader long
+    /// before they did.
     fn must_back_off(&self, request: PreVote, view: &View) -> bool {
         view.tick < self.leaderless_since + backoff_ticks(request, view)
     }
 }
 
-/// For how many ticks a node that has failed must wait, so that others can become candidates first.
-/// The backoff shrinks with each term after its failure. So if several voters have failed, they
-/// take turns.
+/// How many ticks a failed candidate or deposed leader must wait, so that other voters can campaign
+/// first. The backoff shrinks with each term since the failure, so multiple failed voters campaign
+/// in rotation.
 fn backoff_ticks(request: PreVote, view: &View) -> u64 {
     let Some(failed_term) = request.failed_term else {
         return 0;

@@ -1,8 +1,9 @@
-//! Finds a voter with a higher priority that has been healthy for a while.
+//! Chooses the target of a priority-based leadership transfer: a voter that has a higher
+//! `leader_priority` than the leader, and has been healthy for long enough.
 //!
-//! Each time such a voter loses the leadership or fails to take it, it has to stay healthy for
-//! twice as long. So a node that keeps failing causes few changes of the leader. Every node keeps
-//! this record, because it does not know which one will lead.
+//! The required healthy period doubles each time the voter loses leadership or fails to take it
+//! over (exponential backoff), so a flapping node causes few leader changes. Every node tracks this
+//! state, because any node may become the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use super::view::View;
 
 /// How long a voter must have been healthy.
 const WAIT_FIRST: Duration = Duration::from_secs(10);
-/// The longest wait. After leading for this long, a voter begins with the first wait again.
+/// The upper limit of the healthy period. The backoff is reset after a voter has led for this long.
 const WAIT_MAX: Duration = Duration::from_secs(640);
 
 #[derive(Debug, Default)]

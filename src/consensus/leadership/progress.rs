@@ -1,5 +1,9 @@
-//! Detects a leader that answers pings, but commits nothing, or is so far away that the read
-//! barriers of this node time out.
+//! Detects a leader that responds to pings but is unusable.
+//!
+//! A leader is *stalled* if it has pending entries and no commit reaches this node. A leader is
+//! *distant* if its round-trip time makes this node's read barriers time out, although a majority
+//! is much closer. If either condition lasts, the leader is *stuck*: this node stops following it,
+//! and may request or grant a pre-vote.
 
 use std::time::Duration;
 
@@ -22,18 +26,18 @@ pub(super) struct LeaderProgress {
     applied_end: u64,
     /// A commit may have to wait for a snapshot, which a new leader would have to send again.
     snapshot_bytes: u64,
-    /// For how many ticks entries have been pending, and nothing of the above has changed.
+    /// For how many ticks entries have been pending while the three fields above have not changed.
     stalled_ticks: u64,
     /// For how many ticks this node could not reach a quorum since the leader became distant. A
     /// single successful read barrier does not reset this, because the next one fails again.
     distant_ticks: u64,
-    /// Whether another node has asked for a pre-vote while the leader was too far away.
+    /// Whether another node has requested a pre-vote while the leader was distant.
     is_challenged: bool,
 }
 
 impl LeaderProgress {
-    /// Counts a tick in which the leader is up and reaches a majority. Other ticks do not count, so
-    /// a leader is not stuck just because it has been cut off.
+    /// Records a tick in which the leader is up and reaches a majority. Other ticks are not
+    /// counted, so a network partition alone does not make a leader stuck.
     pub(super) fn tick(&mut self, id: NodeId, leader: Pong, view: &View) {
         if leader.term != self.term || !view.is_distant(id) {
             self.distant_ticks = 0;

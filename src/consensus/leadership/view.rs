@@ -1,4 +1,4 @@
-//! The facts from which a node decides about leadership.
+//! The input of the `leadership` state machine: what this node knows about itself and its peers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use crate::consensus::net::health::{PeerState, SILENT_TICKS};
 use crate::consensus::raft::LogId;
 use crate::consensus::wire::Pong;
 
-/// A voter can take over only if its syncs take at most twice as long as those of this node, plus
-/// this.
+/// A voter is eligible for a leadership transfer only if its fsync latency is at most twice this
+/// node's plus this margin.
 const SYNC_MARGIN: Duration = Duration::from_millis(100);
 
-/// How many syncs of one node an election can take.
+/// How many sequential fsyncs an election can require on one node.
 const ELECTION_SYNCS: u32 = 3;
 /// Limits by how much a single disk prolongs an election that fails.
 const SLOWEST_SYNC_MAX: Duration = Duration::from_secs(1);
@@ -31,15 +31,17 @@ pub(crate) struct View {
     /// The number of ticks so far, and the length of one.
     pub(crate) tick: u64,
     pub(crate) tick_length: Duration,
-    /// A few random ticks. They separate nodes that would always act at the same time.
+    /// A random number of ticks, which desynchronizes nodes that would otherwise act
+    /// simultaneously.
     pub(crate) jitter: u64,
     /// What slow links and disks add to each timeout.
     pub(crate) timeout_margin: Duration,
-    /// The term of the newest vote, even if that is not on the disk yet.
+    /// The current term, even if its vote is not persisted yet.
     pub(crate) term: u64,
     /// Whether this node has won the election of this term.
     pub(crate) is_elected: bool,
-    /// Whether it may become a candidate.
+    /// Whether this node may become a candidate. Safety depends on this flag, see `may_campaign` in
+    /// `ping.rs`.
     pub(crate) may_campaign: bool,
     /// Whether the voters that are up are a majority.
     pub(crate) has_majority: bool,
@@ -51,12 +53,12 @@ pub(crate) struct View {
     pub(crate) snapshot_bytes: u64,
     /// The status that it reports in response to pings.
     pub(crate) own: Pong,
-    /// The other members, and those of them that vote.
+    /// The other members. Neither this map nor `other_voters` includes this node.
     pub(crate) peers: BTreeMap<NodeId, PeerState>,
     pub(crate) other_voters: Vec<NodeId>,
     /// The median round trips to the other voters.
     pub(crate) round_trips: BTreeMap<NodeId, Duration>,
-    /// The index after the last entry that each member has confirmed to this leader.
+    /// For each member, the index after the last entry that it has acknowledged to this leader.
     pub(crate) matched_ends: BTreeMap<NodeId, u64>,
 }
 
@@ -66,7 +68,7 @@ impl View {
     }
 
     /// The timeout margin of an election, in ticks. The fastest majority may include a node that
-    /// does not vote, such as a leader that is stuck. So the margin also covers the usual syncs of
+    /// does not vote, such as a stuck leader, so the margin also covers the median fsync latency of
     /// the slowest voter.
     pub(super) fn election_margin(&self) -> u64 {
         let voters = self.other_voters.iter().filter_map(|id| self.pong(*id));
@@ -76,12 +78,12 @@ impl View {
         self.ticks_in(self.timeout_margin.max(syncs))
     }
 
-    /// Whether this node could store a vote before the election is over.
+    /// Whether this node could persist a vote before the election times out.
     pub(super) fn can_vote_in_time(&self) -> bool {
         self.ticks_in(self.own.sync.max) < SILENT_TICKS + self.election_margin()
     }
 
-    /// The last answer of another member, if it is up.
+    /// The last ping response of another member, if that member is up.
     pub(super) fn pong(&self, id: NodeId) -> Option<Pong> {
         self.peers.get(&id)?.pong()
     }

@@ -1,4 +1,4 @@
-//! Snapshots on request: for a backup, or to delete old log entries.
+//! On-demand snapshots, for backups and for log compaction.
 
 use std::time::Duration;
 

@@ -1,8 +1,10 @@
-//! Limits the log in bytes. openraft only counts entries, and an entry can be a megabyte long.
+//! Log compaction by size. openraft's snapshot policy counts only entries, and one entry can be a
+//! megabyte long.
 //!
-//! openraft does not delete entries that a member still needs. So a slow member could prevent the
-//! leader from deleting its log, until the leader's disk is full. If a member lags too far behind,
-//! the leader ends its log stream. openraft then deletes the entries, and sends a snapshot.
+//! openraft does not purge entries that it is still replicating, so a slow member could block
+//! compaction until the leader's disk is full. The leader therefore closes the log stream of a
+//! member that lags too far behind. openraft then purges the entries, and sends that member a
+//! snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,8 +46,8 @@ pub(crate) async fn snapshot_when_needed(
 }
 
 impl ReplicaInner {
-    /// If the log exceeds its limit in bytes, deletes the oldest entries that a snapshot covers.
-    /// Also updates `first_sendable` of the links, which ends the log streams of slow members.
+    /// If the log exceeds its size limit, purges the oldest entries that a snapshot covers. Also
+    /// advances `Links::first_sendable`, which closes the log streams of slow members.
     pub(crate) async fn trim_log(self: Arc<Self>) {
         let kept_bytes = self.settings.kept_bytes;
         let wal = &self.wal;

@@ -1,12 +1,13 @@
-//! Compares the state of this replica with the state of the others.
+//! Detects replicas whose state machines have diverged.
 //!
-//! All replicas apply the same entries, so their states are equal after each entry. This is no
-//! longer true if memory or a disk has changed data, or if a node has started with the wrong data.
-//! Then the nodes give different replies to the same request.
+//! All replicas apply the same entries, so their states must be equal at each revision. Memory or
+//! disk corruption, or a start from the wrong data, can break that, and nodes would then give
+//! different replies to the same request.
 //!
-//! After the first entry in each interval of cluster time that changes the revision, each replica
-//! computes a checksum of its state, and requests those of the others at this revision. If a
-//! majority agrees on another checksum, this replica stops, and its data is not used again.
+//! Once per interval of cluster time, after the first entry that advances the revision, each
+//! replica computes a checksum of its state and requests the other voters' checksums for that
+//! revision. If a majority agrees on a different checksum, this replica stops, and its data
+//! directory is marked as unusable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

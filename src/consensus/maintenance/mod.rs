@@ -1,4 +1,4 @@
-//! Work in the background: snapshots, backups, and checks of the state and the disk.
+//! Background tasks: log compaction, backups, replica consistency checks, and disk stall detection.
 
 pub(super) mod backup;
 pub(super) mod compaction;

@@ -1,15 +1,16 @@
-//! Detects a disk that does not finish its writes.
+//! Detects a stalled disk: one that does not complete its writes.
 //!
-//! An entry is committed when a majority has it on disk. The leader need not be part of this
-//! majority: if its disk hangs, the cluster goes on, but with one copy less than it seems to have.
-//! So the node logs a warning, and counts the time in a metric.
+//! An entry is committed once a majority has persisted it, and that majority need not include the
+//! leader (§10.2.1). If the leader's disk stalls, the cluster keeps committing, but with one copy
+//! fewer than it appears to have. The node therefore logs a warning and reports the duration of the
+//! stall in a metric.
 //!
-//! If this lasts, and other nodes still commit entries, the node stops as after a disk error. Until
-//! then, only its memory has the newest entries. When the queue of the log is full, a follower
-//! accepts no more entries, and a leader blocks, so that another node takes over.
+//! If the stall lasts while the other nodes keep committing, the node stops as it would after a
+//! disk error. Until then, it holds the latest entries only in memory. Once the WAL queue is full,
+//! a follower accepts no more entries, and a leader blocks, which causes a failover.
 //!
-//! Transferring leadership would not help: in a new term, a node first writes its vote, so this one
-//! would block at once, and its clients would wait for it.
+//! A leadership transfer would not help: a node persists its vote before it enters a new term, so
+//! this node would block immediately, and its clients with it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,21 +1,24 @@
-//! Creates a cluster when an operator asks for it.
+//! Bootstraps a cluster on an operator's request.
 //!
-//! **Problem:** an empty data directory does not show whether its cluster exists. If empty nodes
-//! created a cluster by themselves, those that have lost their disks would create a second one, and
-//! it would grant the same locks again.
+//! An empty data directory does not reveal whether its cluster already exists. If empty nodes
+//! bootstrapped automatically, nodes that have lost their disks would form a second cluster, which
+//! would grant the same locks again. Only `lockring cluster init` therefore creates a cluster.
 //!
-//! **Solution:** only `lockring cluster init` creates a cluster. One node first asks all members in
-//! the configuration, and changes nothing unless each of them answers that it has no data. The
-//! cluster may also have members that are not in the configuration. But they keep connecting to a
-//! member that has lost its disk. So each node first listens for longer than their reconnect
-//! backoff, and refuses if a member of a cluster has connected to it (see `admission.rs`).
+//! One node asks every configured member, and proceeds only if all of them report that they have no
+//! data. It then writes the first log entry, which lists all founders with their incarnations.
+//! (Raft recommends starting with a single voter, §4.4. Our first entry is equally unique, because
+//! only one node writes it.)
 //!
-//! **Concurrent requests** cannot block each other: a node forwards them to the member with the
-//! lowest id, which handles one after the other. Once the cluster exists, all of them succeed.
+//! An existing cluster may also have members that are not in the configuration. Those members keep
+//! dialing a member that has lost its disk. So each founder first listens for longer than their
+//! reconnect backoff, and refuses if a cluster member has dialed it (see `admission.rs`).
 //!
-//! The new cluster gets a [`ClusterIncarnation`]. Every entry that changes the members has it, and
-//! so do all logs, snapshots and backups. Nodes with different cluster incarnations refuse each
-//! other (see `admission.rs`).
+//! **Concurrent requests** cannot block each other: every node forwards them to the founder with
+//! the lowest ID, which handles them one at a time. Once the cluster exists, all of them succeed.
+//!
+//! The new cluster gets a [`ClusterIncarnation`]. It is part of every membership entry, and
+//! therefore of all logs, snapshots and backups. Nodes with different cluster incarnations reject
+//! each other (see `admission.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -178,7 +181,7 @@ impl ReplicaInner {
         let candidate = self.id;
         let term = 1;
         self.decide(Event::Election { candidate, term });
-        // In a task of its own, because the caller may disconnect.
+        // Spawned, so that a disconnect of the caller does not cancel the initialization.
         let raft = self.raft.clone();
         let created = tokio::spawn(async move { raft.initialize(members).await }).await;
         let created = created.map_err(|error| error.to_string());

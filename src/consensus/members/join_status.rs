@@ -1,4 +1,4 @@
-//! Finds out whether this node is a member of a cluster.
+//! Determines whether this node is a member of a cluster.
 //!
 //! A node that is not a member waits until an operator creates a cluster or adds it. Its log and
 //! `/readyz` say which command is needed.

@@ -1,4 +1,7 @@
-//! Whether the cluster can commit a change of its members.
+//! Preconditions for membership changes: a majority is reachable, and no earlier change is pending.
+//!
+//! These checks protect availability and give the operator a clear error. Safety does not depend on
+//! them, because openraft enforces its own rules when it appends the entry.
 
 use std::time::Duration;
 
@@ -83,7 +86,8 @@ impl ReplicaInner {
         }
     }
 
-    /// Waits until the newest membership is committed. Until then, openraft refuses other changes.
+    /// Waits until the latest membership entry is committed. Until then, openraft rejects further
+    /// changes (§4.1).
     pub(crate) async fn wait_membership_committed(&self) -> Result<(), MembershipError> {
         let committed = async {
             while !self.is_membership_committed() {
@@ -97,7 +101,7 @@ impl ReplicaInner {
         })
     }
 
-    /// Whether no change of the members is in progress.
+    /// Whether the latest membership entry is committed.
     pub(crate) fn is_membership_committed(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -1,4 +1,4 @@
-//! Creates a cluster, and changes its members and its leader.
+//! Cluster bootstrap, membership changes, and leadership transfer.
 
 pub(super) mod majority;
 pub(super) mod transfer;

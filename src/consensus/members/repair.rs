@@ -1,18 +1,24 @@
-//! Replaces members that return with an empty data directory, without an operator.
+//! Automatically replaces members that return with an empty data directory (`auto_replace`).
 //!
-//! The leader does what `lockring cluster replace` does, with the same checks, so nothing happens
-//! without a majority. The handshake has shown that the node has the secret of the cluster.
+//! Raft requires a node that has lost its state to rejoin under a new identity (§3.8). Here, the
+//! identity is the pair of node ID and incarnation, so the node ID can be reused. The leader takes
+//! the same steps as `lockring cluster replace`, with the same checks, so nothing happens without a
+//! majority. The handshake has proven that the node knows the cluster secret.
 //!
-//! It takes one step at a time, and finds the next one in the membership alone. So a new leader
-//! continues where the old one has stopped, and an operator never has to wait for long:
+//! The leader takes one step at a time, and derives the next step from the membership alone. A new
+//! leader can therefore resume a replacement, and an operator's change never waits for long:
 //!
-//! 1. The old member is removed. The same entry notes it in [`Member::rejoining`], which
+//! 1. The old member is removed. The same entry records it in [`Member::rejoining`], which
 //!    distinguishes it from a node that an operator has removed.
-//! 2. The empty node becomes a learner.
-//! 3. When it has caught up, it becomes a voter.
+//! 2. The empty node is added as a learner.
+//! 3. Once the learner has caught up, it is promoted to voter.
 //!
-//! A node whose new data directory is not empty is not added. Otherwise, two processes with one id
-//! would replace each other whenever the address leads to the other one.
+//! The role is checked only before the pause between steps, so this node may have started a new
+//! term since. openraft then rejects the step until that term has a committed entry (see the
+//! checklist in `raft.rs`).
+//!
+//! A node whose new data directory is not empty is not added. Otherwise, two processes with the
+//! same ID would replace each other whenever the address resolves to the other process.
 //!
 //! [`Member::rejoining`]: crate::consensus::raft::Member::rejoining
 

@@ -1,4 +1,4 @@
-//! Transfers leadership to another voter, so that clients do not have to wait for an election.
+//! Leadership transfer (§3.10), which changes the leader without waiting for an election timeout.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ pub(crate) const TRANSFER_WITHIN: Duration = Duration::from_secs(3);
 impl ReplicaInner {
     pub(crate) async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let id = self.id;
-        // Commit the time even if no other node can lead. This node may be about to restart, and to
-        // lead again.
+        // Commit the cluster time even if no other node can take over: this node may be about to
+        // restart and be re-elected.
         let deadline = self.deadline(COMMIT_TIME_WITHIN);
         self.batcher.commit_time(deadline).await;
 
@@ -62,8 +62,8 @@ impl ReplicaInner {
         }
     }
 
-    /// Waits until the next leader has stored what is committed now. Once a transfer has begun, the
-    /// cluster has no leader until that node's disk has done so.
+    /// Waits until the transfer target has persisted everything that is committed now. Once a
+    /// transfer has started, the cluster accepts no writes until the target has caught up.
     async fn wait_for_successor(&self, wanted: Option<NodeId>) -> Result<NodeId, MembershipError> {
         let applied_end = self.applied.progress.borrow().next_index;
         let deadline = self.deadline(TRANSFER_WITHIN);

@@ -1,14 +1,14 @@
-//! The failure detector: which members are up, and how slow their links and disks are. `ping`
-//! collects the data.
+//! The failure detector: which members are up, and the latency of their networks and disks. `ping`
+//! collects the samples.
 //!
-//! **Time is counted in ticks**, at each of which this node pings the others. A process that was
-//! paused has missed no more than one tick, so it does not mistake its own pause for a failure of
-//! the others.
+//! **Time is counted in ticks**, and this node pings every other member once per tick. A paused
+//! process misses at most one tick, so it does not mistake its own pause for a failure of its
+//! peers.
 //!
-//! **Timeouts adapt.** A *step* is a round trip and a sync on a majority. Each timeout of an
-//! operation between nodes is a constant plus the [`Health::timeout_margin`] of a few steps. On a
-//! fast network, that adds some milliseconds. An operation that waits for no disk gets only the
-//! [`Health::link_margin`]. TTLs and the deadlines of leases never adapt.
+//! **Timeouts adapt.** A *step* is one round trip plus one fsync on a majority. The timeout of an
+//! operation between nodes is a constant plus the [`Health::timeout_margin`] of a few steps, which
+//! adds only milliseconds on a fast network. An operation that waits for no disk gets the smaller
+//! [`Health::link_margin`]. TTLs and lease deadlines never adapt.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,24 +24,24 @@ use crate::consensus::wire::Pong;
 use crate::latency::{Latencies, Spread};
 use crate::network::CallError;
 
-/// A node that was silent for this many ticks counts as failed.
+/// A node that has not responded for this many ticks is considered failed.
 pub(crate) const SILENT_TICKS: u64 = 6;
 
-/// The longest operation is a change of the leader. It has two round trips and three syncs in a
-/// row, and each sync may have to wait for another one.
+/// The longest operation is a leader change. It takes two round trips and three sequential fsyncs,
+/// and each fsync may have to wait for an earlier one.
 const MARGIN_STEPS: u32 = 8;
 /// A request may need a new connection, which takes four round trips, and two more at the leader.
 const LINK_MARGIN_TRIPS: u32 = 6;
 /// A disk that hangs must not make callers wait forever.
 const MARGIN_MAX: Duration = Duration::from_secs(16);
 
-/// The state of another member, from the view of this node. Its connection shows at once that its
-/// process has ended, and the pings show that it is paused or cut off.
+/// The state of another member, as this node sees it. A refused connection shows immediately that
+/// the member's process has exited; missing ping responses show that it is paused or partitioned.
 #[derive(Clone, Debug)]
 pub(crate) enum PeerState {
-    /// It has given this answer within the last [`SILENT_TICKS`].
+    /// The member has sent this response within the last [`SILENT_TICKS`].
     Up(Pong),
-    /// It has not answered in that time, but its connection has not failed either.
+    /// The member has not responded in that time, but its connection has not failed either.
     Silent,
     /// There is no connection to it.
     Down { why: CallError, since: Instant },
@@ -59,7 +59,7 @@ impl PeerState {
         matches!(self, Self::Down { .. })
     }
 
-    /// Whether its machine replies, but has no process at its address.
+    /// Whether the member's host refuses connections, which shows that its process has exited.
     pub(crate) fn has_exited(&self) -> bool {
         matches!(self, Self::Down { why, .. } if *why == CallError::NotListening)
     }
@@ -81,7 +81,7 @@ struct State {
     flight_time: Duration,
 }
 
-/// How a member has answered pings.
+/// A member's recent ping responses.
 #[derive(Debug, Default)]
 struct PingStats {
     last_pong: Pong,
@@ -139,7 +139,7 @@ impl Health {
         stats.round_trips.add(sent, clock::instant());
     }
 
-    /// The last answer of another member, if it is recent.
+    /// The last ping response of another member, if it is recent.
     pub(crate) fn recent_pong(&self, id: NodeId) -> Option<Pong> {
         let tick = self.tick();
         let state = self.state.lock();
@@ -147,7 +147,7 @@ impl Health {
         Some(stats.last_pong)
     }
 
-    /// The syncs of this node, as of the last tick.
+    /// This node's fsync latency, as of the last tick.
     pub(crate) fn own_sync(&self) -> Spread {
         self.state.lock().own_sync
     }

@@ -1,4 +1,5 @@
-//! The other members: their health, and the connections to them.
+//! Communication with the other members: failure detection, admission, RPCs and replication
+//! streams.
 
 pub(super) mod health;
 pub(super) mod pace;

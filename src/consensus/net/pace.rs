@@ -1,16 +1,16 @@
-//! Delays messages that only report a new commit index to another node.
+//! Delays AppendEntries requests that only advance a follower's commit index.
 //!
-//! **Problem:** if there is no newer entry to send after a commit, openraft sends every node a
-//! message that only contains the new commit index. At low load, this doubles the number of
-//! messages, system calls and wake-ups. Most of these messages are useless, because the next entry
-//! contains the same information.
+//! If there is no new entry to send after a commit, openraft sends every follower a request that
+//! contains only the new commit index. At low load, this doubles the number of messages, system
+//! calls and wake-ups. Most of these requests are redundant, because the commit index is
+//! piggybacked on the next entry.
 //!
-//! **Solution:** after a log stream has sent entries, it asks openraft for more only when the log
-//! has grown, or after [`DELAY_MAX`]. It asks at once if clients of the other node are waiting for
-//! the commit: a node needs commits without delay for some time after it has forwarded a command,
-//! and for one commit after a linearizable read.
+//! After a log stream has sent entries, it therefore polls openraft for the next request only once
+//! the log has grown, or after [`DELAY_MAX`]. It polls immediately if the follower's clients are
+//! waiting for a commit: for some time after the follower has forwarded a command, and for one
+//! commit after a linearizable read.
 //!
-//! Entries, heartbeats and votes are never delayed, and every request of openraft is sent.
+//! Entries, heartbeats and votes are never delayed, and no request is dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,16 +1,17 @@
-//! openraft's connections to the other nodes.
+//! openraft's network layer: the connections over which it reaches the other nodes.
 //!
-//! There are three kinds of connections to each node, which do not delay each other: calls for
-//! votes and heartbeats, a stream for the log, and a stream for each snapshot. So neither a full
-//! log stream nor a large snapshot can delay the heartbeats of the leader.
+//! Each peer has three kinds of connections: RPCs for votes and heartbeats, a stream for log
+//! replication, and a stream for each snapshot. Separating them avoids head-of-line blocking, so
+//! neither a full log stream nor a large snapshot can delay a vote or a heartbeat.
 //!
-//! The log stream is pipelined: entries are sent without waiting for earlier replies, which arrive
-//! in the same order. There is no task between openraft's replication and the socket. After any
-//! error, the stream is closed, because late replies could be mistaken for those to newer requests.
+//! The log stream is pipelined (§10.2.2): requests are sent without waiting for earlier replies,
+//! and replies arrive in request order. No task sits between openraft's replication and the socket.
+//! The stream is closed after any error, because a late reply could be mistaken for the reply to a
+//! newer request.
 //!
-//! **If a node is down**, only its connection for calls tries to reconnect, with backoff. The log
-//! stream waits until that connection is open, and then continues at once. This also prevents
-//! openraft from retrying in a busy loop.
+//! **While a peer is down**, only its RPC connection reconnects, with backoff. The log stream waits
+//! for that connection and then resumes immediately, which also keeps openraft from retrying in a
+//! busy loop.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

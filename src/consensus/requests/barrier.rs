@@ -1,17 +1,26 @@
-//! Linearizable reads on every node, without writing to the log.
+//! Linearizable reads on every node, using Raft's ReadIndex protocol (§6.4).
 //!
-//! A replica must have applied everything that was committed before a read began. Only the leader
-//! knows the last committed entry, and it must first confirm that it still leads, with a round of
-//! pings to a majority (ReadIndex). Then the replica waits until it has applied that entry.
+//! A read must see every entry that was committed before the read started:
 //!
-//! **Why openraft does not confirm it:** its leader lease proves nothing, because `leadership`
-//! elects inside that lease. And its own round consists of heartbeats, which wait for the disks of
-//! the followers. Here, a node counts if it answers a ping that was sent after the read began, and
-//! has stored no vote for a later term.
+//! 1. The leader takes its commit index as the *read index*. A new leader takes the first entry of
+//!    its own term instead, because its commit index may be behind its predecessor's
+//!    (<https://github.com/etcd-io/etcd/issues/7331>).
+//! 2. The leader confirms that it had not been deposed: it pings the voters, and a majority must
+//!    report a persisted term no higher than its own. Only responses to pings that were sent after
+//!    the read started count (compare <https://github.com/etcd-io/etcd/issues/20418>).
+//! 3. The node that serves the read waits until it has applied the read index.
 //!
-//! One round serves all reads that were waiting when it began, and reads that arrive during a round
-//! share the next one. On long links, rounds overlap. A follower sends one request to the leader
-//! for all its readers.
+//! `docs/internals/raft.md` shows why step 2 also holds across membership changes.
+//!
+//! **Why not openraft's reads?** Its lease reads would be stale, because our elections override the
+//! leader lease. Its ReadIndex would be correct, but it keeps only one heartbeat in flight per
+//! follower. A read that arrives during a round would wait for up to two round trips, and an
+//! unanswered heartbeat could hold up the next one for 20 s (see `raft::config`). Pings can
+//! overlap, and their timeout adapts to the network.
+//!
+//! Reads are batched: one round serves all reads that were waiting when it started, and reads that
+//! arrive during a round share the next one. Rounds overlap if the round-trip time is high. A
+//! follower sends one request to the leader for each batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,8 +161,9 @@ impl ReplicaInner {
         Some(*linearizer.read_log_id().log_id())
     }
 
-    /// Whether a majority has not voted in a later term than `term`. Then no leader of a later term
-    /// had been elected when this was called.
+    /// Whether a majority of the voters has not persisted a vote for a term after `term`. If so, no
+    /// leader of a later term had been elected when this function was called, because a vote counts
+    /// only after it has been persisted.
     async fn confirm_leadership(&self, term: u64) -> bool {
         let accepts = async |voter| self.ping(voter).await.is_some_and(|it| it.term <= term);
         self.stored_term() <= term && self.links.majority_agrees(accepts).await

@@ -1,10 +1,13 @@
 //! Checks whether this node can still reach a quorum, and sets [`Role::reaches_quorum`].
 //!
-//! A leader that has lost its links to the other nodes remains the leader for openraft. Its clients
-//! would not see what the cluster has committed in the meantime. So each node regularly runs a read
-//! barrier. If none succeeds for a while, the node assumes that it cannot reach a quorum: it fails
-//! pending requests, ends its streams, refuses new ones, and reports no leader. Its clients can
-//! then continue at another node.
+//! In Raft, a leader that loses contact with a majority steps down, so that its clients retry
+//! elsewhere (§6.2, also known as CheckQuorum). With our configuration, a partitioned leader
+//! remains the leader in openraft. That is safe, because it can neither commit an entry nor confirm
+//! a read, but its clients would miss what the rest of the cluster commits.
+//!
+//! Instead, every node, leader or follower, runs a read barrier periodically. If no barrier
+//! succeeds within the contact limit, the node fails pending requests, closes its event streams,
+//! rejects new requests, and reports no leader. Its clients then fail over to another node.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -23,16 +26,16 @@ use crate::watch::WaitUntil;
 
 /// The time between two barriers.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How long this node counts as current after a barrier that has succeeded, at least. An election
-/// usually takes less.
+/// The minimum time for which this node is considered up to date after a successful barrier. An
+/// election usually takes less.
 const CURRENT_FOR_MIN: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Waits until this node is a voter that the other voters can reach, so that one of them may
     /// stop. The error says what is missing.
     ///
-    /// That this node reaches them is not enough: after a restart, their DNS caches may still have
-    /// its old address.
+    /// It is not enough that this node can reach the other voters: after it restarts, their DNS
+    /// caches may still contain its old address.
     pub async fn wait_reachable(&self, within: Duration) -> Result<(), String> {
         let health = &self.inner.links.health;
         let deadline = clock::now() + within + health.link_margin();
@@ -91,9 +94,8 @@ impl ReplicaInner {
 
         while roles.has_changed().is_ok() {
             let asked_at = clock::now();
-            // The time in which this process was paused counts towards the limit, because its
-            // clients have been waiting for events. But afterwards, the node gets a chance to catch
-            // up.
+            // A process pause counts towards the limit, because clients have been waiting for
+            // events during it. After the pause, the node still gets one interval to catch up.
             let fails_at =
                 *failing_until.get_or_insert_with(|| (next_at + limit).max(asked_at + INTERVAL));
             // A node that cannot reach a quorum has already sent its clients elsewhere, so it can

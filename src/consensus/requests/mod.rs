@@ -1,5 +1,5 @@
-//! What every node does for its callers: it commits commands, makes reads linearizable, and fails
-//! requests early if it cannot reach a quorum.
+//! The client-facing operations of a replica: proposing commands, linearizable reads, and failing
+//! fast when the node cannot reach a quorum.
 
 pub(super) mod propose;
 pub(super) mod barrier;

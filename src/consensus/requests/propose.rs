@@ -1,14 +1,14 @@
 //! Commits a command through the current leader, and retries until the deadline.
 //!
-//! On the leader, the command goes to the batcher. A follower sends it to the leader and receives
-//! the reply. If the leader changes or the connection breaks, the outcome is unknown. A command
-//! with a request id is then sent to the next leader, because the state machine returns the first
-//! outcome for a known id. A command without one fails as indeterminate.
+//! On the leader, the command goes to the batcher. A follower forwards it to the leader and waits
+//! for the reply. If the leader changes or the connection breaks, the outcome is unknown. A command
+//! with a request ID is then retried at the next leader, because the state machine deduplicates by
+//! request ID (§6.3). A command without one fails as indeterminate.
 //!
-//! All forwarded commands share one connection. So each access token has a flow control window: a
-//! follower keeps only as many of its commands in flight as the log can take until their replies
-//! arrive. More would only wait at the leader, and delay the commands of other tokens on their way
-//! there.
+//! All forwarded commands share one connection, so each access token has a flow-control window. The
+//! window limits a token's in-flight commands to what the log can absorb in one round trip.
+//! Additional commands would only queue at the leader, and would cause head-of-line blocking for
+//! other tokens on the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,7 +128,7 @@ impl ReplicaInner {
                     _ = changed => return Err(Failure::Unknown),
                 };
 
-                // The caller may read from this node next, and must see its own write.
+                // Read-your-writes: the caller's next read may go to this node.
                 let revision = reply.revision;
                 let applied = self
                     .wait_progress(deadline, |now| now.revision >= revision)
