@@ -124,16 +124,19 @@ fn code_in_the_documentation_is_run_by_a_test() {
     );
 }
 
-/// On that page, each link with code as its text leads to the file of a test with this name.
+/// On these pages, each link whose text is an identifier leads to the file of a test with this
+/// name.
 #[test]
 fn guarantees_name_tests_of_level_1_or_2() {
     let tree = workspace();
-    let page = tree.read("docs/internals/guarantees.md");
-    let links = page.split("[`").filter_map(|link| {
+    let pages = ["docs/internals/guarantees.md", "docs/internals/raft.md"];
+    let text = pages.map(|page| tree.read(page)).concat();
+    let links = text.split("[`").filter_map(|link| {
         let (name, rest) = link.split_once("`](../../")?;
         Some((name, rest.split_once(')')?.0))
     });
-    let links: Vec<_> = links.collect();
+    let is_path = |name: &str| name.contains(['.', '/']);
+    let links: Vec<_> = links.filter(|(name, _)| !is_path(name)).collect();
     assert!(links.len() > 30, "only {} tests were found", links.len());
     assert_none(links.into_iter().filter_map(|(name, path)| {
         let text = tree.read(path);
