@@ -36,6 +36,7 @@ use crate::limits;
 use crate::machine::Machine;
 use crate::outcome::{Outcome, Reply};
 use crate::planted::{self, Plant};
+use crate::violation::Violation;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,6 +50,9 @@ pub struct Applied {
     pub events: Vec<Event>,
     /// The messages that clients have published.
     pub messages: Vec<Message>,
+    /// The invariants that the entry has violated or would have violated. Empty unless there is a
+    /// bug.
+    pub violations: Vec<Violation>,
 }
 
 impl Machine {
@@ -61,6 +65,15 @@ impl Machine {
                 void: true,
                 ..Applied::default()
             };
+        }
+
+        // A leader continues from the clock as of the start of its term, and appends entries in the
+        // order of their stamps. Stamps of other terms were ignored above.
+        if entry.stamp.at < self.clock {
+            self.effects.violations.push(Violation::ClockRegression {
+                at: entry.stamp.at,
+                clock: self.clock,
+            });
         }
 
         self.level = self.level.max(entry.level);
@@ -87,6 +100,7 @@ impl Machine {
             replies,
             events: core::mem::take(&mut self.effects.events),
             messages: core::mem::take(&mut self.effects.messages),
+            violations: core::mem::take(&mut self.effects.violations),
         }
     }
 

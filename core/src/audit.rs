@@ -17,7 +17,7 @@ use crate::limits::RINGS_MAX;
 use crate::lock::{self, Lease, Lock, Waiter};
 use crate::machine::Machine;
 use crate::mode::Mode;
-use crate::name::SessionId;
+use crate::name::{LockName, SessionId};
 use crate::ring::Ring;
 use crate::session::{self, Session, State};
 use crate::usage::Room;
@@ -76,7 +76,7 @@ pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
 
     let mut fences = Vec::with_capacity(locks.rows.len());
     for (name, lock) in locks.rows.iter() {
-        audit_lock(machine, lock).map_err(|why| format!("lock {name}: {why}"))?;
+        audit_lock(machine, name, lock).map_err(|why| format!("lock {name}: {why}"))?;
         fences.extend(lock.leases().iter().map(|lease| lease.fence));
     }
     fences.sort_unstable();
@@ -125,7 +125,7 @@ fn audit_replays(machine: &Machine) -> Result<(), String> {
     check(same, "a waiting call is stored under another request id")
 }
 
-fn audit_lock(machine: &Machine, lock: &Lock) -> Result<(), String> {
+fn audit_lock(machine: &Machine, name: &LockName, lock: &Lock) -> Result<(), String> {
     check(lock.is_compact(), "I4: it is not in its most compact form")?;
     for lease in lock.leases() {
         audit_lease(machine, lease)?;
@@ -148,7 +148,11 @@ fn audit_lock(machine: &Machine, lock: &Lock) -> Result<(), String> {
         let ends_at = session.map_or(waiter.until, |s| s.expires_at.min(waiter.until));
         ends_at > machine.clock
     });
-    let grantable = next.is_some_and(|waiter| lock.admits(waiter, machine.bounds.holders_per_lock));
+    // A waiter also stays if its grant was refused as unsafe. A snapshot of that state must load.
+    let grantable = next.is_some_and(|waiter| {
+        let violation = machine.violation_of_grant(name, waiter.spec.mode, lock.leases());
+        lock.admits(waiter, machine.bounds.holders_per_lock) && violation.is_none()
+    });
     check(!grantable, "I13: it could be granted to its next waiter")
 }
 

@@ -57,12 +57,9 @@ pub(crate) struct FenceCounter {
 
 impl FenceCounter {
     /// The next fence, which is higher than all before.
-    pub(crate) fn next(&mut self) -> Fence {
-        self.last = self
-            .last
-            .checked_add(1)
-            .expect("there are fewer than 2^64 grants");
-        Fence(self.last)
+    pub(crate) const fn peek(&self) -> Fence {
+        let next = self.last.checked_add(1);
+        Fence(next.expect("there are fewer than 2^64 grants"))
     }
 
     /// A counter that continues after this number.

@@ -84,6 +84,9 @@
 //! - I13 Waiters get a lock in the order of arrival. After an apply, the first waiter in a queue
 //!   cannot be granted the lock yet, or it has expired and is about to be removed.
 //!
+//! In production, the machine checks I1 and I2 before each grant, and the time of each entry
+//! against its clock. See [`Violation`].
+//!
 //! # Where to find what
 //!
 //! - *Who may break a lock, and what happens then?* `command/break_lock.rs` says it. Each operation
@@ -96,7 +99,7 @@
 //! A module uses only those before it:
 //!
 //! 1. `name`, `time`, `fence`, `mode` and [`limits`]: the vocabulary.
-//! 2. `outcome`, `event` and `view`: the output of the machine.
+//! 2. `outcome`, `event`, `view` and `violation`: the output of the machine.
 //! 3. `session`, `lock`, `replay`, `ring`, `deadlines` and `usage`: the tables, and `paged`, the
 //!    map that most of them use.
 //! 4. `machine`: the state, and the steps that several operations share.
@@ -139,6 +142,7 @@ mod tests;
 mod time;
 mod usage;
 mod view;
+mod violation;
 
 pub use apply::Applied;
 pub use command::*;
@@ -163,3 +167,4 @@ pub use snapshot::{Frozen, SnapshotError};
 pub use time::{ClusterTime, Deadline, Outage, Stamp, Ttl};
 pub use usage::Usage;
 pub use view::{Counts, LockView, Permits, RevokedLease, SessionView, WaitRow, WaiterView};
+pub use violation::Violation;

@@ -4,6 +4,7 @@
 //! `command/`. The rest of what happens to a lock or a session is here:
 //!
 //! - `refusals`: whether a request can be granted, can wait, or is refused.
+//! - `safety`: an independent check of mutual exclusion before each grant.
 //! - `grants`: how leases begin and end, and how a freed lock is granted to its next waiters.
 //! - `waits`: the queues of locks.
 //! - `sessions`: how sessions begin and end, also those that expire.
@@ -23,6 +24,7 @@ mod outages;
 mod refusals;
 mod replay;
 mod rings;
+mod safety;
 mod sessions;
 mod usage;
 mod view;
@@ -43,6 +45,7 @@ use crate::ring;
 use crate::session;
 use crate::time::{ClusterTime, Deadline, Outage, Stamp};
 use crate::usage::{CommandLimits, Table as UsageTable};
+use crate::violation::Violation;
 pub(crate) use grants::{spec_of, value_of};
 
 /// The replicated state. The documentation of the crate lists its invariants.
@@ -110,6 +113,7 @@ pub(crate) struct Effects {
     pub(crate) allowed: CommandLimits,
     pub(crate) events: Vec<Event>,
     pub(crate) messages: Vec<Message>,
+    pub(crate) violations: Vec<Violation>,
     /// Locks that lost a lease, a waiter or their delay. They are granted to their next waiters
     /// later in this revision, if possible.
     pub(crate) freed: VecDeque<LockName>,

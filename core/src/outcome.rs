@@ -236,6 +236,11 @@ pub enum Refusal {
         /// The fence of the lease.
         fence: Fence,
     },
+    /// A bug: granting the lock would have violated an invariant. See [`crate::Violation`].
+    InvariantViolated {
+        /// The lock.
+        lock: LockName,
+    },
 }
 
 impl From<RingRefusal> for Refusal {

@@ -38,6 +38,10 @@ pub enum Plant {
     GrantOfEndedLease,
     /// A semaphore checks only the total of a request, and not those of its holders.
     HoldersTotalsIgnored,
+    /// The admission logic ignores the holders of a lock. The check in `machine/safety.rs` must
+    /// refuse the grant. That check is disabled for [`Self::WallClockFence`] and
+    /// [`Self::HoldersTotalsIgnored`], which test the external checkers.
+    AdmitsEveryone,
     /// A moving slot is redirected when its new owner begins to drain, although that member already
     /// has the slot's data.
     DestinationChanges,
@@ -51,7 +55,7 @@ pub enum Plant {
 
 impl Plant {
     /// All planted bugs.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -65,6 +69,7 @@ impl Plant {
         Self::NoQuotaCheck,
         Self::GrantOfEndedLease,
         Self::HoldersTotalsIgnored,
+        Self::AdmitsEveryone,
         Self::DestinationChanges,
         Self::LateCacheWrite,
         Self::PanicInApply,
@@ -88,6 +93,7 @@ impl Plant {
             Self::NoQuotaCheck => "no-quota-check",
             Self::GrantOfEndedLease => "grant-of-ended-lease",
             Self::HoldersTotalsIgnored => "holders-totals-ignored",
+            Self::AdmitsEveryone => "admits-everyone",
             Self::DestinationChanges => "destination-changes",
             Self::LateCacheWrite => "late-cache-write",
             Self::PanicInApply => "panic-in-apply",
@@ -96,8 +102,15 @@ impl Plant {
     }
 }
 
-#[cfg(feature = "planted")]
+#[cfg(any(test, feature = "planted"))]
 static CHOSEN: core::sync::atomic::AtomicU8 = core::sync::atomic::AtomicU8::new(0);
+
+#[cfg(test)]
+std::thread_local! {
+    /// A bug that is active only on this thread, because unit tests share a process.
+    pub(crate) static ON_THREAD: core::cell::Cell<Option<Plant>> =
+        const { core::cell::Cell::new(None) };
+}
 
 /// Sets the active bug for all machines of this process. `None` means no bug.
 #[cfg(feature = "planted")]
@@ -107,14 +120,18 @@ pub fn choose(plant: Option<Plant>) {
 }
 
 /// Whether this bug is active.
-#[cfg(feature = "planted")]
+#[cfg(any(test, feature = "planted"))]
 #[must_use]
 pub fn is(plant: Plant) -> bool {
+    #[cfg(test)]
+    if ON_THREAD.get() == Some(plant) {
+        return true;
+    }
     CHOSEN.load(core::sync::atomic::Ordering::Relaxed) == plant as u8
 }
 
 /// Whether this bug is active: never, without the feature `planted`.
-#[cfg(not(feature = "planted"))]
+#[cfg(not(any(test, feature = "planted")))]
 #[must_use]
 pub const fn is(_plant: Plant) -> bool {
     false

@@ -78,9 +78,11 @@ impl Operation for Acquire {
             }
         };
 
-        machine.check_lease(lock, self.mode, self.wait_ms)?;
-        let is_grantable = machine.is_grantable(lock, self.mode);
+        let is_grantable = machine.check_lease(lock, self.mode, self.wait_ms)?;
         self.check_room(machine, is_grantable)?;
+        if is_grantable {
+            machine.check_grant(lock, self.mode)?;
+        }
 
         let until = machine.wait_deadline(self.wait_ms);
         if let Acquirer::OneLease(new) = &self.by {

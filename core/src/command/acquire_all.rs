@@ -78,6 +78,9 @@ impl Operation for AcquireAll {
             added = added + Usage::lease(&want.lock, "");
         }
         machine.check_room(machine.token_of(id), added)?;
+        for want in &missing {
+            machine.check_grant(&want.lock, want.mode)?;
+        }
 
         let mut leases = Vec::with_capacity(self.wants.len());
         let mut hold_until = None;

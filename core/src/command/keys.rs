@@ -177,6 +177,7 @@ impl Operation for Keys {
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
         self.check(machine)?;
+        self.check_grants(machine)?;
 
         for (nth, step) in self.steps.iter().enumerate() {
             let lock = &step.lock;
@@ -308,6 +309,28 @@ impl Keys {
                 .check(token_id, added - freed, allowed, room)?;
         }
 
+        Ok(())
+    }
+
+    /// Checks mutual exclusion for each step that creates a lease.
+    fn check_grants(&self, machine: &mut Machine) -> Result<(), Refusal> {
+        for KeyStep { lock, change, .. } in self.steps.iter() {
+            let Some(KeyChange::Set {
+                value,
+                changes_holder,
+                ..
+            }) = change
+            else {
+                continue;
+            };
+            match machine.locks.get(lock).and_then(|row| row.leases().last()) {
+                None => machine.check_grant(lock, Mode::Exclusive)?,
+                Some(lease) if *changes_holder && lease.value().map_or("", |it| it) != value => {
+                    machine.check_replacement(lock)?;
+                }
+                Some(_) => {}
+            }
+        }
         Ok(())
     }
 

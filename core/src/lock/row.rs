@@ -137,7 +137,7 @@ impl Lock {
                 used <= of && (used <= held.total || planted::is(Plant::HoldersTotalsIgnored))
             }),
         };
-        fits && leases.len() < holders_max
+        (fits || planted::is(Plant::AdmitsEveryone)) && leases.len() < holders_max
     }
 
     /// Whether it is in a delay. A delay that is over counts until the machine has removed it.

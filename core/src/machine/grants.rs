@@ -37,7 +37,8 @@ impl Machine {
         grant
     }
 
-    /// Grants a lock without a wait. The caller has checked that this is possible.
+    /// Grants a lock without a wait. The caller has admitted the request, and has called
+    /// [`Self::check_grant`].
     pub(crate) fn grant(&mut self, id: SessionId, lock: &LockName, spec: LeaseSpec) -> Grant {
         self.grant_after_wait(0, id, lock, spec, 0)
     }
@@ -57,7 +58,7 @@ impl Machine {
             value: spec.value,
             revoked: None,
         };
-        let fence = self.next_fence();
+        let fence = self.issue_fence();
         let lease = Lease::new(id, fence, self.clock, extras);
         let session = self.sessions.row_mut(id).expect("it is alive");
         if session.was_opened_for_wait(lock) {
@@ -73,6 +74,8 @@ impl Machine {
     /// Replaces a lease with one that has another value, another owner and a new fence. If the
     /// old one was revoked, so is the new one, and its holder is asked to release it. The `ttl` is
     /// set after the old lease has ended, so that its event does not report a renewal.
+    ///
+    /// The caller has called [`Self::check_replacement`].
     pub(crate) fn replace_lease(
         &mut self,
         lock: &LockName,
@@ -89,7 +92,7 @@ impl Machine {
         }
         let (token_id, old, new) = self.sessions.set_owner(lease.session, owner);
         self.usage.replace(token_id, old, new);
-        lease.fence = self.next_fence();
+        lease.fence = self.issue_fence();
         lease.set_since(self.clock);
         lease.change(|extras| {
             extras.attachment = 0;
@@ -274,11 +277,18 @@ impl Machine {
         }
     }
 
-    fn next_fence(&mut self) -> Fence {
+    /// The fence that the next grant will have.
+    pub(super) fn next_fence(&self) -> Fence {
         if planted::is(Plant::WallClockFence) {
-            self.fence_counter = FenceCounter::at(self.stamp.wall_ms);
+            return FenceCounter::at(self.stamp.wall_ms).peek();
         }
-        self.fence_counter.next()
+        self.fence_counter.peek()
+    }
+
+    fn issue_fence(&mut self) -> Fence {
+        let fence = self.next_fence();
+        self.fence_counter = FenceCounter::at(fence.number());
+        fence
     }
 
     /// Grants a lock to its next waiters, as many as are compatible. Waiters that have timed out,
@@ -295,6 +305,7 @@ impl Machine {
             let admitted = row.admits(waiter, holders_max);
             let id = waiter.session;
             let ticket = waiter.ticket;
+            let mode = waiter.spec.mode;
             let grants_to_expired = planted::is(Plant::GrantToExpired);
             let timed_out = waiter.until <= self.clock && !grants_to_expired;
             let session = self.sessions.row(id).expect("every waiter has a session");
@@ -328,6 +339,11 @@ impl Machine {
                 self.delay(lock, delay);
                 return;
             } else {
+                // The waiter keeps its position, and is considered again when a lease ends.
+                if self.check_grant(lock, mode).is_err() {
+                    return;
+                }
+
                 if !is_first {
                     self.effects.grants_left -= 1;
                 }

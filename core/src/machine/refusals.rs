@@ -75,18 +75,19 @@ impl Machine {
     }
 
     /// Refuses a request for a new lease, unless the lock can be granted at once or the request can
-    /// join the queue.
+    /// join the queue. Returns whether the lock can be granted at once.
     pub(crate) fn check_lease(
         &self,
         lock: &LockName,
         mode: Mode,
         wait_ms: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         let Some(row) = self.locks.get(lock) else {
-            return check_limit(self.locks.rows.len() < self.bounds.locks, Limit::Locks);
+            check_limit(self.locks.rows.len() < self.bounds.locks, Limit::Locks)?;
+            return Ok(true);
         };
         if row.is_grantable(mode, self.bounds.holders_per_lock) {
-            return Ok(());
+            return Ok(true);
         }
         // If the lock could be granted without the limit on holders, refuse because of this limit.
         check_limit(!row.is_grantable(mode, usize::MAX), Limit::HoldersPerLock)?;
@@ -96,7 +97,8 @@ impl Machine {
         check_limit(
             row.waiting() < self.bounds.waiters_per_lock,
             Limit::WaitersPerLock,
-        )
+        )?;
+        Ok(false)
     }
 
     /// The refusal of a call that does not wait, if the lock cannot be granted at once.
@@ -114,13 +116,6 @@ impl Machine {
             holders: self.holders_for_refusal(lock),
             queue: row.map_or(0, |row| as_count(row.waiting())),
         }
-    }
-
-    /// Whether a lock can be granted to a new request at once.
-    pub(crate) fn is_grantable(&self, lock: &LockName, mode: Mode) -> bool {
-        let holders_max = self.bounds.holders_per_lock;
-        let row = self.locks.get(lock);
-        row.is_none_or(|row| row.is_grantable(mode, holders_max))
     }
 
     /// The holders of a lock that a refusal lists: as many as fit into [`HOLDERS_BYTES_MAX`], and

@@ -8,6 +8,7 @@ mod naive;
 mod random;
 mod replays;
 mod rings;
+mod safety;
 mod scripts;
 mod snapshots;
 mod usage;

@@ -160,8 +160,14 @@ impl Naive {
             };
         }
 
-        if entry.stamp.at > self.clock {
+        let mut violations = vec![];
+        if entry.stamp.at >= self.clock {
             self.clock = entry.stamp.at;
+        } else {
+            violations.push(Violation::ClockRegression {
+                at: entry.stamp.at,
+                clock: self.clock,
+            });
         }
         self.wall_ms = entry.stamp.wall_ms;
         self.outcomes_max = entry.outcomes_max as usize;
@@ -189,6 +195,7 @@ impl Naive {
             replies,
             events: self.events.clone(),
             messages: self.messages.clone(),
+            violations,
         }
     }
 

@@ -144,6 +144,7 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::RequestIdReused => "refused key_reused".to_string(),
         Refusal::StaleRequest => "refused stale_request".to_string(),
         Refusal::Ring(refusal) => ring::refusal(refusal),
+        Refusal::InvariantViolated { lock } => format!("refused invariant_violated {lock}"),
         Refusal::KeyChanged { lock } => format!("refused {lock} changed"),
         Refusal::LeaseEnded { lock, fence } => format!("refused lease_ended {lock} fence={fence}"),
     }
@@ -355,6 +356,7 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Refused(Refusal::LeaseEnded { .. }) => "lease_ended".to_string(),
         Outcome::Ring(_) => "ring".to_string(),
         Outcome::KeysChanged => "keys changed".to_string(),
+        Outcome::Refused(Refusal::InvariantViolated { .. }) => "invariant_violated".to_string(),
         Outcome::Refused(Refusal::KeyChanged { .. }) => "key_changed".to_string(),
         Outcome::Refused(Refusal::Ring(refusal)) => ring::refusal(refusal),
     }

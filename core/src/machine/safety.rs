@@ -1,0 +1,101 @@
+//! The last check before each grant: mutual exclusion (I1) and increasing fencing tokens (I2).
+//!
+//! `refusals.rs` and [`Lock::has_room`] decide whether a request is admitted. This module checks
+//! that decision again, and deliberately shares no code with them, so that a single bug cannot give
+//! a lock incompatible holders.
+//!
+//! Every operation that grants a lock calls [`Machine::check_grant`] or
+//! [`Machine::check_replacement`] before it changes anything. If the check fails, a command is
+//! refused without any effect, and a waiter keeps its position in the queue.
+
+use super::Machine;
+use crate::fence::Fence;
+use crate::lock::{Lease, Lock};
+use crate::mode::Mode;
+use crate::name::LockName;
+use crate::outcome::Refusal;
+use crate::planted::{self, Plant};
+use crate::violation::Violation;
+
+impl Machine {
+    /// Checks that an additional lease of `lock` is safe, and reports a violation if it is not.
+    pub(crate) fn check_grant(&mut self, lock: &LockName, mode: Mode) -> Result<(), Refusal> {
+        let holders = self.locks.get(lock).map_or(&[][..], Lock::leases);
+        let violation = self.violation_of_grant(lock, mode, holders);
+        self.refuse_if_violated(lock, violation)
+    }
+
+    /// As [`Self::check_grant`], for a lease that replaces the newest lease of `lock`.
+    pub(crate) fn check_replacement(&mut self, lock: &LockName) -> Result<(), Refusal> {
+        let holders = self.locks.get(lock).map_or(&[][..], Lock::leases);
+        let violation = holders.split_last().and_then(|(replaced, others)| {
+            self.violation_of_grant(lock, replaced.mode(), others)
+                .or_else(|| self.fence_regression(lock, Some(replaced)))
+        });
+        self.refuse_if_violated(lock, violation)
+    }
+
+    /// The invariant that a new lease beside `holders` would violate, if any.
+    pub(crate) fn violation_of_grant(
+        &self,
+        lock: &LockName,
+        mode: Mode,
+        holders: &[Lease],
+    ) -> Option<Violation> {
+        // The planted bug must reach the clients, to prove that the external checkers detect it.
+        if !is_compatible(mode, holders) && !planted::is(Plant::HoldersTotalsIgnored) {
+            let lock = lock.clone();
+            return Some(Violation::IncompatibleGrant { lock, mode });
+        }
+        self.fence_regression(lock, holders.last())
+    }
+
+    /// Compares the next fencing token with the last token of the cluster, and with the token of
+    /// the lock's newest lease.
+    fn fence_regression(&self, lock: &LockName, newest: Option<&Lease>) -> Option<Violation> {
+        let fence = self.next_fence();
+        let last = Fence::claimed(self.fence_counter.last());
+        let highest = newest.map_or(last, |lease| lease.fence.max(last));
+        // This planted bug must reach the clients, too.
+        let is_violated = fence <= highest && !planted::is(Plant::WallClockFence);
+        is_violated.then(|| Violation::FenceRegression {
+            lock: lock.clone(),
+            fence,
+            highest,
+        })
+    }
+
+    fn refuse_if_violated(
+        &mut self,
+        lock: &LockName,
+        violation: Option<Violation>,
+    ) -> Result<(), Refusal> {
+        let Some(violation) = violation else {
+            return Ok(());
+        };
+        self.effects.violations.push(violation);
+        Err(Refusal::InvariantViolated { lock: lock.clone() })
+    }
+}
+
+/// Whether a lease in this mode may coexist with `holders`.
+fn is_compatible(mode: Mode, holders: &[Lease]) -> bool {
+    match mode {
+        Mode::Exclusive => holders.is_empty(),
+        // The holders are compatible with each other: each has passed this check, or the audit of
+        // a snapshot. So if one holder is shared, all are, and the check takes constant time.
+        Mode::Shared => holders.last().is_none_or(|it| it.mode() == Mode::Shared),
+        Mode::Permits { permits, of } => {
+            let mut used = u64::from(permits);
+            let mut lowest_total = of;
+            for holder in holders {
+                let Mode::Permits { permits, of } = holder.mode() else {
+                    return false;
+                };
+                used += u64::from(permits);
+                lowest_total = lowest_total.min(of);
+            }
+            used <= u64::from(lowest_total)
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Violations of invariants that the state machine detects while it applies an entry.
+//!
+//! The state machine is deterministic, so a violation occurs on every replica, and again whenever
+//! the log is replayed. A panic would therefore stop the cluster permanently. The machine reports
+//! the violation in [`crate::Applied::violations`] instead, and the server raises an alert.
+
+use core::fmt;
+
+use crate::fence::Fence;
+use crate::mode::Mode;
+use crate::name::LockName;
+use crate::time::ClusterTime;
+
+/// A violated invariant, which indicates a bug in lockring or corrupted memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Violation {
+    /// A request was admitted although it conflicts with the holders of the lock (I1). The lock was
+    /// not granted.
+    IncompatibleGrant {
+        /// The lock.
+        lock: LockName,
+        /// The requested mode.
+        mode: Mode,
+    },
+    /// The fencing token for a grant was not higher than all earlier tokens (I2). The lock was not
+    /// granted.
+    FenceRegression {
+        /// The lock.
+        lock: LockName,
+        /// The token that the grant would have had.
+        fence: Fence,
+        /// The highest token that was issued before.
+        highest: Fence,
+    },
+    /// An entry has an earlier time than a preceding entry. The entry was applied at the time of
+    /// the clock, which never goes back (I6). Rejecting the entry would drop its renewals.
+    ClockRegression {
+        /// The time of the entry.
+        at: ClusterTime,
+        /// The clock of the state machine.
+        clock: ClusterTime,
+    },
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::IncompatibleGrant { lock, mode } => write!(
+                f,
+                "refused to grant `{lock}` (mode: {mode}), because that conflicts with its holders"
+            ),
+            Self::FenceRegression {
+                lock,
+                fence,
+                highest,
+            } => write!(
+                f,
+                "refused to grant `{lock}` with fencing token {fence}, because {highest} was \
+                 already issued"
+            ),
+            Self::ClockRegression { at, clock } => write!(
+                f,
+                "a log entry has the cluster time {} ms, but the clock is already at {} ms",
+                at.0, clock.0
+            ),
+        }
+    }
+}
