@@ -206,8 +206,8 @@ async fn digest(api: Api) -> Option<(u64, Value)> {
     Some((revision, answer.expect(200).ok()?))
 }
 
-/// Checks the logs in the directory of a cluster: no node panicked. If no fault of this run can
-/// cause errors, also checks that no node logged any.
+/// Checks the logs in the directory of a cluster: no node panicked or reported an invariant
+/// violation. If no fault of this run can cause errors, also checks that no node logged any.
 pub(super) fn quiet_logs(dir: &Path, nemeses: &[Nemesis]) -> anyhow::Result<Property> {
     use Nemesis::{Corrupt, Disk, Fd};
     let mut nemeses = nemeses.iter();
@@ -220,13 +220,14 @@ pub(super) fn quiet_logs(dir: &Path, nemeses: &[Nemesis]) -> anyhow::Result<Prop
             lines += 1;
             // Another process may take the port of an added node before it starts.
             let is_error = line.contains(" ERROR ") && !line.contains("in use");
-            if line.contains("panicked at") || (is_error && !expects_errors) {
+            let is_bug = line.contains("panicked at") || line.contains("invariant violated");
+            if is_bug || (is_error && !expects_errors) {
                 wrong.push(line.to_owned());
             }
         }
     }
-    let promise = "no node panics, and none logs errors in a run without the faults `corrupt`, \
-                   `disk` and `fd`";
+    let promise = "no node panics or violates an invariant, and none logs errors in a run without \
+                   the faults `corrupt`, `disk` and `fd`";
     Ok(property("no-panics-or-errors", promise, lines, wrong))
 }
 
@@ -318,6 +319,17 @@ mod tests {
         assert_eq!(two, [event(1), gap(2, 4), event(5), event(12)]);
         let all = fill_gaps(two, &[event(1), event(3), event(5), event(12)]);
         assert_eq!(all, [event(1), event(3), event(5), event(12)]);
+    }
+
+    #[test]
+    fn invariant_violation_fails_a_run_that_expects_errors() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = |line: &str| {
+            fs::write(dir.path().join("node-1.log"), line).unwrap();
+            quiet_logs(dir.path(), &[Nemesis::Disk]).unwrap().verdict
+        };
+        assert_eq!(log("12:00 ERROR cannot write"), Verdict::Valid);
+        assert_eq!(log("12:00 ERROR invariant violated"), Verdict::Invalid);
     }
 
     #[test]

@@ -81,6 +81,13 @@ fn main() -> ExitCode {
         },
     };
 
+    if plant
+        .as_deref()
+        .is_some_and(|name| name != "admits-everyone")
+    {
+        panics::ignore_invariant_violations();
+    }
+
     let failed = match command {
         Command::Sim {
             seeds,

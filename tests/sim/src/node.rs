@@ -28,6 +28,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::time::{Instant, advance, sleep, sleep_until};
 
 use crate::net::{Net, address};
+use crate::panics;
 use crate::rng::{Rng, Trace};
 
 /// The directory of the log on a node's disk.
@@ -106,6 +107,8 @@ pub struct Process {
     stepped_ms: u64,
     /// The time since the start by the node's own clock, in nanoseconds.
     clock_ns: u64,
+    /// Whether an invariant violation of this process has been recorded.
+    has_violation: bool,
 }
 
 /// The initial members and the settings of a cluster.
@@ -190,6 +193,7 @@ impl Node {
             began,
             stepped_ms: now_ms,
             clock_ns: 0,
+            has_violation: false,
         });
         Ok(())
     }
@@ -289,6 +293,11 @@ impl Node {
             }
             sleep_until(until).await;
         });
+
+        if !process.has_violation && process.replica.invariant_violations() > 0 {
+            process.has_violation = true;
+            panics::record_invariant_violation(self.id);
+        }
     }
 
     /// Kills the process. All its writes are kept.

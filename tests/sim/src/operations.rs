@@ -186,11 +186,12 @@ impl Operator {
             self.net.deliver(self.now_ms);
             for at in 0..self.nodes.len() {
                 self.nodes[at].step(self.now_ms);
-                if self.nodes[at]
-                    .process
-                    .as_ref()
-                    .is_some_and(|it| it.fatal().is_some())
-                {
+                let process = self.nodes[at].process.as_ref();
+                if let Some(why) = process.and_then(|it| it.fatal()) {
+                    if panics::is_invariant_violation(&why) {
+                        let id = self.nodes[at].id;
+                        self.result.violations.push(format!("node {id}: {why}"));
+                    }
                     self.nodes[at].kill();
                     self.refused[at] = true;
                     self.count("old node stopped");
@@ -202,9 +203,7 @@ impl Operator {
                 self.ask_for_locks();
             }
         }
-        let panics = panics::take().into_iter();
-        let panics = panics.map(|what| format!("no panic: {what}"));
-        self.result.violations.extend(panics);
+        self.result.violations.extend(panics::take());
     }
 
     fn count(&mut self, what: &'static str) {

@@ -201,9 +201,7 @@ impl World {
         if self.now_ms.is_multiple_of(AUDIT_EVERY_MS) {
             self.audit();
         }
-        let panics = panics::take();
-        self.violations
-            .extend(panics.into_iter().map(|what| format!("no panic: {what}")));
+        self.violations.extend(panics::take());
     }
 
     fn check_deadlines(&mut self) {
@@ -309,7 +307,7 @@ impl World {
                 self.lose_calls(at);
                 self.count("power cut");
             } else if let Some(why) = process.fatal() {
-                if !node.disk_fault {
+                if !node.disk_fault || panics::is_invariant_violation(&why) {
                     let id = node.id;
                     self.violations.push(format!(
                         "a node stops only because of its disk: node {id}: {why}"

@@ -53,6 +53,13 @@ fn finds_fences_from_the_wall_clock() {
 }
 
 #[test]
+fn reported_invariant_violation_fails_the_run() {
+    let output = found("admits-everyone", 0);
+    assert!(output.contains("invariants hold"), "{output}");
+    assert!(!output.contains("mutual-exclusion"), "{output}");
+}
+
+#[test]
 fn finds_snapshots_without_the_replay_table() {
     let rules = ["linearizability", "replicas agree"];
     finds("replays-not-in-snapshot", 7, &rules);
