@@ -182,7 +182,11 @@ fn of_service(error: ServiceError, service: &Service) -> ErrorReply {
             error.problem.leader = leader.and_then(|leader| service.api_of(leader));
             error.with_retry_after()
         }
-        ServiceError::Indeterminate | ServiceError::IndeterminateChange { .. } => {
+        ServiceError::Indeterminate => plain(
+            ErrorCode::Indeterminate,
+            "the outcome is unknown; if you sent an Idempotency-Key, retry the request with it",
+        ),
+        ServiceError::IndeterminateChange { .. } => {
             plain(ErrorCode::Indeterminate, error.to_string())
         }
         ServiceError::Invalid {
@@ -190,6 +194,19 @@ fn of_service(error: ServiceError, service: &Service) -> ErrorReply {
             value,
             bound,
         } => must_be(field, &value, bound),
+        ServiceError::WaitTooLong { wait_ms, max } => {
+            let bound = format!(
+                "at most {} (to wait for longer, repeat the request after status 408, with a new \
+                 key if it has one; or send `Prefer: respond-async` and a random \
+                 `Idempotency-Key`, and repeat it after status 202)",
+                max.as_millis()
+            );
+            must_be("wait_ms", &wait_ms.to_string(), bound)
+        }
+        ServiceError::WaitWithoutKey { wait_ms } => {
+            let bound = "0 in an entry of a batch without an `idempotency_key`";
+            must_be("wait_ms", &wait_ms.to_string(), bound.to_owned())
+        }
         ServiceError::Rejected { field, why } => invalid(field, "", why.clone(), why),
         ServiceError::NotFound { .. } => plain(ErrorCode::NotFound, error.to_string()),
         ServiceError::Busy { limit: bound } => limit(bound, error.to_string()),
@@ -254,6 +271,14 @@ fn refused(refusal: Refusal, now: ClusterTime) -> ErrorReply {
         Refusal::KeyChanged { lock } => plain(
             ErrorCode::Held,
             format!("another client has changed `{lock}`"),
+        ),
+        // The state machine's violation is already in the log of every node.
+        Refusal::InvariantViolated { lock } => plain(
+            ErrorCode::Bug,
+            format!(
+                "internal error: `{lock}` was not granted, because a safety check failed; see \
+                 `invariant violated` in the log of the server"
+            ),
         ),
         Refusal::RequestIdReused => {
             let field = "Idempotency-Key";

@@ -1,21 +1,24 @@
-//! Acquiring locks, and waiting for them.
+//! Acquiring a lock, and waiting for it.
 //!
-//! Three things are involved in an acquire that waits: the *command*, which is committed or not;
-//! the *wait*, which is a replicated entry in the queue of the lock and survives a failure of this
-//! node; and the *call*, a client's open request to this node.
+//! An acquire involves up to three things, each with its own lifetime:
 //!
-//! A client that polls (see [`Polling`]) can get the response that it is still queued. Its wait
-//! goes on until its deadline, even without a call. All other clients get the lock or an error, so
-//! their wait must fit into one call.
+//! - The *call* is the client's open request to this node. [`AcquireCall`] represents it.
+//! - The *command* is proposed to the log. The state machine then grants the lock, refuses the
+//!   request, or queues it.
+//! - The *wait* is the request's entry in the queue of the lock. It is replicated, so it can
+//!   outlive both the call and this node.
 //!
-//! If the client disconnects before it has a response, [`AcquireCall`] ends the wait. It also ends
-//! a lease that certainly comes from this call, unless the client has sent a key: then the client
-//! can ask for the outcome again.
+//! Usually the wait ends first, and the call returns its outcome. If the call ends first, what
+//! happens depends on whether the client can resume the wait with an idempotency key:
 //!
-//! When this node stops or cannot reach a quorum, all calls end. A wait with a key keeps its
-//! position, and one without a key is undone. Unless the client polls, the call fails: with
-//! [`ServiceError::Unready`] if it certainly had no effect, and otherwise with
-//! [`ServiceError::Indeterminate`].
+//! | [`Client`] | the client disconnects | timeout, shutdown or loss of the quorum |
+//! |---|---|---|
+//! | `WithoutKey` | the wait and a new lease end | the wait and a new lease end; the call fails |
+//! | `WithKey` | the wait ends; a lease stays | the wait stays; the call fails |
+//! | `Polling` | the wait ends; a lease stays | the wait stays; the call returns `Queued` |
+//!
+//! A call fails with [`ServiceError::Unready`] if it certainly had no effect, and otherwise with
+//! [`ServiceError::Indeterminate`]. [`super::disconnect`] ends the wait or the lease.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -23,7 +26,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use lockring_core::{
-    Acquire, Acquirer, Command, Grant, NewSession, Op, Outcome, Queued, Refusal, Reply, Request,
+    Acquire, Acquirer, Command, Grant, LockName, NewSession, Op, Outcome, Queued, Refusal, Reply,
+    Request,
 };
 use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
@@ -33,11 +37,10 @@ use super::{Answer, COMMIT_WITHIN, Key, Proposer, Service, ServiceError, outcome
 use crate::clock;
 use crate::consensus::ProposeError;
 
-/// How many times a call may propose its command. It proposes the command again if the wait has
-/// ended and the call has missed the outcome.
+/// How many times a call may propose its command. See [`WaitState::OutcomeMissed`].
 const PROPOSALS_MAX: usize = 8;
 
-/// Whether a client accepts [`Acquired::Queued`], and when. It needs a key to poll again.
+/// Whether a client accepts [`Acquired::Queued`], and when. Polling requires an idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Polling {
     /// Never.
@@ -58,14 +61,16 @@ pub enum Acquired {
     Queued(Queued),
 }
 
+type CallResult = Result<Answer<Acquired>, ServiceError>;
+
 impl Service {
     /// Commits an acquire, and waits for the lock as long as the operation and `polling` allow.
     ///
     /// Dropping the future means that the client has disconnected.
     ///
     /// # Errors
-    /// [`ServiceError::Invalid`] if the client could not wait for so long, and as
-    /// [`Service::commit`].
+    /// [`ServiceError::WaitTooLong`] or [`ServiceError::WaitWithoutKey`] if the wait does not fit
+    /// into one call and the client cannot poll. Otherwise as [`Service::commit`].
     pub async fn acquire(
         &self,
         proposer: Proposer,
@@ -73,135 +78,144 @@ impl Service {
         acquire: Acquire,
         polling: Polling,
     ) -> Result<Answer<Acquired>, ServiceError> {
+        let wait_ms = acquire.wait_ms;
         let poll_window = self.inner.settings.poll_window;
-        let has_client_key = matches!(key, Key::Client { .. });
-        let polls = has_client_key && polling != Polling::Off;
-
-        let wait = Duration::from_millis(acquire.wait_ms);
-        if !polls && polling == Polling::Short && !wait.is_zero() {
-            let bound = "0 in an entry of a batch without an `idempotency_key`";
-            return Err(ServiceError::invalid("wait_ms", acquire.wait_ms, bound));
-        }
-        if !polls && wait > poll_window {
-            let bound = format!(
-                "at most {} (to wait for longer, repeat the request after status 408, with a new \
-                 key if it has one; or send `Prefer: respond-async` and a random \
-                 `Idempotency-Key`, and repeat it after status 202)",
-                poll_window.as_millis()
-            );
-            return Err(ServiceError::invalid("wait_ms", acquire.wait_ms, bound));
-        }
-
-        let window = if !polls {
-            // The wait fits into the window, but the commit and a change of the leader take time,
-            // too.
-            poll_window + COMMIT_WITHIN + self.inner.replica.timeout_margin()
-        } else if polling == Polling::Long {
-            poll_window
-        } else {
-            Duration::ZERO
+        let (client, timeout) = match (key, polling) {
+            (Key::Client { .. }, Polling::Long) => (Client::Polling, poll_window),
+            (Key::Client { .. }, Polling::Short) => (Client::Polling, Duration::ZERO),
+            (Key::Client { .. }, Polling::Off) => (Client::WithKey, self.call_timeout(wait_ms)?),
+            (Key::Absent, Polling::Short) if wait_ms > 0 => {
+                return Err(ServiceError::WaitWithoutKey { wait_ms });
+            }
+            (Key::Absent, _) => (Client::WithoutKey, self.call_timeout(wait_ms)?),
         };
+
         let call = AcquireCall {
             service: self,
+            proposer,
+            client,
             request: self.request(key),
             acquire,
-            is_new: !has_client_key,
-            has_client_key,
-            polls,
-            proposer,
             stage: Stage::Done,
         };
-        call.run(window).await
+        call.run(timeout).await
+    }
+
+    /// The timeout for a client that does not poll, and whose whole wait must therefore fit into
+    /// one call.
+    fn call_timeout(&self, wait_ms: u64) -> Result<Duration, ServiceError> {
+        let max = self.inner.settings.poll_window;
+        if Duration::from_millis(wait_ms) > max {
+            return Err(ServiceError::WaitTooLong { wait_ms, max });
+        }
+        Ok(max + self.commit_margin())
+    }
+
+    /// The time to allow for a commit, including a change of the leader.
+    fn commit_margin(&self) -> Duration {
+        COMMIT_WITHIN + self.inner.replica.timeout_margin()
     }
 }
 
-type Proposal = Pin<Box<dyn Future<Output = Result<Reply, ProposeError>> + Send>>;
+/// An acquire in progress. Dropping it before it has a result undoes its effects.
+struct AcquireCall<'a> {
+    service: &'a Service,
+    proposer: Proposer,
+    client: Client,
+    /// Identifies the command, so that the state machine recognizes a repeated proposal.
+    request: Request,
+    acquire: Acquire,
+    stage: Stage,
+}
+
+/// What the client can do if its call ends before its wait. See the table at the top.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Client {
+    /// The client has sent no idempotency key, so it can never learn the outcome.
+    WithoutKey,
+    /// The client can retry with its idempotency key, but expects the lock or an error.
+    WithKey,
+    /// The client has an idempotency key, and accepts [`Acquired::Queued`].
+    Polling,
+}
 
 /// What [`Service::undo`] has to undo if the call ends now.
 pub(super) enum Stage {
     /// Nothing.
     Done,
     /// A command whose outcome is not known yet.
-    Proposed(Proposal),
+    Proposed(Pin<Box<dyn Future<Output = Result<Reply, ProposeError>> + Send>>),
     /// A wait, or the lease that it has led to.
     Waiting(Queued),
     /// A lease that was granted without a wait.
     Granted(Grant),
 }
 
-/// An acquire in progress.
-struct AcquireCall<'a> {
-    service: &'a Service,
-    request: Request,
-    acquire: Acquire,
-    /// See [`Service::propose`].
-    is_new: bool,
-    /// Whether the client sent a key.
-    has_client_key: bool,
-    /// Whether the client accepts [`Acquired::Queued`].
-    polls: bool,
-    proposer: Proposer,
-    stage: Stage,
+/// Why a call proposes its command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    /// To fetch the outcome of a wait that has ended.
+    AfterWait,
 }
 
-type CallResult = Result<Answer<Acquired>, ServiceError>;
-
-/// Ends a call with the outcome of its command.
-fn granted(reply: Reply) -> CallResult {
-    Answer::of(
-        reply,
-        outcome!(Outcome::Granted(grant) => Acquired::Granted(grant)),
-    )
+/// What this node knows about a wait.
+enum WaitState {
+    /// The request is still in the queue.
+    Queued(Queued),
+    /// The wait has ended with a grant or a refusal.
+    Ended(Reply),
+    /// The wait has ended, but this call has not received an outcome, for example because the node
+    /// installed a snapshot. Proposing the command again returns the stored outcome, or starts a
+    /// new wait if another call has cancelled this one.
+    OutcomeMissed,
 }
 
 impl AcquireCall<'_> {
-    async fn run(mut self, window: Duration) -> CallResult {
+    async fn run(mut self, timeout: Duration) -> CallResult {
         let begun = clock::instant();
-        let result = self.propose_and_wait(window).await;
+        let result = if self.acquire.wait_ms == 0 {
+            self.propose(Attempt::First).await.and_then(into_answer)
+        } else {
+            self.propose_and_wait(begun + timeout).await
+        };
 
-        if !self.polls
+        // A client that polls checks the validity of its lease itself.
+        if self.client != Client::Polling
             && let Ok(answer) = &result
             && let Acquired::Granted(grant) = &answer.body
         {
-            if matches!(self.stage, Stage::Done) {
-                self.stage = Stage::Granted(grant.clone());
-            }
-            let lease = [(&self.acquire.lock, grant.fence)];
-            let elapsed = clock::instant() - begun;
-            self.service.confirm_grant(&lease, elapsed).await?;
+            // If this fails, `drop` undoes the grant.
+            self.confirm(grant, clock::instant() - begun).await?;
         }
 
         self.stage = Stage::Done;
         result
     }
 
-    async fn propose_and_wait(&mut self, window: Duration) -> CallResult {
-        if self.acquire.wait_ms == 0 {
-            return granted(self.propose().await?);
-        }
+    /// Proposes the command, and waits for the lock if the request is queued.
+    async fn propose_and_wait(&mut self, deadline: Instant) -> CallResult {
         let service = self.service;
-        let deadline = clock::instant() + window;
+        let lock = self.acquire.lock.clone();
         let (Acquirer::Session(session) | Acquirer::OneLease(NewSession { session, .. })) =
             self.acquire.by;
-        // The waiter is registered first, because the grant can be applied before the proposal
-        // returns.
-        let waiters = &service.inner.waiters;
-        let mut waiter = waiters.register(session, self.acquire.lock.clone());
-        for attempt in 0..PROPOSALS_MAX {
-            let proposed = self.propose().await;
-            let reply = if attempt == 0 {
-                proposed?
-            } else {
-                after_wait(proposed)?
-            };
+        // Register first, because the grant can be applied before the proposal returns.
+        let mut waiter = service.inner.waiters.register(session, lock.clone());
+
+        let mut attempt = Attempt::First;
+        for _ in 0..PROPOSALS_MAX {
+            let reply = self.propose(attempt).await?;
             let Outcome::Queued(wait) = reply.outcome else {
-                return granted(reply);
+                return into_answer(reply);
             };
             self.stage = Stage::Waiting(wait.clone());
             waiter.move_to(wait.session);
-            let ended = self.wait(&waiter, wait, reply.revision, deadline);
-            if let Some(ended) = ended.await {
-                return ended;
+
+            let waited = service.wait_in_queue(&waiter, &lock, wait, reply.revision, deadline);
+            match waited.await {
+                WaitState::Ended(reply) => return into_answer(reply),
+                WaitState::Queued(wait) => return self.end_while_queued(wait).await,
+                WaitState::OutcomeMissed => attempt = Attempt::AfterWait,
             }
         }
 
@@ -209,140 +223,81 @@ impl AcquireCall<'_> {
         Err(ServiceError::Indeterminate)
     }
 
-    /// Proposes the command. If the client disconnects, the proposal goes on in [`Self::undo`].
-    async fn propose(&mut self) -> Result<Reply, ServiceError> {
-        let inner = &self.service.inner;
-        inner.proposals.fetch_add(1, Ordering::Relaxed);
+    /// Proposes the command, and returns the reply of the state machine.
+    async fn propose(&mut self, attempt: Attempt) -> Result<Reply, ServiceError> {
+        self.service.inner.proposals.fetch_add(1, Ordering::Relaxed);
         let command = Command {
             request: Some(self.request),
             quotas: self.proposer.quotas,
             op: Op::Acquire(self.acquire.clone()),
         };
+        let is_new = self.client == Client::WithoutKey && attempt == Attempt::First;
+
+        // The stage owns the proposal. If the client disconnects, the undo can then await the
+        // outcome, and learn what it has to undo.
         let service = self.service.clone();
         let proposer = self.proposer.clone();
-        let is_new = std::mem::take(&mut self.is_new);
-        let proposal = async move { service.propose(&proposer, command, is_new).await };
-        self.stage = Stage::Proposed(Box::pin(proposal));
+        self.stage = Stage::Proposed(Box::pin(async move {
+            service.propose(&proposer, command, is_new).await
+        }));
         let Stage::Proposed(proposal) = &mut self.stage else {
-            unreachable!("the line before sets it")
+            unreachable!("the stage was just set")
         };
-        let reply = proposal.await;
+        let proposed = proposal.await.map_err(ServiceError::from);
         self.stage = Stage::Done;
-        Ok(reply?)
-    }
 
-    /// Waits until the call can be answered, or until `deadline`. `None`: the wait has ended and
-    /// this call has missed the outcome, so the command must be proposed again.
-    async fn wait(
-        &mut self,
-        waiter: &Waiter<'_>,
-        mut wait: Queued,
-        since: u64,
-        deadline: Instant,
-    ) -> Option<CallResult> {
-        let service = self.service;
-        // A log entry ends the wait. Without a leader there is none, so the call needs a time limit
-        // of its own.
-        let end_of = |wait: &Queued| {
-            let left = Duration::from_millis(wait.until.ms_since(service.now()));
-            deadline.min(
-                clock::instant() + left + COMMIT_WITHIN + service.inner.replica.timeout_margin(),
-            )
-        };
-        let mut end = end_of(&wait);
-
-        loop {
-            let notice = tokio::select! {
-                biased;
-                notice = waiter.notice(since) => notice,
-                () = sleep_until(end.into()) => None,
-                () = service.clients_must_leave() => None,
-            };
-            if let Some(notice) = notice {
-                if notice.ticket.is_some_and(|ticket| ticket != wait.ticket) {
-                    continue;
-                }
-                return notice.outcome.map(|outcome| {
-                    granted(Reply {
-                        revision: notice.revision,
-                        replayed: false,
-                        outcome,
-                    })
-                });
-            }
-
-            match self.find_wait(&wait) {
-                Ok(current) => {
-                    // Another call of the session can have made the wait longer.
-                    if current.until > wait.until {
-                        end = end_of(&current);
-                    }
-                    wait = current;
-                }
-                Err(reply) => return reply.map(granted),
-            }
-
-            if service.sends_clients_away() || clock::instant() >= end {
-                return Some(self.end_while_queued(wait).await);
-            }
+        match attempt {
+            Attempt::First => proposed,
+            Attempt::AfterWait => after_wait(proposed),
         }
     }
 
-    /// Finds the wait in the state. If it has ended, the error has the lease that it led to, or is
-    /// `None` if the command must be proposed again to get the outcome.
-    fn find_wait(&self, wait: &Queued) -> Result<Queued, Option<Reply>> {
-        let lock = &self.acquire.lock;
-        self.service.view(|machine| {
-            machine.wait(wait.session, lock).ok_or_else(|| {
-                let lease = machine.lease(wait.session, lock)?;
-                Some(Reply {
-                    revision: machine.revision(),
-                    replayed: false,
-                    outcome: Outcome::Granted(lease),
-                })
-            })
-        })
+    /// Checks that the lease has not ended during the call. See [`super::confirm`].
+    async fn confirm(&mut self, grant: &Grant, elapsed: Duration) -> Result<(), ServiceError> {
+        // `Stage::Waiting` already covers a lease that was granted from the queue.
+        if matches!(self.stage, Stage::Done) {
+            self.stage = Stage::Granted(grant.clone());
+        }
+        let lease = [(&self.acquire.lock, grant.fence)];
+        self.service.confirm_grant(&lease, elapsed).await
     }
 
-    /// Ends the call. With a key, the client can continue to wait; otherwise, the wait ends too.
+    /// Ends the call although the request is still in the queue.
     async fn end_while_queued(&mut self, wait: Queued) -> CallResult {
-        if self.polls {
-            return Ok(Answer::new(self.service.revision(), Acquired::Queued(wait)));
+        match self.client {
+            Client::Polling => Ok(Answer::new(self.service.revision(), Acquired::Queued(wait))),
+            Client::WithKey => Err(ServiceError::Indeterminate),
+            Client::WithoutKey => Err(self.cancel_wait().await),
         }
-        if self.has_client_key {
-            return Err(ServiceError::Indeterminate);
-        }
+    }
 
+    /// Cancels the wait, and returns the error for the client.
+    async fn cancel_wait(&mut self) -> ServiceError {
         let undone = self.undo();
-        // If this node is not stopping, the call has run out of time, usually because there is no
-        // leader. Then the undo can take long, so the client gets its response before the undo
-        // ends. If the client then retries the acquire in its session, the undo does not end the
-        // wait or the lease of the retry.
+        // Await the undo only if this node is stopping. Otherwise there is usually no leader, so
+        // the undo can take long, and the client gets its response first. If the client then
+        // retries in the same session, the undo does not affect the wait or the lease of the retry.
         if self.service.inner.stopping.is_cancelled()
             && let Some(undone) = undone
             && undone.await.unwrap_or(false)
         {
-            return Err(ServiceError::unready("this node is stopping"));
+            return ServiceError::unready("this node is stopping");
         }
-        Err(ServiceError::Indeterminate)
+        ServiceError::Indeterminate
     }
 
-    /// Undoes the call in a task of its own, which returns whether that has succeeded.
+    /// Undoes the current stage in a separate task, which returns whether it has succeeded.
     fn undo(&mut self) -> Option<JoinHandle<bool>> {
         let stage = std::mem::replace(&mut self.stage, Stage::Done);
         if matches!(stage, Stage::Done) {
             return None;
         }
         let service = self.service.clone();
-        let acquire = self.acquire.clone();
-        let has_client_key = self.has_client_key;
-        let inner = &self.service.inner;
         let proposer = self.proposer.clone();
-        let undo = async move {
-            service
-                .undo(&proposer, stage, acquire, has_client_key)
-                .await
-        };
+        let acquire = self.acquire.clone();
+        let client = self.client;
+        let undo = async move { service.undo(&proposer, stage, acquire, client).await };
+        let inner = &self.service.inner;
         Some(inner.tasks.spawn_on(undo, &inner.runtime))
     }
 }
@@ -353,8 +308,93 @@ impl Drop for AcquireCall<'_> {
     }
 }
 
-/// The result of proposing a command again after its wait has ended. If the outcome is unknown, the
-/// session may have acquired the locks, so the error must not say that the call had no effect.
+impl Service {
+    /// Follows a wait that was queued at revision `since`, until the wait ends. Returns
+    /// [`WaitState::Queued`] if the call must end first: at `deadline`, or because this node sends
+    /// its clients away.
+    async fn wait_in_queue(
+        &self,
+        waiter: &Waiter<'_>,
+        lock: &LockName,
+        mut wait: Queued,
+        since: u64,
+        deadline: Instant,
+    ) -> WaitState {
+        // Only a log entry can end the wait, and without a leader there are no entries. So the call
+        // also gives up shortly after the wait should have timed out.
+        let end_of = |wait: &Queued| {
+            let left = Duration::from_millis(wait.until.ms_since(self.now()));
+            deadline.min(clock::instant() + left + self.commit_margin())
+        };
+        let mut end = end_of(&wait);
+
+        loop {
+            let notice = tokio::select! {
+                biased;
+                notice = waiter.notice(since) => notice,
+                () = sleep_until(end.into()) => None,
+                () = self.clients_must_leave() => None,
+            };
+            if let Some(notice) = notice {
+                let is_for_other_wait = notice.ticket.is_some_and(|ticket| ticket != wait.ticket);
+                if is_for_other_wait {
+                    continue;
+                }
+                return match notice.outcome {
+                    Some(outcome) => WaitState::ended(notice.revision, outcome),
+                    None => WaitState::OutcomeMissed,
+                };
+            }
+
+            // A notice may have been lost, so the state machine decides.
+            let current = match self.wait_state(lock, &wait) {
+                WaitState::Queued(current) => current,
+                ended => return ended,
+            };
+            // Another call of the same session may have extended the wait.
+            if current.until > wait.until {
+                end = end_of(&current);
+            }
+            wait = current;
+
+            if self.sends_clients_away() || clock::instant() >= end {
+                return WaitState::Queued(wait);
+            }
+        }
+    }
+
+    /// Looks up a wait in this node's state machine.
+    fn wait_state(&self, lock: &LockName, wait: &Queued) -> WaitState {
+        self.view(|machine| {
+            if let Some(current) = machine.wait(wait.session, lock) {
+                WaitState::Queued(current)
+            } else if let Some(grant) = machine.lease(wait.session, lock) {
+                WaitState::ended(machine.revision(), Outcome::Granted(grant))
+            } else {
+                WaitState::OutcomeMissed
+            }
+        })
+    }
+}
+
+impl WaitState {
+    const fn ended(revision: u64, outcome: Outcome) -> Self {
+        Self::Ended(Reply {
+            revision,
+            replayed: false,
+            outcome,
+        })
+    }
+}
+
+/// Converts a grant or a refusal into the result of the call.
+fn into_answer(reply: Reply) -> CallResult {
+    let take = outcome!(Outcome::Granted(grant) => Acquired::Granted(grant));
+    Answer::of(reply, take)
+}
+
+/// Adjusts the result of an [`Attempt::AfterWait`]. If that attempt does not yield the outcome, the
+/// wait may still have led to a grant, so the error must not say that the call had no effect.
 fn after_wait(proposed: Result<Reply, ServiceError>) -> Result<Reply, ServiceError> {
     match proposed {
         Ok(reply) if reply.outcome != Outcome::Refused(Refusal::StaleRequest) => Ok(reply),

@@ -1,4 +1,5 @@
-//! Confirms a grant or a renewal before its response, because a client may look only at the status.
+//! Confirms a grant or a renewal before its response is sent, because a client may treat any
+//! successful response as proof that it holds the lock.
 //!
 //! A node that was paused, or that lags, sees a successful outcome before it sees that the lease
 //! has ended since. If that is possible, the node checks with a linearizable read.

@@ -4,7 +4,7 @@ use lockring_core::{
     Abandon, Abandoned, Acquire, Acquirer, Grant, LockName, Op, Outcome, Queued, Release,
 };
 
-use super::acquire::Stage;
+use super::acquire::{Client, Stage};
 use super::{Key, Proposer, Service, ServiceError};
 
 impl Service {
@@ -19,15 +19,15 @@ impl Service {
         proposer: &Proposer,
         stage: Stage,
         acquire: Acquire,
-        has_client_key: bool,
+        client: Client,
     ) -> bool {
         let undo = match stage {
             Stage::Done => None,
-            Stage::Waiting(wait) => Some(abandon(acquire.lock, &wait, has_client_key)),
-            Stage::Granted(grant) => release(acquire, &grant, has_client_key),
+            Stage::Waiting(wait) => Some(abandon(acquire.lock, &wait, client)),
+            Stage::Granted(grant) => release(acquire, &grant, client),
             Stage::Proposed(proposal) => match proposal.await.map(|reply| reply.outcome) {
-                Ok(Outcome::Queued(wait)) => Some(abandon(acquire.lock, &wait, has_client_key)),
-                Ok(Outcome::Granted(grant)) => release(acquire, &grant, has_client_key),
+                Ok(Outcome::Queued(wait)) => Some(abandon(acquire.lock, &wait, client)),
+                Ok(Outcome::Granted(grant)) => release(acquire, &grant, client),
                 Ok(_) => None,
                 Err(_) => return false,
             },
@@ -51,8 +51,8 @@ impl Service {
 }
 
 /// The operation that ends a lease, if it is certainly new: its session was opened for it.
-fn release(acquire: Acquire, grant: &Grant, has_client_key: bool) -> Option<Op> {
-    let is_new = matches!(acquire.by, Acquirer::OneLease(_)) && !has_client_key;
+fn release(acquire: Acquire, grant: &Grant, client: Client) -> Option<Op> {
+    let is_new = matches!(acquire.by, Acquirer::OneLease(_)) && client == Client::WithoutKey;
     is_new.then_some(Op::Release(Release {
         session: grant.session,
         lock: acquire.lock,
@@ -64,12 +64,12 @@ fn release(acquire: Acquire, grant: &Grant, has_client_key: bool) -> Option<Op> 
 /// The operation that ends the wait of an acquire, or the lease that it led to. A client with a key
 /// keeps the lease, because it can ask for the outcome again. The session also keeps it if this
 /// call has joined the wait of another call, which may have returned the same lease.
-fn abandon(lock: LockName, wait: &Queued, has_client_key: bool) -> Op {
+fn abandon(lock: LockName, wait: &Queued, client: Client) -> Op {
     Op::Abandon(Abandon {
         session: wait.session,
         lock,
         attachment: wait.attachment,
         // Only the first call of a wait has the ticket as its attachment.
-        keeps_lease: has_client_key || wait.attachment != wait.ticket,
+        keeps_lease: client != Client::WithoutKey || wait.attachment != wait.ticket,
     })
 }

@@ -1,6 +1,7 @@
 //! Errors of the service.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use lockring_core::{NodeId, Outcome, Refusal};
 
@@ -26,7 +27,7 @@ pub enum ServiceError {
         why: Cow<'static, str>,
     },
     /// The outcome is unknown. The call may have had an effect, or may still have one.
-    #[error("the outcome is unknown; if you sent an Idempotency-Key, retry the request with it")]
+    #[error("the outcome is unknown; if you sent an idempotency key, retry the request with it")]
     Indeterminate,
     /// It is unknown whether a change of the members or of the leader was made, or will still be.
     #[error("the outcome is unknown: {why}")]
@@ -43,6 +44,22 @@ pub enum ServiceError {
         value: String,
         /// What it must be.
         bound: String,
+    },
+    /// The wait of an acquire does not fit into one call, and the client does not poll. The request
+    /// had no effect.
+    #[error("`wait_ms` must be at most {} without polling, got {wait_ms}", max.as_millis())]
+    WaitTooLong {
+        /// The requested wait.
+        wait_ms: u64,
+        /// The longest wait that fits into one call.
+        max: Duration,
+    },
+    /// An acquire with [`super::Polling::Short`] wants to wait, but has no idempotency key with
+    /// which to poll. The request had no effect.
+    #[error("`wait_ms` must be 0 without an idempotency key, got {wait_ms}")]
+    WaitWithoutKey {
+        /// The requested wait.
+        wait_ms: u64,
     },
     /// The cluster cannot be changed as requested. The request had no effect.
     #[error("{why}")]

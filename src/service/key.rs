@@ -5,7 +5,7 @@ use lockring_core::{Request, RequestId};
 use super::Service;
 use crate::random;
 
-/// The `Idempotency-Key` of a request.
+/// The idempotency key of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
     /// The client has one, and can retry the request with it.

@@ -137,7 +137,7 @@ struct Inner {
 pub struct Answer<T> {
     /// For a write its own revision, for a read the revision that it reflects.
     pub revision: u64,
-    /// Whether it is the outcome of an earlier call with the same `Idempotency-Key`.
+    /// Whether it is the outcome of an earlier call with the same idempotency key.
     pub replayed: bool,
     /// The answer.
     pub body: T,
