@@ -9,11 +9,12 @@
 //! time after a linearizable read, so that its result reflects all earlier changes.
 
 use std::collections::{BTreeMap, HashSet};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-use lockring_core::{ClusterTime, KeyStep, Keys, Op, Outcome, Refusal};
-use tokio::time::{Duration, Instant};
+use lockring_core::{ClusterTime, KeyStep, Keys, LockName, Op, Outcome, Refusal};
+use tokio::time::{Duration, Instant, timeout_at};
 
 use super::error::Error;
 use super::transaction::{Client, Transaction};
@@ -24,10 +25,11 @@ use crate::service::{Consistency, Freshness, Key, ServiceError, outcome};
 
 /// How long a request is retried after conflicts.
 const RETRY_WITHIN: Duration = Duration::from_secs(5);
-/// The node logs a warning if a renewal or a release has been retried for this long.
+/// See [`LateWarning`].
 const WARN_AFTER: Duration = Duration::from_secs(1);
 const ADVICE: &str = "other clients keep changing its keys: connect all clients through Sentinel, \
-    or if a client holds few locks, renew each alone, in Redisson with setLockWatchdogBatchSize(1)";
+    let fewer clients compete for the key, or if a client holds few locks, renew each alone, in \
+    Redisson with setLockWatchdogBatchSize(1)";
 
 /// The function that executes a request, given a transaction and the arguments. It may run several
 /// times, and on any thread.
@@ -49,8 +51,24 @@ struct Run {
     is_fresh: bool,
     /// Set if the request runs on a separate thread.
     lane: Option<Lane>,
-    /// The start of the first attempt, plus the time spent waiting for turns.
+    /// The start of the first attempt, plus the time spent waiting for turns, which does not count
+    /// toward [`RETRY_WITHIN`].
     begun: Instant,
+}
+
+/// Warns the operator, at most once per request, that a renewal may come too late. That is so if
+/// [`WARN_AFTER`] has passed since the request began, and one of these applies:
+///
+/// - The request is a renewal or a release, and still waits for its turn. The warning cannot be
+///   left until the turn comes: if the lock has expired by then, the request changes nothing, and
+///   no longer looks like a renewal.
+/// - The request keeps conflicting, whatever it does. A renewal may be waiting behind it, unread,
+///   on the same connection.
+struct LateWarning<'a> {
+    caller: &'a Caller,
+    client: &'a Client,
+    /// `None` after the warning.
+    due: Option<Instant>,
 }
 
 /// What to do after an attempt.
@@ -87,7 +105,11 @@ pub(super) async fn run<T: Send + 'static>(
     };
     let mut turn = None;
     let mut had_conflict = false;
-    let mut has_warned = false;
+    let mut warning = LateWarning {
+        caller,
+        client,
+        due: Some(run.begun + WARN_AFTER),
+    };
 
     loop {
         let next = match run.lane {
@@ -106,12 +128,15 @@ pub(super) async fn run<T: Send + 'static>(
                 let is_high_priority = changes.keys.is_high_priority;
                 let own =
                     turn.get_or_insert_with(|| join(caller, client, &changes.keys, had_conflict));
-                if is_new && !own.is_first() {
+                if is_new && let Some(lock) = own.contended_key() {
                     drop((result, changes));
-                    if !is_high_priority {
+                    let wait = pin!(run.wait(caller, own));
+                    if is_high_priority {
+                        warning.raise_if_due_during(wait, lock).await?;
+                    } else {
                         caller.check_room()?;
+                        wait.await?;
                     }
-                    run.wait(caller, own).await?;
                     continue;
                 }
 
@@ -125,13 +150,8 @@ pub(super) async fn run<T: Send + 'static>(
                 };
                 drop(result);
 
-                if is_high_priority
-                    && had_conflict
-                    && !has_warned
-                    && run.begun.elapsed() > WARN_AFTER
-                {
-                    client.warn(&caller.tenant, &lock, ADVICE);
-                    has_warned = true;
+                if had_conflict {
+                    warning.raise_if_due(&lock);
                 }
                 had_conflict = true;
 
@@ -164,6 +184,29 @@ impl Run {
         self.begun += joined.elapsed();
         self.now = read_time(caller, applied(revision)).await?.max(self.now);
         Ok(())
+    }
+}
+
+impl LateWarning<'_> {
+    fn raise_if_due(&mut self, lock: &LockName) {
+        if self.due.take_if(|due| *due <= Instant::now()).is_some() {
+            self.client.warn(&self.caller.tenant, lock, ADVICE);
+        }
+    }
+
+    /// Awaits `wait`, and raises the warning as soon as it becomes due.
+    async fn raise_if_due_during<T>(
+        &mut self,
+        mut wait: impl Future<Output = T> + Unpin,
+        lock: &LockName,
+    ) -> T {
+        if let Some(due) = self.due {
+            match timeout_at(due, &mut wait).await {
+                Ok(result) => return result,
+                Err(_) => self.raise_if_due(lock),
+            }
+        }
+        wait.await
     }
 }
 

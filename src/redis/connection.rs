@@ -117,7 +117,7 @@ impl Server {
         );
         registry.register(
             "lockring_redis_refused_scripts",
-            "Scripts that named a held key and were refused for a limit, or kept losing to others",
+            "Requests for a held key that were refused for a limit, or delayed for 1 s by others",
             self.shared.renewals_at_risk.clone(),
         );
     }

@@ -43,6 +43,7 @@ pub(super) struct Turn<'a> {
     all: &'a Turns,
     keys: Vec<Key>,
     before: Vec<End>,
+    contended_key: Option<LockName>,
     end: End,
     _memory: Charge,
 }
@@ -64,14 +65,18 @@ impl Turns {
         let end = Arc::new(Semaphore::new(0));
         let mut last = self.last.lock();
         let mut before = Vec::new();
+        let mut contended_key = None;
         for key in &keys {
-            let previous = last.insert(key.clone(), Arc::clone(&end));
-            before.extend(previous);
+            if let Some(previous) = last.insert(key.clone(), Arc::clone(&end)) {
+                before.push(previous);
+                contended_key.get_or_insert_with(|| key.1.clone());
+            }
         }
         Turn {
             all: self,
             keys,
             before,
+            contended_key,
             end,
             _memory: budget.charge(bytes),
         }
@@ -79,8 +84,9 @@ impl Turns {
 }
 
 impl Turn<'_> {
-    pub(super) const fn is_first(&self) -> bool {
-        self.before.is_empty()
+    /// A key whose queue had an earlier turn. `None` if this turn does not have to wait.
+    pub(super) const fn contended_key(&self) -> Option<&LockName> {
+        self.contended_key.as_ref()
     }
 
     pub(super) fn is_for(&self, lock: &LockName) -> bool {
@@ -130,7 +136,8 @@ mod tests {
         let a = join("a");
         let b = join("b");
         let both = join("b a");
-        assert!(a.is_first() && b.is_first());
+        assert_eq!(a.contended_key().or(b.contended_key()), None);
+        assert_eq!(both.contended_key(), Some(&key("b")));
         drop(a);
         assert!(both.wait().now_or_never().is_none());
         drop(b);

@@ -106,12 +106,23 @@ async fn locks_of_redisson_whose_holders_share_a_key_are_refused() {
 
 #[tokio::test]
 async fn renewal_that_keeps_losing_warns_with_advice() {
+    keeps_losing_and_warns("redis.call('pexpire', 'busy', 600000)").await;
+}
+
+/// A renewal on the same connection is not even read until such a request has ended.
+#[tokio::test]
+async fn acquire_that_keeps_losing_warns_with_advice() {
+    keeps_losing_and_warns("redis.call('hset', 'busy', 'holder' .. ARGV[1], 1)").await;
+}
+
+/// Runs a slow script with this command at a follower, while the leader keeps changing its key.
+async fn keeps_losing_and_warns(command: &str) {
     let nodes = Nodes::apart(Duration::from_millis(20)).await;
     let leader = nodes.cluster.leader().await.unwrap();
     let follower = nodes.cluster.others(leader)[0];
     let mut near = nodes.connect(leader).await;
     let mut far = nodes.connect(follower).await;
-    let slow = "redis.call('pexpire', 'busy', 600000) for _ = 1, 400000 do end";
+    let slow = format!("{command} for _ = 1, 400000 do end");
     send(&mut far, "HSET busy me 1").await.unwrap();
     let has_warned = async || {
         let log = nodes.cluster.log_tail(follower);
@@ -119,11 +130,35 @@ async fn renewal_that_keeps_losing_warns_with_advice() {
     };
     tokio::select! {
         () = async { loop { _ = send(&mut near, "HINCRBY busy other 1").await; } } => {}
-        () = async { loop { _ = run(&far, slow, &[], 0).await; } } => {}
+        () = async { for nth in 0..usize::MAX { _ = run(&far, &slow, &[], nth).await; } } => {}
         warned = wait_for("the warning", 4 * TIMEOUT, has_warned) => warned.unwrap(),
     }
     let metrics = metrics(nodes.cluster.api(follower).url()).await;
     assert!(metrics.contains(REFUSED) && !metrics.contains(&format!("{REFUSED} 0")));
+}
+
+/// Regression test: only the time after a request's own conflicts counted, so a permit could expire
+/// without a warning while its renewal was queued. No request conflicts here. Each needs a round
+/// trip of 100 ms, so the last of 32 is queued for at least 3 s, however fast the machine is.
+#[tokio::test]
+async fn renewal_that_waits_behind_other_requests_warns() {
+    let nodes = Nodes::apart(Duration::from_millis(50)).await;
+    let leader = nodes.cluster.leader().await.unwrap();
+    let mut clients = join_all((0..32).map(|_| nodes.connect(leader))).await;
+    send(&mut clients[0], "HSET busy me 1").await.unwrap();
+    let keep_renewing = async |mut client| {
+        for ms in 600_000..u64::MAX {
+            _ = send(&mut client, &format!("PEXPIRE busy {ms}")).await;
+        }
+    };
+    let has_warned = async || {
+        let log = nodes.cluster.log_tail(leader);
+        log.contains("keep changing its keys").then_some(())
+    };
+    tokio::select! {
+        _ = join_all(clients.into_iter().map(keep_renewing)) => unreachable!(),
+        warned = wait_for("the warning", TIMEOUT, has_warned) => warned.unwrap(),
+    }
 }
 
 /// Regression test: each request ran again until it won, so a long one might never commit.
