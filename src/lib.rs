@@ -9,6 +9,7 @@ mod clients;
 #[expect(clippy::disallowed_methods, reason = "timeouts and progress")]
 pub mod cli;
 pub mod planted;
+pub mod invariant;
 pub mod random;
 pub mod trace;
 mod log_queue;
@@ -17,6 +18,8 @@ mod program;
 mod watch;
 #[expect(clippy::disallowed_methods, reason = "measures long steps")]
 mod step;
+#[expect(clippy::disallowed_methods, reason = "measures time slices")]
+mod slice;
 #[expect(clippy::disallowed_methods, reason = "measures cluster time")]
 pub mod clock;
 mod timestamp;

@@ -57,6 +57,12 @@ impl Recover {
         let cluster = survivor.cluster.clone();
         let id = survivor.id;
         show(&survivor)?;
+        if let Some(why) = &survivor.lost_end {
+            print::message(format_args!(
+                "warning: {why}. Acknowledged writes may be lost, including grants of locks that \
+                 clients still hold. Use another node or a backup if it has a higher revision."
+            ));
+        }
         if !self.yes {
             confirm(&cluster)?;
         }

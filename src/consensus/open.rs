@@ -11,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::batching::batcher::{Batcher, Writer};
 use super::log::applier::{AppliedState, Applier, Raft};
+use super::log::invariants::Checks;
 use super::log::snapshot::SnapshotStore;
 use super::log::store::LogStore;
 use super::maintenance::compaction::snapshot_when_needed;
@@ -56,6 +57,8 @@ pub struct Options {
 pub enum OpenError {
     #[error("cannot read the data directory: {0}")]
     Storage(#[source] io::Error),
+    #[error("the snapshot with the purged log entries is missing or corrupt")]
+    MissingSnapshot,
     #[error("cannot start a thread: {0}")]
     Thread(#[source] io::Error),
     #[error("cannot start Raft: {0}")]
@@ -83,13 +86,11 @@ impl Replica {
     pub async fn open(options: Options) -> Result<Self, OpenError> {
         let identity = Arc::clone(&options.identity);
         let settings = options.raft_settings;
-        let position = Arc::clone(&identity.position);
-        let log_store = LogStore::open(options.wal.clone(), &options.recovered, position);
-        let log_store = log_store.map_err(OpenError::Storage)?;
         let (applied, states) = AppliedState::new(options.clock.clone(), &settings);
         let files = options.snapshots.clone();
         let snapshots = offload(move || SnapshotStore::open(files)).await.flatten();
         let snapshots = Arc::new(snapshots.map_err(OpenError::Storage)?);
+        let log_store = open_log_store(&options, Arc::clone(&snapshots))?;
 
         let stored = stored_cluster_incarnation(&log_store, &snapshots);
         if let Some(stored) = stored.map_err(OpenError::Storage)? {
@@ -100,7 +101,12 @@ impl Replica {
         let dialer = Dialer::new(Arc::clone(&options.transport), identity, options.limits);
         let links = Links::new(id, dialer);
         let history = options.history.clone();
-        let applier = Applier::new(Arc::clone(&applied), Arc::clone(&snapshots), history);
+        let applier = Applier::new(
+            Arc::clone(&applied),
+            Arc::clone(&snapshots),
+            history,
+            Checks::Enforced,
+        );
         let peers = Peers {
             links: Arc::clone(&links),
             snapshots: Arc::clone(&snapshots),
@@ -154,16 +160,32 @@ impl Replica {
     }
 }
 
-/// The cluster that the data belongs to. Also checks that the log continues the snapshot: openraft
-/// does that only if the log says that later entries are committed.
+/// Opens the log store, and checks that the log continues the snapshot without a gap.
+fn open_log_store(options: &Options, snapshots: Arc<SnapshotStore>) -> Result<LogStore, OpenError> {
+    let wal = options.wal.clone();
+    let position = Arc::clone(&options.identity.position);
+    let store = LogStore::open(
+        wal,
+        &options.recovered,
+        snapshots,
+        position,
+        Checks::Enforced,
+    )
+    .map_err(OpenError::Storage)?;
+    if store.lacks_snapshot() {
+        return Err(OpenError::MissingSnapshot);
+    }
+    store.align_with_snapshot().map_err(OpenError::Storage)?;
+    Ok(store)
+}
+
+/// The cluster that the data belongs to.
 fn stored_cluster_incarnation(
     log_store: &LogStore,
     snapshots: &SnapshotStore,
 ) -> io::Result<Option<ClusterIncarnation>> {
-    let newest = snapshots.current().map(|(meta, _)| meta);
-    log_store.check_continues(newest.as_ref().and_then(|meta| meta.last_log_id))?;
-    match newest {
-        Some(meta) => Ok(raft::cluster_incarnation(meta.last_membership.membership())),
+    match snapshots.current() {
+        Some((meta, _)) => Ok(raft::cluster_incarnation(meta.last_membership.membership())),
         None => log_store.cluster_incarnation(),
     }
 }

@@ -24,10 +24,12 @@
 //!   (`UncommittedLeaderLog`), and while an earlier change is uncommitted (`InProgress`). The first
 //!   rule is the fix for [the 2015 bug in single-server
 //!   changes](https://gist.github.com/ongardie/a11f32b70581e20d6bcd). Our own checks read a role
-//!   that may be stale, so they do not replace either rule. No test of ours covers the first rule:
-//!   read `ensure_leader_log_committed`.
+//!   that may be stale, so they do not replace either rule. Test for the first rule:
+//!   `leader_changes_no_members_before_it_commits_in_its_own_term`.
 //! - The membership in the server metrics lags the leader's log by at most one change. `barrier`
-//!   counts its majority in that membership, and `membership` builds `SetNodes` from it.
+//!   counts its majority in that membership.
+//! - When openraft installs a snapshot, it first saves the vote and truncates conflicting entries.
+//!   Test: `power_failure_during_the_installation_of_a_snapshot_allows_a_restart`.
 //! - A write fails with `ForwardToLeader` only if its entry was never appended, because `batcher`
 //!   reports that error as "no effect". A truncated entry must fail with a different error
 //!   (`LogEntryDiscarded`), since a later leader can still commit it.

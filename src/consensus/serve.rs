@@ -18,13 +18,13 @@ use tracing::Instrument;
 use super::batching::queue::Scheduling;
 use super::leadership::{Event, Leadership};
 use super::net::admission;
-use super::net::snapshot_stream;
-use super::raft::{Member, Runtime, Types};
+use super::net::{snapshot_stream, validate};
+use super::raft::{Runtime, Types};
 use super::replica::ReplicaInner;
 use super::wire;
 use crate::network::{
     Acknowledged, Certificate, ConnectedPeer, Frame, FrameReceiver, FrameStream, Hello,
-    PeerHandler, Purpose, Rejection,
+    PeerHandler, Rejection, Trust,
 };
 use crate::storage::wal::Wal;
 use crate::{random, trace};
@@ -112,6 +112,7 @@ impl ReplicaInner {
             wire::HEARTBEAT => {
                 let request: AppendEntriesRequest<Types> = wire::decode(&body)?;
                 self.role.borrow().check_term(&request.vote)?;
+                validate::append_entries(&request)?;
                 let appended = self.raft.append_entries(request).await;
                 Ok(reply(appended.map(serializable)))
             }
@@ -208,7 +209,7 @@ fn requests(
     let state = (receiver, wal, leadership);
     stream::unfold(state, |(mut receiver, wal, leadership)| async move {
         let frame = receiver.receive().await.ok()??;
-        let request: AppendEntriesRequest<Types> = match wire::decode(&frame.body) {
+        let request = match wire::decode(&frame.body).and_then(validated) {
             Ok(request) => request,
             Err(why) => {
                 tracing::error!(%why, "invalid request on the log stream of a peer");
@@ -223,22 +224,21 @@ fn requests(
     })
 }
 
+fn validated(request: AppendEntriesRequest<Types>) -> Result<AppendEntriesRequest<Types>, String> {
+    validate::append_entries(&request).map(|()| request)
+}
+
 /// Encodes a reply. Errors are sent as text, because the caller does not distinguish them.
 fn reply<T: Serialize, E: ToString>(result: Result<T, E>) -> Bytes {
     wire::encode(&result.map_err(|error| error.to_string()))
 }
 
 impl PeerHandler for ReplicaInner {
-    /// While this node was down, other nodes may have joined or moved to a new address, including
-    /// the current leader. So if the certificate does not match the address in the membership of
-    /// this node, it is compared with the newest membership that any member has. A node that is
-    /// joining has no membership, or an old one from a snapshot, whose members may all have moved.
-    /// So it accepts every certificate of the CA.
     async fn check_certificate(
         &self,
         hello: &Hello,
         certificate: &Certificate,
-    ) -> Result<(), Rejection> {
+    ) -> Result<Trust, Rejection> {
         // A node with data from before a recovery must learn of it and stop. It is not a member any
         // more, so the checks below would give another reason.
         admission::check_cluster_incarnation(
@@ -246,18 +246,11 @@ impl PeerHandler for ReplicaInner {
             self.links.dialer.identity(),
             &self.links.data_loss,
         )?;
-        let is_valid = |member: &Member| certificate.is_for(&member.peer);
-        let member = self.links.member(hello.from);
-        if !self.links.is_member() || member.as_ref().is_some_and(is_valid) {
-            return Ok(());
-        }
-        match self.links.member_in_newest(hello.from).await {
-            Some(member) if is_valid(&member) => Ok(()),
-            Some(_) => Err(Rejection::WrongCertificate(hello.from)),
-            // It may be a new node that has not joined yet.
-            None if hello.purpose == Purpose::Handshake => Ok(()),
-            None => Err(Rejection::NotAMember(hello.from)),
-        }
+        self.trust(hello, certificate).await
+    }
+
+    async fn trust_revoked(&self, hello: &Hello, certificate: &Certificate) {
+        self.watch_provisional_peer(hello, certificate).await;
     }
 
     fn acknowledged(&self) -> Acknowledged {

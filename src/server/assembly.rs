@@ -114,7 +114,7 @@ impl Node {
         }
         let mut identity = open_identity(&cluster, &node, adopt_data)?;
         let poison = Poison::new();
-        let (wal, recovered) = open_wal(&node, poison.clone()).await?;
+        let (wal, recovered) = open_wal(&node, &identity, poison.clone()).await?;
         let recorded = identity.require_log(&RealDisk, &node.data_dir);
         recorded.map_err(StartError::IdentityFile)?;
         let snapshots = Snapshots::open(Arc::new(RealDisk), &node.data_dir.join(SNAPSHOTS_DIR))?;
@@ -137,7 +137,10 @@ impl Node {
         if let Err(error @ OpenError::RefusedData(_)) = &replica {
             refuse(&mut identity, &node.data_dir, &error.to_string());
         }
-        let replica = replica?;
+        let replica = replica.map_err(|error| match error {
+            OpenError::MissingSnapshot => untrusted(&node, &error),
+            other => other.into(),
+        })?;
         let settings = settings(&cluster, &history, Arc::clone(&disk));
         let service = Service::start(replica.clone(), settings);
         service.set_founders(founders(&cluster));
@@ -378,11 +381,33 @@ async fn open_replica(options: consensus::Options) -> Result<Replica, OpenError>
 }
 
 /// Opens the log on a blocking thread, because reading a long one takes time.
-async fn open_wal(node: &NodeConfig, poison: Poison) -> Result<(Wal, wal::Recovered), StartError> {
+async fn open_wal(
+    node: &NodeConfig,
+    identity: &IdentityFile,
+    poison: Poison,
+) -> Result<(Wal, wal::Recovered), StartError> {
     let dir = node.data_dir.join(WAL_DIR);
-    let open = move || Wal::open(Arc::new(RealDisk), &dir, wal::Options::default(), poison);
-    let opened = spawn_blocking(open).await;
-    Ok(opened.expect("opening the log does not panic and is not aborted")?)
+    let options = wal::Options {
+        create_if_missing: !identity.log,
+        ..wal::Options::default()
+    };
+    spawn_blocking(move || Wal::open(Arc::new(RealDisk), &dir, options, poison))
+        .await
+        .expect("opening the log does not panic and is not aborted")
+        .map_err(|error| match error {
+            WalError::Io { .. } => StartError::Log(error),
+            damage => untrusted(node, &damage),
+        })
+}
+
+/// The error for a data directory with missing or corrupt files. It explains how to replace the
+/// node. Unlike [`refuse`], it records nothing, because the operator may put the files back.
+fn untrusted(node: &NodeConfig, why: &dyn std::error::Error) -> StartError {
+    StartError::Identity(IdentityError::Untrusted {
+        dir: node.data_dir.clone(),
+        node: node.id,
+        why: why.to_string(),
+    })
 }
 
 fn raft_settings(cluster: &ClusterConfig, node: &NodeConfig) -> RaftSettings {

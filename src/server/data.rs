@@ -18,6 +18,7 @@ use crate::duration;
 use crate::network::ClusterIncarnation;
 use crate::storage::disk::{Disk, RealDisk};
 use crate::storage::history::{History, Options};
+use crate::storage::identity::has_raft_state;
 use crate::storage::{
     DirectoryLock, HISTORY_DIR, IdentityError, IdentityFile, LockError, SNAPSHOTS_DIR, WAL_DIR,
 };
@@ -157,7 +158,8 @@ pub fn restore(
     }
 
     let _lock = DirectoryLock::acquire(dir)?;
-    if dir.join(IDENTITY).exists() || dir.join(WAL_DIR).exists() {
+    let has_raft_state = has_raft_state(&RealDisk, dir).map_err(failed("cannot read", dir))?;
+    if has_raft_state || dir.join(IDENTITY).exists() {
         let why = "already has data; restore the backup into an empty directory";
         return Err(DataError::Usage(format!("{} {why}", dir.display())));
     }
@@ -297,6 +299,8 @@ pub struct Survivor {
     /// When its newest log entry was written, in milliseconds since 1970. `None` if no entry after
     /// the newest snapshot contains a time.
     pub newest_ms: Option<u64>,
+    /// Why the newest entries of its log may be missing.
+    pub lost_end: Option<String>,
     /// The node's own entry in the list of members. Its addresses can be changed.
     pub member: Member,
     dir: PathBuf,
@@ -321,15 +325,18 @@ impl Survivor {
         let saved = Saved::from_directory(&real_disk(), dir).map_err(failed("cannot read", dir))?;
         let cluster = identity.cluster;
         let id = identity.node;
+        let lost_end = saved.lost_end.as_ref().map(ToString::to_string);
         let Some(member) = saved.members.get(&id).cloned() else {
-            let why = "was not a member, so there is nothing to recover";
-            return Err(DataError::Usage(format!("node {id} {why}")));
+            let why = lost_end.unwrap_or_else(|| format!("node {id} was not a member"));
+            let message = format!("{why}, so there is nothing to recover");
+            return Err(DataError::Usage(message));
         };
         let others = saved.members.keys().copied().filter(|other| *other != id);
         Ok(Self {
             others: others.collect(),
             contents: Contents::of(&saved),
             newest_ms: Some(saved.wall_ms).filter(|ms| *ms > 0),
+            lost_end,
             cluster,
             id,
             dir: dir.to_owned(),

@@ -8,8 +8,9 @@
 //! - `incarnation` is a random number that is generated when the directory is created. The
 //!   cluster's membership contains it for each node. A node that lost its directory starts with a
 //!   new one and another incarnation, so the other nodes do not count its votes.
-//! - `log` records that there is a log. A directory that has lost its log is refused, and so is a
-//!   log without an identity file.
+//! - `log` records that the Raft log has been created. From then on, the node never creates a new
+//!   log in this directory, and refuses to start if any file of the log is missing. It also refuses
+//!   a log or a snapshot without an identity file.
 //! - `origin` is computed from the inode number and the creation time of the identity file
 //!   ([`disk::DiskFile::origin`]). For a copy of the file, the result differs from the stored
 //!   value, so the node detects that the directory was copied. The node may have acknowledged more
@@ -48,7 +49,7 @@ pub struct IdentityFile {
     /// See [`disk::DiskFile::origin`].
     origin: u64,
     /// Whether the directory must contain a log.
-    log: bool,
+    pub log: bool,
     /// Why the directory must not be used any more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<String>,
@@ -88,7 +89,9 @@ pub enum IdentityError {
     /// It may lack data that the node has acknowledged.
     #[error(
         "data directory {} cannot be trusted: {why}. If the data is lost, start the node with an \
-         empty data directory, then run `lockring cluster replace {node}`", dir.display()
+         empty data directory, then run `lockring cluster replace {node}`. But if the other nodes \
+         cannot form a quorum, keep the directory, and see `lockring recover --help`",
+        dir.display()
     )]
     Untrusted {
         /// The directory.
@@ -138,12 +141,11 @@ impl IdentityFile {
         };
 
         disk.create_dir(dir).map_err(failed)?;
-        let has_log = has_log(disk, dir).map_err(failed)?;
         let file = match disk.open(&path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if has_log {
-                    return untrusted("it has a log but no identity file".to_owned());
+                if has_raft_state(disk, dir).map_err(failed)? {
+                    return untrusted("it has a log or a snapshot, but no identity file".into());
                 }
                 let mut new = Self::new(cluster, node, incarnation);
                 new.write(disk, dir).map_err(failed)?;
@@ -170,13 +172,6 @@ impl IdentityFile {
 
         if let Some(why) = found.refused {
             return untrusted(why);
-        }
-        if found.log && !has_log {
-            let wal = dir.join(super::WAL_DIR);
-            return untrusted(format!(
-                "its log is missing; is {} not mounted?",
-                wal.display()
-            ));
         }
         if found.origin != file.origin().map_err(failed)? {
             if !adopt {
@@ -278,13 +273,19 @@ impl IdentityFile {
     }
 }
 
-/// Whether there is a log in the data directory.
-fn has_log(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
-    match disk.list(&dir.join(super::WAL_DIR)) {
-        Ok(names) => Ok(!names.is_empty()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
+/// Whether a data directory contains any file of a log or of a snapshot.
+///
+/// # Errors
+/// The disk failed.
+pub fn has_raft_state(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+    for part in [super::WAL_DIR, super::SNAPSHOTS_DIR] {
+        match disk.list(&dir.join(part)) {
+            Ok(names) if !names.is_empty() => return Ok(true),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
     }
+    Ok(false)
 }
 
 #[cfg(test)]
@@ -369,31 +370,22 @@ mod tests {
         error.to_string()
     }
 
-    fn create_log(disk: &dyn Disk) {
-        let wal = Path::new(DIR).join(super::super::WAL_DIR);
-        disk.create(&wal.join("1.wal")).unwrap();
-        disk.sync_dir(&wal).unwrap();
+    #[test]
+    fn log_or_snapshot_without_an_identity_is_refused() {
+        for file in ["wal/1.wal", "snapshots/1-a.snapshot"] {
+            let disk = FaultDisk::new();
+            disk.create(&Path::new(DIR).join(file)).unwrap();
+            assert!(refusal(open(&disk, "home", 2)).contains("no identity file"));
+        }
     }
 
     #[test]
-    fn log_without_an_identity_is_refused() {
-        let disk = FaultDisk::new();
-        create_log(&disk);
-        assert!(refusal(open(&disk, "home", 2)).contains("no identity file"));
-    }
-
-    #[test]
-    fn directory_without_its_log_is_refused() {
+    fn required_log_survives_a_crash() {
         let disk = FaultDisk::new();
         let mut identity = open(&disk, "home", 2).unwrap();
-        open(&disk, "home", 2).expect("there was no log yet");
-        create_log(&disk);
+        assert!(!identity.log);
         identity.require_log(&disk, Path::new(DIR)).unwrap();
-        open(&disk, "home", 2).unwrap();
-        disk.remove(&Path::new(DIR).join("wal/1.wal")).unwrap();
-        let error = refusal(open(&disk, "home", 2));
-        assert!(error.contains("data/wal not mounted"), "{error}");
-        assert!(error.contains("`lockring cluster replace 2`"), "{error}");
+        assert!(open(&disk.crash(Tear::Nothing), "home", 2).unwrap().log);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! ├── LOCK          locked by the running process (lockfile.rs)
 //! ├── identity      cluster and node that the directory belongs to (identity.rs)
 //! ├── reserve       disk space for starting when the disk is full (reserve.rs)
-//! ├── wal/          Raft log entries and vote, synced before they are acknowledged (wal/)
+//! ├── wal/          Raft log entries and vote, fsynced before they are acknowledged (wal/)
 //! ├── snapshots/    states of the state machine (snapshots/)
 //! └── history/      past events, for queries and resumed watches (history/)
 //! ```

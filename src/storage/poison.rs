@@ -1,4 +1,4 @@
-//! Stops all storage of a node after the first failed write or sync.
+//! Stops all storage of a node after the first failed write or fsync.
 //!
 //! After a failed `fsync`, the kernel may drop the pages and mark them clean. A second `fsync` then
 //! returns `Ok` for data that is not on the disk. So storage never retries: it keeps the first

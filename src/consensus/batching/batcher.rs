@@ -33,6 +33,7 @@ use crate::consensus::net::links::Links;
 use crate::consensus::raft::EncodedEntry;
 use crate::consensus::settings::RaftSettings;
 use crate::consensus::status::Role;
+use crate::invariant::InvariantError;
 use crate::planted::{self, Plant};
 use crate::watch::WaitUntil;
 
@@ -308,6 +309,17 @@ impl Writer {
                         let _ = caller.send(Ok(reply));
                     }
                     true
+                }
+                // The entry was applied, but its replies cannot be matched to its commands. A retry
+                // could apply a command twice, so the callers learn that the outcome is unknown.
+                Ok(Ok(response)) if !response.data.is_empty() => {
+                    let violation = InvariantError(format!(
+                        "an entry with {} commands has {} replies",
+                        callers.len(),
+                        response.data.len()
+                    ));
+                    tracing::error!(%violation, "cannot reply to the commands of an entry");
+                    false
                 }
                 // The state machine has ignored the entry, or it was never appended.
                 Ok(Ok(_) | Err(ClientWriteError::ForwardToLeader(_))) => {

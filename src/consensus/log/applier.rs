@@ -28,9 +28,10 @@ use openraft::{EntryPayload, OptionalSend};
 use parking_lot::RwLock;
 use tokio::sync::{broadcast, mpsc, watch};
 
+use super::invariants::{Checks, Watermarks, check_successor};
 use super::snapshot::{Snapshot, SnapshotStore};
-use super::violations::Violations;
 use super::store;
+use super::violations::Violations;
 use crate::clock::ClusterClock;
 use crate::consensus::raft::{EncodedEntry, LogId, Membership, SnapshotMeta, Types, start_numbers};
 use crate::consensus::settings::RaftSettings;
@@ -111,6 +112,7 @@ pub(crate) struct Applier {
     recorded_revision: u64,
     /// The interval of cluster time in which the state was last compared.
     compared_interval: u64,
+    checks: Checks,
 }
 
 impl Applier {
@@ -118,6 +120,7 @@ impl Applier {
         applied: Arc<AppliedState>,
         snapshots: Arc<SnapshotStore>,
         history: Option<Arc<History>>,
+        checks: Checks,
     ) -> Self {
         Self {
             applied,
@@ -127,6 +130,7 @@ impl Applier {
             history,
             recorded_revision: 0,
             compared_interval: 0,
+            checks,
         }
     }
 
@@ -218,6 +222,8 @@ impl RaftStateMachine<Types> for Applier {
         let _guard = PanicGuard(Arc::clone(&self.applied));
         let mut bytes = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
+            self.checks
+                .enforce(check_successor(self.last_applied, entry.log_id))?;
             let mut replies = Vec::new();
             match &entry.payload {
                 EntryPayload::Blank => {}
@@ -272,7 +278,12 @@ impl RaftStateMachine<Types> for Applier {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Snapshot) -> io::Result<()> {
         let _guard = PanicGuard(Arc::clone(&self.applied));
-        let machine = self.snapshots.install(meta.clone(), data).await?;
+        let checks = self.checks;
+        let current = Watermarks::of(self.last_applied, &self.applied.machine.read());
+        let check = |machine: &Machine| {
+            checks.enforce(current.check_install(Watermarks::of(meta.last_log_id, machine)))
+        };
+        let machine = self.snapshots.install(meta.clone(), data, check).await?;
         let revision = machine.revision();
         *self.applied.machine.write() = machine;
         // This records no events, but tells the history that the next ones come after `revision`.

@@ -25,7 +25,7 @@ use crate::network::ClusterIncarnation;
 use crate::random;
 use crate::storage::disk::Disk;
 use crate::storage::snapshots::{SnapshotName, SnapshotReader, Snapshots};
-use crate::storage::wal::{self, ReadOnlyLog, Wal};
+use crate::storage::wal::{self, ReadOnlyLog, Wal, WalError};
 use crate::storage::{Poison, SNAPSHOTS_DIR, WAL_DIR};
 
 /// The state of a cluster, read from a backup or a data directory.
@@ -37,6 +37,8 @@ pub struct Saved {
     /// The wall clock time of the last log entry after the snapshot, in milliseconds. 0 if there is
     /// no such entry. A backup never has one, because it is only a snapshot.
     pub wall_ms: u64,
+    /// Why the newest entries of the log may be missing.
+    pub lost_end: Option<WalError>,
     last: Option<LogId>,
 }
 
@@ -47,16 +49,13 @@ impl Saved {
         Self::from_snapshot(reader)
     }
 
-    fn from_snapshot(mut reader: SnapshotReader) -> io::Result<Self> {
-        let meta: SnapshotMeta = wire::decode(&reader.meta).map_err(io::Error::other)?;
-        let mut bytes = Vec::new();
-        while let Some(chunk) = reader.next_chunk().map_err(io::Error::other)? {
-            bytes.extend_from_slice(&chunk);
-        }
+    fn from_snapshot(reader: SnapshotReader) -> io::Result<Self> {
+        let meta = snapshot::read_meta(&reader)?;
         Ok(Self {
-            machine: Machine::thaw(&bytes).map_err(io::Error::other)?,
+            machine: snapshot::read_machine(reader)?,
             members: members(&meta.last_membership),
             wall_ms: 0,
+            lost_end: None,
             last: meta.last_log_id,
         })
     }
@@ -74,19 +73,23 @@ impl Saved {
                 machine: Machine::new(),
                 members: BTreeMap::new(),
                 wall_ms: 0,
+                lost_end: None,
                 last: None,
             },
         };
         let log = ReadOnlyLog::open(&**disk, &dir.join(WAL_DIR)).map_err(io::Error::other)?;
         let next = saved.last.map_or(0, |last| last.index + 1);
-        if log.entries().start > next {
-            return Err(io::Error::other(
-                "the snapshot that the log continues is missing",
-            ));
+        let first = log.entries().start;
+        if first > next {
+            return Err(io::Error::other(format!(
+                "the snapshot or the log files with the entries {next} to {} are missing",
+                first - 1
+            )));
         }
         for index in next..log.entries().end {
             saved.apply(store::decode(&log.read(index)?)?);
         }
+        saved.lost_end = log.lost_end;
         Ok(saved)
     }
 

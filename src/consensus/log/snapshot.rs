@@ -1,9 +1,13 @@
 //! Reads and writes snapshots of the state machine.
 //!
-//! The meta bytes of a snapshot file contain openraft's description of the snapshot: the id of the
-//! last log entry that it includes, and the members at that point. The payload is the encoded state
+//! The metadata of a snapshot file is openraft's description of the snapshot: the ID of the last
+//! log entry that it includes, and the membership at that entry. The payload is the encoded state
 //! machine. Older snapshots are deleted when a new one is durable. All file operations run on
 //! blocking threads.
+//!
+//! **A received snapshot gets its final name only when openraft installs it.** By then, openraft
+//! has persisted the leader's term, and truncated the entries that conflict with the snapshot. If
+//! the file were published earlier, a crash could leave a snapshot that contradicts the log.
 
 use std::io;
 use std::sync::Arc;
@@ -12,31 +16,45 @@ use std::time::{Duration, Instant};
 
 use lockring_core::{Frozen, Machine};
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::clock;
-use crate::consensus::raft::SnapshotMeta;
+use crate::consensus::raft::{LogId, SnapshotMeta};
 use crate::consensus::wire;
 use crate::random;
 use crate::storage::offload::offload;
-use crate::storage::snapshots::{SnapshotError, SnapshotName, SnapshotReader, Snapshots};
+use crate::storage::snapshots::{
+    IncomingSnapshot, SnapshotError, SnapshotName, SnapshotReader, Snapshots,
+};
 
 /// The shortest time between two warnings that the disk has too little space.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// A complete and durable snapshot.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Snapshot {
     pub(crate) name: SnapshotName,
     pub(crate) files: Snapshots,
+    /// Set if the snapshot has just been received from the leader.
+    pub(crate) received: Option<Box<Received>>,
+}
+
+/// A snapshot from the leader that has been verified and decoded, but is not published yet.
+#[derive(Debug)]
+pub(crate) struct Received {
+    pub(crate) file: IncomingSnapshot,
+    pub(crate) machine: Machine,
+    /// The permit of [`SnapshotStore::receiving`]. Another transfer would delete `file`.
+    pub(crate) permit: OwnedSemaphorePermit,
 }
 
 /// The snapshots of this node.
 #[derive(Debug)]
 pub(crate) struct SnapshotStore {
     files: Snapshots,
-    current: Mutex<Option<(SnapshotMeta, Snapshot)>>,
-    /// Held while a snapshot is being received. Another one is refused meanwhile.
-    pub(crate) receiving: Arc<tokio::sync::Semaphore>,
+    current: Mutex<Option<(SnapshotMeta, SnapshotName)>>,
+    /// Held while a snapshot is received and installed. Other transfers are rejected meanwhile.
+    pub(crate) receiving: Arc<Semaphore>,
     /// How many bytes of snapshots have arrived since the start.
     pub(crate) received_bytes: AtomicU64,
     /// When the last warning about the disk space was logged.
@@ -55,13 +73,13 @@ impl SnapshotStore {
             tracing::error!(%damaged, "snapshot corrupt, trying an older one");
         }
         let current = match &latest.valid {
-            Some(reader) => Some(describe(reader, &files)?),
+            Some(reader) => Some((read_meta(reader)?, reader.name.clone())),
             None => None,
         };
         Ok(Self {
             files,
             current: Mutex::new(current),
-            receiving: Arc::new(tokio::sync::Semaphore::new(1)),
+            receiving: Arc::new(Semaphore::new(1)),
             received_bytes: AtomicU64::new(0),
             warned_at: Mutex::new(None),
         })
@@ -72,7 +90,21 @@ impl SnapshotStore {
     }
 
     pub(crate) fn current(&self) -> Option<(SnapshotMeta, Snapshot)> {
-        self.current.lock().clone()
+        let (meta, name) = self.current.lock().clone()?;
+        Some((meta, self.published(name)))
+    }
+
+    /// The last log entry that the current snapshot includes.
+    pub(crate) fn last_log_id(&self) -> Option<LogId> {
+        self.current.lock().as_ref()?.0.last_log_id
+    }
+
+    fn published(&self, name: SnapshotName) -> Snapshot {
+        Snapshot {
+            name,
+            files: self.files.clone(),
+            received: None,
+        }
     }
 
     /// Opens a snapshot for another node or for a backup. If its file is damaged, this logs the
@@ -99,7 +131,7 @@ impl SnapshotStore {
 
     /// Whether the disk has space for another snapshot. If not, this also logs a warning.
     pub(crate) async fn has_space(&self) -> bool {
-        let Some((_, Snapshot { name, files })) = self.current() else {
+        let Some((_, Snapshot { name, files, .. })) = self.current() else {
             return true;
         };
         let measured = offload(move || {
@@ -136,34 +168,45 @@ impl SnapshotStore {
         let meta_bytes = wire::encode(&meta);
         let written = offload(move || write(&files, &name, &meta_bytes, &frozen));
         let name = written.await?.map_err(failed)?;
-        let files = self.files.clone();
-        let snapshot = Snapshot { name, files };
-        self.set_current(meta, snapshot.clone()).await?;
-        Ok(snapshot)
+        self.set_current(meta, name.clone()).await?;
+        Ok(self.published(name))
     }
 
-    /// Reads the state machine from a snapshot, and makes this the current snapshot.
+    /// Makes a snapshot the current one, and returns its state machine. Changes nothing if `check`
+    /// rejects the state machine.
     pub(crate) async fn install(
         &self,
         meta: SnapshotMeta,
         snapshot: Snapshot,
+        check: impl FnOnce(&Machine) -> io::Result<()>,
     ) -> io::Result<Machine> {
-        let Snapshot { name, files } = snapshot.clone();
-        let thawed = offload(move || {
-            let mut reader = files.read(&name).map_err(failed)?;
-            let mut bytes = Vec::new();
-            while let Some(chunk) = reader.next_chunk().map_err(failed)? {
-                bytes.extend_from_slice(&chunk);
-            }
-            Machine::thaw(&bytes).map_err(io::Error::other)
-        });
-        let machine = thawed.await??;
-        self.set_current(meta, snapshot).await?;
+        let Snapshot {
+            name,
+            files,
+            received,
+        } = snapshot;
+        let machine = if let Some(received) = received {
+            let Received {
+                file,
+                machine,
+                permit: _permit,
+            } = *received;
+            check(&machine)?;
+            offload(move || file.publish()).await?.map_err(failed)?;
+            machine
+        } else {
+            let name = name.clone();
+            let read = move || read_machine(files.read(&name).map_err(failed)?);
+            let machine = offload(read).await??;
+            check(&machine)?;
+            machine
+        };
+        self.set_current(meta, name).await?;
         Ok(machine)
     }
 
-    async fn set_current(&self, meta: SnapshotMeta, snapshot: Snapshot) -> io::Result<()> {
-        let name = {
+    async fn set_current(&self, meta: SnapshotMeta, name: SnapshotName) -> io::Result<()> {
+        {
             let mut current = self.current.lock();
             // A snapshot may be finished after a newer one was installed.
             if let Some((newest, _)) = &*current
@@ -171,10 +214,8 @@ impl SnapshotStore {
             {
                 return Ok(());
             }
-            let name = snapshot.name.clone();
-            *current = Some((meta, snapshot));
-            name
-        };
+            *current = Some((meta, name.clone()));
+        }
         let files = self.files.clone();
         let removed = offload(move || files.remove_replaced_by(&name));
         removed.await?.map_err(failed)
@@ -199,17 +240,22 @@ pub(crate) fn write(
     writer.finish()
 }
 
-fn describe(reader: &SnapshotReader, files: &Snapshots) -> io::Result<(SnapshotMeta, Snapshot)> {
-    let meta = wire::decode(&reader.meta).map_err(|why| {
-        let what = format!(
-            "invalid meta bytes in snapshot {}: {why}",
-            reader.path.display()
-        );
+/// Decodes the metadata of a snapshot file.
+pub(crate) fn read_meta(reader: &SnapshotReader) -> io::Result<SnapshotMeta> {
+    wire::decode(&reader.meta).map_err(|why| {
+        let path = reader.path.display();
+        let what = format!("invalid metadata in snapshot {path}: {why}");
         io::Error::new(io::ErrorKind::InvalidData, what)
-    })?;
-    let name = reader.name.clone();
-    let files = files.clone();
-    Ok((meta, Snapshot { name, files }))
+    })
+}
+
+/// Reads and decodes the state machine in a snapshot file. Blocks.
+pub(crate) fn read_machine(mut reader: SnapshotReader) -> io::Result<Machine> {
+    let mut bytes = Vec::new();
+    while let Some(chunk) = reader.next_chunk().map_err(failed)? {
+        bytes.extend_from_slice(&chunk);
+    }
+    Machine::thaw(&bytes).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -219,6 +265,7 @@ mod tests {
     use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
     use super::super::applier::{AppliedState, Applier};
+    use super::super::invariants::Checks;
     use super::*;
     use crate::clock::ClusterClock;
     use crate::consensus::settings::RaftSettings;
@@ -230,7 +277,7 @@ mod tests {
         let files = Snapshots::open(Arc::new(disk.clone()), Path::new("snapshots")).unwrap();
         let store = SnapshotStore::open(files).unwrap();
         let (applied, _) = AppliedState::new(ClusterClock::default(), &RaftSettings::default());
-        let mut applier = Applier::new(applied, Arc::new(store), None);
+        let mut applier = Applier::new(applied, Arc::new(store), None, Checks::Enforced);
         let mut first = applier.try_create_snapshot_builder(false).await.unwrap();
         first.build_snapshot().await.unwrap();
 

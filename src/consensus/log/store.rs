@@ -1,8 +1,8 @@
-//! openraft's log storage, based on the write-ahead log.
+//! The log store: openraft's storage for the Raft log and the vote, on top of the write-ahead log.
 //!
-//! The write-ahead log stores bytes. This module encodes each entry once, and keeps the newest ones
-//! in decoded form as well: the applier and the streams to the other nodes need them at once, and
-//! can share them without decoding.
+//! The write-ahead log stores bytes. The log store encodes each entry once, and also caches the
+//! newest entries in decoded form, because the applier and the replication streams read them right
+//! after the append. It checks the [`invariants`] of the log before each change.
 //!
 //! Every record begins with a version byte. If a record cannot be decoded, openraft gets a storage
 //! error, and the node stops instead of skipping entries.
@@ -17,12 +17,14 @@ use bytes::Bytes;
 use lockring_core::{Command, level};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
-use openraft::{EntryPayload, OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, LogIdOptionExt, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{oneshot, watch};
 
+use super::invariants::{self, Checks, LogPointers};
+use super::snapshot::SnapshotStore;
 use crate::consensus::raft::{self, LogEntry, LogId, Types, Vote};
 use crate::network::{ClusterIncarnation, Position};
 use crate::storage::offload::offload;
@@ -38,7 +40,7 @@ const RECENT_BYTES_MAX: usize = 4 << 20;
 /// The limit of the entries in one message to another node, in bytes. A single entry may exceed it.
 const MESSAGE_BYTES_MAX: usize = 2 << 20;
 
-/// The log. Clones are the same log.
+/// The Raft log and the vote. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct LogStore {
     wal: Wal,
@@ -47,16 +49,15 @@ pub(crate) struct LogStore {
     end: watch::Sender<u64>,
     /// The term of the last vote, and the end of the log. Handshakes send them.
     position: Arc<Mutex<Position>>,
+    snapshots: Arc<SnapshotStore>,
+    checks: Checks,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    vote: Option<Vote>,
+    pointers: LogPointers,
     /// The term of the last vote that was submitted to the log. It may not be durable yet.
     saving_term: u64,
-    committed: Option<LogId>,
-    purged: Option<LogId>,
-    last: Option<LogId>,
     recent: Recent,
 }
 
@@ -125,11 +126,14 @@ fn memory(entry: &LogEntry) -> usize {
 }
 
 impl LogStore {
-    /// Creates the log store for a log that was just opened.
+    /// Creates the log store for a write-ahead log that was just opened. Call
+    /// [`Self::align_with_snapshot`] before openraft uses it.
     pub(crate) fn open(
         wal: Wal,
         recovered: &Recovered,
+        snapshots: Arc<SnapshotStore>,
         position: Arc<Mutex<Position>>,
+        checks: Checks,
     ) -> io::Result<Self> {
         let purged: Option<LogId> = match &recovered.purged {
             Some((_, record)) => Some(decode(record)?),
@@ -143,32 +147,69 @@ impl LogStore {
             Some(decode::<LogEntry>(&last[0])?.log_id)
         };
 
-        let state = State {
+        let pointers = LogPointers {
             vote: recovered.vote.as_deref().map(decode).transpose()?,
-            saving_term: 0,
             committed: recovered.committed.as_deref().map(decode).transpose()?,
             purged,
             last,
-            recent: Recent::default(),
         };
-        let log_store = Self {
+        checks.enforce(pointers.check_stored(entries))?;
+
+        let store = Self {
             end: watch::Sender::new(wal.entries().end),
             wal,
-            state: Arc::new(Mutex::new(state)),
+            state: Arc::new(Mutex::new(State {
+                pointers,
+                ..State::default()
+            })),
             position,
+            snapshots,
+            checks,
         };
-        log_store.update_position(&log_store.state.lock());
-        Ok(log_store)
+        store.update_position(&store.state.lock());
+        Ok(store)
     }
 
-    /// Checks that no entry is missing between the newest snapshot and the log.
-    pub(crate) fn check_continues(&self, snapshot: Option<LogId>) -> io::Result<()> {
-        let purged = self.state.lock().purged;
-        if purged > snapshot {
-            return Err(io::Error::other(
-                "the snapshot that the log continues is missing or corrupt",
-            ));
+    /// Whether entries were purged that no valid snapshot includes.
+    pub(crate) fn lacks_snapshot(&self) -> bool {
+        self.state.lock().pointers.purged > self.snapshots.last_log_id()
+    }
+
+    /// Discards the log if it ends before the snapshot, as a follower does when it installs a
+    /// snapshot (Ongaro's dissertation, figure 5.3). That state remains after a crash between the
+    /// installation and the purge.
+    ///
+    /// openraft does the same at startup, but compares terms first. It would keep a shorter log
+    /// that ends with an uncommitted entry from a later term, and then append after a gap.
+    pub(crate) fn align_with_snapshot(&self) -> io::Result<()> {
+        match self.snapshots.last_log_id() {
+            Some(snapshot) if snapshot.index >= self.last().next_index() => {
+                self.purge_up_to(snapshot)
+            }
+            Some(_) | None => Ok(()),
         }
+    }
+
+    fn purge_up_to(&self, up_to: LogId) -> io::Result<()> {
+        let snapshot = self.snapshots.last_log_id();
+        self.checks
+            .enforce(invariants::check_purge(up_to, snapshot))?;
+
+        let mut state = self.state.lock();
+        self.wal.purge_up_to(up_to.index, encode(&up_to))?;
+        while let Some(entry) = state.recent.entries.front()
+            && entry.log_id.index <= up_to.index
+        {
+            state.recent.pop_front();
+        }
+
+        let pointers = &mut state.pointers;
+        pointers.purged = pointers.purged.max(Some(up_to));
+        // Compare indexes, because the purged entries can include uncommitted ones of a later term.
+        if pointers.last.index() <= Some(up_to.index) {
+            pointers.last = pointers.purged;
+        }
+        self.update_position(&state);
         Ok(())
     }
 
@@ -190,7 +231,7 @@ impl LogStore {
 
     fn update_position(&self, state: &State) {
         *self.position.lock() = Position {
-            term: state.vote.map_or(0, |vote| vote.leader_id.term),
+            term: state.pointers.term(),
             log_end: self.wal.entries().end,
         };
     }
@@ -206,13 +247,12 @@ impl LogStore {
     /// The term of the newest vote, even if that is not on the disk yet.
     pub(crate) fn term(&self) -> u64 {
         let state = self.state.lock();
-        let stored_term = state.vote.map_or(0, |vote| vote.leader_id.term);
-        stored_term.max(state.saving_term)
+        state.pointers.term().max(state.saving_term)
     }
 
     /// The entry that was appended last.
     pub(crate) fn last(&self) -> Option<LogId> {
-        self.state.lock().last
+        self.state.lock().pointers.last
     }
 
     /// Watches the index after the entry that was appended last.
@@ -223,7 +263,7 @@ impl LogStore {
     /// Returns the entries of a range, as far as the log has them. With a limit in bytes (lower
     /// than `usize::MAX`), it can return fewer, but at least one.
     async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
-        let (read_old, recent) = {
+        let (first, read_old, recent) = {
             let state = self.state.lock();
             let stored = self.wal.entries();
             let range = range.start.max(stored.start)..range.end.min(stored.end);
@@ -244,7 +284,7 @@ impl LogStore {
             // openraft can delete the old entries before they are read, for example if this node
             // has just lost its leadership. If the read failed then, openraft would stop.
             let read_old = self.wal.locate(range.start..recent_from, bytes_max)?;
-            (read_old, recent)
+            (range.start, read_old, recent)
         };
 
         // Reading and decoding must not delay other tasks.
@@ -260,6 +300,8 @@ impl LogStore {
         if bytes_max == usize::MAX {
             entries.extend(recent);
         }
+        self.checks
+            .enforce(invariants::check_read(first, &entries))?;
         Ok(entries)
     }
 }
@@ -365,7 +407,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.state.lock().vote)
+        Ok(self.state.lock().pointers.vote)
     }
 }
 
@@ -373,10 +415,10 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let state = self.state.lock();
+        let pointers = self.state.lock().pointers;
         Ok(LogState {
-            last_purged_log_id: state.purged,
-            last_log_id: state.last,
+            last_purged_log_id: pointers.purged,
+            last_log_id: pointers.last,
         })
     }
 
@@ -386,11 +428,15 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, durable) = durable();
-        self.state.lock().saving_term = vote.leader_id.term;
+        {
+            let mut state = self.state.lock();
+            self.checks.enforce(state.pointers.check_vote(vote))?;
+            state.saving_term = vote.leader_id.term;
+        }
         self.wal.save_vote(encode(vote), done)?;
         durable.await?;
         let mut state = self.state.lock();
-        state.vote = Some(*vote);
+        state.pointers.vote = Some(*vote);
         self.update_position(&state);
         Ok(())
     }
@@ -399,13 +445,15 @@ impl RaftLogStorage<Types> for LogStore {
         let Some(log_id) = committed else {
             return Ok(());
         };
+        let pointers = &mut self.state.lock().pointers;
+        self.checks.enforce(pointers.check_commit(log_id))?;
         self.wal.save_committed(encode(&log_id))?;
-        self.state.lock().committed = committed;
+        pointers.committed = committed;
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.state.lock().committed)
+        Ok(self.state.lock().pointers.committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -420,13 +468,14 @@ impl RaftLogStorage<Types> for LogStore {
         };
         let records = entries.iter().map(encode_entry).collect();
         let mut state = self.state.lock();
+        self.checks.enforce(state.pointers.check_append(&entries))?;
         let done = Box::new(move |result| callback.io_completed(result));
         self.wal.append(first, records, done)?;
         for entry in entries {
-            state.last = Some(entry.log_id);
+            state.pointers.last = Some(entry.log_id);
             state.recent.push(entry);
         }
-        let end = state.last.map_or(0, |last| last.index + 1);
+        let end = state.pointers.last.next_index();
         self.update_position(&state);
         drop(state);
         self.end.send_replace(end);
@@ -437,34 +486,25 @@ impl RaftLogStorage<Types> for LogStore {
         let (done, durable) = durable();
         {
             let mut state = self.state.lock();
-            if last < state.committed {
+            if last < state.pointers.committed {
                 return Err(io::Error::other(
                     "the leader asks to remove committed entries: a node of the cluster has lost \
                      data",
                 ));
             }
+            self.checks.enforce(state.pointers.check_truncate(last))?;
             let index = last.map(|log_id| log_id.index);
             self.wal.truncate_after(index, done)?;
             state
                 .recent
                 .truncate_from(index.map_or(0, |index| index + 1));
-            state.last = state.last.min(last);
+            state.pointers.last = state.pointers.last.min(last);
             self.update_position(&state);
         }
         durable.await
     }
 
     async fn purge(&mut self, up_to: LogId) -> io::Result<()> {
-        let mut state = self.state.lock();
-        self.wal.purge_up_to(up_to.index, encode(&up_to))?;
-        while let Some(entry) = state.recent.entries.front()
-            && entry.log_id.index <= up_to.index
-        {
-            state.recent.pop_front();
-        }
-        state.purged = state.purged.max(Some(up_to));
-        state.last = state.last.max(Some(up_to));
-        self.update_position(&state);
-        Ok(())
+        self.purge_up_to(up_to)
     }
 }

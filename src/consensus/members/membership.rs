@@ -1,24 +1,27 @@
-//! Changes the members and the leader of the cluster.
+//! Membership changes: adding, replacing and removing nodes.
 //!
-//! The leader makes all changes, one at a time; other nodes forward them. A new node joins as a
-//! *learner*, which receives the log but has no vote. It becomes a voter when it has caught up, so
-//! a join never adds a voter that cannot reply yet. Other changes go on while a join waits for
-//! its node.
+//! The leader makes all changes, one at a time; other nodes forward requests to it. A new node
+//! joins as a *learner*, which receives the log but does not vote, and is promoted to voter once it
+//! has caught up (§4.2.1). Other changes can proceed while a join waits for its learner.
 //!
-//! **A member that has lost its data directory** gets a new incarnation, and must not vote as the
-//! old member (see `admission.rs`). So the old member is removed first. To commit the removal, a
-//! majority of the remaining voters must store it and all entries before it. After that, no
-//! committed entry depends on the lost disk, and the node joins like any other. `join` does all
-//! this, and can be retried after a failure. `repair.rs` does it without an operator.
+//! **Each entry adds or removes at most one voter.** These single-server changes need no joint
+//! consensus (§4.1), so a failed leader leaves no half-finished transition to its successor. They
+//! are safe only if a leader commits an entry of its own term before its first change ([the 2015
+//! erratum](https://gist.github.com/ongardie/a11f32b70581e20d6bcd)). openraft enforces that rule
+//! with `UncommittedLeaderLog`.
 //!
-//! **A leader never removes itself,** because openraft would let it go on leading without a vote.
-//! It transfers leadership, and its successor makes the change.
+//! **A member that has lost its data directory** returns with the same node ID and a new
+//! incarnation, and must not vote as the old member (§3.8, see `admission.rs`). The old member is
+//! therefore removed first. Committing the removal requires a majority of the remaining voters to
+//! persist it and all earlier entries. After that, no committed entry depends on the lost disk, and
+//! the node joins like any new node. `join` performs all these steps and can be retried after a
+//! failure; `repair.rs` performs them automatically.
 //!
-//! **Without a majority**, a change would wait in the log, and take effect much later. So
-//! `majority.rs` checks first that a majority of the voters replies, before and after the change.
+//! **A leader never removes itself.** It transfers leadership, and its successor makes the change
+//! (§4.2.2). Otherwise a leader that is removed and added again would keep leading as a learner.
 //!
-//! **Each entry adds or removes at most one voter.** These are Raft's single-server changes, which
-//! need no joint consensus. So a leader that fails leaves nothing for its successor to finish.
+//! **Without a majority**, a change would remain in the log and could take effect much later. So
+//! `majority.rs` first checks that both the old and the new voters have a reachable majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,15 +31,17 @@ use std::time::Duration;
 use lockring_core::{NodeId, level};
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
+use openraft::raft::Precondition;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::majority::CHECK_EVERY;
 use super::transfer::TRANSFER_WITHIN;
 use crate::clock::now;
-use crate::consensus::raft::{Addresses, Member};
+use crate::consensus::raft::{Addresses, Member, Membership};
 use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::status::MembershipError;
 use crate::consensus::wire::{self, Change};
+use crate::invariant::{InvariantError, ensure};
 use crate::network::{CallError, Target, Welcome};
 use crate::planted::{self, Plant};
 use crate::watch::WaitUntil;
@@ -289,8 +294,9 @@ impl ReplicaInner {
 
         match self.links.member(id) {
             Some(member) if member == joining => return Ok(()),
-            // The node has lost its data, or has a new address. It must be removed first, so that
-            // openraft forgets what it has confirmed.
+            // The node has lost its data, or has a new address. Removing it first makes openraft
+            // discard its match index and ignore late responses from its old replication stream
+            // (compare <https://github.com/tikv/raft-rs/issues/571>).
             Some(_) => {
                 tracing::info!(
                     node = id,
@@ -306,13 +312,13 @@ impl ReplicaInner {
         }
 
         let learner = ChangeMembers::AddNodes(BTreeMap::from([(id, joining)]));
-        let change = self.with_rejoining(learner, id, None);
-        self.change_members(change).await
+        self.change_with_rejoining(learner, id, None).await
     }
 
     pub(crate) async fn promote(&self, id: NodeId) -> Result<(), MembershipError> {
         let voter = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-        self.change_members(voter).await
+        let current = self.links.membership().unwrap_or_default();
+        self.change_members(&current, voter).await
     }
 
     /// See [`Member::rejoining`].
@@ -327,28 +333,33 @@ impl ReplicaInner {
         rejoining
     }
 
-    /// Extends a change, so that its entry also updates [`Member::rejoining`]: it sets the
-    /// addresses of node `id`, or removes them if `rejoins_at` is `None`.
-    fn with_rejoining(
+    /// Extends a change so that its entry also updates [`Member::rejoining`]: it records the
+    /// addresses of node `id`, or clears them if `rejoins_at` is `None`.
+    ///
+    /// This uses `SetNodes` to rewrite every member. openraft's documentation warns that `SetNodes`
+    /// can cause a split brain, by pointing a voter's ID at a different node. We copy each member's
+    /// address and incarnation unchanged, and [`Self::change_members`] rejects an outdated copy.
+    async fn change_with_rejoining(
         &self,
         change: ChangeMembers<NodeId, Member>,
         id: NodeId,
         rejoins_at: Option<Addresses>,
-    ) -> ChangeMembers<NodeId, Member> {
+    ) -> Result<(), MembershipError> {
+        let current = self.links.membership().unwrap_or_default();
         let mut rejoining = self.rejoining_without(id);
         if let Some(addresses) = rejoins_at {
             rejoining.insert(id, addresses);
         }
-        let membership = self.links.membership().unwrap_or_default();
-        let members = membership.nodes().map(|(id, member)| {
+        let members = current.nodes().map(|(id, member)| {
             let mut member = member.clone();
             member.rejoining.clone_from(&rejoining);
             (*id, member)
         });
-        ChangeMembers::Batch(vec![ChangeMembers::SetNodes(members.collect()), change])
+        let batch = ChangeMembers::Batch(vec![ChangeMembers::SetNodes(members.collect()), change]);
+        self.change_members(&current, batch).await
     }
 
-    async fn drop_member(
+    pub(crate) async fn drop_member(
         &self,
         id: NodeId,
         rejoins_at: Option<Addresses>,
@@ -360,8 +371,7 @@ impl ReplicaInner {
         } else {
             ChangeMembers::RemoveNodes(BTreeSet::from([id]))
         };
-        let change = self.with_rejoining(removal, id, rejoins_at);
-        self.change_members(change).await
+        self.change_with_rejoining(removal, id, rejoins_at).await
     }
 
     async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
@@ -405,14 +415,29 @@ impl ReplicaInner {
         Err(MembershipError::Unready)
     }
 
-    /// Changes the membership.
+    /// Appends a membership entry, and waits until it is committed.
+    ///
+    /// `current` is the membership from which the change was derived. openraft rejects the change
+    /// if another membership entry has been appended since.
     pub(crate) async fn change_members(
         &self,
+        current: &Membership,
         change: ChangeMembers<NodeId, Member>,
     ) -> Result<(), MembershipError> {
+        if let Err(violation) = check_single_server_change(current, &change) {
+            tracing::error!(%violation, "rejected a membership change");
+            return Err(MembershipError::Refused(violation.to_string()));
+        }
+
+        let unchanged = [Precondition::LastMembershipLogId {
+            last_membership_log_id: *current.log_id(),
+        }];
         let retain_as_learner = false;
+        let proposed = self
+            .raft
+            .change_membership_if(change, retain_as_learner, unchanged);
         let changed = tokio::select! {
-            changed = self.raft.change_membership(change, retain_as_learner) => changed,
+            changed = proposed => changed,
             () = self.majority_lost() => {
                 let why = "a majority of the voters no longer replies; when it does again, the \
                            change may still take effect";
@@ -420,13 +445,57 @@ impl ReplicaInner {
             }
         };
         changed.map(drop).map_err(|error| match error {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => MembershipError::Unready,
+            RaftError::APIError(
+                ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_),
+            ) => MembershipError::Unready,
             RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
                 MembershipError::Refused(error.to_string())
             }
             error => MembershipError::Indeterminate(error.to_string()),
         })
     }
+}
+
+/// Checks that a change adds or removes at most one voter, and replaces no member's incarnation.
+/// Either could create a quorum that does not intersect the quorums of the `current` membership.
+fn check_single_server_change(
+    current: &Membership,
+    change: &ChangeMembers<NodeId, Member>,
+) -> Result<(), InvariantError> {
+    let steps = match change {
+        ChangeMembers::Batch(steps) => steps.as_slice(),
+        step => std::slice::from_ref(step),
+    };
+
+    let mut changed_voters = 0;
+    for step in steps {
+        match step {
+            ChangeMembers::AddVoterIds(ids) | ChangeMembers::RemoveVoters(ids) => {
+                changed_voters += ids.len();
+            }
+            ChangeMembers::AddNodes(nodes) | ChangeMembers::SetNodes(nodes) => {
+                for (id, new) in nodes {
+                    let old = current.membership().get_node(id);
+                    ensure!(
+                        old.is_none_or(|old| old.incarnation == new.incarnation),
+                        "node {id} must be removed before it gets another incarnation"
+                    );
+                }
+            }
+            // openraft rejects this step for a voter.
+            ChangeMembers::RemoveNodes(_) => {}
+            other => {
+                return Err(InvariantError(format!(
+                    "unexpected membership change {other:?}"
+                )));
+            }
+        }
+    }
+    ensure!(
+        changed_voters <= 1,
+        "a membership entry may change one voter, got {changed_voters}"
+    );
+    Ok(())
 }
 
 /// The error of a change that has already written an entry, which may be committed.

@@ -17,8 +17,9 @@
 //! term since. openraft then rejects the step until that term has a committed entry (see the
 //! checklist in `raft.rs`).
 //!
-//! A node whose new data directory is not empty is not added. Otherwise, two processes with the
-//! same ID would replace each other whenever the address resolves to the other process.
+//! Step 1 requires an empty node. Otherwise, two processes with the same ID would replace each
+//! other whenever the address resolves to the other process. Step 2 does not require that, because
+//! the node may have received entries from a leader that failed before it committed step 2.
 //!
 //! [`Member::rejoining`]: crate::consensus::raft::Member::rejoining
 
@@ -94,11 +95,11 @@ impl ReplicaInner {
             };
             if self.majority(Some(id)).is_ok()
                 && let Ok(welcome) = self.links.dialer.handshake(&target).await
-                && welcome.position.log_end == 0
+                && (welcome.position.log_end == 0 || self.links.member(id).is_none())
                 && self.check_level(id, &welcome).is_ok()
                 && let Some(_permit) = permit()
             {
-                audit(id, "the node has no data, adding it again as a learner");
+                audit(id, "adding the node again as a learner");
                 return self.add_learner(id, addresses, welcome.incarnation).await;
             }
         }

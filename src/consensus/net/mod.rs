@@ -5,5 +5,6 @@ pub(super) mod health;
 pub(super) mod pace;
 pub(super) mod admission;
 pub(super) mod links;
+pub(super) mod validate;
 pub(super) mod snapshot_stream;
 pub(super) mod peers;

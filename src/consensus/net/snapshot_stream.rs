@@ -1,20 +1,25 @@
-//! Sends a snapshot to a member that needs entries which are no longer in the log.
+//! InstallSnapshot: sends a snapshot to a member that needs entries which the leader has purged.
 //!
-//! The file is sent over a stream of its own. After an interruption, the transfer resumes, because
-//! the receiver keeps the part that it has. The receiver installs the snapshot when it is complete,
-//! valid and durable, and then replies.
+//! The file is sent over a dedicated stream. An interrupted transfer resumes, because the receiver
+//! keeps the partial file. The receiver verifies and decodes the complete file before it passes the
+//! snapshot to openraft, so an invalid snapshot fails the transfer, and does not stop the node. The
+//! receiver replies when the snapshot is installed.
 
+use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lockring_core::Machine;
 use openraft::raft::SnapshotResponse;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::io::InspectWriter;
 
+use super::validate;
 use crate::consensus::log::applier::Raft;
-use crate::consensus::log::snapshot::{Snapshot, SnapshotStore};
+use crate::consensus::log::snapshot::{self, Received, Snapshot, SnapshotStore};
 use crate::consensus::raft::{SnapshotMeta, Types, Vote};
 use crate::consensus::status::Role;
 use crate::consensus::wire;
@@ -111,26 +116,55 @@ async fn install(
         id,
     } = wire::decode(&offer.description)?;
     role.borrow().check_term(&vote)?;
+    validate::snapshot(&vote, &meta, index)?;
     let name = SnapshotName::parse(index, &id).map_err(text)?;
 
-    let permit = store.receiving.try_acquire();
-    let _permit = permit.map_err(|_| "another snapshot is being received")?;
+    let permit = Arc::clone(&store.receiving)
+        .try_acquire_owned()
+        .map_err(|_| "another snapshot is being received")?;
 
-    // The node may have installed the snapshot and stopped before it could reply. Then it needs no
-    // bytes of the file.
-    if store.current().is_some_and(|(_, known)| known.name == name) {
-        let discard = &mut tokio::io::sink();
-        let received = transfer::receive(stream, offer, offer.bytes, discard, STEP_WITHIN);
-        received.await.map_err(text)?;
-    } else {
-        receive_file(store, stream, offer, &name).await?;
+    let snapshot = match store.current() {
+        // The node has installed the snapshot, and stopped before it could reply. It needs no bytes
+        // of the file.
+        Some((current_meta, current)) if current.name == name && current_meta == meta => {
+            let discard = &mut tokio::io::sink();
+            transfer::receive(stream, offer, offer.bytes, discard, STEP_WITHIN)
+                .await
+                .map_err(text)?;
+            current
+        }
+        Some(_) | None => {
+            let file = receive_file(store, stream, offer, &name).await?;
+            let offered = meta.clone();
+            let decoded = offload(move || decode(&file, &offered).map(|machine| (file, machine)));
+            let (file, machine) = decoded.await.flatten().map_err(text)?;
+            let received = Received {
+                file,
+                machine,
+                permit,
+            };
+            Snapshot {
+                name,
+                files: store.files().clone(),
+                received: Some(Box::new(received)),
+            }
+        }
+    };
+
+    raft.install_full_snapshot(vote, openraft::Snapshot { meta, snapshot })
+        .await
+        .map_err(text)
+}
+
+/// Verifies a received file, compares it with the offer, and decodes it. Blocks.
+fn decode(file: &IncomingSnapshot, offered: &SnapshotMeta) -> io::Result<Machine> {
+    let reader = file.verify().map_err(io::Error::other)?;
+    let meta = snapshot::read_meta(&reader)?;
+    if meta != *offered {
+        let why = format!("the leader has offered the snapshot {offered}, but sent {meta}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
-
-    let files = store.files().clone();
-    let snapshot = Snapshot { name, files };
-    let snapshot = openraft::Snapshot { meta, snapshot };
-    let installed = raft.install_full_snapshot(vote, snapshot).await;
-    installed.map_err(text)
+    snapshot::read_machine(reader)
 }
 
 /// Receives the file, and resumes if a part of it is already here.
@@ -139,9 +173,9 @@ async fn receive_file(
     stream: &mut FrameStream,
     offer: &Offer,
     name: &SnapshotName,
-) -> Result<(), String> {
+) -> Result<IncomingSnapshot, String> {
     let mut incoming = begin(store, name, offer.bytes).await?;
-    // A part that is longer than the whole file is damaged.
+    // A part that is longer than the whole file is corrupt.
     if incoming.offset > offer.bytes {
         delete_part(incoming).await?;
         incoming = begin(store, name, offer.bytes).await?;
@@ -149,17 +183,15 @@ async fn receive_file(
     let mut file = InspectWriter::new(incoming.stream(), |bytes| {
         store.received_bytes.fetch_add(bytes.len() as u64, Relaxed);
     });
-    let offset = incoming.offset;
-    let received = transfer::receive(stream, offer, offset, &mut file, STEP_WITHIN).await;
-    // After a failed write, the part cannot be trusted: bytes that can be read now may be missing
-    // on the disk.
-    if matches!(received, Err(TransferError::Copy(_))) {
-        delete_part(incoming).await?;
-        return received.map_err(text);
+    match transfer::receive(stream, offer, incoming.offset, &mut file, STEP_WITHIN).await {
+        Ok(()) => Ok(incoming),
+        // After a failed write, bytes that can still be read may be missing on the disk.
+        Err(error @ TransferError::Copy(_)) => {
+            delete_part(incoming).await?;
+            Err(text(error))
+        }
+        Err(error) => Err(text(error)),
     }
-    received.map_err(text)?;
-    let finished = offload(move || incoming.finish()).await;
-    finished.map_err(text)?.map(drop).map_err(text)
 }
 
 async fn delete_part(incoming: IncomingSnapshot) -> Result<(), String> {

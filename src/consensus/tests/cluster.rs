@@ -20,7 +20,7 @@ use crate::network::{Certificate, Identity, Memory, PeerLimits};
 use crate::storage::Poison;
 use crate::storage::disk::{Disk, FaultDisk, RealDisk};
 use crate::storage::snapshots::Snapshots;
-use crate::storage::wal::{self, Maintenance, Wal};
+use crate::storage::wal::{self, Maintenance, Wal, Writing};
 
 /// The timeout of all waits.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,7 +35,9 @@ pub(super) struct Cluster {
     limits: PeerLimits,
     pub(super) network: Memory,
     /// Simulated disks of some nodes.
-    disks: BTreeMap<NodeId, FaultDisk>,
+    pub(super) disks: BTreeMap<NodeId, FaultDisk>,
+    /// How the nodes that start next write their logs.
+    pub(super) writing: Writing,
 }
 
 /// The initial address of a node for connections of other nodes.
@@ -110,6 +112,7 @@ impl Cluster {
             limits: PeerLimits::default(),
             network: Memory::new(),
             disks: BTreeMap::new(),
+            writing: Writing::Thread,
         }
     }
 
@@ -171,6 +174,7 @@ impl Cluster {
             segment_bytes: 1 << 20,
             files: Maintenance::Inline,
             queue_bytes_max: 256 << 10,
+            writing: self.writing,
             ..wal::Options::default()
         };
         let snapshots = directory.path().join("snapshots");

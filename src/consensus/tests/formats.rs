@@ -9,7 +9,7 @@ mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -326,13 +326,13 @@ fn files() -> Vec<(&'static str, Vec<u8>)> {
     let mut snapshot = files.write(&name, b"meta").unwrap();
     snapshot.write(b"state").unwrap();
     snapshot.finish().unwrap();
-    let read = |folder: &Path| {
-        let file = std::fs::read_dir(folder).unwrap().next().unwrap();
-        std::fs::read(file.unwrap().path()).unwrap()
-    };
+    let read = |path: PathBuf| std::fs::read(path).unwrap();
     vec![
-        ("log file", read(&path)),
-        ("snapshot file", read(&snapshots)),
+        ("log file", read(path.join("00000000000000000001.wal"))),
+        (
+            "snapshot file",
+            read(snapshots.join(format!("{name}.snapshot"))),
+        ),
     ]
 }
 

@@ -1,8 +1,9 @@
-//! openraft's test suite for storage with the real write-ahead log, and further tests.
+//! Tests of the log store on the real write-ahead log, including openraft's storage test suite.
 
+use std::io;
 use std::sync::Arc;
 
-use lockring_core::{ClusterTime, Entry};
+use lockring_core::{ClusterTime, Entry, Machine};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -13,15 +14,28 @@ use tempfile::TempDir;
 use crate::clock::ClusterClock;
 use crate::consensus::RaftSettings;
 use crate::consensus::log::applier::{AppliedState, Applier};
+use crate::consensus::log::invariants::Checks;
 use crate::consensus::log::snapshot::SnapshotStore;
 use crate::consensus::log::store::LogStore;
-use crate::consensus::raft::{EncodedEntry, LogEntry, LogId, Types, Vote};
+use crate::consensus::raft::{EncodedEntry, LogEntry, LogId, SnapshotMeta, Types, Vote};
+use crate::invariant::VIOLATED;
 use crate::storage::Poison;
 use crate::storage::disk::RealDisk;
 use crate::storage::snapshots::Snapshots;
 use crate::storage::wal::{Maintenance, Options, Wal};
 
+fn open_snapshots(directory: &TempDir) -> Arc<SnapshotStore> {
+    let path = directory.path().join("snapshots");
+    let files = Snapshots::open(Arc::new(RealDisk), &path).unwrap();
+    Arc::new(SnapshotStore::open(files).unwrap())
+}
+
+/// Opens a log store that accepts entries without a vote, and purges without a snapshot.
 fn open(directory: &TempDir) -> LogStore {
+    open_with(directory, Checks::Ignored).unwrap()
+}
+
+fn open_with(directory: &TempDir, checks: Checks) -> io::Result<LogStore> {
     let options = Options {
         segment_bytes: 64 << 10,
         cache_bytes: 4 << 10,
@@ -31,7 +45,13 @@ fn open(directory: &TempDir) -> LogStore {
     let path = directory.path().join("wal");
     let opened = Wal::open(Arc::new(RealDisk), &path, options, Poison::new());
     let (wal, recovered) = opened.unwrap();
-    LogStore::open(wal, &recovered, Arc::default()).unwrap()
+    LogStore::open(
+        wal,
+        &recovered,
+        open_snapshots(directory),
+        Arc::default(),
+        checks,
+    )
 }
 
 struct Builder;
@@ -40,11 +60,8 @@ impl StoreBuilder<Types, LogStore, Applier, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, Applier), StorageError<Types>> {
         let directory = TempDir::new().unwrap();
         let log_store = open(&directory);
-        let snapshots = directory.path().join("snapshots");
-        let snapshots = Snapshots::open(Arc::new(RealDisk), &snapshots).unwrap();
-        let snapshots = Arc::new(SnapshotStore::open(snapshots).unwrap());
         let (applied, _) = AppliedState::new(ClusterClock::default(), &RaftSettings::default());
-        let applier = Applier::new(applied, snapshots, None);
+        let applier = Applier::new(applied, open_snapshots(&directory), None, Checks::Ignored);
         Ok((directory, log_store, applier))
     }
 }
@@ -163,4 +180,96 @@ fn entries_that_are_deleted_during_a_read_are_returned() {
         let indexes: Vec<_> = read.unwrap().iter().map(|entry| entry.index()).collect();
         assert_eq!(indexes, Vec::from_iter(5..15));
     });
+}
+
+async fn write_snapshot(directory: &TempDir, last: LogId) {
+    let meta = SnapshotMeta {
+        last_log_id: Some(last),
+        ..SnapshotMeta::default()
+    };
+    let frozen = Machine::new().freeze();
+    open_snapshots(directory).write(meta, frozen).await.unwrap();
+}
+
+fn assert_violation<T: std::fmt::Debug>(result: io::Result<T>, rule: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(
+        error.starts_with(VIOLATED) && error.contains(rule),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn operation_that_violates_an_invariant_fails_and_changes_nothing() {
+    let directory = TempDir::new().unwrap();
+    write_snapshot(&directory, log_id(2, 4)).await;
+    let mut store = open_with(&directory, Checks::Enforced).unwrap();
+    store.save_vote(&Vote::new(3, 1)).await.unwrap();
+    append(&mut store, (0..10).map(|index| entry(2, index))).await;
+    store.purge(log_id(2, 4)).await.unwrap();
+    let before = terms_and_indexes(&mut store).await;
+
+    for vote in [Vote::new(2, 1), Vote::new(3, 2)] {
+        assert_violation(store.save_vote(&vote).await, "must not go back");
+    }
+    for (term, index, rule) in [
+        (2, 9, "does not directly follow"),
+        (2, 11, "does not directly follow"),
+        (1, 10, "does not directly follow"),
+        (4, 10, "from a later term"),
+    ] {
+        let appended = store.append([entry(term, index)], IOFlushed::noop()).await;
+        assert_violation(appended, rule);
+    }
+    assert_violation(store.truncate_after(Some(log_id(2, 3))).await, "purged");
+    assert_violation(store.purge(log_id(2, 5)).await, "durable snapshot");
+    store.save_committed(Some(log_id(2, 7))).await.unwrap();
+    for index in [6, 10] {
+        let saved = store.save_committed(Some(log_id(2, index))).await;
+        assert_violation(saved, "committed entry must be between");
+    }
+    drop(store);
+
+    let mut store = open_with(&directory, Checks::Enforced).unwrap();
+    assert_eq!(terms_and_indexes(&mut store).await, before);
+    assert_eq!(store.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
+    assert_eq!(store.read_committed().await.unwrap(), Some(log_id(2, 7)));
+}
+
+#[tokio::test]
+async fn log_that_violates_an_invariant_is_not_opened() {
+    for (first, term, committed, rule) in [
+        (1, 2, 5, "must contain the entries"),
+        (0, 3, 5, "from a later term"),
+        (0, 2, 10, "after the last entry"),
+    ] {
+        let directory = TempDir::new().unwrap();
+        let mut store = open(&directory);
+        store.save_vote(&Vote::new(2, 1)).await.unwrap();
+        append(&mut store, (first..10).map(|index| entry(term, index))).await;
+        let committed = Some(log_id(term, committed));
+        store.save_committed(committed).await.unwrap();
+        drop(store);
+        assert_violation(open_with(&directory, Checks::Enforced), rule);
+    }
+}
+
+/// An entry of term 3 can be committed after a leader of term 4 has written entries that are never
+/// committed (figure 8 of the Raft paper). A follower with those entries can then receive a
+/// snapshot that ends at a higher index, but in a lower term.
+#[tokio::test]
+async fn log_continues_after_a_snapshot_from_an_earlier_term_than_its_last_entry() {
+    let directory = TempDir::new().unwrap();
+    let mut store = open_with(&directory, Checks::Enforced).unwrap();
+    store.save_vote(&Vote::new_committed(5, 1)).await.unwrap();
+    append(&mut store, (0..5).map(|index| entry(4, index))).await;
+    drop(store);
+    // The node crashes after it has installed the snapshot, and before it has purged its log.
+    write_snapshot(&directory, log_id(3, 9)).await;
+
+    let mut store = open_with(&directory, Checks::Enforced).unwrap();
+    store.align_with_snapshot().unwrap();
+    assert_eq!(store.last(), Some(log_id(3, 9)));
+    append(&mut store, [entry(5, 10)].into_iter()).await;
+    assert_eq!(terms_and_indexes(&mut store).await, [(5, 10)]);
 }

@@ -6,15 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockring_core::level;
-use openraft::{EntryPayload, RaftLogReader};
+use openraft::{ChangeMembers, EntryPayload, RaftLogReader};
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, TIMEOUT, certificate, eventually, granted, open_session, peer};
+use crate::consensus::raft::{Addresses, Member};
 use crate::consensus::{JoinStatus, MembershipError, RaftSettings};
+use crate::invariant::VIOLATED;
 use crate::network::{
     Acknowledged, CallError, Certificate, ConnectedPeer, Dialer, FrameStream, Hello, Identity,
-    Listener, PeerHandler, PeerLimits, Purpose, Rejection, Target,
+    Listener, PeerHandler, PeerLimits, Purpose, Rejection, Target, Trust,
 };
+use crate::storage::wal::Writing;
 
 /// The members and whether they vote, according to the node `by`.
 fn members(cluster: &Cluster, by: u64) -> Vec<(u64, bool)> {
@@ -107,6 +110,94 @@ async fn voters_change_without_joint_consensus() {
     }
     sizes.dedup();
     assert_eq!(sizes, [1, 2, 3, 4, 5, 4, 3, 2, 1]);
+    cluster.stop_all().await;
+}
+
+/// The fix for the 2015 bug in single-server changes. openraft enforces it, and we rely on that.
+#[tokio::test]
+async fn leader_changes_no_members_before_it_commits_in_its_own_term() {
+    let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
+    open_session(&cluster.nodes[&1], 60_000).await;
+    cluster.stop(1).await;
+    cluster.writing = Writing::InTurns;
+    cluster.start(1).await;
+    let inner = Arc::clone(&cluster.nodes[&1].inner);
+
+    // Persist the vote, but not the first entry of the new term.
+    let is_elected = || {
+        let has_batch = inner.wal.begin_turn();
+        if inner.wal.entries().end > inner.wal.written_end() {
+            return Some(());
+        }
+        if has_batch {
+            inner.wal.turn();
+        }
+        None
+    };
+    eventually("an uncommitted entry of the new leader", is_elected).await;
+
+    let current = inner.links.membership().unwrap();
+    let learner = ChangeMembers::AddNodes([(2, Member::default())].into());
+    let changed = tokio::time::timeout(TIMEOUT, inner.change_members(&current, learner)).await;
+    let error = changed.unwrap().unwrap_err();
+    assert!(matches!(error, MembershipError::Refused(_)), "{error}");
+    assert!(error.to_string().contains("commit"), "{error}");
+    inner.wal.turn();
+    cluster.stop_all().await;
+}
+
+/// Figure 4.6 of Ongaro's dissertation: only the removed voter has the entry that removes it.
+#[tokio::test]
+async fn removed_voter_campaigns_until_its_removal_is_committed() {
+    let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
+    let removed = cluster.leader().await;
+    let remaining = cluster.follower().await;
+    cluster.stop(remaining).await;
+    let inner = Arc::clone(&cluster.nodes[&removed].inner);
+    let removal = ChangeMembers::RemoveVoters([removed].into());
+    let proposed = inner.raft.change_membership(removal, false);
+    let is_appended = || inner.links.member(removed).is_none().then_some(());
+    tokio::select! {
+        changed = proposed => panic!("a change completed without a majority: {changed:?}"),
+        () = eventually("the uncommitted removal", is_appended) => {}
+    }
+    cluster.stop(removed).await;
+
+    // The remaining node needs the vote of the removed one, but has the shorter log.
+    cluster.start(removed).await;
+    cluster.start(remaining).await;
+    let replica = &cluster.nodes[&remaining];
+    let leads = || replica.role().borrow().has_applied_own_term.then_some(());
+    eventually("the remaining node leads", leads).await;
+    assert_eq!(members(&cluster, remaining), [(remaining, true)]);
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn unsafe_or_outdated_membership_change_is_rejected() {
+    let mut cluster = Cluster::three().await;
+    let leader = cluster.leader().await;
+    let followers = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    let inner = Arc::clone(&cluster.nodes[&leader].inner);
+    let current = inner.links.membership().unwrap();
+
+    let mut replaced = inner.links.member(followers[0]).unwrap();
+    replaced.incarnation ^= 1;
+    for change in [
+        ChangeMembers::RemoveVoters(followers.into()),
+        ChangeMembers::SetNodes([(followers[0], replaced)].into()),
+    ] {
+        let error = inner.change_members(&current, change).await.unwrap_err();
+        assert!(error.to_string().contains(VIOLATED), "{error}");
+    }
+    assert_eq!(inner.links.membership().unwrap(), current);
+
+    // `SetNodes` with the nodes of `current` would add the removed node again.
+    cluster.nodes[&leader].remove(followers[0]).await.unwrap();
+    let nodes = current.nodes().map(|(id, member)| (*id, member.clone()));
+    let outdated = ChangeMembers::SetNodes(nodes.collect());
+    let rejected = inner.change_members(&current, outdated).await;
+    assert_eq!(rejected, Err(MembershipError::Unready));
     cluster.stop_all().await;
 }
 
@@ -244,8 +335,9 @@ async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_ef
     cluster.stop(removed).await;
     let replica = &cluster.nodes[&leader];
     // As if the nodes had stopped after the check for a majority.
-    let removal = openraft::ChangeMembers::RemoveVoters([removed].into());
-    let first = replica.inner.change_members(removal).await;
+    let removal = ChangeMembers::RemoveVoters([removed].into());
+    let current = replica.inner.links.membership().unwrap();
+    let first = replica.inner.change_members(&current, removal).await;
     let first = first.unwrap_err();
     // The caller retries its request.
     let second = replica.remove(removed).await.unwrap_err();
@@ -365,6 +457,34 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
     cluster.stop_all().await;
 }
 
+/// A leader can add an empty node as a learner, replicate its log to that node, and fail before the
+/// membership entry is committed. The next leader then finds a rejoining node that is not empty.
+#[tokio::test]
+async fn rejoining_node_that_already_has_entries_is_added() {
+    let raft_settings = RaftSettings {
+        auto_replace: true,
+        ..RaftSettings::default()
+    };
+    let mut cluster = Cluster::begin(&[1, 2, 3], raft_settings).await;
+    let leader = cluster.leader().await;
+    let id = cluster.follower().await;
+    cluster.agree().await;
+    let addresses = Addresses {
+        api: format!("http://node-{id}"),
+        peer: peer(id),
+    };
+    let inner = &cluster.nodes[&leader].inner;
+    inner.drop_member(id, Some(addresses)).await.unwrap();
+
+    let is_voter = || {
+        members(&cluster, leader)
+            .contains(&(id, true))
+            .then_some(())
+    };
+    eventually("the node votes again", is_voter).await;
+    cluster.stop_all().await;
+}
+
 #[tokio::test]
 async fn returned_node_follows_a_leader_that_has_moved() {
     let mut cluster = Cluster::begin(&[1, 2, 3, 4, 5], RaftSettings::default()).await;
@@ -413,12 +533,12 @@ async fn returned_node_follows_a_leader_that_has_moved() {
     cluster.stop_all().await;
 }
 
-/// A node that accepts connections, but never replies to calls or confirms log entries.
+/// A node that accepts connections, but never replies to calls or acknowledges log entries.
 struct SilentNode;
 
 impl PeerHandler for SilentNode {
-    async fn check_certificate(&self, _: &Hello, _: &Certificate) -> Result<(), Rejection> {
-        Ok(())
+    async fn check_certificate(&self, _: &Hello, _: &Certificate) -> Result<Trust, Rejection> {
+        Ok(Trust::Lasting)
     }
 
     fn acknowledged(&self) -> Acknowledged {
@@ -446,8 +566,8 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
     let replica = &cluster.nodes[&leader];
     let session = open_session(replica, 60_000).await;
 
-    // The log is short, so the new node lacks only a few entries. But it never confirms any, so it
-    // must not become a voter.
+    // The log is short, so the new node lacks only a few entries. But it never acknowledges any,
+    // so it must not become a voter.
     let _listener = Listener::start(
         &cluster.network,
         &peer(4),
@@ -494,6 +614,6 @@ async fn node_without_data_accepts_members_that_have_moved() {
     let for_no_address = Certificate::new(Vec::<u8>::new().into());
     let node = &cluster.nodes[&1].inner;
     let checked = node.check_certificate(&hello, &for_no_address).await;
-    assert_eq!(checked, Ok(()));
+    assert_eq!(checked, Ok(Trust::Lasting));
     cluster.stop_all().await;
 }

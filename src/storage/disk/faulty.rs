@@ -132,18 +132,18 @@ impl FaultDisk {
         self.0.lock().writes_until_failure = Some(writes);
     }
 
-    /// Lets this many syncs succeed, and makes the next one fail. Later syncs return `Ok`, but the
-    /// data of the failed one is lost, as on Linux.
+    /// Lets this many fsyncs succeed, and makes the next one fail. Later fsyncs return `Ok`, but
+    /// the data of the failed one is lost, as on Linux.
     pub fn fail_sync_after(&self, syncs: u64) {
         self.0.lock().syncs_until_failure = Some(syncs);
     }
 
-    /// Blocks all file syncs until this is called with `false`.
+    /// Blocks all file fsyncs until this is called with `false`.
     pub fn hang(&self, hangs: bool) {
         self.0.lock().hangs = hangs;
     }
 
-    /// How many file syncs were requested.
+    /// How many file fsyncs were requested.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.0.lock().syncs

@@ -1,10 +1,10 @@
 //! The disk operations that storage uses.
 //!
 //! The log, the snapshots and the identity file are written through [`Disk`], so that tests can run
-//! the same code on a disk that loses unsynced data, tears writes, is full or fails to sync. The
+//! the same code on a disk that loses unsynced data, tears writes, is full or fails to fsync. The
 //! trait guarantees no more than POSIX: a write is durable only after [`DiskFile::sync_data`] has
 //! returned `Ok`, and a created, renamed or deleted directory entry only after [`Disk::sync_dir`]
-//! has. After a failed sync, all unsynced writes may be lost.
+//! has. After a failed fsync, all unsynced writes may be lost.
 
 mod faulty;
 mod real;
@@ -69,10 +69,10 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync_data(&self) -> io::Result<()>;
 }
 
-/// How many zeros are written between two syncs. Commits use the same device, and have to wait for
-/// each of these syncs.
+/// How many zeros are written between two fsyncs. Commits use the same device, and have to wait for
+/// each of these fsyncs.
 const ZERO_BYTES_PER_SYNC: usize = 512 << 10;
-/// The pause after each of these syncs.
+/// The pause after each of these fsyncs.
 const ZERO_PAUSE: Duration = Duration::from_millis(5);
 
 /// Fills a new file with `bytes` zeros and makes them durable. Stops early and returns `false` when

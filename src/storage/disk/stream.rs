@@ -15,11 +15,11 @@ use crate::storage::offload::offload;
 /// The maximum size of one read or write.
 const STEP_BYTES_MAX: usize = 256 << 10;
 
-/// How many bytes are written between two syncs. One large sync would delay those of the log.
+/// How many bytes are written between two fsyncs. One large fsync would delay those of the log.
 pub(crate) const BYTES_PER_SYNC: u64 = 8 << 20;
 
 /// Reads or writes a file, starting at an offset. Reads and writes do not block the caller's
-/// thread. The caller has to sync the last written bytes.
+/// thread. The caller has to fsync the last written bytes.
 pub struct DiskStream {
     file: Arc<dyn DiskFile>,
     at: u64,

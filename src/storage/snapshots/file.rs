@@ -3,7 +3,7 @@
 //! ```text
 //! bytes
 //!     8  magic       "locksnp" and the format's version, 1
-//!     4  length      of the meta bytes
+//!     4  length      of the metadata
 //!     n  meta        chosen by the caller
 //!     4  checksum    CRC32C of all bytes above
 //! then chunks:
@@ -43,7 +43,7 @@ pub struct SnapshotWriter {
     file: Arc<dyn DiskFile>,
     /// The offset of the next chunk.
     at: u64,
-    /// The file is synced up to this offset.
+    /// The file is fsynced up to this offset.
     synced: u64,
     total: u64,
     chunk: Vec<u8>,

@@ -10,9 +10,9 @@ use crate::storage::disk::{DiskFile, DiskStream};
 
 /// The received part of another node's snapshot file.
 ///
-/// If it is dropped before `finish`, the file stays, and the next [`Snapshots::receive`] of the
+/// If it is dropped before `publish`, the file stays, and the next [`Snapshots::receive`] of the
 /// same name resumes the transfer. After a crash the file may be corrupt.
-/// [`IncomingSnapshot::finish`] detects that, and the transfer starts again.
+/// [`IncomingSnapshot::verify`] detects that, and the transfer starts again.
 #[derive(Debug)]
 pub struct IncomingSnapshot {
     /// The number of bytes that were received earlier. The next byte is written at this offset.
@@ -48,31 +48,37 @@ impl IncomingSnapshot {
         DiskStream::new(Arc::clone(&self.file), self.offset)
     }
 
-    /// Checks the whole file and makes it a snapshot. Deletes it if it is corrupt or cannot be
-    /// synced.
+    /// Verifies all checksums, makes the file durable, and opens it for reading. Deletes the file
+    /// if it is corrupt or the fsync fails.
     ///
     /// # Errors
     /// The file is corrupt or incomplete, or the disk failed.
-    pub fn finish(self) -> Result<SnapshotReader, SnapshotError> {
-        let file = Arc::clone(&self.file);
-        let checked = SnapshotReader::new(self.name.clone(), self.path.clone(), file)
-            .and_then(|mut reader| reader.check());
+    pub fn verify(&self) -> Result<SnapshotReader, SnapshotError> {
+        let open = || SnapshotReader::new(self.name.clone(), self.path.clone(), self.file.clone());
+        let checked = open().and_then(|mut reader| reader.check());
         let sync = |()| self.file.sync_data().map_err(failed("syncing", &self.path));
         if let Err(error) = checked.and_then(sync) {
-            // After a failed sync, the file may be incomplete on the disk, although all its bytes
+            // After a failed fsync, the file may be incomplete on the disk, although all its bytes
             // can still be read from the page cache.
             self.delete()?;
             return Err(error);
         }
-        self.snapshots.publish(&self.name, PART)?;
-        self.snapshots.read(&self.name)
+        open()
+    }
+
+    /// Gives the file its final name, so that a restart loads it. Call [`Self::verify`] first.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn publish(self) -> Result<(), SnapshotError> {
+        self.snapshots.publish(&self.name, PART)
     }
 
     /// Deletes the received part.
     ///
     /// # Errors
     /// The disk failed.
-    pub fn delete(self) -> Result<(), SnapshotError> {
+    pub fn delete(&self) -> Result<(), SnapshotError> {
         self.snapshots
             .disk
             .remove(&self.path)

@@ -1,10 +1,10 @@
 //! Snapshots of the state machine, as files.
 //!
 //! Log entries are deleted when a snapshot covers them, so a node cannot start without the
-//! snapshot. A file is written under a temporary name, synced and renamed, so a file with the final
-//! name is complete. Every chunk has a checksum, and the end of the file contains the total length.
-//! If the newest snapshot is corrupt, the caller decides whether it can use an older one: that
-//! depends on the entries that are still in the log.
+//! snapshot. A file is written under a temporary name, fsynced and renamed, so a file with the
+//! final name is complete. Every chunk has a checksum, and the end of the file contains the total
+//! length. If the newest snapshot is corrupt, the caller decides whether it can use an older one:
+//! that depends on the entries that are still in the log.
 //!
 //! ```text
 //! 00000000000000004711-<id>.snapshot   complete
@@ -276,7 +276,7 @@ impl Snapshots {
             .map_err(failed("syncing", &self.dir))
     }
 
-    /// Renames a synced file to its final name.
+    /// Renames a fsynced file to its final name.
     fn publish(&self, name: &SnapshotName, suffix: &str) -> Result<(), SnapshotError> {
         let from = self.path(name, suffix);
         let to = self.path(name, COMPLETE);

@@ -163,8 +163,10 @@ async fn interrupted_transfer_is_resumed() {
     );
 
     incoming.stream().write_all(rest).await.unwrap();
-    let mut reader = incoming.finish().unwrap();
+    let mut reader = incoming.verify().unwrap();
     assert_eq!(read(&mut reader).unwrap(), payload(300_000));
+    assert_eq!(receiver.list().unwrap(), []);
+    incoming.publish().unwrap();
 
     let kept = open(&there.crash(Tear::Nothing))
         .latest()
@@ -181,7 +183,7 @@ async fn corrupt_transfer_is_reported_and_starts_again() {
     let incoming = snapshots.receive(&name(5), 100).unwrap();
     let mut stream = incoming.stream();
     stream.write_all(b"not a snapshot at all").await.unwrap();
-    let error = incoming.finish().unwrap_err();
+    let error = incoming.verify().unwrap_err();
     assert!(matches!(error, SnapshotError::Corrupt { .. }), "{error}");
     assert_eq!(snapshots.receive(&name(5), 100).unwrap().offset, 0);
     assert!(snapshots.list().unwrap().is_empty());
@@ -199,7 +201,7 @@ async fn transfer_starts_again_after_a_failed_sync() {
     let incoming = receive();
     incoming.stream().write_all(&sent).await.unwrap();
     there.fail_sync_after(0);
-    let error = incoming.finish().unwrap_err();
+    let error = incoming.verify().unwrap_err();
     assert!(matches!(error, SnapshotError::Io { .. }), "{error}");
     assert_eq!(receive().offset, 0);
 }

@@ -1,9 +1,9 @@
 //! Prepares and deletes segments in the background, so that no commit has to wait for that.
 //!
-//! A thread fills the next segment with zeros, because syncing a write to a filled file is faster.
+//! A thread fills the next segment with zeros, because fsyncing a write to a filled file is faster.
 //! If this spare segment is not ready in time, the writer uses an empty file, and switches to the
 //! spare as soon as there is one. So a new log opens without a delay. Segments are deleted in
-//! order, and the directory is synced after each, so that a crash never leaves a gap.
+//! order, and the directory is fsynced after each, so that a crash never leaves a gap.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,12 +1,13 @@
 //! The write-ahead log: the Raft log entries and the vote of a node.
 //!
 //! Raft is safe only if a node keeps its entries and its vote across a power failure. So both are
-//! synced to disk before the node acknowledges them. The log also stores which entries are known to
-//! be committed. That only speeds up a restart.
+//! fsynced to disk before the node acknowledges them. The log also stores which entries are known
+//! to be committed. That only speeds up a restart.
 //!
 //! ```text
 //! 00000000000000000007.wal     header │ copies │ batch │ batch │     (full)
 //! 00000000000000000008.wal     header │ copies │ batch │ 0000…
+//! newest-00000000000000000008  (empty)        names the newest segment
 //! spare.new                    00000000…      becomes the next segment
 //!
 //! copies = a batch that repeats the newest records of vote, committed and purged
@@ -15,24 +16,29 @@
 //! ```
 //!
 //! **One thread writes (group commit).** Callers change the log in memory and queue a request. The
-//! thread writes all queued requests as one batch, syncs once, and then runs the callbacks in the
+//! thread writes all queued requests as one batch, fsyncs once, and then runs the callbacks in the
 //! order of the calls. A purge of old entries only writes a record; another thread deletes the
 //! files later. In a simulation there is no thread, and the caller writes each batch with
 //! [`Wal::turn`].
 //!
 //! **The log is append-only.** A truncation, which deletes the newest entries, is also a record. So
-//! synced bytes are never overwritten, and the rest of a file is zeros. Together with the batch
-//! numbers, this distinguishes an incomplete write from corruption. An incomplete write was never
-//! acknowledged, and is ignored. Corruption makes the open fail, with the file and the offset.
-//! `tail.rs` explains the difference.
+//! fsynced bytes are never overwritten, and the rest of a file is zeros. Together with the batch
+//! numbers, this distinguishes a torn write from corruption. A torn write was never acknowledged,
+//! and is ignored. Corruption makes [`Wal::open`] fail, with the file and the offset. `tail.rs`
+//! explains the difference.
 //!
-//! **The first failure is final.** After a failed write or sync, every callback gets that error,
+//! **A missing file makes [`Wal::open`] fail, too.** The header of the oldest segment shows whether
+//! an earlier segment is still needed, consecutive numbers rule out gaps, and a marker file names
+//! the newest segment (`marker.rs`).
+//!
+//! **The first failure is final.** After a failed write or fsync, every callback gets that error,
 //! every later change returns it ([`Poison`]), and the process must exit.
 //!
 //! This code contains no rules of Raft. The caller encodes the entries, and checks their terms.
 
 mod guard;
 mod maintenance;
+mod marker;
 mod queue;
 mod record;
 mod recover;
@@ -55,6 +61,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use self::guard::{WriterGuard, WriterHandle};
 use self::maintenance::Maintainer;
+use self::marker::Marker;
 use self::queue::{Request, Shared};
 use self::record::Record;
 use self::view::{View, read_sources};
@@ -84,6 +91,8 @@ pub struct Options {
     pub files: Maintenance,
     /// How queued requests are written.
     pub writing: Writing,
+    /// Whether to create a new log if there is none. Otherwise, that is [`WalError::NoLog`].
+    pub create_if_missing: bool,
 }
 
 /// How files are prepared and deleted.
@@ -112,6 +121,7 @@ impl Default for Options {
             queue_bytes_max: 64 << 20,
             files: Maintenance::Background,
             writing: Writing::Thread,
+            create_if_missing: true,
         }
     }
 }
@@ -140,7 +150,7 @@ pub enum WalError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// Data that had been synced is missing or has changed.
+    /// Data that had been fsynced is missing or has changed.
     #[error("log file {} is corrupt at byte {offset}: {what}", file.display())]
     Corrupt {
         /// The file.
@@ -150,13 +160,31 @@ pub enum WalError {
         /// What is wrong.
         what: &'static str,
     },
-    /// The first files of the log are missing.
-    #[error("log is corrupt: entries {from} to {} are missing", until - 1)]
-    Missing {
-        /// The first missing entry.
+    /// The oldest segments are missing, although their entries were not purged.
+    #[error("the log files with the entries {from} to {} are missing", until - 1)]
+    MissingEntries {
+        /// The index of the first missing entry.
         from: u64,
-        /// The first entry that exists.
+        /// The index after the last missing entry.
         until: u64,
+    },
+    /// A later segment or the marker refers to a segment that does not exist.
+    #[error("log file {} is missing", file.display())]
+    MissingSegment {
+        /// The path of the segment.
+        file: PathBuf,
+    },
+    /// The marker is missing, so the newest segments may be missing, too.
+    #[error("the file {}/newest-*, which names the newest log file, is missing", dir.display())]
+    MissingMarker {
+        /// The directory of the log.
+        dir: PathBuf,
+    },
+    /// There is no file of a log, and [`Options::create_if_missing`] is off.
+    #[error("the log is missing; is {} not mounted?", dir.display())]
+    NoLog {
+        /// The directory of the log.
+        dir: PathBuf,
     },
 }
 
@@ -181,18 +209,34 @@ impl Wal {
     /// every segment. No other process may use the directory.
     ///
     /// # Errors
-    /// The disk failed, or the log is corrupt. An incomplete last batch is ignored, and is not an
-    /// error.
+    /// The disk failed, the log is corrupt, or one of its files is missing. A torn write at the end
+    /// of the log is ignored, and is not an error.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: Options,
         poison: Poison,
     ) -> Result<(Self, Recovered), WalError> {
-        disk.create_dir(dir)
-            .map_err(WalError::io("creating", dir))?;
-        recover::remove_unfinished(&*disk, dir)?;
+        if options.create_if_missing {
+            disk.create_dir(dir)
+                .map_err(WalError::io("creating", dir))?;
+        }
+        let marker = recover::find_marker(&*disk, dir)?;
         let mut replay = recover::replay(&*disk, dir)?;
+        replay.check_oldest()?;
+        replay.check_newest(marker.as_ref(), dir)?;
+
+        recover::remove_unfinished(&*disk, dir)?;
+        let marker = match marker {
+            Some(marker) if !replay.segments.is_empty() => marker,
+            _ if options.create_if_missing => {
+                Marker::create(&*disk, dir).map_err(WalError::io("creating a file in", dir))?
+            }
+            _ => return Err(WalError::NoLog { dir: dir.into() }),
+        };
+        marker
+            .remove_older(&*disk)
+            .map_err(WalError::io("removing a file in", dir))?;
         let recovered = replay.recovered.clone();
 
         let dir = dir.to_path_buf();
@@ -222,6 +266,7 @@ impl Wal {
             dir.clone(),
             options.segment_bytes,
             maintainer,
+            marker,
             &replay,
         );
         writer.prepare_segment(&shared, replay.last_batch_start)?;
@@ -253,17 +298,13 @@ impl Wal {
 
         self.shared.submit(bytes, |state| {
             let expected = state.view.entries.end;
-            if first != expected {
-                if state.view.start_fixed || !state.view.entries.is_empty() || first < expected {
-                    return Err(invalid(format!(
-                        "the next entry must have index {expected}, got {first}"
-                    )));
-                }
-                // As long as nothing was purged, the first entry may have any index. The truncation
-                // record tells the next open that no earlier entries are missing.
-                let record = Record::TruncateAfter(first.checked_sub(1));
-                state.view.truncate_from(first);
-                state.push(Request::Record { record, done: None });
+            // openraft's storage test suite starts logs at arbitrary indexes. In production, the
+            // log store allows no such gap.
+            let is_unused = state.view.entries.is_empty() && !state.view.start_fixed;
+            if first < expected || (first > expected && !is_unused) {
+                return Err(invalid(format!(
+                    "the next entry must have index {expected}, got {first}"
+                )));
             }
 
             state.view.append(first, &entries);
@@ -286,7 +327,7 @@ impl Wal {
     }
 
     /// Saves up to which entry the log is committed. This only speeds up a restart, so it is
-    /// written with the next batch or when the log is closed, without a sync of its own.
+    /// written with the next batch or when the log is closed, without an fsync of its own.
     ///
     /// # Errors
     /// The log has failed.
@@ -349,19 +390,19 @@ impl Wal {
         self.shared.state.lock().unfinished
     }
 
-    /// The sync latency of recent batches. The maximum includes the batch in progress.
+    /// The fsync latency of recent batches. The maximum includes the batch in progress.
     #[must_use]
     pub fn recent_syncs(&self) -> Spread {
         self.shared.recent_syncs()
     }
 
-    /// Measures the sync latency again if the last syncs were slow, and the disk has been idle
+    /// Measures the fsync latency again if the last fsyncs were slow, and the disk has been idle
     /// since. Otherwise, [`Self::recent_syncs`] would never show that an idle disk has recovered.
     pub fn resample_slow_sync(&self) {
         self.shared.resample_slow_sync();
     }
 
-    /// The sync latency of all batches.
+    /// The fsync latency of all batches.
     #[must_use]
     pub fn sync_histogram(&self) -> Histogram {
         self.shared.state.lock().syncs.histogram.clone()

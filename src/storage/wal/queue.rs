@@ -15,7 +15,7 @@ use crate::latency::{Latencies, Spread};
 use crate::planted::{self, Plant};
 use crate::storage::poison::Poison;
 
-/// A sync is slow if it takes longer than this. Faster ones hardly affect the adaptive timeouts.
+/// An fsync is slow if it takes longer than this. Faster ones hardly affect the adaptive timeouts.
 const SLOW_SYNC: Duration = Duration::from_millis(50);
 
 /// Called once, when a request is durable or has failed.
@@ -30,7 +30,7 @@ pub(super) enum Request {
     },
     /// Any record other than an entry.
     Record { record: Record, done: Option<Done> },
-    /// A no-op write, to measure the sync latency.
+    /// A no-op write, to measure the fsync latency.
     Sample,
 }
 

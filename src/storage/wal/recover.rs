@@ -1,4 +1,4 @@
-//! Reads the whole log when it is opened. Fails if any record is corrupt.
+//! Replays the whole log when it is opened, and detects corrupt records and missing segments.
 
 use std::io;
 use std::ops::Range;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::marker::Marker;
 use super::record::{self, HEAD_BYTES, Record};
 use super::segment::{self, HEADER_BYTES, Header, Name, Segment};
 use super::tail::{self, Tail};
@@ -29,36 +30,42 @@ pub(super) struct Replay {
     pub(super) end: u64,
     /// The length of the last segment.
     pub(super) length: u64,
-    /// Whether an incomplete batch follows. Then nothing more may be written to this segment.
+    /// Whether a torn batch follows. Then nothing more may be written to this segment.
     pub(super) torn: bool,
-    /// The entries before this index were deleted. If the first remaining entry has a higher index,
-    /// entries are missing.
-    first_index_max: u64,
+    /// The entries before this index were written to segments that no longer exist.
+    deleted_before: u64,
 }
 
-/// The log of a stopped node. It is read without changing any file.
+/// The log of a stopped node, for disaster recovery. It is read without changing any file.
+///
+/// Unlike [`Wal::open`](super::Wal::open), this accepts a log whose oldest or newest segments are
+/// missing, because the remaining entries may be all that is left of a cluster.
 #[derive(Debug)]
-pub struct ReadOnlyLog(Replay);
+pub struct ReadOnlyLog {
+    replay: Replay,
+    /// Why acknowledged entries may be missing at the end of the log.
+    pub lost_end: Option<WalError>,
+}
 
 impl ReadOnlyLog {
     /// Reads the log in a directory.
     ///
     /// # Errors
-    /// There is no log, the disk failed, or the log is corrupt.
+    /// There is no log, the disk failed, the log is corrupt, or a segment in its middle is missing.
     pub fn open(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
+        let marker = find_marker(disk, dir)?;
         let replay = replay(disk, dir)?;
-        if replay.segments.is_empty() {
-            return Err(WalError::io("no log in", dir)(
-                io::ErrorKind::NotFound.into(),
-            ));
+        if marker.is_none() && replay.segments.is_empty() {
+            return Err(WalError::NoLog { dir: dir.into() });
         }
-        Ok(Self(replay))
+        let lost_end = replay.check_newest(marker.as_ref(), dir).err();
+        Ok(Self { replay, lost_end })
     }
 
     /// The range of the indexes. If it is empty, its end is the index of the next entry.
     #[must_use]
     pub fn entries(&self) -> Range<u64> {
-        self.0.recovered.entries.clone()
+        self.replay.recovered.entries.clone()
     }
 
     /// Reads an entry.
@@ -66,13 +73,21 @@ impl ReadOnlyLog {
     /// # Errors
     /// It is not in the log, or its file is unreadable or corrupt.
     pub fn read(&self, index: u64) -> io::Result<Bytes> {
-        let location = self.0.locations.get(index);
+        let location = self.replay.locations.get(index);
         let location = location.ok_or(io::ErrorKind::NotFound)?;
-        let mut segments = self.0.segments.iter();
+        let mut segments = self.replay.segments.iter();
         let segment = segments.find(|segment| segment.number == location.segment);
         let segment = segment.ok_or(io::ErrorKind::NotFound)?;
         Ok(read_entries(segment, index, &[location])?.remove(0))
     }
+}
+
+/// Finds the marker of a log, whose directory must exist.
+pub(super) fn find_marker(disk: &dyn Disk, dir: &Path) -> Result<Option<Marker>, WalError> {
+    Marker::find(disk, dir).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => WalError::NoLog { dir: dir.into() },
+        _ => WalError::io("listing", dir)(error),
+    })
 }
 
 /// Deletes unfinished files.
@@ -95,14 +110,11 @@ fn open_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Arc<Segment>>, WalEr
         match segment::parse_name(&name) {
             Name::Foreign | Name::Unfinished => {}
             Name::Segment(number) => {
-                let previous = segments.last().map(|segment| segment.number);
-                if previous.is_some_and(|previous| previous + 1 != number) {
-                    let what = "the previous segment is missing";
-                    return Err(WalError::Corrupt {
-                        file: path,
-                        offset: 0,
-                        what,
-                    });
+                if let Some(previous) = segments.last()
+                    && previous.number + 1 != number
+                {
+                    let file = segment::path(dir, previous.number + 1);
+                    return Err(WalError::MissingSegment { file });
                 }
                 let file = disk.open(&path).map_err(WalError::io("opening", &path))?;
                 segments.push(Arc::new(Segment { number, path, file }));
@@ -128,6 +140,7 @@ pub(super) fn replay(disk: &dyn Disk, dir: &Path) -> Result<Replay, WalError> {
         let header = headers[nth];
         if nth == 0 {
             replay.next_batch = header.first_batch;
+            replay.deleted_before = header.log_end;
         } else if header.first_batch != replay.next_batch {
             let what = "its first batch does not follow the previous segment";
             return Err(WalError::Corrupt {
@@ -142,7 +155,7 @@ pub(super) fn replay(disk: &dyn Disk, dir: &Path) -> Result<Replay, WalError> {
     }
 
     replay.segments = segments;
-    replay.finish()?;
+    replay.recovered.entries = replay.entries();
     Ok(replay)
 }
 
@@ -231,38 +244,57 @@ impl Replay {
             Record::Vote(bytes) => self.recovered.vote = Some(owned(&bytes)),
             Record::Committed(bytes) => self.recovered.committed = Some(owned(&bytes)),
             Record::TruncateAfter(last) => {
-                let next = last.map_or(0, |last| last + 1);
-                self.locations.truncate_from(next);
-                if self.locations.range().is_empty() {
-                    self.first_index_max = self.first_index_max.max(next);
-                }
+                self.locations
+                    .truncate_from(last.map_or(0, |last| last + 1));
             }
             Record::Purged { index, bytes } => {
+                if index + 1 < self.purged_before() {
+                    return Err("the purged index is lower than in an earlier record");
+                }
                 self.locations.drop_before(index + 1);
-                self.first_index_max = self.first_index_max.max(index + 1);
                 self.recovered.purged = Some((index, owned(&bytes)));
             }
         }
         Ok(())
     }
 
-    /// Checks that no entry is missing at the beginning, and sets the range of entries.
-    fn finish(&mut self) -> Result<(), WalError> {
+    /// The index after the last purged entry.
+    fn purged_before(&self) -> u64 {
         let purged = self.recovered.purged.as_ref();
-        let first = purged.map_or(0, |(index, _)| index + 1);
+        purged.map_or(0, |(index, _)| index + 1)
+    }
+
+    /// The range of the entries that were found. If it is empty, its end is the next index.
+    fn entries(&self) -> Range<u64> {
         let found = self.locations.range();
-        self.recovered.entries = if found.is_empty() {
-            first..first
-        } else {
-            found.clone()
-        };
-        if found.is_empty() || found.start <= self.first_index_max {
-            return Ok(());
+        if !found.is_empty() {
+            return found;
         }
-        Err(WalError::Missing {
-            from: first,
-            until: found.start,
-        })
+        let next = self.purged_before().max(self.deleted_before);
+        next..next
+    }
+
+    /// Checks that the deleted segments contained only purged entries.
+    pub(super) fn check_oldest(&self) -> Result<(), WalError> {
+        if self.purged_before() < self.deleted_before {
+            return Err(WalError::MissingEntries {
+                from: self.purged_before(),
+                until: self.deleted_before,
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks that the segment which the marker names exists.
+    pub(super) fn check_newest(&self, marker: Option<&Marker>, dir: &Path) -> Result<(), WalError> {
+        let newest = self.segments.last().map_or(0, |segment| segment.number);
+        match marker {
+            None if newest > 0 => Err(WalError::MissingMarker { dir: dir.into() }),
+            Some(marker) if marker.newest > newest => Err(WalError::MissingSegment {
+                file: segment::path(dir, marker.newest),
+            }),
+            None | Some(_) => Ok(()),
+        }
     }
 }
 

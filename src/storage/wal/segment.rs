@@ -7,20 +7,24 @@
 //!     16      8  previous end  offset at which the last batch of the previous file ends
 //!     24      8  first batch   number of the first batch in this file
 //!     32      8  filled        how many zeros the file was created with; 0 if it grows
-//!     40      4  checksum      CRC32C of bytes 0..40
-//!     44      …  records, then zeros
+//!     40      8  log end       index after the last entry in the earlier files
+//!     48      4  checksum      CRC32C of bytes 0..48
+//!     52      …  records, then zeros
 //! ```
 //! A new file has a temporary name, which ends with `.new`. First its header, and copies of the
-//! newest records of the kinds vote, committed and purged, are synced to disk. Then it is renamed
+//! newest records of the kinds vote, committed and purged, are fsynced to disk. Then it is renamed
 //! to `NUMBER.wal`, and nothing more is written to the previous file. This has three consequences:
 //!
 //! - A `.wal` file without a valid header is corrupt, and not the result of a crash.
 //! - An earlier file can be deleted when its entries are purged. The vote is not lost with it.
-//! - Data after `previous end` in the previous file is an incomplete batch from before a crash, and
+//! - Data after `previous end` in the previous file is a torn batch from before a crash, and
 //!   is ignored.
 //!
 //! A file that is shorter than `filled` was truncated, and may have lost acknowledged batches. A
-//! crash cannot cause that, because the length was synced before the file was renamed.
+//! crash cannot cause that, because the length was fsynced before the file was renamed.
+//!
+//! A segment is deleted only when all its entries are purged. So if the entries before the `log
+//! end` of the oldest segment are not purged, an earlier segment has been lost.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,7 +35,7 @@ use bytes::Buf;
 use super::WalError;
 use crate::storage::disk::DiskFile;
 
-pub(super) const HEADER_BYTES: usize = 44;
+pub(super) const HEADER_BYTES: usize = 52;
 /// The part of the header that the checksum covers.
 const CHECKSUMMED_BYTES: usize = HEADER_BYTES - 4;
 const MAGIC: [u8; 8] = *b"lockwal\x02";
@@ -46,6 +50,8 @@ pub(super) struct Header {
     pub(super) first_batch: u64,
     /// How many zeros the file was created with, or 0 if it was created empty and grows.
     pub(super) filled: u64,
+    /// The index after the last entry that the log had when this segment was created.
+    pub(super) log_end: u64,
 }
 
 impl Header {
@@ -56,6 +62,7 @@ impl Header {
         bytes.extend_from_slice(&self.previous_end.to_le_bytes());
         bytes.extend_from_slice(&self.first_batch.to_le_bytes());
         bytes.extend_from_slice(&self.filled.to_le_bytes());
+        bytes.extend_from_slice(&self.log_end.to_le_bytes());
         bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
         bytes
     }
@@ -70,6 +77,7 @@ impl Header {
             previous_end: rest.get_u64_le(),
             first_batch: rest.get_u64_le(),
             filled: rest.get_u64_le(),
+            log_end: rest.get_u64_le(),
         };
         if rest.get_u32_le() != crc32c::crc32c(&bytes[..CHECKSUMMED_BYTES]) {
             return Err("the checksum of its header is wrong");
@@ -169,6 +177,7 @@ mod tests {
             previous_end: 99,
             first_batch: 12,
             filled: 4096,
+            log_end: 70,
         };
         let bytes = header.encode();
         assert_eq!(bytes.len(), HEADER_BYTES);

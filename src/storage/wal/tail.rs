@@ -1,6 +1,6 @@
-//! Determines what follows the last complete batch: nothing, an incomplete write, or corruption.
+//! Determines what follows the last complete batch: nothing, a torn write, or corruption.
 //!
-//! A batch is one write and one sync, and the next batch is written only after that sync. So a
+//! A batch is one write and one fsync, and the next batch is written only after that fsync. So a
 //! crash can interrupt only the newest batch, which was not acknowledged yet. After the last
 //! complete batch of the last segment, there are three possibilities:
 //!
@@ -9,15 +9,17 @@
 //!   sectors are still zeros, or the file ends early. The batch was never acknowledged, and is
 //!   ignored.
 //! - **Corruption:** a record is invalid, but a *later* batch follows, so the record had been
-//!   synced. Or no part of the invalid record is missing, so it was written completely. An
+//!   fsynced. Or no part of the invalid record is missing, so it was written completely. An
 //!   acknowledged entry may be lost, so the node must not start.
 //!
-//! There are three exceptions, in which acknowledged batches are lost without an error:
+//! There are two exceptions, in which acknowledged batches are lost without an error:
 //!
-//! - The drive acknowledges a sync, and then loses the whole newest batch.
+//! - The drive acknowledges an fsync, and then loses the whole newest batch.
 //! - The newest batch is corrupt, and all its bytes in some sector are zeros. This can be a single
 //!   byte: the first one, if the batch begins on the last byte of a sector.
-//! - The newest segment is missing.
+//!
+//! Alagappan et al. describe why the last write is ambiguous: *Protocol-Aware Recovery for
+//! Consensus-Based Storage*, FAST 2018.
 
 use super::record::{self, HEAD_BYTES};
 use crate::planted::{self, Plant};
@@ -30,7 +32,7 @@ const SECTOR_BYTES: usize = 512;
 pub(super) enum Tail {
     /// Only zeros.
     Clean,
-    /// An incomplete batch, which was never acknowledged.
+    /// A torn batch, which was never acknowledged.
     Torn,
     /// Corruption of data that may have been acknowledged.
     Corrupt(&'static str),

@@ -46,6 +46,11 @@ impl Locations {
         self.list.get(usize::try_from(nth).ok()?).copied()
     }
 
+    /// The number of the segment that contains the first entry.
+    pub(super) fn oldest_segment(&self) -> Option<u64> {
+        self.list.front().map(|location| location.segment)
+    }
+
     /// Adds the location of the next entry. The first one may have any index.
     pub(super) fn push(&mut self, index: u64, location: Location) {
         if self.list.is_empty() {

@@ -1,7 +1,7 @@
-//! The writer of the log: writes all queued requests as one batch, syncs once, and runs the
+//! The writer of the log: writes all queued requests as one batch, fsyncs once, and runs the
 //! callbacks.
 //!
-//! Requests queue up during a sync, so batches grow with the load, and no timer is needed.
+//! Requests queue up during an fsync, so batches grow with the load, and no timer is needed.
 //! Callbacks run when their batch is durable or has failed, in the order of the calls.
 
 use std::collections::VecDeque;
@@ -12,11 +12,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::maintenance::Maintainer;
+use super::marker::Marker;
 use super::queue::{Done, Request, Shared};
 use super::record::{self, FOOT_BYTES, Frame, HEAD_BYTES, INDEX_BYTES, Record};
 use super::recover::Replay;
 use super::segment::{self, Header, Segment};
 use super::view::Location;
+use crate::invariant::{InvariantError, ensure};
 use crate::planted::{self, Plant};
 use crate::storage::disk::{self, Disk};
 
@@ -27,11 +29,21 @@ pub(super) struct Failure {
     pub(super) error: io::Error,
 }
 
+impl From<InvariantError> for Failure {
+    fn from(violation: InvariantError) -> Self {
+        Self {
+            doing: "writing the log".to_owned(),
+            error: violation.into(),
+        }
+    }
+}
+
 pub(super) struct Writer {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
     maintainer: Maintainer,
+    marker: Marker,
     current: Option<Current>,
     /// Earlier segments that may still be needed, oldest first, with the highest index in each.
     old: VecDeque<(Arc<Segment>, Option<u64>)>,
@@ -55,9 +67,9 @@ struct Current {
     highest: Option<u64>,
     /// Whether it contains nothing but its header and the records of [`Writer::copies`].
     fresh: bool,
-    /// Whether it ends with an incomplete batch. Then no new batch is written to it.
+    /// Whether it ends with a torn batch. Then no new batch is written to it.
     torn: bool,
-    /// Whether the file was filled with zeros in advance, which makes syncs faster.
+    /// Whether the file was filled with zeros in advance, which makes fsyncs faster.
     filled: bool,
 }
 
@@ -72,6 +84,7 @@ impl Writer {
         dir: PathBuf,
         segment_bytes: u64,
         maintainer: Maintainer,
+        marker: Marker,
         replay: &Replay,
     ) -> Self {
         let mut old: VecDeque<_> = replay
@@ -94,6 +107,7 @@ impl Writer {
             dir,
             segment_bytes,
             maintainer,
+            marker,
             current,
             old,
             next_batch: replay.next_batch,
@@ -108,11 +122,11 @@ impl Writer {
     }
 
     /// Prepares a segment to write to. Begins a new one if there is none, or if the last one ends
-    /// with an incomplete batch.
+    /// with a torn batch.
     ///
     /// After a crash of the process, the last batch may be in the page cache but not on disk.
-    /// So it is written again and synced, and the directory is synced, too. A sync alone is not
-    /// enough: if the last sync before the restart failed, the kernel treats these pages as clean.
+    /// So it is written again and fsynced, and the directory is fsynced, too. An fsync alone is not
+    /// enough: if the last fsync before the restart failed, the kernel treats these pages as clean.
     pub(super) fn prepare_segment(
         &mut self,
         shared: &Shared,
@@ -132,6 +146,10 @@ impl Writer {
             self.disk
                 .sync_dir(&self.dir)
                 .map_err(failed("syncing", &self.dir))?;
+            // A crash during a rollover can leave the marker one segment behind.
+            self.marker
+                .advance_to(&*self.disk, current.segment.number)
+                .map_err(failed("renaming the marker in", &self.dir))?;
         }
         if self.current.as_ref().is_none_or(|current| current.torn) {
             self.roll(shared)?;
@@ -241,7 +259,9 @@ impl Writer {
         for record in records {
             self.update_state(record);
         }
-        self.delete_purged(shared);
+        if let Err(violation) = self.delete_purged(shared) {
+            shared.poison.fail("purging the log", &violation.into());
+        }
     }
 
     fn write(&mut self, shared: &Shared, records: &[Record]) -> Result<(), Failure> {
@@ -262,6 +282,15 @@ impl Writer {
             .expect("a segment was prepared before the thread started");
         let segment = Arc::clone(&current.segment);
         let base = current.end;
+        ensure!(
+            !current.torn,
+            "segment {} ends with a torn write, so nothing may be appended to it",
+            segment.number
+        );
+        ensure!(
+            base + bytes <= u64::from(u32::MAX),
+            "a batch of {bytes} bytes at offset {base} must end at a 32-bit offset"
+        );
         self.encode(records, segment.number, base);
         segment
             .file
@@ -318,7 +347,8 @@ impl Writer {
         self.next_batch += 1;
     }
 
-    /// Begins the next segment. The file gets its final name only when its header is durable.
+    /// Rolls over to the next segment. The file gets its final name only when its header is
+    /// durable, and the marker is updated only when that name is durable.
     fn roll(&mut self, shared: &Shared) -> Result<(), Failure> {
         let (number, previous_end) = match &self.current {
             None => (1, 0),
@@ -334,6 +364,7 @@ impl Writer {
             previous_end,
             first_batch: self.next_batch,
             filled,
+            log_end: shared.state.lock().view.locations.range().end,
         };
         let mut head = header.encode();
         let copies = self.copies();
@@ -350,6 +381,9 @@ impl Writer {
         self.disk
             .sync_dir(&self.dir)
             .map_err(failed("syncing", &self.dir))?;
+        self.marker
+            .advance_to(&*self.disk, number)
+            .map_err(failed("renaming the marker in", &self.dir))?;
 
         let segment = Arc::new(Segment { number, path, file });
         shared
@@ -401,21 +435,27 @@ impl Writer {
 
     /// Deletes the segments whose entries are all purged. The record of the purge is already
     /// durable. Without it, the next start would report the deleted entries as missing.
-    fn delete_purged(&mut self, shared: &Shared) {
+    fn delete_purged(&mut self, shared: &Shared) -> Result<(), InvariantError> {
         let Some((purged, _)) = &self.purged else {
-            return;
+            return Ok(());
         };
-        while let Some((segment, highest)) = self.old.front() {
-            if *highest > Some(*purged) {
-                return;
-            }
+        while let Some((segment, highest)) = self.old.front()
+            && *highest <= Some(*purged)
+        {
+            let oldest_in_use = shared.state.lock().view.locations.oldest_segment();
+            ensure!(
+                oldest_in_use.is_none_or(|oldest| oldest > segment.number),
+                "segment {} still contains entries after the purged index {purged}",
+                segment.number
+            );
             let is_accepted = self.maintainer.delete(segment);
             if !is_accepted {
-                return;
+                break;
             }
             shared.state.lock().view.segments.remove(&segment.number);
             self.old.pop_front();
         }
+        Ok(())
     }
 }
 

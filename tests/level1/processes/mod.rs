@@ -6,6 +6,7 @@ mod commands;
 mod connections;
 mod cut_off;
 mod dead_holders;
+mod deleted_files;
 mod dev;
 mod disaster;
 mod disk_full;

@@ -23,7 +23,8 @@ fn applier_in(directory: &TempDir, history: Option<Arc<History>>) -> Applier {
     let files = Snapshots::open(Arc::new(RealDisk), &files).unwrap();
     let store = SnapshotStore::open(files).unwrap();
     let (applied, _) = AppliedState::new(ClusterClock::default(), &RaftSettings::default());
-    Applier::new(applied, Arc::new(store), history)
+    // These tests choose log indexes freely, to select a cluster time.
+    Applier::new(applied, Arc::new(store), history, Checks::Ignored)
 }
 
 fn history_in(directory: &TempDir) -> Arc<History> {
@@ -175,4 +176,41 @@ async fn history_has_no_gap_after_a_snapshot_and_a_restart() {
     assert_eq!(page.missing, []);
     let revisions: Vec<u64> = page.events.iter().map(|event| event.revision).collect();
     assert_eq!(revisions, [1, 3, 4]);
+}
+
+#[tokio::test]
+async fn entry_that_skips_or_repeats_an_index_is_not_applied() {
+    let (_directory, mut applier) = applier();
+    applier.checks = Checks::Enforced;
+    apply(&mut applier, 1, 1, 0).await;
+    for index in [0, 2] {
+        let leader = openraft::alias::LeaderIdOf::<Types>::new(1, 1).to_committed();
+        let entry = LogEntry::new(LogId::new(leader, index), EntryPayload::Blank);
+        let entries = futures_util::stream::iter([Ok((entry, None))]);
+        let error = applier.apply(entries).await.unwrap_err();
+        assert!(
+            error.to_string().contains("does not directly follow"),
+            "{error}"
+        );
+    }
+    assert_eq!(applier.applied.progress.borrow().next_index, 1);
+}
+
+#[tokio::test]
+async fn snapshot_with_a_lower_revision_is_not_installed() {
+    let (_other, mut diverged) = applier();
+    apply(&mut diverged, 1, 1, 9).await;
+    let built = diverged.get_snapshot_builder().await.build_snapshot().await;
+    let built = built.unwrap();
+
+    let (_directory, mut applier) = applier();
+    applier.checks = Checks::Enforced;
+    for index in 0..2 {
+        apply(&mut applier, 1, 1, index).await;
+    }
+    let installed = applier.install_snapshot(&built.meta, built.snapshot).await;
+    let error = installed.unwrap_err();
+    assert!(error.to_string().contains("state machine back"), "{error}");
+    assert_eq!(applier.applied.machine.read().revision(), 2);
+    assert!(applier.snapshots.current().is_none());
 }

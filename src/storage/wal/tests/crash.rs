@@ -2,7 +2,7 @@
 //! acknowledged changes, and only data that the run has written.
 
 use super::*;
-use crate::storage::disk::{Operation, Tear};
+use crate::storage::disk::{Disk, Operation, Tear};
 
 /// One step of a run.
 #[derive(Clone, Debug)]
@@ -133,14 +133,25 @@ fn check(crashed: &FaultDisk, segment_bytes: u64, states: &[State], acked: usize
     );
     append(&wal, found.end()..found.end() + 1).unwrap();
     wal.close();
-    let crashed = crashed.crash(Tear::Nothing);
-    let (wal, recovered) = open(&crashed, segment_bytes).unwrap();
+    let (wal, recovered) = open(&crashed.crash(Tear::Nothing), segment_bytes).unwrap();
     let mut longer = found.clone();
     longer.entries.push(entry(found.end()));
     assert_eq!(
         State::of(&wal, &recovered),
         longer,
         "{case}: after another append"
+    );
+    wal.close();
+
+    // Wherever the crash has interrupted a rollover, the marker must cover that append.
+    let crashed = crashed.crash(Tear::Nothing);
+    let names = crashed.list(Path::new(DIR)).unwrap();
+    let newest = names.iter().rfind(|name| name.ends_with(".wal")).unwrap();
+    crashed.remove(&Path::new(DIR).join(newest)).unwrap();
+    let opened = open(&crashed, segment_bytes);
+    assert!(
+        opened.is_err(),
+        "{case}: the loss of {newest} is not noticed"
     );
 }
 

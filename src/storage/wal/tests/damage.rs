@@ -25,11 +25,13 @@ fn written(segment_bytes: u64) -> (FaultDisk, Recovered) {
     (disk, recovered)
 }
 
+/// The segments of the log, oldest first.
 fn files(disk: &FaultDisk) -> Vec<std::path::PathBuf> {
     let dir = Path::new(DIR);
     disk.list(dir)
         .unwrap()
         .iter()
+        .filter(|name| name.ends_with(".wal"))
         .map(|name| dir.join(name))
         .collect()
 }
@@ -78,18 +80,85 @@ fn flipped_bits_in_unused_space_lose_nothing() {
 }
 
 #[test]
-fn missing_segment_is_reported_if_it_is_not_the_newest() {
+fn any_set_of_missing_files_is_reported() {
     let (disk, _) = written(SHORT_SEGMENT);
-    let files = files(&disk);
-    for (nth, path) in files.iter().enumerate().take(files.len() - 1) {
+    // The newest segments contain only votes, so no gap between indexes reveals the loss.
+    let (wal, _) = open(&disk, SHORT_SEGMENT).unwrap();
+    let segments_before = files(&disk).len();
+    while files(&disk).len() < segments_before + 2 {
+        vote(&wal, "me").unwrap();
+    }
+    wal.close();
+
+    let names = disk.list(Path::new(DIR)).unwrap();
+    let every_file = (1_u32 << names.len()) - 1;
+    for set in 1..every_file {
         let damaged = disk.crash(Tear::Everything);
-        damaged.remove(path).unwrap();
-        match open(&damaged, SHORT_SEGMENT) {
-            Err(WalError::Missing { from: 0, .. }) => assert_eq!(nth, 0),
-            Err(WalError::Corrupt { file, .. }) => assert_eq!(file, files[nth + 1]),
-            other => panic!("without {path:?}: {other:?}"),
+        for (nth, name) in names.iter().enumerate() {
+            if set & (1 << nth) != 0 {
+                damaged.remove(&Path::new(DIR).join(name)).unwrap();
+            }
+        }
+        let left = damaged.list(Path::new(DIR)).unwrap();
+        // A failed attempt must not hide the loss from the next attempt.
+        for _ in 0..2 {
+            let opened = open(&damaged, SHORT_SEGMENT).map(|(_, recovered)| recovered);
+            let is_reported = opened
+                .as_ref()
+                .is_err_and(|it| it.to_string().contains("missing"));
+            assert!(is_reported, "with only {left:?}: {opened:?}");
         }
     }
+}
+
+#[test]
+fn log_that_must_exist_is_not_created() {
+    let disk = FaultDisk::new();
+    let options = Options {
+        create_if_missing: false,
+        ..small(SHORT_SEGMENT)
+    };
+    let opened = Wal::open(
+        Arc::new(disk.clone()),
+        Path::new(DIR),
+        options,
+        Poison::new(),
+    );
+    assert!(matches!(opened, Err(WalError::NoLog { .. })), "{opened:?}");
+    assert_eq!(disk.history(), []);
+}
+
+#[test]
+fn marker_from_an_earlier_copy_does_not_hide_a_loss() {
+    let (disk, _) = written(SHORT_SEGMENT);
+    let marker = |number: usize| Path::new(DIR).join(format!("newest-{number:020}"));
+    disk.create(&marker(1)).unwrap();
+    open(&disk, SHORT_SEGMENT).unwrap().0.close();
+
+    let segments = files(&disk);
+    disk.remove(segments.last().unwrap()).unwrap();
+    disk.remove(&marker(segments.len())).unwrap();
+    let opened = open(&disk, SHORT_SEGMENT);
+    let is_reported = matches!(opened, Err(WalError::MissingMarker { .. }));
+    assert!(is_reported, "{opened:?}");
+}
+
+#[test]
+fn read_only_log_accepts_the_loss_of_its_oldest_and_newest_segments() {
+    let (disk, _) = written(SHORT_SEGMENT);
+    let read = || ReadOnlyLog::open(&disk, Path::new(DIR)).unwrap();
+    assert!(read().lost_end.is_none());
+
+    let segments = files(&disk);
+    disk.remove(&segments[0]).unwrap();
+    let log = read();
+    assert!(log.entries().start > 0 && log.lost_end.is_none(), "{log:?}");
+
+    let newest = segments.last().unwrap();
+    disk.remove(newest).unwrap();
+    let lost = read().lost_end;
+    let is_reported = matches!(&lost, Some(WalError::MissingSegment { file }) if file == newest);
+    assert!(is_reported, "{lost:?}");
 }
 
 #[test]
@@ -137,6 +206,10 @@ fn full_disk_stops_the_log_and_keeps_acknowledged_entries() {
         assert!(wal.save_committed(Bytes::new()).is_err());
         wal.close();
 
+        // Even while the disk is still full, a restart must not mistake the log for damaged.
+        if let Err(error) = open(&disk, &Poison::new()) {
+            assert!(error.to_string().contains("full"), "room {room}: {error}");
+        }
         disk.limit_capacity(None);
         let (wal, recovered) = open(&disk, &Poison::new()).unwrap();
         assert!(recovered.entries.end >= safe, "room {room}: {recovered:?}");
