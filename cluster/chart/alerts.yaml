@@ -26,6 +26,11 @@ groups:
         annotations:
           summary: "The state of {{ $labels.instance }} differs from that of {{ $value }} other nodes"
           action: The node that differs from the majority stops. Replace it, and check its disk and memory.
+      - alert: LockringInvariantViolated
+        expr: increase(lockring_invariant_violations_total{job="lockring"}[1h]) > 0
+        annotations:
+          summary: "The state machine of {{ $labels.instance }} has detected an invariant violation"
+          action: This is a bug in lockring or corrupted memory. See "Respond to an invariant violation" in docs/operating.
       - alert: LockringDiskAlmostFull
         expr: lockring_disk_free_bytes{job="lockring"} < 1e9
         for: 5m

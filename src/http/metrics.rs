@@ -199,6 +199,14 @@ impl Collector for NodeCollector {
         )?;
         proposals.encode(proposed)?;
 
+        let violations = ConstCounter::new(replica.invariant_violations);
+        violations.encode(to.encode_descriptor(
+            "lockring_invariant_violations",
+            "Unsafe grants that were refused, and log entries with a decreasing time; must be 0",
+            None,
+            violations.metric_type(),
+        )?)?;
+
         encode_latencies(&node, &mut to)?;
         self.encode_tokens(&mut to)
     }

@@ -233,6 +233,7 @@ fn refusals() -> Vec<Refusal> {
         Refusal::RequestIdReused,
         Refusal::StaleRequest,
         Refusal::KeyChanged { lock: lock.clone() },
+        Refusal::InvariantViolated { lock: lock.clone() },
         Refusal::LeaseEnded {
             lock,
             fence: Fence::claimed(4),
@@ -332,5 +333,10 @@ fn rejections() -> Vec<Rejection> {
         Rejection::Other(text("why")),
         Rejection::Recovered(2),
         Rejection::OtherCluster,
+        Rejection::UnknownNode {
+            id: 2,
+            by: 3,
+            absent_at: Some(5),
+        },
     ]
 }
