@@ -3,7 +3,7 @@
 //! Budgets have three scopes. Each connection has a [`ConnectionBudget`], all connections with one
 //! access token share a [`TokenBudget`], and all connections of a node share a [`NodeBudget`].
 //!
-//! Each connection runs in [`ConnectionBudget::run`], which gives it [time](super::slice) and
+//! Each connection runs in [`ConnectionBudget::run`], which gives it [time](crate::slice) and
 //! reports its [memory](super::memory) after each [step](crate::step), that is, after each poll of
 //! its task. A protocol has three duties:
 //!
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::memory::{
     EvictionKey, LargeConnection, LargeConnections, Phase, SMALL_BYTES, TOKEN_BYTES_MAX,
 };
-use super::slice::{Queue, Scheduler, Slices};
+use crate::slice::{Queue, Scheduler, Slices};
 use crate::step::STEP;
 
 /// The estimated memory overhead of a request in progress.

@@ -8,7 +8,6 @@ mod connections;
 mod error;
 mod memory;
 mod rate;
-mod slice;
 mod tokens;
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,7 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::Phase::{self, Receiving, Sending, Working};
 use super::budget::{Charge, ConnectionBudget, Lane, NodeBudget, TokenBudget};
-use super::slice::Slices;
+use crate::slice::Slices;
 use crate::step::STEP;
 
 fn connect(node: &Arc<NodeBudget>, token: &Arc<TokenBudget>) -> Arc<ConnectionBudget> {

@@ -6,7 +6,8 @@
 //!
 //! `members` are the nodes that `lockring cluster init` creates the cluster with. After that, the
 //! current members are in the replicated log. So the list may differ between the nodes, and is not
-//! a part of the fingerprint.
+//! a part of the fingerprint. A node without a leader also uses it to check the certificates of
+//! peers, in case its membership is stale.
 
 use std::collections::BTreeSet;
 use std::fmt;

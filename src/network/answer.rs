@@ -32,6 +32,15 @@ pub struct ConnectedPeer {
     pub number: u8,
 }
 
+/// For how long the certificate of a peer is accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trust {
+    /// Until the connection ends.
+    Lasting,
+    /// Until [`PeerHandler::trust_revoked`] returns.
+    Provisional,
+}
+
 /// Decides which peers may connect, and handles their calls and streams.
 pub trait PeerHandler: Send + Sync + 'static {
     /// With TLS, decides whether the certificate belongs to the node that has sent the hello.
@@ -39,7 +48,16 @@ pub trait PeerHandler: Send + Sync + 'static {
         &self,
         hello: &Hello,
         certificate: &Certificate,
-    ) -> impl Future<Output = Result<(), Rejection>> + Send;
+    ) -> impl Future<Output = Result<Trust, Rejection>> + Send;
+
+    /// Returns when a connection with [`Trust::Provisional`] must be closed.
+    fn trust_revoked(
+        &self,
+        _hello: &Hello,
+        _certificate: &Certificate,
+    ) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
 
     /// The log positions that other nodes have acknowledged. It is called before each handshake.
     fn acknowledged(&self) -> Acknowledged;

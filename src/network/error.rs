@@ -15,7 +15,10 @@ pub enum Rejection {
     Malformed,
     #[error("the nodes have different secrets or different settings in [cluster]")]
     Unauthenticated,
-    #[error("the certificate is not valid for the address of node {0}")]
+    #[error(
+        "the certificate is not valid for the address of node {0}. If the node has moved, update \
+         its address in `members` in the configuration of the other nodes"
+    )]
     WrongCertificate(NodeId),
     #[error("node belongs to cluster {found:?}, expected {expected:?}")]
     WrongCluster { expected: String, found: String },
@@ -51,6 +54,19 @@ pub enum Rejection {
          the members"
     )]
     OtherCluster,
+    /// With TLS, the listener `by` has no address to check the certificate of node `id` against.
+    /// This does not imply a removal, because the listener's membership may be stale.
+    #[error(
+        "node {id} is not in the membership that node {by} has. If node {id} was added while node \
+         {by} was down, keep the data of both nodes, and add node {id} to `members` in the \
+         configuration of node {by}. If node {id} was removed, stop it"
+    )]
+    UnknownNode {
+        id: NodeId,
+        by: NodeId,
+        /// The log index of the listener's committed membership, if that also lacks node `id`.
+        absent_at: Option<u64>,
+    },
 }
 
 /// Why a call failed.

@@ -1,4 +1,7 @@
 //! Accepts and serves connections of other nodes.
+//!
+//! A TLS handshake costs a signature before the peer is authenticated, and runs on the thread of
+//! Raft. So all handshakes share one [time slice](crate::slice), as the connections of a client do.
 
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
@@ -11,18 +14,20 @@ use std::time::Duration;
 use lockring_core::level;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::answer::{self, ConnectedPeer, PeerHandler};
+use super::answer::{self, ConnectedPeer, PeerHandler, Trust};
 use super::error::Rejection;
 use super::frame::PeerLimits;
 use super::hello::{self, Hello, Identity, Purpose, Welcome};
 use super::rejections::Rejections;
 use super::stream::FrameStream;
+use super::tls::Certificate;
 use super::transport::{Acceptor, Incoming, Transport};
+use crate::slice::Slices;
 
 /// The backoff after a failed accept. The usual cause is that the process has no file descriptor
 /// left.
@@ -54,6 +59,7 @@ impl Listener {
             limits,
             stop: stop.clone(),
             handshakes: Handshakes::default(),
+            slices: Slices::default(),
             rejections: Rejections::default(),
             connections: Semaphore::new(limits.connections_max),
         });
@@ -90,6 +96,8 @@ struct Shared<H> {
     limits: PeerLimits,
     stop: CancellationToken,
     handshakes: Handshakes,
+    /// The CPU time for accepting connections and for their handshakes.
+    slices: Slices,
     rejections: Rejections,
     connections: Semaphore,
 }
@@ -147,8 +155,14 @@ async fn accept(mut acceptor: Box<dyn Acceptor>, shared: Arc<Shared<impl PeerHan
             biased;
             () = shared.stop.cancelled() => break,
             Some(ended) = connections.join_next() => log_panic(ended),
-            accepted = acceptor.accept() => match accepted {
-                Ok(incoming) => { connections.spawn(handle(incoming, shared.clone())); }
+            // Accepting waits behind the handshakes in progress, and lets each new one begin.
+            // Otherwise, a flood would abort the handshakes of real peers before they get their
+            // turn. New connections wait in the listen backlog instead.
+            accepted = shared.slices.run(acceptor.accept()) => match accepted {
+                Ok(incoming) => {
+                    connections.spawn(handle(incoming, shared.clone()));
+                    yield_now().await;
+                }
                 Err(why) => {
                     tracing::warn!(error = %why, "cannot accept peer connections, retrying");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -182,10 +196,11 @@ fn log_panic(ended: Result<(), tokio::task::JoinError>) {
 async fn handle(incoming: Incoming, shared: Arc<Shared<impl PeerHandler>>) {
     let from = incoming.from.clone();
     let guard = shared.handshakes.begin(shared.limits.handshakes_max);
+    let handshake = shared.slices.run(do_handshake(incoming, &shared));
     let accepted = tokio::select! {
         biased;
         () = guard.token.cancelled() => Ok(Ok(Err(Rejection::TooManyConnections))),
-        done = timeout(shared.limits.handshake_timeout(), do_handshake(incoming, &shared)) => done,
+        done = timeout(shared.limits.handshake_timeout(), handshake) => done,
     };
     drop(guard);
     match accepted {
@@ -205,6 +220,8 @@ async fn handle(incoming: Incoming, shared: Arc<Shared<impl PeerHandler>>) {
 struct Accepted<'a> {
     hello: Hello,
     stream: FrameStream,
+    /// The certificate of the peer, if it has only [`Trust::Provisional`].
+    provisional: Option<Certificate>,
     /// Counts towards the limit of connections.
     _permit: SemaphorePermit<'a>,
 }
@@ -222,11 +239,15 @@ async fn do_handshake<H: PeerHandler>(
 
     // Read before the check, because the log may grow meanwhile.
     let position = *shared.identity.position.lock();
+    let mut provisional = None;
     let check = async {
         let hello = received.hello.clone()?;
-        if let Some(certificate) = &certificate {
-            let checked = shared.handler.check_certificate(&hello, certificate);
-            checked.await?;
+        if let Some(certificate) = certificate {
+            let trust = shared
+                .handler
+                .check_certificate(&hello, &certificate)
+                .await?;
+            provisional = (trust == Trust::Provisional).then_some(certificate);
         }
         shared.handler.admit(&hello, &acknowledged)?;
         let permit = shared.connections.try_acquire();
@@ -255,6 +276,7 @@ async fn do_handshake<H: PeerHandler>(
     Ok(checked.map(|(hello, permit)| Accepted {
         hello,
         stream,
+        provisional,
         _permit: permit,
     }))
 }
@@ -263,8 +285,21 @@ async fn serve(accepted: Accepted<'_>, shared: &Shared<impl PeerHandler>) {
     let Accepted {
         hello,
         stream,
+        provisional,
         _permit,
     } = accepted;
+    let served = serve_purpose(&hello, stream, shared);
+    match provisional {
+        None => served.await,
+        Some(certificate) => tokio::select! {
+            biased;
+            () = served => {}
+            () = shared.handler.trust_revoked(&hello, &certificate) => {}
+        },
+    }
+}
+
+async fn serve_purpose(hello: &Hello, stream: FrameStream, shared: &Shared<impl PeerHandler>) {
     let caller = |number| ConnectedPeer {
         id: hello.from,
         incarnation: hello.from_incarnation,

@@ -36,7 +36,7 @@ mod rejections;
 pub mod listen;
 pub mod transfer;
 
-pub use answer::{ConnectedPeer, PeerHandler};
+pub use answer::{ConnectedPeer, PeerHandler, Trust};
 pub use calls::{Calls, Link};
 pub use dial::Dialer;
 pub use error::{CallError, Rejection};

@@ -10,7 +10,7 @@ use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::lookup::Resolver;
-use super::tls::{Certificate, TlsSettings, server_name};
+use super::tls::{Certificate, TlsSettings, accept, server_name};
 use super::transport::{Acceptor, Duplex, Incoming, Transport};
 
 /// After about this time, the kernel closes connections to a machine that no longer responds, also
@@ -123,7 +123,7 @@ impl Acceptor for TcpAcceptor {
                 let Some(tls) = tls else {
                     return Ok(split(stream));
                 };
-                let stream = tls.accept(stream).await?;
+                let stream = accept(&tls, stream).await?;
                 Ok(Duplex {
                     certificate: Certificate::of(&stream),
                     ..Duplex::split(stream)

@@ -3,9 +3,10 @@
 //! The dialer checks the listener's certificate against the address that it connects to. The
 //! listener checks the dialer's certificate against the address of the node that the dialer claims
 //! to be. So a certificate that the CA has issued for another purpose is not accepted as a node's.
-//! There are two exceptions. A listener without data does not have the addresses of the members
-//! yet, so it accepts every certificate of the CA. And a dialer that is not a member yet has no
-//! address to check against. It can complete the handshake, but cannot send RPCs.
+//! There are three exceptions. A listener without data does not have the addresses of the members
+//! yet, so it accepts every certificate of the CA. A dialer that is not a member yet has no address
+//! to check against. It can complete the handshake, but cannot send RPCs. And a listener without a
+//! leader may fall back to the addresses in its configuration, see `consensus/members/trust.rs`.
 
 use std::fmt;
 use std::io;
@@ -137,15 +138,23 @@ impl TlsSettings {
         &self,
         stream: TcpStream,
     ) -> io::Result<TlsStream<TcpStream>> {
-        // After a stall, the listen backlog can have thousands of clients that have given up. A
-        // signature for each of them would delay the others by seconds.
-        #[cfg(target_os = "linux")]
-        if has_hung_up(&stream) {
-            return Err(io::ErrorKind::ConnectionAborted.into());
-        }
         let acceptor = self.0.load().for_clients.clone();
-        acceptor.accept(stream).await
+        accept(&acceptor, stream).await
     }
+}
+
+/// Completes the listener's side of a handshake.
+pub(super) async fn accept(
+    acceptor: &TlsAcceptor,
+    stream: TcpStream,
+) -> io::Result<TlsStream<TcpStream>> {
+    // After a stall or during a flood, the listen backlog can have thousands of clients that have
+    // given up. A signature for each of them would delay the others by seconds.
+    #[cfg(target_os = "linux")]
+    if has_hung_up(&stream) {
+        return Err(io::ErrorKind::ConnectionAborted.into());
+    }
+    acceptor.accept(stream).await
 }
 
 /// Whether the client has closed the connection, even if its data is still unread.

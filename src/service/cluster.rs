@@ -200,8 +200,10 @@ impl Service {
         Ok(Answer::new(self.revision(), body))
     }
 
-    /// Sets the members that [`Self::init`] creates a cluster with.
+    /// Sets the `members` of the configuration. [`Self::init`] creates a cluster with them, and the
+    /// replica falls back to their addresses if its membership may be stale.
     pub fn set_founders(&self, founders: Vec<Founder>) {
+        self.inner.replica.set_configured_members(&founders);
         *self.inner.founders.lock() = founders;
     }
 

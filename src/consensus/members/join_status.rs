@@ -44,7 +44,7 @@ impl ReplicaInner {
         self.links.membership()?.membership().nodes().next()?;
         let id = self.id;
         let incarnation = self.links.dialer.identity().incarnation;
-        Some(match self.links.member_in_newest(id).await {
+        Some(match self.links.own_member_in_newest().await {
             Some(member) if member.incarnation == incarnation => JoinStatus::Member,
             Some(_) => JoinStatus::Outside(format!(
                 "node {id} is a member with another data directory; if that directory is lost, run \

@@ -6,3 +6,4 @@ pub(super) mod membership;
 pub(super) mod repair;
 pub(super) mod init;
 pub(super) mod join_status;
+pub(super) mod trust;

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use lockring_core::{NodeId, level};
+use openraft::LogIdOptionExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -80,6 +81,8 @@ pub(crate) struct Links {
     /// The connections, by member and number ([`wire::CONTROL`] or [`wire::WORK`]).
     open: Mutex<BTreeMap<(NodeId, u8), (Target, Calls)>>,
     commit_interest: Mutex<BTreeMap<NodeId, Arc<CommitInterest>>>,
+    /// The peer addresses in `members` of the configuration, see `members/trust.rs`.
+    pub(crate) configured_peers: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) data_loss: DataLossDetector,
     pub(crate) health: Health,
     /// Why the last attempt to open a log stream to a member has failed.
@@ -108,6 +111,7 @@ impl Links {
             members,
             open: Mutex::default(),
             commit_interest: Mutex::default(),
+            configured_peers: Mutex::default(),
             data_loss: DataLossDetector::new(),
             health: Health::default(),
             stream_failures: Mutex::default(),
@@ -189,6 +193,13 @@ impl Links {
     pub(crate) fn membership(&self) -> Option<Arc<Membership>> {
         let metrics = self.members.0.get()?.server_metrics();
         let membership = Arc::clone(&metrics.borrow_watched().membership_config);
+        Some(membership)
+    }
+
+    /// The newest membership that this node knows to be committed.
+    pub(crate) fn committed_membership(&self) -> Option<Arc<Membership>> {
+        let metrics = self.members.0.get()?.server_metrics();
+        let membership = Arc::clone(&metrics.borrow_watched().committed_membership_config);
         Some(membership)
     }
 
@@ -310,31 +321,65 @@ impl Links {
         wire::decode(&answer).map_err(CallError::Remote)
     }
 
-    /// As [`Self::member`], in the newest membership that this node or another member has.
-    pub(crate) async fn member_in_newest(&self, node: NodeId) -> Option<Member> {
+    /// The entry of this node in the newest membership that it or another member has. `None` if
+    /// this node is not a member, or was replaced by a node with another data directory.
+    pub(crate) async fn own_member_in_newest(&self) -> Option<Member> {
         let own = self.membership()?;
-        let others = own.membership().nodes().map(|(id, _)| *id);
-        let others = others.filter(|id| ![self.id, node].contains(id));
-        let replies = others.map(|id| self.ask(id, wire::MEMBERSHIP, &(), REPLY_TIMEOUT));
-        let replies: Vec<Result<Option<Arc<Membership>>, _>> = join_all(replies).await;
-        // If this node asks about itself: the others reject a node that was replaced and, with TLS,
-        // one that was removed. A member that lags behind also rejects one that was just added, so
-        // rejections count only if no member has sent its membership.
-        let is_rejected = replies.iter().any(|reply| match reply {
-            Err(CallError::Refused(
-                Rejection::NotAMember(id) | Rejection::WrongIncarnation { id, .. },
-            )) => *id == node,
-            _ => false,
-        });
-        let known: Vec<_> = replies.into_iter().flatten().flatten().collect();
-        if is_rejected && known.is_empty() {
+        let replies = self.ask_for_memberships(&own, self.id).await;
+        // With TLS, the members reject a removed node instead of sending their membership. A member
+        // with a stale membership also rejects a node that was added later. So a rejection proves a
+        // removal only if it rests on a committed membership that is newer than all known ones.
+        let absent_at = replies
+            .iter()
+            .filter_map(|reply| match reply {
+                Err(CallError::Refused(Rejection::UnknownNode { absent_at, .. })) => *absent_at,
+                _ => None,
+            })
+            .max();
+        let newest = newest_membership(own, replies);
+        if absent_at > newest.log_id().index() {
             return None;
         }
-        let newest = known
-            .into_iter()
-            .chain([own])
-            .max_by_key(|known| *known.log_id())?;
-        newest.membership().get_node(&node).cloned()
+
+        let member = newest.membership().get_node(&self.id)?;
+        let incarnation = self.dialer.identity().incarnation;
+        let was_replaced = member.incarnation != incarnation && self.is_member();
+        (!was_replaced).then(|| member.clone())
+    }
+
+    /// A membership that is newer than that of this node, if a member other than `except` has one.
+    pub(crate) async fn newer_membership(&self, except: NodeId) -> Option<Arc<Membership>> {
+        let own = self.membership()?;
+        let replies = self.ask_for_memberships(&own, except).await;
+        let newest = newest_membership(Arc::clone(&own), replies);
+        (newest.log_id() > own.log_id()).then_some(newest)
+    }
+
+    async fn ask_for_memberships(&self, own: &Membership, except: NodeId) -> Vec<MembershipReply> {
+        let replies = own
+            .membership()
+            .nodes()
+            .filter(|(id, _)| ![self.id, except].contains(id))
+            .map(|(id, member)| self.ask_for_membership(*id, member));
+        join_all(replies).await
+    }
+
+    async fn ask_for_membership(&self, id: NodeId, member: &Member) -> MembershipReply {
+        match self.ask(id, wire::MEMBERSHIP, &(), REPLY_TIMEOUT).await {
+            // The member knows another incarnation of this node, and only its membership shows
+            // which one is newer. It accepts any incarnation on the control connection.
+            Err(CallError::Refused(Rejection::WrongIncarnation { id: rejected, .. }))
+                if rejected == self.id =>
+            {
+                let within = REPLY_TIMEOUT + self.health.link_margin();
+                let control = self.calls(id, member, wire::CONTROL);
+                let reply = control
+                    .call(wire::MEMBERSHIP, wire::encode(&()), within)
+                    .await?;
+                wire::decode(&reply).map_err(CallError::Remote)
+            }
+            reply => reply,
+        }
     }
 
     /// The connection for urgent calls to a member. If it is down, it reconnects at once.
@@ -398,6 +443,19 @@ impl Role {
     pub(in crate::consensus) fn leads_majority(&self, links: &Links) -> bool {
         self.has_applied_own_term && links.has_majority()
     }
+}
+
+/// A member's reply to [`wire::MEMBERSHIP`].
+type MembershipReply = Result<Option<Arc<Membership>>, CallError>;
+
+fn newest_membership(own: Arc<Membership>, replies: Vec<MembershipReply>) -> Arc<Membership> {
+    replies
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|other| other.log_id() > own.log_id())
+        .max_by_key(|other| *other.log_id())
+        .unwrap_or(own)
 }
 
 /// The target for connections to a member.

@@ -9,5 +9,7 @@ mod init;
 mod log_store;
 mod members;
 mod poison;
+mod snapshots;
+mod stale_membership;
 mod time;
 mod work;

@@ -16,8 +16,8 @@ use crate::random;
 struct Node;
 
 impl PeerHandler for Node {
-    async fn check_certificate(&self, _: &Hello, _: &Certificate) -> Result<(), Rejection> {
-        Ok(())
+    async fn check_certificate(&self, _: &Hello, _: &Certificate) -> Result<Trust, Rejection> {
+        Ok(Trust::Lasting)
     }
 
     fn acknowledged(&self) -> Acknowledged {
@@ -57,6 +57,7 @@ pub fn connection(input: &[u8]) {
         limits,
         stop: CancellationToken::new(),
         handshakes: Handshakes::default(),
+        slices: Slices::default(),
         rejections: Rejections::default(),
         connections: Semaphore::new(1),
     });

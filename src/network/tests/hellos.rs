@@ -163,8 +163,8 @@ impl Acknowledgements for GrowingLogs {
 }
 
 impl PeerHandler for GrowingLogs {
-    async fn check_certificate(&self, _: &Hello, _: &Certificate) -> Result<(), Rejection> {
-        Ok(())
+    async fn check_certificate(&self, _: &Hello, _: &Certificate) -> Result<Trust, Rejection> {
+        Ok(Trust::Lasting)
     }
 
     fn acknowledged(&self) -> Acknowledged {

@@ -6,6 +6,7 @@ mod broken_peers;
 mod streams;
 mod transfers;
 mod tls;
+mod floods;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,12 +46,12 @@ impl PeerHandler for TestNode {
         &self,
         hello: &Hello,
         certificate: &Certificate,
-    ) -> Result<(), Rejection> {
+    ) -> Result<Trust, Rejection> {
         match &self.address {
             Some(address) if !certificate.is_for(address) => {
                 Err(Rejection::WrongCertificate(hello.from))
             }
-            _ => Ok(()),
+            _ => Ok(Trust::Lasting),
         }
     }
 

@@ -15,6 +15,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("program", &[]),
     ("watch", &[]),
     ("step", &[]),
+    ("slice", &[]),
     ("latency", &[]),
     ("clock", &["core", "planted"]),
     ("timestamp", &["clock", "duration"]),
@@ -23,7 +24,10 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["core", "planted", "random", "latency", "clock"],
     ),
     ("config", &["core"]),
-    ("network", &["core", "planted", "random", "clock", "config"]),
+    (
+        "network",
+        &["core", "planted", "random", "slice", "clock", "config"],
+    ),
     (
         "consensus",
         &[
@@ -46,7 +50,10 @@ const LAYERS: &[(&str, &[&str])] = &[
             "watch",
         ],
     ),
-    ("access", &["core", "config", "network", "service", "step"]),
+    (
+        "access",
+        &["core", "config", "network", "service", "slice", "step"],
+    ),
     ("clients", &["access", "step"]),
     (
         "redis",
@@ -132,7 +139,7 @@ const CORE: &[&[&str]] = &[
     &[
         "limits", "name", "slot", "time", "fence", "mode", "digest", "paged", "planted", "level",
     ],
-    &["outcome", "event", "view"],
+    &["outcome", "event", "view", "violation"],
     &["replay", "usage"],
     TABLES,
     &["machine"],

@@ -15,10 +15,16 @@
 //! A tenant has three queues for its slice, which take turns. Event streams and connections with
 //! long steps keep their queues full. With a single queue, each step of a renewal would wait for
 //! all of them.
+//!
+//! The handshakes at the peer port are a tenant, too. They run on the thread of Raft, and anyone
+//! who reaches the port can start one.
 
+use std::pin::pin;
 use std::sync::OnceLock;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::{pending, poll};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -34,7 +40,7 @@ const SHARED_FOR: Duration = Duration::from_secs(1);
 
 /// The time slices of a tenant.
 #[derive(Debug, Default)]
-pub(super) struct Slices {
+pub(crate) struct Slices {
     current: Mutex<Slice>,
     /// For each [`Queue`], a permit for each thread.
     queues: [OnceLock<Semaphore>; 3],
@@ -42,7 +48,7 @@ pub(super) struct Slices {
 
 /// Where a connection waits for the next slice.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Queue {
+pub(crate) enum Queue {
     Short,
     /// Its last step was long.
     Long,
@@ -66,7 +72,7 @@ impl Default for Slice {
 
 /// Detects whether several clients share the node.
 #[derive(Debug, Default)]
-pub(super) struct Scheduler(Mutex<LastTenant>);
+pub(crate) struct Scheduler(Mutex<LastTenant>);
 
 /// The tenant that ran last.
 #[derive(Debug, Default)]
@@ -79,7 +85,7 @@ struct LastTenant {
 
 impl Scheduler {
     /// Records that a tenant uses the node. Returns whether the node is shared.
-    pub(super) fn record(&self, tenant: Option<&Slices>) -> bool {
+    pub(crate) fn record(&self, tenant: Option<&Slices>) -> bool {
         let mut last = self.0.lock();
         if let Some(tenant) = tenant {
             let id = std::ptr::from_ref(tenant).addr();
@@ -93,8 +99,22 @@ impl Scheduler {
 }
 
 impl Slices {
+    /// Runs a task in the short slices of a shared thread. All such tasks wait in one queue.
+    pub(crate) async fn run<T>(&self, task: impl Future<Output = T>) -> T {
+        let mut task = pin!(task);
+        loop {
+            let started = self.wait(true, Queue::Short).await;
+            let polled = poll!(&mut task);
+            self.charge_step(started, None);
+            if let Poll::Ready(output) = polled {
+                return output;
+            }
+            pending!();
+        }
+    }
+
     /// Waits until a connection may run. Returns the current time.
-    pub(super) async fn wait(&self, is_shared: bool, queue: Queue) -> Instant {
+    pub(crate) async fn wait(&self, is_shared: bool, queue: Queue) -> Instant {
         let length = if is_shared { SHARED_SLICE } else { ALONE_SLICE };
         let queue = &self.queues[queue as usize];
         let is_first = queue.get().is_none_or(|it| it.available_permits() > 0);
@@ -124,7 +144,7 @@ impl Slices {
     /// Charges the time since `started` to the slice, and returns the queue for the connection's
     /// next step. `previous` is the start of its previous step. If that was in the same slice, all
     /// other tasks have run in between, so a new slice begins.
-    pub(super) fn charge_step(&self, started: Instant, previous: Option<Instant>) -> Queue {
+    pub(crate) fn charge_step(&self, started: Instant, previous: Option<Instant>) -> Queue {
         // A step takes longer only if the whole process was paused.
         let used = started.elapsed().min(ALONE_SLICE);
         let mut slice = self.current.lock();

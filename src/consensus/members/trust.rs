@@ -1,0 +1,147 @@
+//! Decides whether the TLS certificate of a peer belongs to a member.
+//!
+//! The certificate must be valid for the member's peer address. But the membership of this node can
+//! be stale: while the node was down, other nodes may have joined or moved. Raft relies on a node
+//! granting votes to, and accepting entries from, nodes outside its membership (Ongaro's
+//! dissertation, §4.1). So this node looks for the address in three places, in this order:
+//!
+//! 1. Its own membership.
+//! 2. A newer membership of another member. If there is one, it decides.
+//! 3. `members` in its configuration, but only while this node knows no leader. Without this
+//!    fallback, a majority that consists of stale and new members could never elect a leader.
+//!
+//! The configuration may still list a removed node. So the fallback gives only
+//! [provisional](Trust::Provisional) trust, and is checked again while the connection is open.
+//! `docs/security` describes the remaining risk.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockring_core::NodeId;
+use openraft::LogIdOptionExt;
+use tokio::time::sleep;
+
+use super::init::Founder;
+use crate::consensus::raft::Membership;
+use crate::consensus::replica::{Replica, ReplicaInner};
+use crate::network::{Certificate, Hello, Purpose, Rejection, Trust};
+
+/// The pause between two checks of a provisionally trusted peer.
+const RECHECK_PAUSE: Duration = Duration::from_millis(100);
+
+impl Replica {
+    /// Sets the `members` of the configuration. While this node knows no leader and cannot get a
+    /// newer membership, it also accepts certificates for their peer addresses.
+    pub fn set_configured_members(&self, members: &[Founder]) {
+        let peers = members.iter().map(|it| (it.id, it.peer.clone())).collect();
+        *self.inner.links.configured_peers.lock() = peers;
+    }
+}
+
+impl ReplicaInner {
+    /// Checks the certificate of the node that has sent `hello`.
+    pub(crate) async fn trust(
+        &self,
+        hello: &Hello,
+        certificate: &Certificate,
+    ) -> Result<Trust, Rejection> {
+        let id = hello.from;
+        // A node that is joining has no membership, or an old one from a snapshot, whose members
+        // may all have moved. So it accepts every certificate of the CA.
+        if !self.links.is_member() || is_valid_in(&self.own_membership(), id, certificate) {
+            return Ok(Trust::Lasting);
+        }
+
+        let newer = self.links.newer_membership(id).await;
+        let may_fall_back = newer.is_none() && self.knows_no_leader();
+        let newest = newer.unwrap_or_else(|| self.own_membership());
+        if is_valid_in(&newest, id, certificate) {
+            return Ok(Trust::Lasting);
+        }
+        if may_fall_back && self.is_configured(id, certificate) {
+            return Ok(Trust::Provisional);
+        }
+
+        match newest.membership().get_node(&id) {
+            Some(_) => Err(Rejection::WrongCertificate(id)),
+            // It may be a new node that has not joined yet. The connection carries no RPCs.
+            None if hello.purpose == Purpose::Handshake => Ok(Trust::Lasting),
+            None => Err(self.unknown_node(id)),
+        }
+    }
+
+    /// Returns when the connection of a provisionally trusted peer must be closed: a newer
+    /// membership excludes the peer, or the fallback no longer applies.
+    ///
+    /// While this node catches up, it can pass through memberships from before the peer was added.
+    /// The peer then reconnects, and replication continues where it stopped.
+    pub(crate) async fn watch_provisional_peer(&self, hello: &Hello, certificate: &Certificate) {
+        let peer = hello.from;
+        tracing::warn!(
+            peer,
+            "no leader, accepting a peer that matches only `members` in the configuration"
+        );
+        let accepted_at = *self.own_membership().log_id();
+        loop {
+            sleep(RECHECK_PAUSE).await;
+            // A leader that removes itself needs its connections until the removal is committed.
+            let committed = self.links.committed_membership().unwrap_or_default();
+            if *committed.log_id() > accepted_at && is_valid_in(&committed, peer, certificate) {
+                continue;
+            }
+            match self.trust(hello, certificate).await {
+                Ok(Trust::Lasting) => {}
+                Ok(Trust::Provisional) if *self.own_membership().log_id() == accepted_at => {}
+                Ok(Trust::Provisional) | Err(_) => break,
+            }
+        }
+        tracing::info!(
+            peer,
+            "closing the connection of a peer that is not in the membership"
+        );
+    }
+
+    /// Whether the read barriers of this node have failed for longer than an ordinary election or a
+    /// restart takes, and no reachable node is a leader or in contact with one.
+    ///
+    /// The leader in openraft's vote is of no use here. A restarted node still has its old leader
+    /// there, and a stale node has the new leader there before it has received the new membership.
+    fn knows_no_leader(&self) -> bool {
+        let reaches_quorum = self.role.borrow().reaches_quorum;
+        !reaches_quorum
+            && self
+                .own_membership()
+                .nodes()
+                .filter_map(|(id, _)| self.links.peer(*id).pong())
+                .chain([self.pong()])
+                .all(|pong| !pong.claims_leadership && !pong.can_lead)
+    }
+
+    fn is_configured(&self, id: NodeId, certificate: &Certificate) -> bool {
+        let peers = self.links.configured_peers.lock();
+        peers.get(&id).is_some_and(|peer| certificate.is_for(peer))
+    }
+
+    fn unknown_node(&self, id: NodeId) -> Rejection {
+        let absent_at = self
+            .links
+            .committed_membership()
+            .filter(|committed| committed.membership().get_node(&id).is_none())
+            .and_then(|committed| committed.log_id().index());
+        Rejection::UnknownNode {
+            id,
+            by: self.id,
+            absent_at,
+        }
+    }
+
+    fn own_membership(&self) -> Arc<Membership> {
+        self.links.membership().unwrap_or_default()
+    }
+}
+
+/// Whether `id` is a member, and the certificate is valid for its peer address.
+fn is_valid_in(membership: &Membership, id: NodeId, certificate: &Certificate) -> bool {
+    let member = membership.membership().get_node(&id);
+    member.is_some_and(|member| certificate.is_for(&member.peer))
+}
