@@ -14,32 +14,117 @@ use rustls::server::ParsedCertificate;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
+use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
 use super::tls::{Certificate, TlsError, TlsSettings, certificates, roots};
 use crate::config::TlsFiles;
 
 /// A certificate that expires within this time causes a warning.
-pub const WARN_DAYS: i64 = 30;
+const WARN_SECONDS: i64 = 30 * 86_400;
+
+/// The certificate that expires first among those that this node depends on. Both the metric and
+/// the warning in the log report it.
+#[derive(Debug)]
+pub struct Expiry {
+    subject: String,
+    expires: ASN1Time,
+    is_in_ca_file: bool,
+}
 
 impl TlsSettings {
-    /// The time in seconds until a certificate in the chain of this node expires, or the last of
-    /// the trusted CAs. 0 if that has happened.
+    /// The next expiry among the loaded certificates. `None` if they cannot be parsed.
     #[must_use]
-    pub fn seconds_left(&self) -> i64 {
-        let chain = self.chain().iter().map(seconds_left).min();
-        // An old CA often stays in the file after it was replaced.
-        let authorities = self.authorities().iter().map(seconds_left).max();
-        chain.min(authorities).unwrap_or(0)
+    pub fn expiry(&self) -> Option<Expiry> {
+        Expiry::find(&self.chain(), &self.authorities())
     }
 }
 
-fn seconds_left(der: &CertificateDer<'_>) -> i64 {
-    let Ok((_, certificate)) = X509Certificate::from_der(der) else {
-        return 0;
-    };
-    let left = certificate.validity().time_to_expiration();
-    left.map_or(0, |left| left.whole_seconds())
+impl Expiry {
+    /// Considers all certificates that the node presents, and the CAs that its certificate chains
+    /// up to. Other CAs do not count: the CA file often keeps an old CA after a rotation.
+    fn find(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Option<Self> {
+        let chain = parse_all(chain);
+        let authorities = parse_all(authorities);
+        let issuers: Vec<_> = chain.iter().skip(1).chain(&authorities).collect();
+        let first = chain
+            .iter()
+            .chain([first_to_expire(chain.first()?, &issuers)])
+            .min_by_key(|certificate| certificate.validity().not_after)?;
+        Some(Self {
+            subject: first.subject().to_string(),
+            expires: first.validity().not_after,
+            is_in_ca_file: !chain.contains(first),
+        })
+    }
+
+    /// The time until the certificate expires, or 0 if it has expired.
+    #[must_use]
+    pub fn seconds_left(&self) -> i64 {
+        (self.expires.timestamp() - ASN1Time::now().timestamp()).max(0)
+    }
+
+    /// Logs a warning if the certificate expires soon, or has expired.
+    pub fn warn_if_soon(&self, files: &TlsFiles) {
+        if self.seconds_left() >= WARN_SECONDS {
+            return;
+        }
+        let path = if self.is_in_ca_file {
+            &files.ca
+        } else {
+            &files.certificate
+        };
+        tracing::warn!(
+            path = %path.display(),
+            subject = %self.subject,
+            expires = %self.expires,
+            "a certificate expires soon"
+        );
+    }
+}
+
+fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
+    all.iter()
+        .filter_map(|der| X509Certificate::from_der(der).ok())
+        .map(|(_, certificate)| certificate)
+        .collect()
+}
+
+/// The certificate that expires first on the path from `certificate` to its root. If there are
+/// several paths, because a CA was renewed or cross-signed, the one that lasts longest counts.
+fn first_to_expire<'a, 'der>(
+    certificate: &'a X509Certificate<'der>,
+    candidates: &[&'a X509Certificate<'der>],
+) -> &'a X509Certificate<'der> {
+    if has_issued(certificate, certificate) {
+        return certificate;
+    }
+    // Each step uses up its issuers, so the search also ends if CAs have signed each other.
+    let (issuers, others): (Vec<_>, Vec<_>) = candidates
+        .iter()
+        .copied()
+        .partition(|candidate| has_issued(candidate, certificate));
+    issuers
+        .into_iter()
+        .map(|issuer| first_to_expire(issuer, &others))
+        .max_by_key(|first| first.validity().not_after)
+        .filter(|first| first.validity().not_after < certificate.validity().not_after)
+        .unwrap_or(certificate)
+}
+
+/// Also checks the signature, because a new CA often has the same name as the one it replaces.
+fn has_issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
+    if issuer.subject().as_raw() != certificate.issuer().as_raw() {
+        return false;
+    }
+    let key = &issuer.public_key().subject_public_key.data;
+    let message = certificate.tbs_certificate.as_ref();
+    let signature = &certificate.signature_value.data;
+    aws_lc_rs::default_provider()
+        .signature_verification_algorithms
+        .all
+        .iter()
+        .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
 /// Checks the certificates in these files. The certificate of the node must be for the host of one
@@ -51,17 +136,20 @@ pub fn check(files: &TlsFiles, addresses: &[&str]) -> Result<(), TlsError> {
     check_authorities(&files.ca)?;
     let chain = certificates(&files.certificate)?;
     check_with(&files.certificate, &chain[0], |certificate| {
-        check_validity(&files.certificate, certificate)?;
+        check_validity(certificate)?;
         check_purposes(certificate)
     })?;
     for intermediate in &chain[1..] {
         let path = &files.certificate;
         // If the chain needs this certificate, the check of the signature fails.
-        if let Err(error) = check_with(path, intermediate, |it| check_validity(path, it)) {
+        if let Err(error) = check_with(path, intermediate, check_validity) {
             tracing::warn!(%error, "an intermediate certificate is not valid");
         }
     }
     check_signature(files, &chain)?;
+    if let Some(expiry) = Expiry::find(&chain, &certificates(&files.ca)?) {
+        expiry.warn_if_soon(files);
+    }
 
     let certificate = Certificate::new(chain[0].clone());
     if addresses.iter().any(|address| certificate.is_for(address)) {
@@ -99,7 +187,7 @@ pub fn check_authorities(path: &PathBuf) -> Result<(), TlsError> {
     let mut errors = Vec::new();
     for ca in &authorities {
         check_with(path, ca, check_authority)?;
-        if let Err(error) = check_with(path, ca, |ca| check_validity(path, ca)) {
+        if let Err(error) = check_with(path, ca, check_validity) {
             errors.push(error);
         }
     }
@@ -128,18 +216,13 @@ fn check_with<T>(
     check(&certificate).map_err(|why| invalid(path, why))
 }
 
-/// Fails if the certificate is not valid now. Logs a warning if it expires soon.
-fn check_validity(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), String> {
+/// Fails if the certificate is not valid now.
+fn check_validity(certificate: &X509Certificate<'_>) -> Result<(), String> {
     let validity = certificate.validity();
-    let from = validity.not_before;
-    let to = validity.not_after;
-    let Some(left) = validity.time_to_expiration() else {
+    if !validity.is_valid() {
+        let from = validity.not_before;
+        let to = validity.not_after;
         return Err(format!("it is only valid from {from} to {to}"));
-    };
-    if left.whole_days() < WARN_DAYS {
-        let subject = certificate.subject();
-        let path = path.display();
-        tracing::warn!(%path, %subject, expires = %to, "a certificate expires soon");
     }
     Ok(())
 }
@@ -191,8 +274,8 @@ mod tests {
     use std::fs;
 
     use rcgen::{
-        BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-        date_time_ymd,
+        BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+        KeyPair, date_time_ymd,
     };
 
     use super::*;
@@ -235,7 +318,7 @@ mod tests {
             let not_after = date_time_ymd(year, 1, 1);
             let files = create(directory.path(), |params| params.not_after = not_after);
             let settings = TlsSettings::load(&files, ClientCertificates::Unused);
-            settings.unwrap().seconds_left()
+            settings.unwrap().expiry().unwrap().seconds_left()
         };
         assert_eq!(seconds_left(2020), 0);
         assert!(seconds_left(3000) > 900 * 365 * 86_400);
@@ -250,20 +333,65 @@ mod tests {
         params.self_signed(&key).unwrap().pem()
     }
 
-    #[test]
-    fn time_left_ends_with_an_intermediate_certificate_or_the_last_ca() {
-        let seconds_left = |intermediate: String, authorities: String| {
-            let directory = tempfile::tempdir().unwrap();
-            let files = create(directory.path(), |_| {});
-            let leaf = fs::read_to_string(&files.certificate).unwrap();
-            fs::write(&files.certificate, leaf + &intermediate).unwrap();
-            fs::write(&files.ca, authorities).unwrap();
-            let settings = TlsSettings::load(&files, ClientCertificates::Unused);
-            settings.unwrap().seconds_left()
+    /// A certificate for `key` that expires in `year`. It is self-signed if there is no issuer.
+    fn issue(
+        name: &str,
+        key: &KeyPair,
+        year: i32,
+        issuer: Option<(&str, &KeyPair)>,
+    ) -> CertificateDer<'static> {
+        let params = |name: &str| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.not_after = date_time_ymd(year, 1, 1);
+            params
         };
-        assert_eq!(seconds_left(ca(2020), ca(3000)), 0);
-        assert_eq!(seconds_left(ca(3000), ca(2020)), 0);
-        assert!(seconds_left(ca(3000), ca(2020) + &ca(3000)) > 0);
+        let (issuer_name, issuer_key) = issuer.unwrap_or((name, key));
+        let issuer = Issuer::new(params(issuer_name), issuer_key);
+        params(name).signed_by(key, &issuer).unwrap().into()
+    }
+
+    /// The year of the first expiry.
+    fn year(chain: &[&CertificateDer<'static>], ca_file: &[&CertificateDer<'static>]) -> i32 {
+        let chain: Vec<_> = chain.iter().copied().cloned().collect();
+        let ca_file: Vec<_> = ca_file.iter().copied().cloned().collect();
+        let expiry = Expiry::find(&chain, &ca_file).unwrap();
+        expiry.expires.to_datetime().year()
+    }
+
+    #[test]
+    fn expiry_includes_the_issuing_ca_in_either_file() {
+        let [root_key, issuing_key, key] = [(); 3].map(|()| KeyPair::generate().unwrap());
+        let root = issue("root", &root_key, 2090, None);
+        let issuing = issue("issuing", &issuing_key, 2020, Some(("root", &root_key)));
+        let node = issue("node", &key, 2050, Some(("issuing", &issuing_key)));
+        assert_eq!(year(&[&node, &issuing], &[&root]), 2020);
+        assert_eq!(year(&[&node], &[&root, &issuing]), 2020);
+
+        let renewed = issue("issuing", &issuing_key, 2060, Some(("root", &root_key)));
+        assert_eq!(year(&[&node], &[&root, &issuing, &renewed]), 2050);
+        let short_root = issue("root", &root_key, 2040, None);
+        assert_eq!(year(&[&node, &renewed], &[&short_root]), 2040);
+    }
+
+    #[test]
+    fn old_ca_counts_only_while_the_node_has_a_certificate_from_it() {
+        let [old_key, new_key, key] = [(); 3].map(|()| KeyPair::generate().unwrap());
+        let old = issue("ca", &old_key, 2020, None);
+        let new = issue("ca", &new_key, 2090, None);
+        let before = issue("node", &key, 2050, Some(("ca", &old_key)));
+        let after = issue("node", &key, 2050, Some(("ca", &new_key)));
+        assert_eq!(year(&[&before], &[&old, &new]), 2020);
+        assert_eq!(year(&[&after], &[&old, &new]), 2050);
+    }
+
+    #[test]
+    fn expiry_is_found_if_cas_have_signed_each_other() {
+        let [a_key, b_key, key] = [(); 3].map(|()| KeyPair::generate().unwrap());
+        let a = issue("a", &a_key, 2045, Some(("b", &b_key)));
+        let b = issue("b", &b_key, 2040, Some(("a", &a_key)));
+        let node = issue("node", &key, 2050, Some(("a", &a_key)));
+        assert_eq!(year(&[&node], &[&a, &b]), 2040);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use tracing::warn;
 
 use crate::config::TlsFiles;
 use crate::network::TlsSettings;
-use crate::network::certificates::{WARN_DAYS, check_authorities};
+use crate::network::certificates::check_authorities;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -29,13 +29,16 @@ impl Collector for CertificateExpiry {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let to = to.encode_descriptor(
             "lockring_certificate_seconds_left",
-            "Time until a certificate in the chain of this node expires, or the last trusted CA. \
+            "Time until the certificate of this node, or a CA certificate in its chain, expires. \
              Only with TLS",
             None,
             MetricType::Gauge,
         )?;
         match &self.0 {
-            Some(own) => ConstGauge::new(own.seconds_left()).encode(to),
+            Some(own) => {
+                let seconds_left = own.expiry().map_or(0, |expiry| expiry.seconds_left());
+                ConstGauge::new(seconds_left).encode(to)
+            }
             None => Ok(()),
         }
     }
@@ -49,12 +52,8 @@ pub(super) async fn warn_daily(certificate: Option<TlsSettings>, files: Option<T
     };
     loop {
         sleep(DAY).await;
-        let days_left = own.seconds_left() / 86_400;
-        if days_left < WARN_DAYS {
-            warn!(
-                days_left,
-                "the certificate of this node or of its CA expires soon"
-            );
+        if let Some(expiry) = own.expiry() {
+            expiry.warn_if_soon(&files);
         }
         let ca = files.ca.clone();
         let checked = spawn_blocking(move || check_authorities(&ca)).await;
