@@ -18,12 +18,11 @@ pub struct Role {
     pub term: u64,
     /// The leader of this term, if this node has heard of one.
     pub leader: Option<NodeId>,
-    /// Whether this node is the leader and has applied an entry of its term, which starts cluster
-    /// time. It may have lost its majority since.
+    /// Whether this node is the leader and has applied an entry of its own term, which anchors
+    /// cluster time. It may have lost its majority or been deposed since.
     pub has_applied_own_term: bool,
-    /// Whether the periodic read barriers of this node succeed. If not, its clients have to
-    /// continue at another node: it fails their requests at once, and does not report `leader` to
-    /// them.
+    /// Whether this node's periodic read barriers succeed. If they do not, the node fails requests
+    /// immediately and does not report `leader`, so that its clients fail over to another node.
     pub reaches_quorum: bool,
 }
 
@@ -100,9 +99,10 @@ pub struct MemberStatus {
     pub id: NodeId,
     pub api: String,
     pub peer: String,
-    /// Whether it has a vote. Otherwise it is a learner, even if it leads.
+    /// Whether the member is a voter. Otherwise it is a learner, even if it is the leader.
     pub is_voter: bool,
-    /// The last log index that this member has confirmed. Only known to the leader.
+    /// The member's match index: the last log index that it has acknowledged. Only the leader knows
+    /// it.
     pub matched: Option<u64>,
     /// How many log entries it lacks. Only known to the leader.
     pub lag: Option<u64>,
@@ -146,7 +146,8 @@ pub struct ClusterStatus {
 #[derive(Clone, Debug)]
 pub struct ReplicaMetrics {
     pub term: u64,
-    /// Whether this node is a ready leader, and a majority of the voters is up.
+    /// Whether this node is the leader, has applied an entry of its term, and reaches a majority of
+    /// the voters.
     pub leads_majority: bool,
     /// The newest entry on the disk of this node.
     pub last_log_index: Option<u64>,
@@ -159,6 +160,8 @@ pub struct ReplicaMetrics {
     pub level: u8,
     /// How many other replicas had a different state at the last comparison.
     pub differing_replicas: usize,
+    /// How many invariant violations the state machine has reported since this node started.
+    pub invariant_violations: u64,
     /// For how long the disk has not finished a write to the log.
     pub disk_stalled: Duration,
     /// How long the writes to the log have taken, with their syncs.
@@ -167,7 +170,7 @@ pub struct ReplicaMetrics {
     pub round_trips: Vec<(NodeId, Histogram)>,
 }
 
-/// Why the members or the leader could not be changed.
+/// Why a membership change or a leadership transfer has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MembershipError {
     #[error("node {0} is not a member")]
