@@ -1,26 +1,25 @@
-//! Rejects nodes of other clusters, and those that have lost their data directory, because a voter
-//! must not forget its vote.
+//! Admission of peers: rejects nodes of other clusters, and nodes that have lost their data
+//! directory.
 //!
-//! **Problem:** Raft counts votes and acknowledgements because they are on the disk of the node. If
-//! the data directory of a node is lost, replaced or restored, the node has the same id and
-//! address, but not the same log. Counting it could lead to two leaders, or to the loss of
-//! acknowledged commands.
+//! Raft counts a vote or an acknowledgement because the node has persisted it. A node whose data
+//! directory was lost or replaced has the same ID and address, but not the same vote and log.
+//! Counting that node could elect two leaders or lose committed entries (§3.8). The membership
+//! therefore contains each member's *incarnation*, the random ID of its data directory.
 //!
-//! **Solution:** the membership contains the *incarnation* of each member, a random number of its
-//! data directory. A node that connects to a member requires this incarnation. So votes and
-//! acknowledgements of another incarnation are never counted. Safety depends only on this check of
-//! the dialer.
+//! **The dialer's check** (`network/dial.rs`) is required for safety. A node that connects to a
+//! member requires the incarnation that is in its membership, so it never counts the votes or
+//! acknowledgements of another incarnation. A node must also not count its *own* vote as its
+//! predecessor's; `may_campaign` in `ping.rs` ensures that.
 //!
-//! **The listener's check**, which is in this file, helps operators: a node with another data
-//! directory gets an error instead of waiting. It does not apply to the connections that only
-//! members open, for the log and for votes. If the listener's log is behind, its membership may
-//! still have the old incarnation of a node that was replaced, and the newer entries can only
-//! arrive over such a connection.
+//! **The listener's check** ([`check`]) only helps operators: a node with a different data
+//! directory gets an error instead of waiting. It does not apply to the connections for votes and
+//! replication. A lagging listener may still have the old incarnation of a replaced node in its
+//! membership, and the newer entries can arrive only over those connections.
 //!
 //! **Clusters** have a [cluster incarnation](crate::network::ClusterIncarnation), and nodes with
-//! different ones refuse each other. A node without a log has none. It belongs to the first cluster
-//! whose membership has its incarnation. That is only possible if an operator has created the
-//! cluster with this node, or has added it.
+//! different cluster incarnations reject each other. A node without a log has none, and adopts that
+//! of the first cluster whose membership contains its incarnation. That happens only if the node is
+//! a founder of the cluster or has been added to it.
 
 use std::time::{Duration, Instant};
 

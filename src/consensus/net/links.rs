@@ -1,4 +1,5 @@
-//! Connections for calls to the other members. They are opened when they are first needed.
+//! RPC connections to the other members, which are opened on first use. Also answers queries about
+//! the current membership and about which members are reachable.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -44,7 +45,7 @@ impl std::fmt::Debug for Members {
 }
 
 impl Acknowledgements for Members {
-    /// The leader knows which entries each member has confirmed.
+    /// The leader knows which entries each member has acknowledged (its match index).
     fn acknowledged(&self) -> Acknowledged {
         // If the bug `CorruptSuffixCut` is planted, this reports nothing. Otherwise, the nodes
         // would notice the lost data by themselves, and the test tools could not find the bug.
@@ -133,7 +134,7 @@ impl Links {
         }
     }
 
-    /// The positions that the members have confirmed to this node.
+    /// The log positions that the members have acknowledged to this node.
     pub(crate) fn acknowledged(&self) -> Acknowledged {
         self.members.acknowledged()
     }
@@ -209,8 +210,8 @@ impl Links {
         membership.is_some_and(|all| check_majority(&all, None, |id| self.is_up(id)).is_ok())
     }
 
-    /// Asks all other voters concurrently. Returns `true` as soon as this node and those that agree
-    /// are a majority.
+    /// Asks all other voters of the latest membership concurrently. Returns `true` as soon as a
+    /// majority agrees. This node counts towards the majority only if it is a voter (§4.2.2).
     pub(crate) async fn majority_agrees<F>(&self, agrees: impl Fn(NodeId) -> F) -> bool
     where
         F: Future<Output = bool>,
@@ -391,7 +392,7 @@ impl Links {
         Some(calls)
     }
 
-    /// Waits until the process of a member has ended.
+    /// Waits until the process of a member has exited.
     pub(crate) async fn wait_for_exit(&self, id: NodeId) {
         let ended = CallError::NotListening;
         let has_ended = |link: &Link| matches!(link, Link::Down { why, .. } if *why == ended);
@@ -438,8 +439,9 @@ impl Links {
 }
 
 impl Role {
-    /// Whether this node is a ready leader, and a majority of the voters is up. Without a majority,
-    /// openraft still reports a leader, but that leader cannot commit anything.
+    /// Whether this node is the leader, has applied an entry of its term, and reaches a majority of
+    /// the voters. Without a majority, openraft still reports a leader, but that leader cannot
+    /// commit anything.
     pub(in crate::consensus) fn leads_majority(&self, links: &Links) -> bool {
         self.has_applied_own_term && links.has_majority()
     }
