@@ -323,8 +323,11 @@ impl ReplicaInner {
 
     /// See [`Member::rejoining`].
     pub(crate) fn rejoining(&self) -> BTreeMap<NodeId, Addresses> {
-        let own = self.links.member(self.id);
-        own.map(|own| own.rejoining).unwrap_or_default()
+        // All members have the same list. This node may have none, because a removed voter can
+        // lead.
+        let membership = self.links.membership().unwrap_or_default();
+        let any_member = membership.nodes().next();
+        any_member.map_or_else(BTreeMap::new, |(_, member)| member.rejoining.clone())
     }
 
     fn rejoining_without(&self, id: NodeId) -> BTreeMap<NodeId, Addresses> {
