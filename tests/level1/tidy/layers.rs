@@ -8,6 +8,7 @@ use super::tree::File;
 /// The modules in `src/`, and what each may import.
 const LAYERS: &[(&str, &[&str])] = &[
     ("planted", &["core"]),
+    ("invariant", &[]),
     ("random", &[]),
     ("trace", &[]),
     ("log_queue", &[]),
@@ -21,7 +22,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("timestamp", &["clock", "duration"]),
     (
         "storage",
-        &["core", "planted", "random", "latency", "clock"],
+        &["core", "planted", "invariant", "random", "latency", "clock"],
     ),
     ("config", &["core"]),
     (
@@ -31,7 +32,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "consensus",
         &[
-            "core", "planted", "random", "trace", "latency", "clock", "storage", "network", "watch",
+            "core",
+            "planted",
+            "invariant",
+            "random",
+            "trace",
+            "latency",
+            "clock",
+            "storage",
+            "network",
+            "watch",
         ],
     ),
     (
