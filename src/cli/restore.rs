@@ -101,6 +101,7 @@ fn save_input() -> anyhow::Result<NamedTempFile> {
 pub(super) fn with_exit_code(error: DataError) -> anyhow::Error {
     match error {
         DataError::Usage(message) => Exit::usage(message).into(),
-        error => error.into(),
+        // The message already includes its causes, which anyhow would print again.
+        error => anyhow::anyhow!("{error}"),
     }
 }

@@ -114,7 +114,12 @@ impl Node {
         }
         let mut identity = open_identity(&cluster, &node, adopt_data)?;
         let poison = Poison::new();
-        let (wal, recovered) = open_wal(&node, &identity, poison.clone()).await?;
+        let wal_options = wal::Options {
+            create_if_missing: !identity.log,
+            adopt_copy: adopt_data,
+            ..wal::Options::default()
+        };
+        let (wal, recovered) = open_wal(&node, wal_options, poison.clone()).await?;
         let recorded = identity.require_log(&RealDisk, &node.data_dir);
         recorded.map_err(StartError::IdentityFile)?;
         let snapshots = Snapshots::open(Arc::new(RealDisk), &node.data_dir.join(SNAPSHOTS_DIR))?;
@@ -383,14 +388,10 @@ async fn open_replica(options: consensus::Options) -> Result<Replica, OpenError>
 /// Opens the log on a blocking thread, because reading a long one takes time.
 async fn open_wal(
     node: &NodeConfig,
-    identity: &IdentityFile,
+    options: wal::Options,
     poison: Poison,
 ) -> Result<(Wal, wal::Recovered), StartError> {
     let dir = node.data_dir.join(WAL_DIR);
-    let options = wal::Options {
-        create_if_missing: !identity.log,
-        ..wal::Options::default()
-    };
     spawn_blocking(move || Wal::open(Arc::new(RealDisk), &dir, options, poison))
         .await
         .expect("opening the log does not panic and is not aborted")

@@ -358,7 +358,9 @@ impl Survivor {
 
         let dir = &self.dir;
         for part in [WAL_DIR, SNAPSHOTS_DIR].map(|name| dir.join(name)) {
-            if RealDisk::is_mount_point(&part).map_err(failed("cannot read", &part))? {
+            if part.exists()
+                && RealDisk::is_mount_point(&part).map_err(failed("cannot read", &part))?
+            {
                 return Err(DataError::Usage(format!(
                     "{} is a mount point, and cannot be replaced. Copy {}, and recover the copy",
                     part.display(),
@@ -475,7 +477,10 @@ mod tests {
         let identity = IdentityFile::new("home", 1, 7);
         identity.install(&RealDisk, dir.path()).unwrap();
         let refused = Survivor::open(dir.path()).unwrap_err();
-        assert!(matches!(refused, DataError::Io { .. }), "{refused}");
+        assert!(
+            refused.to_string().contains("the log is missing"),
+            "{refused}"
+        );
         assert!(!dir.path().join(WAL_DIR).exists());
         assert!(!dir.path().join(SNAPSHOTS_DIR).exists());
     }

@@ -11,9 +11,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use lockring_core::{Command, EndSession, Entry, Event, Machine, NodeId, Op, Reason};
-use openraft::EntryPayload;
 use openraft::vote::RaftLeaderId;
+use openraft::{EntryPayload, LogIdOptionExt};
 
+use super::invariants::precedes;
 use super::snapshot;
 use super::store::{self, LogStore};
 use crate::clock;
@@ -24,7 +25,7 @@ use crate::consensus::wire;
 use crate::network::ClusterIncarnation;
 use crate::random;
 use crate::storage::disk::Disk;
-use crate::storage::snapshots::{SnapshotName, SnapshotReader, Snapshots};
+use crate::storage::snapshots::{SnapshotError, SnapshotName, SnapshotReader, Snapshots};
 use crate::storage::wal::{self, ReadOnlyLog, Wal, WalError};
 use crate::storage::{Poison, SNAPSHOTS_DIR, WAL_DIR};
 
@@ -62,12 +63,19 @@ impl Saved {
 
     /// Reads a data directory: its newest snapshot, and all entries of its log. This includes
     /// entries that this node does not know to be committed, because clients may already have
-    /// received the replies.
+    /// received the replies. If files are missing, it reads the entries up to the first gap, and
+    /// sets [`Self::lost_end`].
     ///
     /// This changes no file, because the operator has not confirmed the recovery yet.
     pub fn from_directory(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
         let snapshots = Snapshots::read_only(Arc::clone(disk), &dir.join(SNAPSHOTS_DIR));
-        let mut saved = match snapshots.latest().map_err(io::Error::other)?.valid {
+        let latest = match snapshots.latest() {
+            Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                None
+            }
+            latest => latest.map_err(io::Error::other)?.valid,
+        };
+        let mut saved = match latest {
             Some(snapshot) => Self::from_snapshot(snapshot)?,
             None => Self {
                 machine: Machine::new(),
@@ -77,17 +85,17 @@ impl Saved {
                 last: None,
             },
         };
-        let log = ReadOnlyLog::open(&**disk, &dir.join(WAL_DIR)).map_err(io::Error::other)?;
-        let next = saved.last.map_or(0, |last| last.index + 1);
-        let first = log.entries().start;
-        if first > next {
-            return Err(io::Error::other(format!(
-                "the snapshot or the log files with the entries {next} to {} are missing",
-                first - 1
-            )));
-        }
+
+        let next = saved.last.next_index();
+        let log = ReadOnlyLog::open(&**disk, &dir.join(WAL_DIR), next).map_err(io::Error::other)?;
         for index in next..log.entries().end {
-            saved.apply(store::decode(&log.read(index)?)?);
+            let entry: LogEntry = store::decode(&log.read(index)?)?;
+            // If the segment with a truncation is lost, the truncated entries reappear. They do not
+            // continue a snapshot from a later term.
+            if !precedes(saved.last, Some(entry.log_id)) {
+                break;
+            }
+            saved.apply(entry);
         }
         saved.lost_end = log.lost_end;
         Ok(saved)

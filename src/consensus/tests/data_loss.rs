@@ -45,7 +45,7 @@ async fn member_that_has_lost_the_end_of_its_log_is_rejected() {
     })
     .await;
     cluster.stop(follower).await;
-    fs::remove_dir_all(&directory).unwrap();
+    // Overwriting the files in place keeps their IDs, so the node itself cannot notice the loss.
     copy(older.path(), &directory);
     let started = cluster.try_start(follower).await;
     assert!(

@@ -473,8 +473,12 @@ impl DiskFile for FaultFile {
         self.disk.0.lock().write(self.file, offset, bytes)
     }
 
-    fn origin(&self) -> io::Result<u64> {
+    fn id(&self) -> io::Result<u64> {
         Ok(self.file as u64)
+    }
+
+    fn origin(&self) -> io::Result<u64> {
+        self.id()
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -62,7 +62,11 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// with zeros.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// A number that stays the same when the file is renamed, but differs for a copy.
+    /// A number that stays the same when the file is renamed or written, but differs for a copy.
+    fn id(&self) -> io::Result<u64>;
+
+    /// Like [`Self::id`], for a file that is written only once. It also changes if the file is
+    /// overwritten much later, as by copying another file over it.
     fn origin(&self) -> io::Result<u64>;
 
     /// Makes the written data and the file's length durable (`fdatasync`).

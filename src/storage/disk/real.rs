@@ -137,24 +137,33 @@ impl DiskFile for RealFile {
         self.0.write_all_at(bytes, offset)
     }
 
+    fn id(&self) -> io::Result<u64> {
+        let metadata = self.0.metadata()?;
+        // Zero where the file system does not record it.
+        let created = metadata.created().map_or(Duration::ZERO, since_epoch);
+        // Two files can have the same creation time, and the inode number of a deleted file is
+        // reused. Only both together are unique.
+        Ok(created.as_nanos() as u64 ^ metadata.ino().rotate_left(32))
+    }
+
     fn origin(&self) -> io::Result<u64> {
         let metadata = self.0.metadata()?;
-        let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
-        // Zero where the file system does not record it.
         let created = metadata.created().map_or(Duration::ZERO, since_epoch);
         // A copy that is written over the original (`cp -rf copy/. data`) keeps the inode number
         // and the creation time, so only the modification time reveals it.
         let modified_after = since_epoch(metadata.modified()?).abs_diff(created);
         let is_overwritten = !created.is_zero() && modified_after > WRITTEN_WITHIN;
-        // Two files can have the same creation time, and the inode number of a deleted file is
-        // reused. Only both together are unique.
-        let origin = created.as_nanos() as u64 ^ metadata.ino().rotate_left(32);
-        Ok(if is_overwritten { origin ^ 1 } else { origin })
+        let id = self.id()?;
+        Ok(if is_overwritten { id ^ 1 } else { id })
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
     }
+}
+
+fn since_epoch(time: SystemTime) -> Duration {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,12 +1,14 @@
-//! The marker file, which records the number of the newest segment.
+//! The marker file, which identifies the newest segment.
 //!
-//! The segments alone cannot show that the newest segment was deleted: the remaining segments form
-//! a valid, shorter log. A node that started with this log would have forgotten acknowledged
-//! entries and votes. The marker makes the loss visible, and a missing marker is an error, too.
+//! The segments alone cannot show that the newest segment was deleted, or replaced by an older copy
+//! from a backup: what remains is a valid, shorter log. A node that started with this log would
+//! have forgotten acknowledged entries and votes. The marker makes the loss visible, and a missing
+//! marker is an error, too.
 //!
-//! The marker is an empty file, and its name contains the number: `newest-00000000000000000008`.
+//! The marker is an empty file. Its name contains the segment's number and its
+//! [file ID](crate::storage::disk::DiskFile::id): `newest-00000000000000000008-1f0c5a9e33d27b40`.
 //! Updating the marker is therefore a single rename, which is atomic and needs no data block on a
-//! full disk. Pebble records its current manifest in the same way (`vfs/atomicfs/marker.go`).
+//! full disk. Pebble records its current manifest in a file name, too (`vfs/atomicfs/marker.go`).
 //!
 //! A rollover to a new segment has three steps, each of which is durable before the next starts:
 //!
@@ -20,70 +22,90 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::segment::Segment;
 use crate::storage::disk::Disk;
 
-const PREFIX: &str = "newest-";
-
-/// The marker of a log.
-#[derive(Debug)]
+/// The contents of a marker's name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Marker {
-    dir: PathBuf,
     /// The number of the newest segment, or 0 until the first segment exists.
     pub(super) newest: u64,
+    file_id: u64,
 }
 
 impl Marker {
+    fn of(segment: &Segment) -> io::Result<Self> {
+        Ok(Self {
+            newest: segment.number,
+            file_id: segment.file.id()?,
+        })
+    }
+
     /// Finds the marker in a directory without changing any file.
     pub(super) fn find(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Self>> {
-        let marker = |newest| Self {
-            dir: dir.to_path_buf(),
-            newest,
-        };
-        Ok(numbers(disk, dir)?.into_iter().max().map(marker))
+        Ok(Self::list(disk, dir)?.into_iter().max())
     }
 
     /// Creates the marker of a new log. It must be durable before the first segment is created,
     /// because a segment without a marker is treated as data loss.
     pub(super) fn create(disk: &dyn Disk, dir: &Path) -> io::Result<Self> {
-        disk.create(&path(dir, 0))?;
+        let marker = Self::default();
+        disk.create(&marker.path(dir))?;
         disk.sync_dir(dir)?;
-        Ok(Self {
-            dir: dir.to_path_buf(),
-            newest: 0,
-        })
+        Ok(marker)
     }
 
-    /// Deletes older markers, which remain if a data directory is copied twice to the same place.
-    /// An older marker would hide the loss of this marker together with its segment.
-    pub(super) fn remove_older(&self, disk: &dyn Disk) -> io::Result<()> {
-        for number in numbers(disk, &self.dir)? {
-            if number < self.newest {
-                disk.remove(&path(&self.dir, number))?;
+    /// Whether `segment` is the file that was recorded, and not a copy of that file.
+    pub(super) fn is_for(self, segment: &Segment) -> io::Result<bool> {
+        Ok(self == Self::of(segment)?)
+    }
+
+    /// Deletes all other markers, which remain if a data directory is copied twice to the same
+    /// place. An older marker would hide the loss of this marker together with its segment.
+    pub(super) fn remove_others(self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+        for other in Self::list(disk, dir)? {
+            if other != self {
+                disk.remove(&other.path(dir))?;
             }
         }
         Ok(())
     }
 
     /// Durably records `segment` as the newest. The segment's directory entry must be durable.
-    pub(super) fn advance_to(&mut self, disk: &dyn Disk, segment: u64) -> io::Result<()> {
-        if segment > self.newest {
-            disk.rename(&path(&self.dir, self.newest), &path(&self.dir, segment))?;
-            disk.sync_dir(&self.dir)?;
-            self.newest = segment;
+    pub(super) fn record(
+        &mut self,
+        disk: &dyn Disk,
+        dir: &Path,
+        segment: &Segment,
+    ) -> io::Result<()> {
+        let new = Self::of(segment)?;
+        if new != *self {
+            disk.rename(&self.path(dir), &new.path(dir))?;
+            disk.sync_dir(dir)?;
+            *self = new;
         }
         Ok(())
     }
-}
 
-fn path(dir: &Path, newest: u64) -> PathBuf {
-    dir.join(format!("{PREFIX}{newest:020}"))
-}
+    fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Self>> {
+        let names = disk.list(dir)?;
+        Ok(names.iter().filter_map(|name| Self::parse(name)).collect())
+    }
 
-/// The segment numbers of all markers in a directory.
-fn numbers(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<u64>> {
-    let number = |name: &String| {
-        let digits = name.strip_prefix(PREFIX).filter(|it| it.len() == 20)?;
-        digits.parse().ok()
-    };
-    Ok(disk.list(dir)?.iter().filter_map(number).collect())
+    fn parse(name: &str) -> Option<Self> {
+        let (newest, file_id) = name.strip_prefix("newest-")?.split_once('-')?;
+        let marker = Self {
+            newest: newest.parse().ok()?,
+            file_id: u64::from_str_radix(file_id, 16).ok()?,
+        };
+        (marker.name() == name).then_some(marker)
+    }
+
+    fn name(self) -> String {
+        format!("newest-{:020}-{:016x}", self.newest, self.file_id)
+    }
+
+    fn path(self, dir: &Path) -> PathBuf {
+        dir.join(self.name())
+    }
 }

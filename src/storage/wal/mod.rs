@@ -7,7 +7,7 @@
 //! ```text
 //! 00000000000000000007.wal     header │ copies │ batch │ batch │     (full)
 //! 00000000000000000008.wal     header │ copies │ batch │ 0000…
-//! newest-00000000000000000008  (empty)        names the newest segment
+//! newest-00…08-1f0c…           (empty)        identifies the newest segment
 //! spare.new                    00000000…      becomes the next segment
 //!
 //! copies = a batch that repeats the newest records of vote, committed and purged
@@ -40,6 +40,7 @@ mod guard;
 mod maintenance;
 mod marker;
 mod queue;
+mod read_only;
 mod record;
 mod recover;
 mod segment;
@@ -71,7 +72,7 @@ use super::poison::Poison;
 use crate::latency::Spread;
 
 pub use self::queue::Done;
-pub use self::recover::ReadOnlyLog;
+pub use self::read_only::ReadOnlyLog;
 
 /// The longest entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = record::PAYLOAD_BYTES_MAX - record::INDEX_BYTES;
@@ -93,6 +94,8 @@ pub struct Options {
     pub writing: Writing,
     /// Whether to create a new log if there is none. Otherwise, that is [`WalError::NoLog`].
     pub create_if_missing: bool,
+    /// Whether to accept a copy of the newest segment. Otherwise, that is [`WalError::Copied`].
+    pub adopt_copy: bool,
 }
 
 /// How files are prepared and deleted.
@@ -122,6 +125,7 @@ impl Default for Options {
             files: Maintenance::Background,
             writing: Writing::Thread,
             create_if_missing: true,
+            adopt_copy: false,
         }
     }
 }
@@ -161,7 +165,7 @@ pub enum WalError {
         what: &'static str,
     },
     /// The oldest segments are missing, although their entries were not purged.
-    #[error("the log files with the entries {from} to {} are missing", until - 1)]
+    #[error("the files with the log entries {from} to {} are missing", until - 1)]
     MissingEntries {
         /// The index of the first missing entry.
         from: u64,
@@ -180,8 +184,18 @@ pub enum WalError {
         /// The directory of the log.
         dir: PathBuf,
     },
+    /// The newest segment is not the file that the marker has recorded.
+    #[error(
+        "log file {} is a copy, and may lack entries that the node acknowledged after the copy was \
+         made. If you copied it while the node was stopped, and the node has not run since, start \
+         the node once with --adopt-data", file.display()
+    )]
+    Copied {
+        /// The path of the segment.
+        file: PathBuf,
+    },
     /// There is no file of a log, and [`Options::create_if_missing`] is off.
-    #[error("the log is missing; is {} not mounted?", dir.display())]
+    #[error("the log is missing from {}, perhaps because its volume is not mounted", dir.display())]
     NoLog {
         /// The directory of the log.
         dir: PathBuf,
@@ -222,9 +236,14 @@ impl Wal {
                 .map_err(WalError::io("creating", dir))?;
         }
         let marker = recover::find_marker(&*disk, dir)?;
-        let mut replay = recover::replay(&*disk, dir)?;
+        let segments = recover::open_segments(&*disk, dir)?;
+        recover::check_consecutive(&segments, dir)?;
+        recover::check_newest(&segments, marker, dir)?;
+        if !options.adopt_copy {
+            recover::check_original(&segments, marker)?;
+        }
+        let mut replay = recover::replay(segments)?;
         replay.check_oldest()?;
-        replay.check_newest(marker.as_ref(), dir)?;
 
         recover::remove_unfinished(&*disk, dir)?;
         let marker = match marker {
@@ -235,7 +254,7 @@ impl Wal {
             _ => return Err(WalError::NoLog { dir: dir.into() }),
         };
         marker
-            .remove_older(&*disk)
+            .remove_others(&*disk, dir)
             .map_err(WalError::io("removing a file in", dir))?;
         let recovered = replay.recovered.clone();
 

@@ -36,52 +36,6 @@ pub(super) struct Replay {
     deleted_before: u64,
 }
 
-/// The log of a stopped node, for disaster recovery. It is read without changing any file.
-///
-/// Unlike [`Wal::open`](super::Wal::open), this accepts a log whose oldest or newest segments are
-/// missing, because the remaining entries may be all that is left of a cluster.
-#[derive(Debug)]
-pub struct ReadOnlyLog {
-    replay: Replay,
-    /// Why acknowledged entries may be missing at the end of the log.
-    pub lost_end: Option<WalError>,
-}
-
-impl ReadOnlyLog {
-    /// Reads the log in a directory.
-    ///
-    /// # Errors
-    /// There is no log, the disk failed, the log is corrupt, or a segment in its middle is missing.
-    pub fn open(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
-        let marker = find_marker(disk, dir)?;
-        let replay = replay(disk, dir)?;
-        if marker.is_none() && replay.segments.is_empty() {
-            return Err(WalError::NoLog { dir: dir.into() });
-        }
-        let lost_end = replay.check_newest(marker.as_ref(), dir).err();
-        Ok(Self { replay, lost_end })
-    }
-
-    /// The range of the indexes. If it is empty, its end is the index of the next entry.
-    #[must_use]
-    pub fn entries(&self) -> Range<u64> {
-        self.replay.recovered.entries.clone()
-    }
-
-    /// Reads an entry.
-    ///
-    /// # Errors
-    /// It is not in the log, or its file is unreadable or corrupt.
-    pub fn read(&self, index: u64) -> io::Result<Bytes> {
-        let location = self.replay.locations.get(index);
-        let location = location.ok_or(io::ErrorKind::NotFound)?;
-        let mut segments = self.replay.segments.iter();
-        let segment = segments.find(|segment| segment.number == location.segment);
-        let segment = segment.ok_or(io::ErrorKind::NotFound)?;
-        Ok(read_entries(segment, index, &[location])?.remove(0))
-    }
-}
-
 /// Finds the marker of a log, whose directory must exist.
 pub(super) fn find_marker(disk: &dyn Disk, dir: &Path) -> Result<Option<Marker>, WalError> {
     Marker::find(disk, dir).map_err(|error| match error.kind() {
@@ -102,31 +56,66 @@ pub(super) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<(), WalEr
     Ok(())
 }
 
-/// Opens the segments in a directory.
-fn open_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Arc<Segment>>, WalError> {
-    let mut segments: Vec<Arc<Segment>> = Vec::new();
+/// Opens the segments in a directory, oldest first.
+pub(super) fn open_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Arc<Segment>>, WalError> {
+    let mut segments = Vec::new();
     for name in disk.list(dir).map_err(WalError::io("listing", dir))? {
-        let path = dir.join(&name);
-        match segment::parse_name(&name) {
-            Name::Foreign | Name::Unfinished => {}
-            Name::Segment(number) => {
-                if let Some(previous) = segments.last()
-                    && previous.number + 1 != number
-                {
-                    let file = segment::path(dir, previous.number + 1);
-                    return Err(WalError::MissingSegment { file });
-                }
-                let file = disk.open(&path).map_err(WalError::io("opening", &path))?;
-                segments.push(Arc::new(Segment { number, path, file }));
-            }
+        if let Name::Segment(number) = segment::parse_name(&name) {
+            let path = dir.join(&name);
+            let file = disk.open(&path).map_err(WalError::io("opening", &path))?;
+            segments.push(Arc::new(Segment { number, path, file }));
         }
     }
     Ok(segments)
 }
 
-/// Reads the whole log.
-pub(super) fn replay(disk: &dyn Disk, dir: &Path) -> Result<Replay, WalError> {
-    let segments = open_segments(disk, dir)?;
+/// Checks that no segment is missing between the oldest and the newest.
+pub(super) fn check_consecutive(segments: &[Arc<Segment>], dir: &Path) -> Result<(), WalError> {
+    for pair in segments.windows(2) {
+        let expected = pair[0].number + 1;
+        if pair[1].number != expected {
+            let file = segment::path(dir, expected);
+            return Err(WalError::MissingSegment { file });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the marker exists, and that no segment is missing at the end of the log.
+pub(super) fn check_newest(
+    segments: &[Arc<Segment>],
+    marker: Option<Marker>,
+    dir: &Path,
+) -> Result<(), WalError> {
+    let newest = segments.last().map_or(0, |segment| segment.number);
+    match marker {
+        None if newest > 0 => Err(WalError::MissingMarker { dir: dir.into() }),
+        Some(marker) if marker.newest > newest => Err(WalError::MissingSegment {
+            file: segment::path(dir, marker.newest),
+        }),
+        None | Some(_) => Ok(()),
+    }
+}
+
+/// Checks that the segment which the marker identifies has not been replaced by a copy.
+pub(super) fn check_original(
+    segments: &[Arc<Segment>],
+    marker: Option<Marker>,
+) -> Result<(), WalError> {
+    if let Some(marker) = marker
+        && let Some(segment) = segments.iter().find(|it| it.number == marker.newest)
+        && !marker
+            .is_for(segment)
+            .map_err(WalError::io("reading", &segment.path))?
+    {
+        let file = segment.path.clone();
+        return Err(WalError::Copied { file });
+    }
+    Ok(())
+}
+
+/// Reads consecutive segments.
+pub(super) fn replay(segments: Vec<Arc<Segment>>) -> Result<Replay, WalError> {
     let headers = segments
         .iter()
         .map(|segment| segment.header())
@@ -283,18 +272,6 @@ impl Replay {
             });
         }
         Ok(())
-    }
-
-    /// Checks that the segment which the marker names exists.
-    pub(super) fn check_newest(&self, marker: Option<&Marker>, dir: &Path) -> Result<(), WalError> {
-        let newest = self.segments.last().map_or(0, |segment| segment.number);
-        match marker {
-            None if newest > 0 => Err(WalError::MissingMarker { dir: dir.into() }),
-            Some(marker) if marker.newest > newest => Err(WalError::MissingSegment {
-                file: segment::path(dir, marker.newest),
-            }),
-            None | Some(_) => Ok(()),
-        }
     }
 }
 

@@ -146,9 +146,9 @@ impl Writer {
             self.disk
                 .sync_dir(&self.dir)
                 .map_err(failed("syncing", &self.dir))?;
-            // A crash during a rollover can leave the marker one segment behind.
+            // The marker is outdated after a crash during a rollover, or in an adopted copy.
             self.marker
-                .advance_to(&*self.disk, current.segment.number)
+                .record(&*self.disk, &self.dir, &current.segment)
                 .map_err(failed("renaming the marker in", &self.dir))?;
         }
         if self.current.as_ref().is_none_or(|current| current.torn) {
@@ -381,11 +381,11 @@ impl Writer {
         self.disk
             .sync_dir(&self.dir)
             .map_err(failed("syncing", &self.dir))?;
-        self.marker
-            .advance_to(&*self.disk, number)
-            .map_err(failed("renaming the marker in", &self.dir))?;
 
         let segment = Arc::new(Segment { number, path, file });
+        self.marker
+            .record(&*self.disk, &self.dir, &segment)
+            .map_err(failed("renaming the marker in", &self.dir))?;
         shared
             .state
             .lock()

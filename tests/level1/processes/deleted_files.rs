@@ -19,7 +19,7 @@ use crate::support::lockring_command;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A stopped node, and an intact copy of its data directory.
+/// A stopped node, and its intact data directory.
 struct StoppedNode {
     cluster: Cluster,
     intact: PathBuf,
@@ -85,8 +85,8 @@ impl StoppedNode {
             if deleted.contains(&file) {
                 continue;
             }
-            if file == Path::new("identity") {
-                // The node would refuse a copy of this file.
+            // The node would refuse a copy of its identity or of a segment.
+            if file == Path::new("identity") || file.starts_with("wal") {
                 fs::hard_link(from, to).unwrap();
             } else {
                 fs::copy(from, to).unwrap();
@@ -198,11 +198,20 @@ async fn node_never_keeps_its_identity_after_losing_acknowledged_data() {
 }
 
 #[tokio::test]
-async fn recover_continues_without_the_newest_segments_and_warns() {
+async fn recover_continues_without_some_log_files_and_warns() {
     let mut node = StoppedNode::new().await;
     let segments = with_extension(&node.intact, "wal");
-    for kept in [2, 0] {
-        node.delete(&segments[kept..]);
+    let mut whole_log = files(&node.intact);
+    whole_log.retain(|file| file.starts_with("wal"));
+    // The deleted files, and the number of segments that remain usable.
+    for (deleted, kept) in [
+        (&segments[2..], 2),
+        (&segments[1..2], 1),
+        (&segments[..1], 0),
+        (&segments[..], 0),
+        (&whole_log[..], 0),
+    ] {
+        node.delete(deleted);
         let recovered = lockring_command()
             .args(["recover", "--yes", "--data-dir"])
             .arg(node.cluster.data_dir(1))
@@ -210,7 +219,10 @@ async fn recover_continues_without_the_newest_segments_and_warns() {
             .unwrap();
         assert!(recovered.status.success(), "{recovered:?}");
         let warning = String::from_utf8(recovered.stderr).unwrap();
-        assert!(warning.contains("00003.wal is missing"), "{warning}");
+        assert!(
+            warning.starts_with("warning: ") && warning.contains("missing"),
+            "{warning}"
+        );
 
         node.cluster.restart(1).unwrap();
         assert_eq!(node.held_leases().await, node.leases[..=kept]);

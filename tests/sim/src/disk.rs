@@ -183,6 +183,10 @@ impl DiskFile for NodeFile {
         })
     }
 
+    fn id(&self) -> io::Result<u64> {
+        self.file.id()
+    }
+
     fn origin(&self) -> io::Result<u64> {
         self.file.origin()
     }

@@ -42,7 +42,8 @@ fn entries_are_read_from_memory_from_files_and_after_a_restart() {
 #[test]
 fn log_can_be_read_without_changing_it() {
     let disk = FaultDisk::new();
-    ReadOnlyLog::open(&disk, Path::new(DIR)).unwrap_err();
+    let missing = ReadOnlyLog::open(&disk, Path::new(DIR), 0).unwrap();
+    assert!(missing.lost_end.is_some());
     assert!(disk.history().is_empty());
     let (wal, _) = open(&disk, 1 << 20).unwrap();
     append(&wal, 0..10).unwrap();
@@ -54,7 +55,7 @@ fn log_can_be_read_without_changing_it() {
     disk.damage(&segment, |bytes| bytes.extend([1; 5]));
     disk.create(&Path::new(DIR).join("spare.new")).unwrap();
     let before = disk.history();
-    let log = ReadOnlyLog::open(&disk, Path::new(DIR)).unwrap();
+    let log = ReadOnlyLog::open(&disk, Path::new(DIR), 3).unwrap();
     let read = log.entries().map(|index| log.read(index).unwrap());
     assert_eq!(read.collect::<Vec<_>>(), entries(3..10));
     assert_eq!(disk.history(), before);

@@ -2,7 +2,7 @@
 //! `../tail.rs` describes the exceptions.
 
 use super::*;
-use crate::storage::disk::{Disk, Tear};
+use crate::storage::disk::{Disk, Tear, read_all};
 
 /// With segments of this many bytes, the log of `written` has several files.
 const SHORT_SEGMENT: u64 = 330;
@@ -131,34 +131,69 @@ fn log_that_must_exist_is_not_created() {
 #[test]
 fn marker_from_an_earlier_copy_does_not_hide_a_loss() {
     let (disk, _) = written(SHORT_SEGMENT);
-    let marker = |number: usize| Path::new(DIR).join(format!("newest-{number:020}"));
-    disk.create(&marker(1)).unwrap();
+    let dir = Path::new(DIR);
+    // The marker sorts after the segments.
+    let marker = disk.list(dir).unwrap().pop().unwrap();
+    let older = format!("newest-{:020}-{:016x}", 1, 0);
+    disk.create(&dir.join(older)).unwrap();
     open(&disk, SHORT_SEGMENT).unwrap().0.close();
 
-    let segments = files(&disk);
-    disk.remove(segments.last().unwrap()).unwrap();
-    disk.remove(&marker(segments.len())).unwrap();
+    disk.remove(files(&disk).last().unwrap()).unwrap();
+    disk.remove(&dir.join(marker)).unwrap();
     let opened = open(&disk, SHORT_SEGMENT);
     let is_reported = matches!(opened, Err(WalError::MissingMarker { .. }));
     assert!(is_reported, "{opened:?}");
 }
 
 #[test]
-fn read_only_log_accepts_the_loss_of_its_oldest_and_newest_segments() {
-    let (disk, _) = written(SHORT_SEGMENT);
-    let read = || ReadOnlyLog::open(&disk, Path::new(DIR)).unwrap();
-    assert!(read().lost_end.is_none());
+fn newest_segment_from_a_backup_is_refused_until_it_is_adopted() {
+    let (disk, _) = written(1 << 20);
+    let segment = &files(&disk)[0];
+    let backup = read_all(&*disk.open(segment).unwrap()).unwrap();
+    append(&open(&disk, 1 << 20).unwrap().0, 17..18).unwrap();
+    disk.remove(segment).unwrap();
+    disk.create(segment).unwrap().write_at(&backup, 0).unwrap();
 
-    let segments = files(&disk);
-    disk.remove(&segments[0]).unwrap();
-    let log = read();
-    assert!(log.entries().start > 0 && log.lost_end.is_none(), "{log:?}");
+    let opened = open(&disk, 1 << 20);
+    assert!(matches!(opened, Err(WalError::Copied { .. })), "{opened:?}");
 
-    let newest = segments.last().unwrap();
-    disk.remove(newest).unwrap();
-    let lost = read().lost_end;
-    let is_reported = matches!(&lost, Some(WalError::MissingSegment { file }) if file == newest);
-    assert!(is_reported, "{lost:?}");
+    let options = Options {
+        adopt_copy: true,
+        ..small(1 << 20)
+    };
+    Wal::open(
+        Arc::new(disk.clone()),
+        Path::new(DIR),
+        options,
+        Poison::new(),
+    )
+    .unwrap();
+    assert_eq!(open(&disk, 1 << 20).unwrap().1.entries, 0..17);
+}
+
+#[test]
+fn read_only_log_returns_the_entries_up_to_the_first_gap() {
+    let disk = FaultDisk::new();
+    let (wal, _) = open(&disk, 100).unwrap();
+    for first in [0, 10, 20] {
+        append(&wal, first..first + 10).unwrap();
+    }
+    wal.close();
+
+    // The missing segment, the first index that is needed, the result, and whether its end is lost.
+    for (missing, from, entries, is_lost) in [
+        (0, 0, 0..0, true),
+        (0, 15, 10..30, false),
+        (1, 5, 0..10, true),
+        (1, 20, 20..30, false),
+        (2, 0, 0..20, true),
+    ] {
+        let damaged = disk.crash(Tear::Everything);
+        damaged.remove(&files(&disk)[missing]).unwrap();
+        let log = ReadOnlyLog::open(&damaged, Path::new(DIR), from).unwrap();
+        let found = (log.entries(), log.lost_end.is_some());
+        assert_eq!(found, (entries, is_lost), "without segment {missing}");
+    }
 }
 
 #[test]

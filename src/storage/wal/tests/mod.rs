@@ -27,7 +27,7 @@ fn small(segment_bytes: u64) -> Options {
         queue_bytes_max: 1 << 20,
         files: Maintenance::Inline,
         writing: Writing::Thread,
-        create_if_missing: true,
+        ..Options::default()
     }
 }
 
