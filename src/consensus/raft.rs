@@ -26,8 +26,11 @@
 //!   changes](https://gist.github.com/ongardie/a11f32b70581e20d6bcd). Our own checks read a role
 //!   that may be stale, so they do not replace either rule. Test for the first rule:
 //!   `leader_changes_no_members_before_it_commits_in_its_own_term`.
-//! - The membership in the server metrics lags the leader's log by at most one change. `barrier`
-//!   counts its majority in that membership.
+//! - `Precondition::LastMembershipLogId` rejects a change that was derived from outdated metrics.
+//!   So the metrics lag the leader's log by at most one change, which `barrier` needs. Test:
+//!   `unsafe_or_outdated_membership_change_is_rejected`.
+//! - By default, a leader steps down after it has committed its own removal
+//!   (`removed_leader_step_down`).
 //! - When openraft installs a snapshot, it first saves the vote and truncates conflicting entries.
 //!   Test: `power_failure_during_the_installation_of_a_snapshot_allows_a_restart`.
 //! - A write fails with `ForwardToLeader` only if its entry was never appended, because `batcher`

@@ -6,7 +6,8 @@
 //! dissertation, §4.1). So this node looks for the address in three places, in this order:
 //!
 //! 1. Its own membership.
-//! 2. A newer membership of another member. If there is one, it decides.
+//! 2. A newer membership of another member. That membership can be stale, too, so it excludes the
+//!    peer only if it is at least as new as the peer's log.
 //! 3. `members` in its configuration, but only while this node knows no leader. Without this
 //!    fallback, a majority that consists of stale and new members could never elect a leader.
 //!
@@ -53,7 +54,10 @@ impl ReplicaInner {
         }
 
         let newer = self.links.newer_membership(id).await;
-        let may_fall_back = newer.is_none() && self.knows_no_leader();
+        let is_conclusive = newer
+            .as_ref()
+            .is_some_and(|newer| newer.log_id().next_index() >= hello.position.log_end);
+        let may_fall_back = !is_conclusive && self.knows_no_leader();
         let newest = newer.unwrap_or_else(|| self.own_membership());
         if is_valid_in(&newest, id, certificate) {
             return Ok(Trust::Lasting);

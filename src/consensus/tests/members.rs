@@ -166,10 +166,8 @@ async fn removed_voter_campaigns_until_its_removal_is_committed() {
     // The remaining node needs the vote of the removed one, but has the shorter log.
     cluster.start(removed).await;
     cluster.start(remaining).await;
-    let replica = &cluster.nodes[&remaining];
-    let leads = || replica.role().borrow().has_applied_own_term.then_some(());
-    eventually("the remaining node leads", leads).await;
-    assert_eq!(members(&cluster, remaining), [(remaining, true)]);
+    let is_alone = || (members(&cluster, remaining) == [(remaining, true)]).then_some(());
+    eventually("the removed node replicates its removal", is_alone).await;
     cluster.stop_all().await;
 }
 

@@ -124,6 +124,28 @@ async fn stale_member_and_new_voter_elect_a_leader() {
     cluster.stop_all().await;
 }
 
+/// Regression test: the membership of the removed node is newer than that of the stale member, but
+/// also lacks the candidate. It kept the stale member from accepting the candidate.
+#[tokio::test]
+async fn membership_that_is_newer_but_also_stale_does_not_prevent_an_election() {
+    let mut cluster = Cluster::three().await;
+    stop_member(&mut cluster, 3).await;
+    cluster.start(4).await;
+    cluster.join(2, 4).await;
+    remove(&mut cluster, 2, 1).await;
+    cluster.start(5).await;
+    cluster.join(4, 5).await;
+    remove(&mut cluster, 4, 2).await;
+    open_session(&cluster.nodes[&5], 60_000).await;
+    cluster.stop(4).await;
+
+    cluster.start(1).await;
+    cluster.start(3).await;
+    configure(&cluster, 3, &[3, 4, 5]);
+    open_session(&cluster.nodes[&3], 60_000).await;
+    cluster.stop_all().await;
+}
+
 #[tokio::test]
 async fn rejection_by_a_member_that_knows_an_older_incarnation_is_no_removal() {
     let mut cluster = Cluster::begin(&[1, 2, 3, 4, 5], RaftSettings::default()).await;
