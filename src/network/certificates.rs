@@ -46,10 +46,11 @@ impl Expiry {
     fn find(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Option<Self> {
         let chain = parse_all(chain);
         let authorities = parse_all(authorities);
-        let issuers: Vec<_> = chain.iter().skip(1).chain(&authorities).collect();
+        let trusted: Vec<_> = authorities.iter().collect();
+        let presented: Vec<_> = chain.iter().skip(1).collect();
         let first = chain
             .iter()
-            .chain([first_to_expire(chain.first()?, &issuers)])
+            .chain([first_to_expire(chain.first()?, &trusted, &presented)])
             .min_by_key(|certificate| certificate.validity().not_after)?;
         Some(Self {
             subject: first.subject().to_string(),
@@ -90,23 +91,35 @@ fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
         .collect()
 }
 
-/// The certificate that expires first on the path from `certificate` to its root. If there are
-/// several paths, because a CA was renewed or cross-signed, the one that lasts longest counts.
+/// The certificate that expires first on the path from `certificate` to its root.
+///
+/// An issuer in the CA file takes precedence over one that the node presents, as in OpenSSL. Among
+/// issuers from the same file, such as a CA and its renewal, the path that lasts longest counts.
 fn first_to_expire<'a, 'der>(
     certificate: &'a X509Certificate<'der>,
-    candidates: &[&'a X509Certificate<'der>],
+    trusted: &[&'a X509Certificate<'der>],
+    presented: &[&'a X509Certificate<'der>],
 ) -> &'a X509Certificate<'der> {
     if has_issued(certificate, certificate) {
         return certificate;
     }
     // Each step uses up its issuers, so the search also ends if CAs have signed each other.
-    let (issuers, others): (Vec<_>, Vec<_>) = candidates
-        .iter()
-        .copied()
-        .partition(|candidate| has_issued(candidate, certificate));
+    let split = |candidates: &[&'a X509Certificate<'der>]| -> (Vec<_>, Vec<_>) {
+        candidates
+            .iter()
+            .copied()
+            .partition(|candidate| has_issued(candidate, certificate))
+    };
+    let (trusted_issuers, trusted) = split(trusted);
+    let (presented_issuers, presented) = split(presented);
+    let issuers = if trusted_issuers.is_empty() {
+        presented_issuers
+    } else {
+        trusted_issuers
+    };
     issuers
         .into_iter()
-        .map(|issuer| first_to_expire(issuer, &others))
+        .map(|issuer| first_to_expire(issuer, &trusted, &presented))
         .max_by_key(|first| first.validity().not_after)
         .filter(|first| first.validity().not_after < certificate.validity().not_after)
         .unwrap_or(certificate)
@@ -370,6 +383,7 @@ mod tests {
 
         let renewed = issue("issuing", &issuing_key, 2060, Some(("root", &root_key)));
         assert_eq!(year(&[&node], &[&root, &issuing, &renewed]), 2050);
+        assert_eq!(year(&[&node, &renewed], &[&root, &issuing]), 2020);
         let short_root = issue("root", &root_key, 2040, None);
         assert_eq!(year(&[&node, &renewed], &[&short_root]), 2040);
     }
