@@ -80,8 +80,8 @@ groups:
       - alert: LockringRedisScriptRefused
         expr: increase(lockring_redis_refused_scripts_total{job="lockring"}[5m]) > 0
         annotations:
-          summary: "{{ $labels.instance }} has refused or delayed a script of a Redis client for a held lock"
-          action: If it was a renewal, the lock expires while its holder still works. The log of the node names the lock, the client and the cause; see "Limits" in docs/redis.
+          summary: "{{ $labels.instance }} has refused or delayed a request of a Redis client"
+          action: If a renewal was affected, the lock expires while its holder still works. The log of the node names the lock, the client and the cause; see "Limits" in docs/redis.
       - alert: LockringRingMemberStalled
         expr: max_over_time(lockring_stalled_members{job="lockring"}[5m]) > 0 and lockring_leader == 1
         annotations:

@@ -56,14 +56,12 @@ struct Run {
     begun: Instant,
 }
 
-/// Warns the operator, at most once per request, that a renewal may come too late. That is so if
-/// [`WARN_AFTER`] has passed since the request began, and one of these applies:
+/// Warns the operator, at most once per request, if other requests have delayed this one for
+/// [`WARN_AFTER`], by conflicting with it or by being ahead of it in the queue of a key.
 ///
-/// - The request is a renewal or a release, and still waits for its turn. The warning cannot be
-///   left until the turn comes: if the lock has expired by then, the request changes nothing, and
-///   no longer looks like a renewal.
-/// - The request keeps conflicting, whatever it does. A renewal may be waiting behind it, unread,
-///   on the same connection.
+/// This applies to any request, because a renewal may be waiting behind it, unread, on the same
+/// connection. The warning is raised during the wait: if a lock has expired by the end of the wait,
+/// its renewal changes nothing, and returns without another check.
 struct LateWarning<'a> {
     caller: &'a Caller,
     client: &'a Client,
@@ -130,13 +128,11 @@ pub(super) async fn run<T: Send + 'static>(
                     turn.get_or_insert_with(|| join(caller, client, &changes.keys, had_conflict));
                 if is_new && let Some(lock) = own.contended_key() {
                     drop((result, changes));
-                    let wait = pin!(run.wait(caller, own));
-                    if is_high_priority {
-                        warning.raise_if_due_during(wait, lock).await?;
-                    } else {
+                    if !is_high_priority {
                         caller.check_room()?;
-                        wait.await?;
                     }
+                    let wait = pin!(run.wait(caller, own));
+                    warning.raise_if_due_during(wait, lock).await?;
                     continue;
                 }
 

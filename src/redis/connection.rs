@@ -117,7 +117,7 @@ impl Server {
         );
         registry.register(
             "lockring_redis_refused_scripts",
-            "Requests for a held key that were refused for a limit, or delayed for 1 s by others",
+            "Scripts for a held key that a limit refused, and requests that others delayed by 1 s",
             self.shared.renewals_at_risk.clone(),
         );
     }

@@ -65,7 +65,7 @@ impl Client {
             let owner = &self.owner;
             tracing::warn!(
                 %lock, token, %owner, why, left_out,
-                "a request for a held key is refused or late; if it is a renewal, locks can expire"
+                "a request is refused or late; if that holds up a renewal, locks can expire"
             );
         }
     }

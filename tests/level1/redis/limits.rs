@@ -219,7 +219,7 @@ async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
     assert!(metric(&nodes, REFUSED).await >= 1.0);
     let has_warned = async || {
         let log = nodes.cluster.log_tail(1);
-        (log.contains("a request for a held key") && log.contains("document")).then_some(())
+        (log.contains("a request is refused or late") && log.contains("document")).then_some(())
     };
     wait_for("the warning", TIMEOUT, has_warned).await.unwrap();
 }
