@@ -63,7 +63,9 @@ data:
     {{- .Files.Get "admin" | nindent 4 }}
   recover.yaml: |
     {{- $volumes := dict "/var/lib/lockring" (print $data "@ARGUMENT@") }}
-    {{- include "lockring.task" (list . "recover" "lockring recover --yes" $volumes) | indent 4 }}
+    {{- /* Without --yes, `recover` only shows what it has found. */}}
+    {{- $recover := `found=$(lockring recover 2>&1 </dev/null || true); case "@OPTION@:$found" in :*warning:*missing*) echo "$found" | grep '^warning:'; exit 1 ;; esac; lockring recover --yes` }}
+    {{- include "lockring.task" (list . "recover" $recover $volumes) | indent 4 }}
 {{- if .Values.backups.enabled }}
   check.yaml: |
     {{- $volumes = dict "/backups" $backups }}
