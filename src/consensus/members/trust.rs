@@ -7,7 +7,7 @@
 //!
 //! 1. Its own membership.
 //! 2. A newer membership of another member. That membership can be stale, too, so it excludes the
-//!    peer only if it is at least as new as the peer's log.
+//!    peer only if it is at least as new as the peer's term and log.
 //! 3. `members` in its configuration, but only while this node knows no leader. Without this
 //!    fallback, a majority that consists of stale and new members could never elect a leader.
 //!
@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use super::init::Founder;
 use crate::consensus::raft::Membership;
 use crate::consensus::replica::{Replica, ReplicaInner};
-use crate::network::{Certificate, Hello, Purpose, Rejection, Trust};
+use crate::network::{Certificate, Hello, Position, Purpose, Rejection, Trust};
 
 /// The pause between two checks of a provisionally trusted peer.
 const RECHECK_PAUSE: Duration = Duration::from_millis(100);
@@ -54,9 +54,11 @@ impl ReplicaInner {
         }
 
         let newer = self.links.newer_membership(id).await;
+        let Position { term, log_end } = hello.position;
         let is_conclusive = newer
             .as_ref()
-            .is_some_and(|newer| newer.log_id().next_index() >= hello.position.log_end);
+            .and_then(|newer| *newer.log_id())
+            .is_some_and(|entry| entry.leader_id.term >= term && entry.index + 1 >= log_end);
         let may_fall_back = !is_conclusive && self.knows_no_leader();
         let newest = newer.unwrap_or_else(|| self.own_membership());
         if is_valid_in(&newest, id, certificate) {
