@@ -1,5 +1,6 @@
 //! Assembles the parts of a node.
 
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -143,7 +144,7 @@ impl Node {
             refuse(&mut identity, &node.data_dir, &error.to_string());
         }
         let replica = replica.map_err(|error| match error {
-            OpenError::MissingSnapshot => untrusted(&node, &error),
+            OpenError::MissingSnapshot => untrusted(&node, error),
             other => other.into(),
         })?;
         let settings = settings(&cluster, &history, Arc::clone(&disk));
@@ -397,13 +398,17 @@ async fn open_wal(
         .expect("opening the log does not panic and is not aborted")
         .map_err(|error| match error {
             WalError::Io { .. } => StartError::Log(error),
-            damage => untrusted(node, &damage),
+            WalError::Copied { .. } => untrusted(node, format_args!(
+                "{error}. If the node was stopped before the copy was made, and has not run since, \
+                 start it once with --adopt-data"
+            )),
+            damage => untrusted(node, damage),
         })
 }
 
 /// The error for a data directory with missing or corrupt files. It explains how to replace the
 /// node. Unlike [`refuse`], it records nothing, because the operator may put the files back.
-fn untrusted(node: &NodeConfig, why: &dyn std::error::Error) -> StartError {
+fn untrusted(node: &NodeConfig, why: impl Display) -> StartError {
     StartError::Identity(IdentityError::Untrusted {
         dir: node.data_dir.clone(),
         node: node.id,

@@ -325,7 +325,7 @@ impl Survivor {
         let saved = Saved::from_directory(&real_disk(), dir).map_err(failed("cannot read", dir))?;
         let cluster = identity.cluster;
         let id = identity.node;
-        let lost_end = saved.lost_end.as_ref().map(ToString::to_string);
+        let lost_end = saved.lost_end.clone();
         let Some(member) = saved.members.get(&id).cloned() else {
             let why = lost_end.unwrap_or_else(|| format!("node {id} was not a member"));
             let message = format!("{why}, so there is nothing to recover");
@@ -358,6 +358,12 @@ impl Survivor {
 
         let dir = &self.dir;
         for part in [WAL_DIR, SNAPSHOTS_DIR].map(|name| dir.join(name)) {
+            if part.is_symlink() && !part.exists() {
+                return Err(DataError::Usage(format!(
+                    "the target of {} is missing. Mount its volume, or delete the link",
+                    part.display()
+                )));
+            }
             if part.exists()
                 && RealDisk::is_mount_point(&part).map_err(failed("cannot read", &part))?
             {

@@ -25,8 +25,8 @@ use crate::consensus::wire;
 use crate::network::ClusterIncarnation;
 use crate::random;
 use crate::storage::disk::Disk;
-use crate::storage::snapshots::{SnapshotError, SnapshotName, SnapshotReader, Snapshots};
-use crate::storage::wal::{self, ReadOnlyLog, Wal, WalError};
+use crate::storage::snapshots::{Latest, SnapshotError, SnapshotName, SnapshotReader, Snapshots};
+use crate::storage::wal::{self, ReadOnlyLog, Wal};
 use crate::storage::{Poison, SNAPSHOTS_DIR, WAL_DIR};
 
 /// The state of a cluster, read from a backup or a data directory.
@@ -39,7 +39,7 @@ pub struct Saved {
     /// no such entry. A backup never has one, because it is only a snapshot.
     pub wall_ms: u64,
     /// Why the newest entries of the log may be missing.
-    pub lost_end: Option<WalError>,
+    pub lost_end: Option<String>,
     last: Option<LogId>,
 }
 
@@ -71,11 +71,11 @@ impl Saved {
         let snapshots = Snapshots::read_only(Arc::clone(disk), &dir.join(SNAPSHOTS_DIR));
         let latest = match snapshots.latest() {
             Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                None
+                Latest::default()
             }
-            latest => latest.map_err(io::Error::other)?.valid,
+            latest => latest.map_err(io::Error::other)?,
         };
-        let mut saved = match latest {
+        let mut saved = match latest.valid {
             Some(snapshot) => Self::from_snapshot(snapshot)?,
             None => Self {
                 machine: Machine::new(),
@@ -97,7 +97,10 @@ impl Saved {
             }
             saved.apply(entry);
         }
-        saved.lost_end = log.lost_end;
+        saved.lost_end = log.lost_end.map(|lost| match latest.corrupt.first() {
+            Some(corrupt) => format!("{corrupt}, and {lost}"),
+            None => lost.to_string(),
+        });
         Ok(saved)
     }
 

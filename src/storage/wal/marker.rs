@@ -5,8 +5,10 @@
 //! have forgotten acknowledged entries and votes. The marker makes the loss visible, and a missing
 //! marker is an error, too.
 //!
-//! The marker is an empty file. Its name contains the segment's number and its
-//! [file ID](crate::storage::disk::DiskFile::id): `newest-00000000000000000008-1f0c5a9e33d27b40`.
+//! The marker is an empty file with a name like `newest-00000000000000000008-1f0c5a9e33d27b40`. The
+//! first part is the segment's number. The second part combines the [file IDs] of the segment and
+//! of the marker itself, so that a copy of either file does not match.
+//!
 //! Updating the marker is therefore a single rename, which is atomic and needs no data block on a
 //! full disk. Pebble records its current manifest in a file name, too (`vfs/atomicfs/marker.go`).
 //!
@@ -18,6 +20,8 @@
 //!
 //! So after a crash, the marker can be one segment behind, but never ahead. A segment that the
 //! marker does not cover yet contains nothing that the previous segment lacks.
+//!
+//! [file IDs]: crate::storage::disk::DiskFile::id
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,17 +34,10 @@ use crate::storage::disk::Disk;
 pub(super) struct Marker {
     /// The number of the newest segment, or 0 until the first segment exists.
     pub(super) newest: u64,
-    file_id: u64,
+    file_ids: u64,
 }
 
 impl Marker {
-    fn of(segment: &Segment) -> io::Result<Self> {
-        Ok(Self {
-            newest: segment.number,
-            file_id: segment.file.id()?,
-        })
-    }
-
     /// Finds the marker in a directory without changing any file.
     pub(super) fn find(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Self>> {
         Ok(Self::list(disk, dir)?.into_iter().max())
@@ -55,9 +52,9 @@ impl Marker {
         Ok(marker)
     }
 
-    /// Whether `segment` is the file that was recorded, and not a copy of that file.
-    pub(super) fn is_for(self, segment: &Segment) -> io::Result<bool> {
-        Ok(self == Self::of(segment)?)
+    /// Whether both `segment` and this marker are the files that were recorded, and not copies.
+    pub(super) fn is_for(self, disk: &dyn Disk, dir: &Path, segment: &Segment) -> io::Result<bool> {
+        Ok(self == self.renamed_for(disk, dir, segment)?)
     }
 
     /// Deletes all other markers, which remain if a data directory is copied twice to the same
@@ -78,7 +75,7 @@ impl Marker {
         dir: &Path,
         segment: &Segment,
     ) -> io::Result<()> {
-        let new = Self::of(segment)?;
+        let new = self.renamed_for(disk, dir, segment)?;
         if new != *self {
             disk.rename(&self.path(dir), &new.path(dir))?;
             disk.sync_dir(dir)?;
@@ -87,22 +84,31 @@ impl Marker {
         Ok(())
     }
 
+    fn renamed_for(self, disk: &dyn Disk, dir: &Path, segment: &Segment) -> io::Result<Self> {
+        let own_id = disk.open(&self.path(dir))?.id()?;
+        Ok(Self {
+            newest: segment.number,
+            // The rotation keeps similar IDs from cancelling each other out.
+            file_ids: segment.file.id()? ^ own_id.rotate_left(16),
+        })
+    }
+
     fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Self>> {
         let names = disk.list(dir)?;
         Ok(names.iter().filter_map(|name| Self::parse(name)).collect())
     }
 
     fn parse(name: &str) -> Option<Self> {
-        let (newest, file_id) = name.strip_prefix("newest-")?.split_once('-')?;
+        let (newest, file_ids) = name.strip_prefix("newest-")?.split_once('-')?;
         let marker = Self {
             newest: newest.parse().ok()?,
-            file_id: u64::from_str_radix(file_id, 16).ok()?,
+            file_ids: u64::from_str_radix(file_ids, 16).ok()?,
         };
         (marker.name() == name).then_some(marker)
     }
 
     fn name(self) -> String {
-        format!("newest-{:020}-{:016x}", self.newest, self.file_id)
+        format!("newest-{:020}-{:016x}", self.newest, self.file_ids)
     }
 
     fn path(self, dir: &Path) -> PathBuf {

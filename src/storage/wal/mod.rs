@@ -184,11 +184,10 @@ pub enum WalError {
         /// The directory of the log.
         dir: PathBuf,
     },
-    /// The newest segment is not the file that the marker has recorded.
+    /// The newest segment or the marker is not the file that was recorded.
     #[error(
-        "log file {} is a copy, and may lack entries that the node acknowledged after the copy was \
-         made. If you copied it while the node was stopped, and the node has not run since, start \
-         the node once with --adopt-data", file.display()
+        "log file {} or its marker is a copy, so the log may lack entries that the node \
+         acknowledged after the copy was made", file.display()
     )]
     Copied {
         /// The path of the segment.
@@ -240,7 +239,7 @@ impl Wal {
         recover::check_consecutive(&segments, dir)?;
         recover::check_newest(&segments, marker, dir)?;
         if !options.adopt_copy {
-            recover::check_original(&segments, marker)?;
+            recover::check_original(&*disk, dir, &segments, marker)?;
         }
         let mut replay = recover::replay(segments)?;
         replay.check_oldest()?;

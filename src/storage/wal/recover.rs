@@ -97,15 +97,17 @@ pub(super) fn check_newest(
     }
 }
 
-/// Checks that the segment which the marker identifies has not been replaced by a copy.
+/// Checks that neither the marker nor the segment that it identifies has been replaced by a copy.
 pub(super) fn check_original(
+    disk: &dyn Disk,
+    dir: &Path,
     segments: &[Arc<Segment>],
     marker: Option<Marker>,
 ) -> Result<(), WalError> {
     if let Some(marker) = marker
         && let Some(segment) = segments.iter().find(|it| it.number == marker.newest)
         && !marker
-            .is_for(segment)
+            .is_for(disk, dir, segment)
             .map_err(WalError::io("reading", &segment.path))?
     {
         let file = segment.path.clone();

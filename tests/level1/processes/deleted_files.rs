@@ -6,6 +6,7 @@
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Output;
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, Options, short_or_thorough, wait_for};
@@ -162,6 +163,14 @@ fn with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
+fn recover(data: &Path) -> Output {
+    lockring_command()
+        .args(["recover", "--yes", "--data-dir"])
+        .arg(data)
+        .output()
+        .unwrap()
+}
+
 /// Appends a torn write to the log, so that the next start rolls over to a new segment.
 fn tear_log(data: &Path) {
     let newest = data.join(with_extension(data, "wal").pop().unwrap());
@@ -212,11 +221,7 @@ async fn recover_continues_without_some_log_files_and_warns() {
         (&whole_log[..], 0),
     ] {
         node.delete(deleted);
-        let recovered = lockring_command()
-            .args(["recover", "--yes", "--data-dir"])
-            .arg(node.cluster.data_dir(1))
-            .output()
-            .unwrap();
+        let recovered = recover(&node.cluster.data_dir(1));
         assert!(recovered.status.success(), "{recovered:?}");
         let warning = String::from_utf8(recovered.stderr).unwrap();
         assert!(
@@ -228,4 +233,18 @@ async fn recover_continues_without_some_log_files_and_warns() {
         assert_eq!(node.held_leases().await, node.leases[..=kept]);
         node.cluster.kill(1).unwrap();
     }
+}
+
+#[tokio::test]
+async fn recover_changes_nothing_if_the_log_is_on_a_volume_that_is_not_mounted() {
+    let node = StoppedNode::new().await;
+    node.delete(&[]);
+    let data = node.cluster.data_dir(1);
+    fs::remove_dir_all(data.join("wal")).unwrap();
+    std::os::unix::fs::symlink("/not/mounted", data.join("wal")).unwrap();
+    let before = files(&data);
+
+    let recovered = recover(&data);
+    assert!(!recovered.status.success(), "{recovered:?}");
+    assert_eq!(files(&data), before);
 }

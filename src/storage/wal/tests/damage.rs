@@ -157,6 +157,9 @@ fn newest_segment_from_a_backup_is_refused_until_it_is_adopted() {
     let opened = open(&disk, 1 << 20);
     assert!(matches!(opened, Err(WalError::Copied { .. })), "{opened:?}");
 
+    let salvaged = ReadOnlyLog::open(&disk, Path::new(DIR), 0).unwrap();
+    assert!(salvaged.lost_end.is_some());
+
     let options = Options {
         adopt_copy: true,
         ..small(1 << 20)
@@ -169,6 +172,23 @@ fn newest_segment_from_a_backup_is_refused_until_it_is_adopted() {
     )
     .unwrap();
     assert_eq!(open(&disk, 1 << 20).unwrap().1.entries, 0..17);
+}
+
+#[test]
+fn marker_from_a_backup_does_not_hide_the_loss_of_newer_segments() {
+    let (disk, _) = written(SHORT_SEGMENT);
+    let dir = Path::new(DIR);
+    let backup = disk.list(dir).unwrap();
+    append(&open(&disk, SHORT_SEGMENT).unwrap().0, 17..40).unwrap();
+    for name in disk.list(dir).unwrap() {
+        if !backup.contains(&name) {
+            disk.remove(&dir.join(name)).unwrap();
+        }
+    }
+    disk.create(&dir.join(backup.last().unwrap())).unwrap();
+
+    let opened = open(&disk, SHORT_SEGMENT);
+    assert!(matches!(opened, Err(WalError::Copied { .. })), "{opened:?}");
 }
 
 #[test]
