@@ -76,7 +76,10 @@ async fn recovered_node_does_not_start_without_its_snapshot() {
     recover(&cluster, 1);
     fs::remove_dir_all(cluster.directory(1).join(SNAPSHOTS_DIR)).unwrap();
     let started = cluster.try_start(1).await;
-    assert!(matches!(started, Err(OpenError::MissingSnapshot)), "{started:?}");
+    assert!(
+        matches!(started, Err(OpenError::MissingSnapshot)),
+        "{started:?}"
+    );
 }
 
 #[tokio::test]
