@@ -1,8 +1,8 @@
 //! Testing a service that uses locks, with a throw-away cluster.
 //!
-//! Run it with `cargo run -p lockring-client --example own_tests`. The program `lockring` must be
-//! in the `PATH`, or `LOCKRING_PROGRAM` must name it. In your project, write a function with
-//! `#[tokio::test]` instead of `main`.
+//! Run it with `cargo run -p lockring-client --features testing --example own_tests`. The program
+//! `lockring` must be in the `PATH`, or `LOCKRING_PROGRAM` must name it. In your project, write a
+//! function with `#[tokio::test]` instead of `main`.
 
 use lockring_client::testing::TestCluster;
 use lockring_client::{Client, Error};

@@ -9,6 +9,7 @@ use lockring_core::{Fence, LockName, Reason, SessionId};
 use serde::Serialize;
 
 use crate::client::Client;
+use crate::countdown::millis;
 use crate::error::Error;
 use crate::session::{self, Sessions};
 use crate::transport::answer::from_json;
@@ -149,8 +150,12 @@ calls! {
     /// Creates the cluster, unless the node belongs to one already.
     fn init_cluster(init: &InitCluster) -> Cluster = Post(route::CLUSTER.to_owned(), init);
 
-    /// Adds a node, or replaces one that has lost its data.
-    fn add_node(node: &AddNode) -> Cluster = Post(route::CLUSTER_NODES.to_owned(), node);
+    /// Adds a node, or replaces one that has lost its data. `api` is its address for clients, such
+    /// as `http://10.0.0.4:7420`. `peer` is its address for other nodes, such as `10.0.0.4:7421`.
+    fn add_node(id: u64, api: &str, peer: &str) -> Cluster = Post(
+        route::CLUSTER_NODES.to_owned(),
+        &AddNode { id, api: api.to_owned(), peer: peer.to_owned() }
+    );
 
     /// Removes a node.
     fn remove_node(id: u64) -> Cluster = Delete(route::node(id));
@@ -160,14 +165,20 @@ calls! {
     fn transfer_leader(to: Option<u64>) -> NewLeader
         = Post(route::CLUSTER_TRANSFER.to_owned(), &TransferLeader { to });
 
-    /// Asks the holders of a lock to release it, and ends the remaining leases at a deadline.
-    fn revoke_lock(lock: &str, revoke: &Revoke) -> Revoking
-        = Post(route::revoke(valid(lock)?), revoke);
+    /// Asks the holders of a lock to release it `within` this time, and then ends the remaining
+    /// leases. The `reason` is shown to the holders and recorded in the history.
+    ///
+    /// A lease does not end before its session would expire without another renewal, because its
+    /// holder may be unreachable. [`Revoking::deadline_in_ms`] is the actual deadline.
+    fn revoke_lock(lock: &str, reason: &str, within: Duration) -> Revoking = Post(
+        route::revoke(valid(lock)?),
+        &Revoke { reason: parse_reason(reason)?, deadline_ms: millis(within) }
+    );
 
     /// Ends the leases of a lock now. The holders notice a moment later: until then, only the fence
     /// protects against their writes.
-    fn break_lock(lock: &str, reason: Reason) -> Broken
-        = Post(route::break_now(valid(lock)?), &Break { reason });
+    fn break_lock(lock: &str, reason: &str) -> Broken
+        = Post(route::break_now(valid(lock)?), &Break { reason: parse_reason(reason)? });
 
     /// Gets the history of a lock, one page at a time.
     fn lock_history(lock: &str, filter: &HistoryQuery) -> HistoryPage
@@ -271,6 +282,10 @@ fn valid(lock: &str) -> Result<&str, Error> {
         Ok(_) => Ok(lock),
         Err(error) => Err(Error::invalid("lock name", error)),
     }
+}
+
+fn parse_reason(reason: &str) -> Result<Reason, Error> {
+    Reason::parse(reason).map_err(|error| Error::invalid("reason", error))
 }
 
 /// Appends the fields of `query` to the path, without those that have no value.

@@ -15,6 +15,7 @@ use crate::wire::{Certainty, ErrorCode, Problem, Retry, SessionEndCause};
 pub enum Error {
     /// The cluster rejected the request.
     #[error("{} [{}]", .problem.detail, .problem.code)]
+    #[non_exhaustive]
     Refused {
         /// The error response.
         problem: Box<Problem>,
@@ -24,6 +25,7 @@ pub enum Error {
     },
     /// No server responded in time.
     #[error("no response within {within:.0?}, last error: {server}: {}", &**.source)]
+    #[non_exhaustive]
     NoAnswer {
         /// The timeout.
         within: Duration,
@@ -36,6 +38,7 @@ pub enum Error {
     },
     /// No server can be trusted: their certificates are not, or they belong to another cluster.
     #[error("{server}: {}", &**.source)]
+    #[non_exhaustive]
     Distrusted {
         /// The server of the last attempt.
         server: String,
@@ -52,6 +55,7 @@ pub enum Error {
     Closed,
     /// No node responded in time. The last response came from a proxy or another service.
     #[error("unexpected response with status {status}, check the endpoint: {}", &**.source)]
+    #[non_exhaustive]
     Foreign {
         /// HTTP status.
         status: u16,
@@ -63,6 +67,7 @@ pub enum Error {
     /// An argument, a setting or something else that the call needs is invalid. The call had no
     /// effect.
     #[error("{what} {why}")]
+    #[non_exhaustive]
     Invalid {
         /// What is invalid, for example the name of a setting.
         what: &'static str,
@@ -90,7 +95,17 @@ impl Deref for Source {
 }
 
 impl Error {
-    pub(crate) fn invalid(what: &'static str, why: impl std::fmt::Display) -> Self {
+    /// Creates [`Self::Refused`] in the other crates of lockring.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refused(problem: Problem, certainty: Certainty) -> Self {
+        let problem = Box::new(problem);
+        Self::Refused { problem, certainty }
+    }
+
+    /// Creates [`Self::Invalid`], also in the other crates of lockring.
+    #[doc(hidden)]
+    pub fn invalid(what: &'static str, why: impl std::fmt::Display) -> Self {
         let why = why.to_string();
         Self::Invalid { what, why }
     }
@@ -195,6 +210,7 @@ pub enum LostCause {
     Unreachable,
     /// The cluster has ended the session.
     #[error("{cause}{}", after_colon(.reason.as_deref()))]
+    #[non_exhaustive]
     Gone {
         /// Why.
         cause: SessionEndCause,
@@ -209,12 +225,14 @@ pub enum LostCause {
     MaxHold,
     /// The cluster no longer has the lease, usually because an operator has broken the lock.
     #[error("ended by an operator{}", after_colon(.reason.as_deref()))]
+    #[non_exhaustive]
     Broken {
         /// The operator's reason. Only known with [`crate::LockRequest::follow_events`].
         reason: Option<String>,
     },
     /// The holder was asked to release the lock, and did not do so in time.
     #[error("revoked: {reason}")]
+    #[non_exhaustive]
     Revoked {
         /// The operator's reason.
         reason: String,

@@ -46,7 +46,6 @@
 //!
 //! - [`LockRequest::blocking_acquire`]: for programs without an async runtime.
 //! - [`Client::events`] follows the events of all locks.
-//! - [`testing`]: a throw-away cluster for the tests of your service.
 //! - [`Client::admin`] has methods to inspect and operate the cluster, with the types in [`wire`].
 //!
 //! # Cargo features
@@ -58,8 +57,13 @@
 //! | `tls` | [`Tls`], with the provider of rustls that is installed, or else with aws-lc-rs |
 //! | `tls-no-provider` | the same without aws-lc-rs, for programs that install another provider |
 //! | `redis` | [`fence::redis`]: fenced commands with the crate redis |
+//! | `testing` | the module `testing`: a temporary cluster for the tests of your service |
 //! | `tower` | `ShardLayer`, which forwards HTTP requests to the ring member with their key |
-//! | `openapi` | OpenAPI schemas of the types in [`wire`], for servers |
+//! | `witness` | `Client::witness`, which frees the locks of dead processes on Linux |
+//! | `openapi` | OpenAPI schemas of the types in [`wire`], for the lockring server |
+//!
+//! The features `tower`, `witness` and `openapi` are experimental: what they add can change in any
+//! version 0.1.x.
 //!
 //! # Guarantees
 //!
@@ -108,12 +112,13 @@ mod log;
 mod ring;
 mod session;
 mod system;
+#[cfg(feature = "testing")]
 pub mod testing;
 mod transport;
 mod unfold;
 mod watch;
 pub mod wire;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "witness", target_os = "linux"))]
 mod witness;
 
 #[cfg(test)]
@@ -127,9 +132,9 @@ pub use election::{Leader, Observer};
 pub use error::{Error, LostCause, Source};
 pub use events::{Events, EventsBuilder, Notice};
 pub use lock::{LockGuard, LockRequest, MultiGuard, Revocation};
-pub use lockring_core::{Fence, LockName, MemberName, Mode, SessionId, SlotRange};
+pub use lockring_core::{Fence, LockName, MemberName, Mode, RingTable, SLOTS, slot_of};
 pub use ring::{LeftCause, Membership, MembershipBuilder, MembershipState, NotServed, SlotGuard};
-pub use ring::{RingSnapshot, RingView};
+pub use ring::{MembershipStates, RingSnapshot, RingView};
 #[cfg(feature = "tower")]
 pub use ring::{ShardLayer, ShardLimits, Sharded};
 pub use ring::{SlotHandler, SlotSet};
@@ -139,6 +144,7 @@ pub use transport::tls::{Tls, TlsBuilder};
 #[doc(hidden)]
 pub use {
     countdown::BootTime,
+    lockring_core::{SessionId, SlotRange},
     transport::connection::{Call, Connection, Method},
     transport::endpoint::Endpoint,
     transport::response::{ClusterId, Response},

@@ -1,5 +1,7 @@
 //! A throw-away cluster for the tests of your service.
 //!
+//! This module requires the Cargo feature `testing`. Enable it in `[dev-dependencies]`.
+//!
 //! ```no_run
 //! use lockring_client::testing::TestCluster;
 //!

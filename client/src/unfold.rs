@@ -2,6 +2,7 @@
 //! add several others to each program.
 
 use std::fmt;
+use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use futures_core::future::BoxFuture;
@@ -15,21 +16,24 @@ pub(crate) struct Unfold<S, T> {
     begin: fn(S) -> NextItem<S, T>,
     /// `None` after a permanent error. Otherwise, a caller that ignores errors would retry in a
     /// busy loop.
-    step: Option<NextItem<S, T>>,
+    ///
+    /// The mutex is never locked. It only makes the public streams `Sync`.
+    step: Mutex<Option<NextItem<S, T>>>,
 }
 
 impl<S, T> Unfold<S, T> {
     pub(crate) fn new(state: S, begin: fn(S) -> NextItem<S, T>) -> Self {
-        let step = Some(begin(state));
+        let step = Mutex::new(Some(begin(state)));
         Self { begin, step }
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T, Error>>> {
-        let Some(step) = &mut self.step else {
+        let step = self.step.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let Some(future) = step else {
             return Poll::Ready(None);
         };
-        let (item, state) = ready!(step.as_mut().poll(cx));
-        self.step = match &item {
+        let (item, state) = ready!(future.as_mut().poll(cx));
+        *step = match &item {
             Err(error) if !error.is_temporary() => None,
             _ => Some((self.begin)(state)),
         };

@@ -36,7 +36,8 @@ impl Client {
     /// the same user, and see the same `/dev/shm`. Their sessions must belong to the access token
     /// of this client.
     ///
-    /// **Experimental:** this method can change in any version 0.1.x.
+    /// **Experimental:** this method can change in any version 0.1.x. It requires Linux and the
+    /// Cargo feature `witness`.
     ///
     /// # Errors
     /// [`Error`]: [`Error::Invalid`] if the directory with the life files cannot be used.

@@ -14,8 +14,7 @@ use crate::name::Invalid;
 ///
 /// Only modes in JSON are checked while they are read. A mode in the log may be invalid, so the
 /// machine checks it with [`Mode::is_valid`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(remote = "Self")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Mode {
     /// There is no other lease.
@@ -55,6 +54,18 @@ impl fmt::Display for Mode {
     }
 }
 
+/// [`Mode`] in binary formats, such as the log.
+///
+/// This is a separate type because `remote = "Self"` would give `Mode` public inherent functions,
+/// which take precedence over those of the traits `Serialize` and `Deserialize`.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Mode", rename = "Mode")]
+enum BinaryMode {
+    Exclusive,
+    Shared,
+    Permits { permits: u32, of: u32 },
+}
+
 /// [`Mode::Permits`] in JSON.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -66,8 +77,7 @@ struct JsonPermits {
 impl Serialize for Mode {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         if !to.is_human_readable() {
-            // The derived form, for the log.
-            return Self::serialize(self, to);
+            return BinaryMode::serialize(self, to);
         }
         match *self {
             Self::Exclusive | Self::Shared => to.collect_str(self),
@@ -81,7 +91,7 @@ impl<'de> Deserialize<'de> for Mode {
         if from.is_human_readable() {
             from.deserialize_any(ModeVisitor)
         } else {
-            Self::deserialize(from)
+            BinaryMode::deserialize(from)
         }
     }
 }
@@ -173,6 +183,14 @@ mod tests {
         }
         // Old logs have this form: the number of the variant, then `permits` and `of`.
         assert_eq!(postcard::to_allocvec(&permits).unwrap(), [2, 3, 3]);
+    }
+
+    #[test]
+    fn direct_calls_use_the_json_form() {
+        let json = serde_json::json!("shared");
+        assert_eq!(Mode::deserialize(&json).unwrap(), Mode::Shared);
+        let written = Mode::serialize(&Mode::Shared, serde_json::value::Serializer);
+        assert_eq!(written.unwrap(), json);
     }
 
     #[test]

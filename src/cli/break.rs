@@ -31,7 +31,10 @@ pub(super) struct Break {
 impl Break {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let client = self.options.client()?;
-        let broken = client.admin().break_lock(&self.name, self.reason).await?;
+        let broken = client
+            .admin()
+            .break_lock(&self.name, self.reason.as_str())
+            .await?;
         if self.options.json {
             return print::json(&broken);
         }

@@ -342,7 +342,7 @@ async fn join(node: &AddNode, options: &CallOptions) -> anyhow::Result<()> {
     let id = node.id;
     let client = options.endpoints.client_for_long_calls()?;
     let progress = print::progress(format_args!("waiting for node {id} to catch up"));
-    let cluster = &client.admin().add_node(node).await?;
+    let cluster = &client.admin().add_node(id, &node.api, &node.peer).await?;
     drop(progress);
     print_cluster(cluster, options.json)?;
     if let Some(node) = find(cluster, id)

@@ -72,7 +72,9 @@ fn code_of_call(error: &Error) -> u8 {
         Error::NoAnswer { .. } | Error::Distrusted { .. } | Error::Foreign { .. } => 5,
         Error::Lost(_) => 4,
         #[deny(clippy::wildcard_enum_match_arm)]
-        Error::Refused { problem, certainty } => match problem.code {
+        Error::Refused {
+            problem, certainty, ..
+        } => match problem.code {
             ErrorCode::Held | ErrorCode::WaitTimeout | ErrorCode::Delayed => 3,
             ErrorCode::Unready | ErrorCode::Indeterminate => 5,
             ErrorCode::Invalid
@@ -121,10 +123,7 @@ mod tests {
         // Only a retry can get this code.
         let is_possible = |code: &ErrorCode| *code != ErrorCode::LeaseEnded;
         for code in ErrorCode::ALL.iter().copied().filter(is_possible) {
-            let error = Error::Refused {
-                problem: Box::new(Problem::new(code, "")),
-                certainty: code.certainty(),
-            };
+            let error = Error::refused(Problem::new(code, ""), code.certainty());
             let is_unavailable = matches!(code.status(), 503 | 504);
             assert_eq!(code_of_call(&error) == 5, is_unavailable, "{code}");
         }
@@ -132,10 +131,7 @@ mod tests {
 
     #[test]
     fn rejected_call_has_exit_code_5_if_an_earlier_attempt_may_have_made_the_change() {
-        let error = Error::Refused {
-            problem: Box::new(Problem::new(ErrorCode::Limit, "")),
-            certainty: Certainty::Unknown,
-        };
+        let error = Error::refused(Problem::new(ErrorCode::Limit, ""), Certainty::Unknown);
         assert_eq!(code_of_call(&error), 5);
     }
 }

@@ -148,9 +148,8 @@ fn unless_empty(variable: &'static str) -> Option<&'static str> {
 
 /// Reads a secret from a file, without the line break at its end.
 pub(super) fn read_secret(path: &Path, what: &'static str) -> Result<String, Error> {
-    let text = std::fs::read_to_string(path).map_err(|error| Error::Invalid {
-        what,
-        why: format!("{} cannot be read: {error}", path.display()),
+    let text = std::fs::read_to_string(path).map_err(|error| {
+        Error::invalid(what, format!("{} cannot be read: {error}", path.display()))
     })?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }

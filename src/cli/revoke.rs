@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use lockring_client::wire::{self, Reason};
+use lockring_client::wire::Reason;
 
 use super::options::CallOptions;
 use super::{duration, print};
@@ -54,15 +54,11 @@ impl RevokeRequest {
     /// Sends the request, and prints `asked` with the time until the last lease ends, or `free` if
     /// there is no holder.
     pub(super) async fn send(self, name: &str, asked: &str, free: &str) -> anyhow::Result<()> {
-        let request = wire::Revoke {
-            reason: self.reason,
-            deadline_ms: duration::to_ms(self.within),
-        };
         let revoking = self
             .options
             .client()?
             .admin()
-            .revoke_lock(name, &request)
+            .revoke_lock(name, self.reason.as_str(), self.within)
             .await?;
 
         if self.options.json {
@@ -74,7 +70,7 @@ impl RevokeRequest {
 
         let within = duration::format(revoking.deadline_in_ms);
         print::line(format_args!("{asked} within {within}"))?;
-        if revoking.deadline_in_ms > request.deadline_ms {
+        if revoking.deadline_in_ms > duration::to_ms(self.within) {
             print::message(format_args!(
                 "This is longer than requested, because a holder that cannot be reached may use \
                  the lock until then. To end its lease now, use `lockring break {name}`. Then two \

@@ -43,6 +43,7 @@ use lockring_core::Fence;
 /// lease of the caller has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("fence {fence} is stale, the resource requires at least {least}")]
+#[non_exhaustive]
 pub struct Stale {
     /// The fence of the write.
     pub fence: Fence,

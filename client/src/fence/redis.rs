@@ -47,6 +47,7 @@ mod calls {
 
     /// Why a command failed.
     #[derive(Debug, thiserror::Error)]
+    #[non_exhaustive]
     pub enum Error {
         /// The resource has seen a higher fence. The command was not run.
         #[error(transparent)]

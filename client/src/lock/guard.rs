@@ -96,7 +96,7 @@ impl LockGuard {
     /// A file that is locked for as long as this process and all others that inherit this
     /// descriptor are alive. `None` if that is not possible here.
     ///
-    /// When they are dead, a [witness](Client::witness) frees the locks of the client. Pass the
+    /// When they are dead, `lockring witness` frees the locks of the client. Pass the
     /// descriptor to child processes that use the locks. Otherwise, only this process counts.
     #[cfg(unix)]
     #[must_use]
@@ -186,10 +186,17 @@ impl LockGuard {
     /// acquired again until `period` has passed since this lease was granted. If the job has
     /// failed, use [`Self::release`]: then it can be repeated at once.
     ///
+    /// If the future is dropped, even before its first poll, the release continues in the
+    /// background with the period. So call this method only after the job has succeeded.
+    ///
     /// # Errors
     /// As [`Self::release`]. After an error, the job may run again.
-    pub async fn complete(self, period: Duration) -> Result<(), Error> {
-        self.end(Some(period)).await
+    pub fn complete(self, period: Duration) -> impl Future<Output = Result<(), Error>> + Send {
+        let completion = Completion {
+            guard: Some(self),
+            period,
+        };
+        async move { completion.into_guard().end(Some(period)).await }
     }
 
     async fn end(self, once_per: Option<Duration>) -> Result<(), Error> {
@@ -199,6 +206,29 @@ impl LockGuard {
         drop(self.held.release.send(ReleaseRequest { once_per, result }));
         let lost = |_| Err(self.held.validity.loss().map_or(Error::Closed, Error::Lost));
         released.await.unwrap_or_else(lost)
+    }
+}
+
+/// Owns the guard until the future of [`LockGuard::complete`] is first polled. If that future owned
+/// the guard directly, dropping it would release the lock without the period.
+struct Completion {
+    guard: Option<LockGuard>,
+    period: Duration,
+}
+
+impl Completion {
+    fn into_guard(mut self) -> LockGuard {
+        self.guard.take().expect("it is taken only once")
+    }
+}
+
+impl Drop for Completion {
+    fn drop(&mut self) {
+        if let Some(guard) = self.guard.take() {
+            let once_per = Some(self.period);
+            let (result, _) = oneshot::channel();
+            drop(guard.held.release.send(ReleaseRequest { once_per, result }));
+        }
     }
 }
 

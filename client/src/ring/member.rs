@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use futures_core::Stream;
 use lockring_core::{Addresses, MemberName, Weight, slot_of};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -15,6 +18,7 @@ use super::keeper::{Joining, Keeper};
 use super::slot_gates::SlotGates;
 use super::view::RingView;
 use crate::error::Error;
+use crate::unfold::Unfold;
 use crate::watch::wait_until;
 
 /// Slots that this member gets or loses together.
@@ -368,6 +372,9 @@ impl Membership {
     ///
     /// # Errors
     /// See [`Self::serve`].
+    ///
+    /// # Panics
+    /// If `slot` is not less than [`SLOTS`](crate::SLOTS).
     pub fn serve_slot(&self, slot: u16) -> Result<SlotGuard, NotServed> {
         let shared = &self.shared;
         // Read the session before entering the gate. If the member joins again in between, the
@@ -413,7 +420,7 @@ impl Membership {
 
     /// Waits until the state is [`MembershipState::Left`].
     pub async fn left(&self) -> LeftCause {
-        let mut states = self.watch();
+        let mut states = self.shared.state.subscribe();
         let has_left = |state: &MembershipState| *state == MembershipState::Left;
         wait_until(&mut states, has_left).await;
         *self.shared.left.get_or_init(|| LeftCause::Lost)
@@ -431,10 +438,55 @@ impl Membership {
         }
     }
 
-    /// Follows the state.
-    #[must_use]
-    pub fn watch(&self) -> watch::Receiver<MembershipState> {
-        self.shared.state.subscribe()
+    /// Returns a stream of the current state and its changes.
+    ///
+    /// ```no_run
+    /// # async fn example(member: lockring_client::Membership) {
+    /// use futures_util::StreamExt;
+    ///
+    /// let mut states = member.watch();
+    /// while let Some(state) = states.next().await {
+    ///     println!("membership: {state:?}");
+    /// }
+    /// # }
+    /// ```
+    pub fn watch(&self) -> MembershipStates {
+        let mut receiver = self.shared.state.subscribe();
+        receiver.mark_changed();
+        MembershipStates(Some(Unfold::new(receiver, |mut receiver| {
+            Box::pin(async move {
+                let state = match receiver.changed().await {
+                    Ok(()) => *receiver.borrow_and_update(),
+                    // The membership was dropped.
+                    Err(_) => MembershipState::Left,
+                };
+                (Ok(state), receiver)
+            })
+        })))
+    }
+}
+
+/// A [`Stream`] of the states of a member, see [`Membership::watch`].
+///
+/// The first item is the current state. Each item is the latest state at the time of the poll, so
+/// a slow consumer can miss intermediate states, and can see the same state twice in a row. The
+/// stream ends after [`MembershipState::Left`].
+#[derive(Debug)]
+#[must_use = "streams do nothing unless they are polled"]
+pub struct MembershipStates(Option<Unfold<watch::Receiver<MembershipState>, MembershipState>>);
+
+impl Stream for MembershipStates {
+    type Item = MembershipState;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(states) = &mut self.0 else {
+            return Poll::Ready(None);
+        };
+        let state = ready!(states.poll_next(cx)).and_then(Result::ok);
+        if state == Some(MembershipState::Left) {
+            self.0 = None;
+        }
+        Poll::Ready(state)
     }
 }
 

@@ -28,7 +28,7 @@ mod slot_gates;
 mod tests;
 mod view;
 
-pub use member::{LeftCause, SlotHandler, SlotSet};
+pub use member::{LeftCause, MembershipStates, SlotHandler, SlotSet};
 pub use member::{Membership, MembershipBuilder, MembershipState, NotServed, SlotGuard};
 #[cfg(feature = "tower")]
 pub use sharded::{ShardLayer, ShardLimits, Sharded};

@@ -66,6 +66,10 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 /// has spawned for it.
 ///
 /// Members see the credentials of the requests that they forward.
+///
+/// **Experimental:** this layer, [`Sharded`] and [`ShardLimits`] can change in any version 0.1.x,
+/// because their signatures use types of hyper-util, http-body-util and tower, which are not
+/// stable yet. They require the Cargo feature `tower`.
 #[derive(Clone, Debug)]
 pub struct ShardLayer<C = HttpConnector> {
     shared: Arc<Shared>,
@@ -369,7 +373,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
         head.version = Version::default();
 
         // Otherwise, an endless response would keep the server of this member from stopping.
-        let mut states = self.shared.member.watch();
+        let mut states = self.shared.member.shared.state.subscribe();
         let grace = self.limits.grace;
         let cutoff = async move {
             wait_until(&mut states, |it| *it == MembershipState::Left).await;

@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub struct RingSnapshot {
     /// The members with their states and addresses, in the order of their names.
     pub members: Vec<RingMember>,
-    /// The owner of each slot.
+    /// The owner of each slot. [`slot_of`] returns the slot of a key.
     pub table: RingTable,
 }
 

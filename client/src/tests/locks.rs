@@ -122,6 +122,20 @@ async fn release_that_is_dropped_or_fails_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn completion_that_is_never_polled_keeps_its_period() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    let completion = guard.complete(600 * SECOND);
+    pass(10).await;
+    assert!(sent("/release").is_empty());
+
+    drop(completion);
+    pass(10).await;
+    let error = client.try_lock("db").await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::Delayed));
+}
+
+#[tokio::test(start_paused = true)]
 async fn candidate_and_observer_survive_lost_sessions_and_outages() {
     let client = start();
     let _first = client.lock("db").await.unwrap();

@@ -72,6 +72,7 @@ macro_rules! error_codes {
 
             /// Whether to retry. Clients use [`Problem::retry`](super::Problem::retry), which also
             /// supports the codes of newer servers.
+            #[doc(hidden)]
             #[must_use]
             pub const fn retry(self) -> Retry {
                 match self {

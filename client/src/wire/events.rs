@@ -325,6 +325,7 @@ impl SessionEvent {
 
 impl LeaseEndCause {
     /// The cause in words, to follow other text.
+    #[doc(hidden)]
     #[must_use]
     pub const fn in_words(self) -> &'static str {
         match self {

@@ -1,31 +1,24 @@
-//! The HTTP API as types, shared by server and client.
+//! The parameters and responses of the HTTP API, as used by [`Client`](crate::Client) and
+//! [`Admin`](crate::Admin).
 //!
 //! Requests reject unknown fields: if a misspelt `wait_ms` were ignored, the request would not wait
 //! for a lock that is held. Responses accept unknown fields, so that old clients work with new
 //! servers. For the same reason, they accept unknown error codes, states, kinds of events and
 //! causes of a lost lease, and read them as `Other`.
 //!
-//! Any version can add fields to these structs, and to the variants of these enums. So read their
-//! fields, or match them with `..`. Code that lists all fields may no longer compile then.
+//! Any version can add fields to these structs, and to the variants of these enums. Code that lists
+//! all fields may then no longer compile. So read individual fields, match with `..`, and build
+//! parameters with `..Default::default()`.
 //!
 //! Names, ids and modes have the types of `lockring_core`. If one is invalid, the server responds
 //! with `invalid` and the name of the field.
 //!
-//! `expires_in_ms` counts from a time after the client has sent the request. So a client that
-//! starts its own countdown before it sends the request always stops using its locks before the
-//! cluster ends the session.
-//!
 //! ```
-//! use lockring_client::wire::{Acquire, Granted, route};
+//! use lockring_client::wire::LocksQuery;
 //!
-//! let request = Acquire { wait_ms: Some(5_000), ..Acquire::default() };
-//! assert_eq!(serde_json::to_string(&request).unwrap(), r#"{"wait_ms":5000}"#);
-//! assert_eq!(route::acquire("db/primary"), "/v1/locks/db%2Fprimary/acquire");
-//!
-//! let response = r#"{"lock":"db","session":"00000000000000000000000000000007","mode":"exclusive",
-//!                 "fence":3,"expires_in_ms":10000,"replayed":false}"#;
-//! assert_eq!(serde_json::from_str::<Granted>(response).unwrap().fence.number(), 3);
-//! assert!(serde_json::from_str::<Acquire>(r#"{"wait":5000}"#).is_err());
+//! let query = LocksQuery { limit: Some(10), ..Default::default() };
+//! assert!(serde_json::from_str::<LocksQuery>(r#"{"limit":10}"#).is_ok_and(|read| read == query));
+//! assert!(serde_json::from_str::<LocksQuery>(r#"{"limt":10}"#).is_err());
 //! ```
 
 mod acquire;
@@ -33,33 +26,54 @@ mod batch;
 mod cluster;
 mod code;
 mod events;
+#[doc(hidden)]
 pub mod header;
 mod leases;
 mod locks;
 mod problem;
 mod rings;
+#[doc(hidden)]
 pub mod route;
 mod sessions;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
+// The stable API: the types that the documented methods of the client take or return.
+pub use cluster::{Cluster, InitCluster, Latency, NewLeader, Node, NodeRole};
+pub use code::{Certainty, ErrorCode};
+pub use events::{Event, EventKind, Gap, HistoryPage, HistoryQuery, LeaseEndCause, Why, WhyQuery};
+pub use leases::{Broken, Revoking};
 pub use lockring_core::{
     Addresses, DelayCause, Fence, Invalid, LeaseRow, LockName, MemberName, MemberState, Mode,
-    Moving, Owner, Permits, Reason, RingName, SessionEndCause, SessionId, SlotRange, TableParts,
-    WaitRow, Want, Wants, Weight,
+    Moving, Owner, Permits, Reason, RingName, SessionEndCause, SessionId, TableParts, Weight,
 };
+pub use locks::{
+    Check, Consistency, Holder, Lock, LockPage, LockState, LocksQuery, Top, TopLock, TopOrder,
+    TopQuery, Waiter,
+};
+pub use problem::Problem;
+pub use rings::{
+    DrainMember, Lookup, LookupQuery, Ring, RingChanged, RingList, RingMember, RingRow,
+};
+pub use sessions::{Closed, ClosedLease, SessionPage, SessionRow, SessionsQuery};
 
-pub use acquire::*;
-pub use batch::*;
-pub use cluster::*;
-pub use code::*;
-pub use events::*;
-pub use leases::*;
-pub use locks::*;
-pub use problem::*;
-pub use rings::*;
-pub use sessions::*;
+// Everything else is for the server and the other crates of lockring, and can change in any
+// version. A new type is hidden until it is listed above.
+#[doc(hidden)]
+pub use {
+    acquire::*,
+    batch::*,
+    cluster::*,
+    code::*,
+    events::*,
+    leases::*,
+    lockring_core::{SlotRange, WaitRow, Want, Wants},
+    locks::*,
+    problem::*,
+    rings::*,
+    sessions::*,
+};
 
 /// Reads an optional field of a response. If its value is unknown, because the server is newer than
 /// this client, the field counts as missing.

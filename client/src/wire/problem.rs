@@ -124,6 +124,7 @@ impl Problem {
     }
 
     /// Whether to retry. If the code is that of a newer server, the status decides.
+    #[doc(hidden)]
     #[must_use]
     pub const fn retry(&self) -> Retry {
         match (self.code, self.status) {

@@ -1,4 +1,8 @@
 //! Sessions: open, renew, get, list, close.
+//!
+//! `expires_in_ms` counts from a time after the client has sent the request. So a client that
+//! starts its own countdown before it sends the request always stops using its locks before the
+//! cluster ends the session.
 
 use serde::{Deserialize, Serialize};
 

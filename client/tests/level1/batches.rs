@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use lockring_client::wire::{Batch, ErrorCode, Problem, Reason, Release, Released};
+use lockring_client::wire::{Batch, ErrorCode, Problem, Release, Released};
 use lockring_client::{Client, Error, Fence, SessionId};
 
 use crate::fake::{Act, Fake, Request};
@@ -149,10 +149,9 @@ async fn requests_of_operators_are_sent_alone() {
     let requests = (0..20).map(|number| {
         let client = client.clone();
         tokio::spawn(async move {
-            let reason = Reason::parse("test").unwrap();
             client
                 .admin()
-                .break_lock(&format!("lock-{number}"), reason)
+                .break_lock(&format!("lock-{number}"), "test")
                 .await?;
             client
                 .admin()

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt;
 use lockring_client::{Client, Error, LeftCause, MembershipState};
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
@@ -133,9 +134,27 @@ async fn member_without_slots_leaves_if_an_operator_drains_it() {
     let ring = client.follow_ring("r").await.unwrap();
     let member = ring.member("m").join(()).await.unwrap();
     is_drained.store(true, Ordering::Relaxed);
+    let states: Vec<_> = timeout(TIMEOUT, member.watch().collect()).await.unwrap();
+    assert_eq!(states.last(), Some(&MembershipState::Left));
+}
+
+#[tokio::test]
+async fn state_stream_starts_with_the_current_state_and_ends_after_a_drop() {
+    let fake = Fake::start(|request| match &*request.line {
+        "PUT /v1/rings/r/members/m" => Act::ok(r#"{"epoch":2}"#),
+        line if line.starts_with("GET /v1/rings/r/watch") => stream(&ring(2, &["m"])),
+        _ => healthy(request),
+    })
+    .await;
+    let client = Client::new([&*fake.url]).unwrap();
+    let ring = client.follow_ring("r").await.unwrap();
+    let member = ring.member("m").join(()).await.unwrap();
+
     let mut states = member.watch();
-    let left = states.wait_for(|state| *state == MembershipState::Left);
-    timeout(TIMEOUT, left).await.unwrap().unwrap();
+    assert_eq!(states.next().await, Some(MembershipState::Joined));
+    drop(member);
+    let rest: Vec<_> = timeout(TIMEOUT, states.collect()).await.unwrap();
+    assert_eq!(rest.last(), Some(&MembershipState::Left));
 }
 
 /// Regression test: `close` waited for the task of a member, which its session can outlive.

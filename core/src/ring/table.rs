@@ -144,6 +144,7 @@ impl RingTable {
     ///
     /// # Errors
     /// [`Invalid`] if a slot is missing, or the changes are those of another ring.
+    #[doc(hidden)]
     pub fn new(parts: &TableParts, earlier: Option<&Self>) -> Result<Self, Invalid> {
         if earlier.is_some_and(|table| table.ring != parts.ring) {
             return Err(Invalid::new("a change of the same ring"));
@@ -233,6 +234,7 @@ impl RingTable {
 
     /// The table in the form that is sent to clients: all of it, or the changes since an earlier
     /// table of the same ring.
+    #[doc(hidden)]
     #[must_use]
     pub fn parts(&self, earlier: Option<&Self>) -> TableParts {
         let owners = runs(|slot| {

@@ -250,10 +250,7 @@ mod tests {
 
     #[test]
     fn errors_with_an_unknown_outcome_are_not_failures() {
-        let unready = |certainty| Error::Refused {
-            problem: Problem::new(ErrorCode::Unready, "").into(),
-            certainty,
-        };
+        let unready = |certainty| Error::refused(Problem::new(ErrorCode::Unready, ""), certainty);
         assert_eq!(kind_of(&unready(Certainty::NoEffect)), Kind::Fail);
         assert_eq!(kind_of(&unready(Certainty::Unknown)), Kind::Info);
         assert_eq!(kind_of(&Error::Lost(LostCause::Unreachable)), Kind::Info);

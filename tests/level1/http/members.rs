@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use lockring_client::wire::{LookupQuery, MemberState};
 use lockring_client::{
     Client, LeftCause, MemberName, Membership, MembershipBuilder, MembershipState, NotServed,
@@ -110,15 +111,15 @@ async fn served(member: &Membership, key: &str) -> SlotGuard {
 
 /// Ends the session of the only member of the ring, and waits until the member notices that.
 async fn end_session(client: &Client, member: &Membership) {
-    let mut states = member.watch();
+    let states = member.watch();
     let row = client.get_ring("r").await.unwrap().members.remove(0);
     client
         .admin()
         .end_session(&row.session, "a test")
         .await
         .unwrap();
-    let lost = states.wait_for(|state| *state == MembershipState::Lost);
-    timeout(TIMEOUT, lost).await.unwrap().unwrap();
+    let lost = states.any(|state| std::future::ready(state == MembershipState::Lost));
+    assert!(timeout(TIMEOUT, lost).await.unwrap());
 }
 
 #[tokio::test]

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use jepsen_lite::{Cluster, wait_for};
-use lockring_client::wire::{EventKind, Reason, Revoke, SessionEndCause};
+use lockring_client::wire::{EventKind, SessionEndCause};
 use lockring_client::{Client, Error, LockRequest, LostCause, Mode, Notice};
 use tokio::time::timeout;
 
-use crate::support::calls::{LONG, LONG_MS};
+use crate::support::calls::LONG;
 use crate::support::{one_node, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,19 +71,21 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
     let revoked = revoked.unwrap();
     client
         .admin()
-        .break_lock("one", Reason::parse("a stuck deployment").unwrap())
+        .break_lock("one", "a stuck deployment")
         .await
         .unwrap();
     let cause = timeout(TIMEOUT, broken.lost()).await.unwrap();
-    let reason = Some("a stuck deployment".to_owned());
-    assert_eq!(cause, LostCause::Broken { reason });
+    let LostCause::Broken { reason, .. } = cause else {
+        panic!("{cause:?}");
+    };
+    assert_eq!(reason.as_deref(), Some("a stuck deployment"));
     assert!(!broken.is_valid() && revoked.is_valid());
 
-    let revoke = Revoke {
-        reason: Reason::parse("maintenance").unwrap(),
-        deadline_ms: LONG_MS,
-    };
-    client.admin().revoke_lock("two", &revoke).await.unwrap();
+    client
+        .admin()
+        .revoke_lock("two", "maintenance", LONG)
+        .await
+        .unwrap();
     let revocation = timeout(TIMEOUT, revoked.revoke_requested()).await.unwrap();
     assert_eq!(revocation.reason, "maintenance");
     assert!(revoked.is_valid());
@@ -91,11 +93,17 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
     let reason = "the machine is shut down";
     let digits = &revoked.session().short();
     client.admin().end_session(digits, reason).await.unwrap();
-    let ended = LostCause::Gone {
-        cause: SessionEndCause::EndedByOperator,
-        reason: Some(reason.to_owned()),
+    let lost = timeout(TIMEOUT, revoked.lost()).await.unwrap();
+    let LostCause::Gone {
+        cause,
+        reason: shown,
+        ..
+    } = lost
+    else {
+        panic!("{lost:?}");
     };
-    assert_eq!(timeout(TIMEOUT, revoked.lost()).await.unwrap(), ended);
+    assert_eq!(cause, SessionEndCause::EndedByOperator);
+    assert_eq!(shown.as_deref(), Some(reason));
 }
 
 #[tokio::test]
@@ -280,11 +288,7 @@ async fn several_locks_are_acquired_and_given_back_together() {
     guard.release().await.unwrap();
 
     let guard = all().wait(Duration::ZERO).await.unwrap();
-    client
-        .admin()
-        .break_lock("b", Reason::parse("test").unwrap())
-        .await
-        .unwrap();
+    client.admin().break_lock("b", "test").await.unwrap();
     assert!(matches!(guard.release().await, Err(Error::Lost(_))));
     wait_settled(&client, "c", 0).await;
 }

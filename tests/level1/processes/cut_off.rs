@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use jepsen_lite::link::{End, Flow};
 use jepsen_lite::{Cluster, Options, Wiring};
-use lockring_client::wire::{Addresses, JoinRing, OpenSession, Reason, Revoke};
+use lockring_client::wire::{Addresses, JoinRing, OpenSession};
 use lockring_client::{Client, LockGuard, Notice};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -173,12 +173,12 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
     cluster.leader_among(&others).await.unwrap();
     waiters.get_the_locks(held).await;
 
-    let reason = Reason::parse("maintenance").unwrap();
-    let revoke = Revoke {
-        reason,
-        deadline_ms: 60_000,
-    };
-    there.admin().revoke_lock("revoked", &revoke).await.unwrap();
+    let within = Duration::from_secs(60);
+    there
+        .admin()
+        .revoke_lock("revoked", "maintenance", within)
+        .await
+        .unwrap();
     told("revocation", revoked.revoke_requested()).await;
     let event = told("event", events.next()).await.unwrap();
     assert!(matches!(event, Ok(Notice::Event(_))), "{event:?}");

@@ -51,7 +51,7 @@ async fn run<T: redis::FromRedisValue>(
 fn stale(error: Error) -> Stale {
     match error {
         Error::Stale(stale) => stale,
-        Error::Redis(error) => panic!("{error}"),
+        error => panic!("{error}"),
     }
 }
 
