@@ -260,8 +260,7 @@ impl Lease {
             Cause::GaveUp => "gave up the lock as lost",
             Cause::Expired => "lost the lock: its session expired",
             Cause::Died => {
-                "lost the lock: a witness or another program on its machine reported that its \
-                 process had ended"
+                "lost the lock: a program on its machine reported that its process had ended"
             }
             Cause::MaxHold => "lost the lock: it reached the maximum hold time that it had set",
             Cause::Revoked => "lost the lock: it still held it at the deadline of a revocation",

@@ -48,6 +48,8 @@ pub(super) enum ToGuardian {
     Deadline(u64),
     /// A signal to forward to the command's process group.
     Signal(i32),
+    /// The lease was revoked. Unlike a forwarded SIGTERM, this never ends a cleanup early.
+    Revoked,
 }
 
 /// Messages from the guardian to `exec`.
@@ -61,7 +63,7 @@ pub(super) enum FromGuardian {
     Interrupted,
     /// The command has ended by itself, and its descendants get their grace period.
     Finished,
-    /// The command has exited, and these processes of it are being killed. `Exited` follows.
+    /// The command has exited, and these descendants are being killed. `Exited` follows.
     LeftBehind(String),
     /// The command and everything that it started are dead.
     Exited {
@@ -69,6 +71,10 @@ pub(super) enum FromGuardian {
         code: u8,
         /// Whether the guardian ended the command because the lease ran out.
         lease_lost: bool,
+        /// The signal with which the guardian has ended descendants after the end of the command.
+        /// `None` if they have finished, or have only exceeded the grace period of a command that
+        /// ended by itself.
+        cut_short_by: Option<i32>,
     },
 }
 
@@ -212,6 +218,7 @@ mod tests {
         let exited = FromGuardian::Exited {
             code: 7,
             lease_lost: true,
+            cut_short_by: Some(9),
         };
         theirs.send(&FromGuardian::Stopped(21));
         theirs.send(&exited);

@@ -71,6 +71,11 @@ impl GuardedCommand {
         self.channel.send(&ToGuardian::Deadline(deadline.nanos()));
     }
 
+    /// Terminates the command because its lease was revoked.
+    pub(super) fn revoke(&self) {
+        self.channel.send(&ToGuardian::Revoked);
+    }
+
     /// Forwards a signal to the command. After Ctrl-Z, stops this process too.
     pub(super) fn forward(&self, mut signal: Signal) {
         if signal == Signal::TSTP && !has_job_control() {

@@ -8,6 +8,10 @@
 //! at once, and kills it when the lease runs out. As soon as nothing of the command is left, it
 //! reports the death of `exec` to the cluster, so that others get the lock before the lease ends.
 //!
+//! Descendants can outlive the command. In particular, a shell script dies of SIGTERM at once,
+//! while the program that it has started is still in its signal handler. So the guardian waits for
+//! the descendants before it kills them, see [`Watch::wait_for_descendants`].
+//!
 //! The guardian has a process group of its own, so it does not receive the signals that a terminal
 //! sends to `exec`. It ignores the usual signals: to end the command, signal `exec`.
 
@@ -24,18 +28,25 @@ use lockring_client::BootTime;
 use rustix::io::FdFlags;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process_group};
 use tokio::signal::unix::{self, SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::channel::{self, Channel, FromGuardian, Inherited, ToGuardian};
 use super::descendants;
 use super::margins::{Margins, ShutdownStep};
-use super::signals::Signals;
+use super::signals::{STOP_REQUESTS, Signals};
 use crate::cli::options::block_on;
 use crate::program::this_program;
 
 /// How long the descendants of a command may run after it has ended by itself. bash does not wait
 /// for a process substitution such as `>(gzip >out)`, which ends a moment after its script.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// How long the descendants of a command may clean up after SIGTERM, once the command has ended.
+const CLEANUP_PERIOD: Duration = Duration::from_secs(30);
+
+/// A SIGTERM within this time after the first one is a duplicate, not a request to stop the
+/// cleanup. For example, `timeout` signals its child, and then the process group of that child.
+const DUPLICATE_WINDOW: Duration = Duration::from_millis(250);
 
 /// Runs a command and kills it before its lease ends (internal)
 #[derive(Debug, Args)]
@@ -51,7 +62,7 @@ impl ExecGuardian {
     }
 
     async fn watch(self) -> anyhow::Result<()> {
-        let _ignored = Signals::catch()?;
+        let _ignored = Signals::catch_fatal()?.and_job_control()?;
         let child_changed = signal(SignalKind::child())?;
         // In `$(…)`, a shell ignores this signal. The command must not inherit that: its read from
         // the terminal would fail, instead of stopping it until it has the terminal.
@@ -76,17 +87,15 @@ impl ExecGuardian {
             margins: start.margins,
             step: ShutdownStep::Run,
             exec_is_dead: false,
-            exit_code: None,
+            status: None,
+            terminated_at: None,
             is_aborted: false,
+            cut_short_by: None,
             has_children: true,
         };
 
-        watch.run_while(|it| it.exit_code.is_none()).await?;
-        if watch.has_grace_left() {
-            watch.channel.send(&FromGuardian::Finished);
-            let descendants_ended = watch.run_while(Watch::has_grace_left);
-            let _ = timeout(GRACE_PERIOD, descendants_ended).await;
-        }
+        watch.run_while(|it| it.status.is_none()).await?;
+        watch.wait_for_descendants().await;
 
         let exec_is_dead = watch.exec_is_dead;
         let deadline = watch.deadline;
@@ -117,10 +126,14 @@ struct Watch {
     step: ShutdownStep,
     /// Whether the channel is closed. Waiting for more messages would return at once.
     exec_is_dead: bool,
-    /// The command's exit code, once it has exited.
-    exit_code: Option<u8>,
-    /// Whether a signal has ended the command, or was meant to end it or its descendants.
+    /// The command's exit status, once it has exited.
+    status: Option<WaitStatus>,
+    /// When the guardian first sent SIGTERM.
+    terminated_at: Option<Instant>,
+    /// Whether a signal has ended the wait for the descendants.
     is_aborted: bool,
+    /// See [`FromGuardian::Exited`].
+    cut_short_by: Option<Signal>,
     has_children: bool,
 }
 
@@ -143,9 +156,41 @@ impl Watch {
         Ok(())
     }
 
-    /// Whether there are descendants that may go on after the end of the command.
-    fn has_grace_left(&self) -> bool {
-        self.has_children && self.step == ShutdownStep::Run && !self.is_aborted
+    /// Lets the descendants finish after the command has ended:
+    ///
+    /// | situation | time for the descendants |
+    /// |---|---|
+    /// | the guardian has sent SIGTERM, or does so in the grace period | [`CLEANUP_PERIOD`] |
+    /// | the command has exited, or died of one of the [`STOP_REQUESTS`] | [`GRACE_PERIOD`] |
+    /// | the command has crashed, or was killed | none |
+    ///
+    /// The wait also ends when the lease runs out, or when `exec` forwards another signal.
+    async fn wait_for_descendants(&mut self) {
+        let Some(status) = self.status.filter(|_| self.may_wait()) else {
+            return;
+        };
+
+        if self.terminated_at.is_some() {
+            // The process group has received SIGTERM together with the command.
+            descendants::terminate_all(Some(self.command));
+        } else {
+            match status.terminating_signal() {
+                None => self.channel.send(&FromGuardian::Finished),
+                Some(raw) if STOP_REQUESTS.iter().any(|it| it.as_raw() == raw) => {}
+                Some(_) => return,
+            }
+            let grace = self.run_while(|it| it.may_wait() && it.terminated_at.is_none());
+            let _ = timeout(GRACE_PERIOD, grace).await;
+        }
+
+        if self.terminated_at.is_some() {
+            let _ = timeout(CLEANUP_PERIOD, self.run_while(Self::may_wait)).await;
+        }
+    }
+
+    /// Whether there are descendants that may continue after the end of the command.
+    fn may_wait(&self) -> bool {
+        self.has_children && self.step != ShutdownStep::Kill && !self.is_aborted
     }
 
     /// Takes the step that is due, and returns the time until the next check.
@@ -162,7 +207,7 @@ impl Watch {
         }
         self.step = step;
         if step == ShutdownStep::Terminate {
-            self.signal(Signal::TERM);
+            self.terminate();
         }
     }
 
@@ -171,9 +216,10 @@ impl Watch {
             Some(ToGuardian::Deadline(nanos)) => self.deadline = BootTime::from_nanos(nanos),
             Some(ToGuardian::Signal(raw)) => {
                 if let Some(signal) = Signal::from_named_raw(raw) {
-                    self.signal(signal);
+                    self.forward(signal);
                 }
             }
+            Some(ToGuardian::Revoked) => self.terminate(),
             None => {
                 self.exec_is_dead = true;
                 self.advance_to(ShutdownStep::Terminate);
@@ -181,19 +227,39 @@ impl Watch {
         }
     }
 
-    fn signal(&mut self, signal: Signal) {
-        if self.exit_code.is_some() {
-            // The ID of the group may have been reused, so this only ends the grace period. SIGCONT
-            // does not, because `exec` also sends it when it lends the terminal.
-            self.is_aborted |= signal != Signal::CONT;
-            return;
+    /// Handles a signal that `exec` has received.
+    fn forward(&mut self, signal: Signal) {
+        let is_repeated = self
+            .terminated_at
+            .is_some_and(|at| at.elapsed() > DUPLICATE_WINDOW);
+        if signal == Signal::TERM && !is_repeated {
+            self.terminate();
+        } else if self.status.is_none() {
+            self.signal_group(signal);
+        } else if signal != Signal::CONT {
+            // SIGCONT is excluded because `exec` also sends it when it lends the terminal.
+            self.is_aborted = true;
         }
-        self.is_aborted |= signal == Signal::TERM;
+    }
 
+    /// Sends SIGTERM to the command, or to its descendants if it has ended. A cleanup that has
+    /// outlived the command is not disturbed.
+    fn terminate(&mut self) {
+        if self.status.is_none() {
+            self.signal_group(Signal::TERM);
+        } else if self.terminated_at.is_none() {
+            descendants::terminate_all(None);
+            self.cut_short_by = Some(Signal::TERM);
+        }
+        self.terminated_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Sends a signal to the process group of the command, which must not have been reaped.
+    fn signal_group(&self, signal: Signal) {
         // The command has not been reaped, so no other group can have this ID. This fails if the
         // group is empty.
         let _ = kill_process_group(self.command, signal);
-        if [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal) {
+        if STOP_REQUESTS.contains(&signal) {
             // A stopped process handles these only after it continues.
             let _ = kill_process_group(self.command, Signal::CONT);
         }
@@ -201,16 +267,12 @@ impl Watch {
 
     fn reap(&mut self) {
         self.has_children = descendants::reap(WaitOptions::UNTRACED, |pid, status| {
-            if pid != self.command || self.exit_code.is_some() {
+            if pid != self.command || self.status.is_some() {
                 return;
-            }
-            self.is_aborted |= status.signaled();
-            if status.terminating_signal() == Some(Signal::INT.as_raw()) {
-                self.channel.send(&FromGuardian::Interrupted);
             }
             match status.stopping_signal() {
                 Some(signal) => self.channel.send(&FromGuardian::Stopped(signal)),
-                None => self.exit_code = Some(exit_code_of(status)),
+                None => self.status = Some(status),
             }
         });
     }
@@ -218,22 +280,34 @@ impl Watch {
     /// Kills what is left, so that nothing outlives the lease, and sends the exit code. Returns
     /// whether everything is dead.
     fn finish(mut self) -> bool {
-        if self.exit_code.is_none() {
-            self.signal(Signal::KILL);
-        } else if let Some(children) = descendants::describe_children() {
+        // This runs first, so that a descendant that has just exited does not count as killed.
+        self.reap();
+        if let Some(status) = self.status
+            && let Some(children) = descendants::describe_children()
+        {
             self.channel.send(&FromGuardian::LeftBehind(children));
+            let was_stopped = status.signaled() || self.terminated_at.is_some();
+            if was_stopped || !self.may_wait() {
+                self.cut_short_by = Some(Signal::KILL);
+            }
+        } else if self.status.is_none() {
+            self.signal_group(Signal::KILL);
         }
 
-        let command = self.command;
-        let exit_code = &mut self.exit_code;
         let is_all_dead = descendants::kill_all(|pid, status| {
-            if pid == command && !status.stopped() {
-                exit_code.get_or_insert(exit_code_of(status));
+            if pid == self.command && !status.stopped() {
+                self.status.get_or_insert(status);
             }
         });
+        // `exec` passes Ctrl-C on to its own process group, and forwards that signal, too. So an
+        // earlier report would end the grace period.
+        if self.status.and_then(WaitStatus::terminating_signal) == Some(Signal::INT.as_raw()) {
+            self.channel.send(&FromGuardian::Interrupted);
+        }
         self.channel.send(&FromGuardian::Exited {
-            code: self.exit_code.unwrap_or(u8::MAX),
+            code: self.status.map_or(u8::MAX, exit_code_of),
             lease_lost: self.step != ShutdownStep::Run,
+            cut_short_by: self.cut_short_by.map(Signal::as_raw),
         });
         is_all_dead
     }

@@ -32,8 +32,8 @@
 //!
 //! The command has its own process group. SIGTERM and forwarded signals go to the whole group;
 //! SIGKILL goes to everything that the command started, even outside the group ([`descendants`]).
-//! Processes that are left when the command exits are killed before the lock is released. If it has
-//! ended by itself, they first get a grace period, which each of the events above ends.
+//! Descendants that outlive the command get a limited time to finish ([`guardian`]), and are killed
+//! before the lock is released.
 //!
 //! **Limits.** If `exec` and the guardian are both stopped, for example with the whole machine, the
 //! command may run for a moment after they continue. If both are killed, the kernel kills the
@@ -59,20 +59,21 @@ use lockring_client::wire::{DelayCause, ErrorCode};
 use lockring_client::{BootTime, Client, LockGuard, LockRequest, LostCause, Revocation};
 use lockring_core::limits::LOCK_DELAY_MS_MAX;
 use rustix::process::Signal;
+use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
 use super::exit::Exit;
 use super::hint::hint;
 use super::mode::ModeOptions;
 use super::options::{Endpoints, block_on};
-use super::waiting::{WaitReport, held_by, interruptible};
+use super::waiting::{WaitReport, held_by};
 use super::{duration, print};
 use channel::FromGuardian;
 pub(super) use child::ExecChild;
 use guarded::GuardedCommand;
 pub(super) use guardian::ExecGuardian;
 use margins::{Margins, ShutdownStep};
-use signals::Signals;
+use signals::{STOP_REQUESTS, Signals};
 
 /// Invalid arguments.
 pub(super) const USAGE: u8 = 120;
@@ -86,8 +87,6 @@ const LOST: u8 = 123;
 const GUARDIAN_KILLED: u8 = 124;
 /// These exit codes of the command are 128 plus the signal that has ended it.
 const BY_SIGNAL: RangeInclusive<u8> = 129..=192;
-/// The exit code for SIGINT.
-const INTERRUPTED: u8 = 130;
 
 /// A shorter maximum hold time would leave no time to kill the command.
 const MAX_HOLD_MIN: Duration = Duration::from_secs(1);
@@ -110,6 +109,16 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// lock held. Then they are killed, with a message, and the exit code is still that of the command.
 /// So a script must `wait` for slower ones, also for those of `>(...)`.
 ///
+/// SIGTERM goes to the process group of the command, whether it is forwarded or caused by a
+/// revocation, --max-hold or failed renewals. A shell script dies of it at once, so the remaining
+/// processes may clean up with the lock held. Those outside the group receive SIGTERM when the
+/// command ends. They are all killed 30 s after the end of the command, when this process receives
+/// another signal, or before the lease ends, whichever comes first. A run whose processes are cut
+/// short by a signal or a revocation does not exit with 0, and does not count for --once-per.
+///
+/// In a systemd unit, set KillMode=mixed. Otherwise, systemd also signals the command directly, and
+/// the command receives SIGTERM twice.
+///
 /// The command can outlast the lock after a pause of the whole machine, after `lockring break`, or
 /// through `sudo`, `ssh` or a container. Against this and delayed writes, send the fence with each
 /// write, and reject writes with a lower fence than the highest seen.
@@ -121,7 +130,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 ///
 /// Signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The command ignores
 /// the same signals as this process, such as HUP after `nohup`. If the command dies of INT, so does
-/// this process, so that Ctrl-C also ends the script that has started it.
+/// this process, so that Ctrl-C also ends the script that has started it. Before the command has
+/// started, these signals cancel the wait, and release the lock if it has just been granted.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -132,7 +142,8 @@ Examples:
   lockring exec db/migrate --ttl 30s --wait 10m -- sh -c 'migrate --fence $LOCKRING_FENCE'
 
 Exit codes:
-  The exit code of the command, or 128 + N if it was ended by signal N. Otherwise:
+  The exit code of the command, or 128 + N if it was ended by signal N. If the command exited
+  with 0, but signal N cut its remaining processes short, also 128 + N. Otherwise:
   120  invalid arguments
   121  the lock is held or closed for a while, or the wait for it timed out (--conflict-exit-code)
   122  another error, such as an unavailable cluster; the command was not started
@@ -160,7 +171,7 @@ pub(super) struct Exec {
     /// `lockring session close` does not cancel it.
     #[arg(long, value_parser = duration::parse, value_name = "TIME")]
     once_per: Option<Duration>,
-    /// If the command was killed, keep the lock closed for this time
+    /// If the command was ended by a signal, keep the lock closed for this time
     ///
     /// What the command has begun may continue elsewhere: a database, for example, finishes the
     /// last statement of a killed migration. At most 1 min.
@@ -200,15 +211,39 @@ fn parse_max_hold(text: &str) -> Result<Duration, String> {
 }
 
 /// How the command ended.
+#[derive(Clone, Copy)]
 enum Ended {
     /// By itself or by a forwarded signal, with this exit code.
     Exited(u8),
-    /// It died of SIGINT, or Ctrl-C has ended its grace period.
-    Interrupted,
+    /// The command had this exit code, but its descendants had to be killed because of a signal.
+    DescendantsKilled(u8),
+    /// This process must die of this signal: the command has died of SIGINT, Ctrl-C has ended its
+    /// grace period, or the signal has arrived before the command was started.
+    Interrupted(Signal),
     /// It was ended because the lease was lost or revoked.
     LeaseLost,
     /// It was ended because its guardian was killed.
     GuardianKilled,
+}
+
+impl Ended {
+    /// The end of a command with this exit code. If a signal has cut its descendants short, their
+    /// work is incomplete, so the run must not count as a success.
+    fn of(code: u8, cut_short_by: Option<Signal>) -> Self {
+        let Some(signal) = cut_short_by else {
+            return Self::Exited(code);
+        };
+        let code = if code == 0 {
+            signals::exit_code(signal)
+        } else {
+            code
+        };
+        if signal == Signal::KILL {
+            Self::DescendantsKilled(code)
+        } else {
+            Self::Exited(code)
+        }
+    }
 }
 
 impl Exec {
@@ -221,10 +256,10 @@ impl Exec {
             })
         })?;
         let code = match ended {
-            Ended::Exited(code) => code,
-            Ended::Interrupted => {
-                signals::die_of_sigint();
-                INTERRUPTED
+            Ended::Exited(code) | Ended::DescendantsKilled(code) => code,
+            Ended::Interrupted(signal) => {
+                signals::die_of(signal);
+                signals::exit_code(signal)
             }
             Ended::LeaseLost => LOST,
             Ended::GuardianKilled => GUARDIAN_KILLED,
@@ -238,20 +273,49 @@ impl Exec {
             Err(error) => return Err(exit_of(&error, &self.endpoints).await.into()),
         };
         print::show_why_waiting();
-        let guard = match interruptible(self.acquire(&client)).await? {
-            Ok(guard) => guard,
-            Err(error) if error.is_held() => return Err(self.conflict(&error).into()),
-            Err(error) => return Err(exit_of(&error, &self.endpoints).await.into()),
+
+        // If a signal killed this process, a grant that is on its way would stay held for the TTL.
+        let mut signals = Signals::catch_fatal()?;
+        let guard = tokio::select! {
+            biased;
+            // Dropping the client closes its session, which releases such a grant.
+            signal = signals.next() => return Ok(Ended::Interrupted(signal)),
+            acquired = self.acquire_or_exit(&client) => acquired?,
         };
-        let ended = self.run_command(&guard).await?;
+
+        let ended = self.run_command(&guard, signals.and_job_control()?).await?;
         match ended {
-            Ended::Exited(code) if !BY_SIGNAL.contains(&code) => {
-                let period = if code == 0 { self.once_per } else { None };
-                self.release(guard, period).await;
-            }
-            _ => abandon(&client, guard, &ended).await,
+            Ended::Exited(0) => self.release(guard, self.once_per).await,
+            _ if self.may_release(ended) => self.release(guard, None).await,
+            _ => abandon(&client, guard, ended).await,
         }
         Ok(ended)
+    }
+
+    /// Whether the lock is released normally, instead of counting as lost.
+    ///
+    /// A command that stops on request has not lost its lock. But its work may continue elsewhere,
+    /// and only the loss of a lock starts the lock delay.
+    fn may_release(&self, ended: Ended) -> bool {
+        let is_stop = |code| STOP_REQUESTS.map(signals::exit_code).contains(&code);
+        match ended {
+            Ended::Exited(code) if is_stop(code) => self.lock_delay.is_zero(),
+            Ended::Exited(code) => !BY_SIGNAL.contains(&code),
+            Ended::Interrupted(_) => self.lock_delay.is_zero(),
+            Ended::DescendantsKilled(_) | Ended::LeaseLost | Ended::GuardianKilled => false,
+        }
+    }
+
+    async fn acquire_or_exit(&self, client: &Client) -> Result<LockGuard, Exit> {
+        match self.acquire(client).await {
+            Ok(guard) => {
+                // The runtime must first deliver the signals that arrived together with the grant.
+                yield_now().await;
+                Ok(guard)
+            }
+            Err(error) if error.is_held() => Err(self.conflict(&error)),
+            Err(error) => Err(exit_of(&error, &self.endpoints).await),
+        }
     }
 
     async fn acquire(&self, client: &Client) -> Result<LockGuard, lockring_client::Error> {
@@ -331,8 +395,7 @@ impl Exec {
     }
 
     /// Runs the command, and ends it if the lease is lost or revoked.
-    async fn run_command(&self, guard: &LockGuard) -> anyhow::Result<Ended> {
-        let mut signals = Signals::catch()?;
+    async fn run_command(&self, guard: &LockGuard, mut signals: Signals) -> anyhow::Result<Ended> {
         // If the guardian dies, the processes that it started become children of this process.
         descendants::become_subreaper()?;
 
@@ -365,9 +428,9 @@ impl Exec {
                 // A stop that was reported before a SIGCONT must be handled before it.
                 biased;
                 message = command.next() => match message {
-                    Some(FromGuardian::Exited { code, lease_lost }) => {
+                    Some(FromGuardian::Exited { code, lease_lost, cut_short_by }) => {
                         command.wait().await;
-                        if finished_with_lock && !interrupted {
+                        if finished_with_lock && !interrupted && cut_short_by.is_none() {
                             return Ok(Ended::Exited(code));
                         }
                         if step != ShutdownStep::Run {
@@ -379,9 +442,9 @@ impl Exec {
                             return Ok(Ended::LeaseLost);
                         }
                         if interrupted {
-                            return Ok(Ended::Interrupted);
+                            return Ok(Ended::Interrupted(Signal::INT));
                         }
-                        return Ok(Ended::Exited(code));
+                        return Ok(Ended::of(code, cut_short_by.and_then(Signal::from_named_raw)));
                     }
                     Some(FromGuardian::Finished) => finished_with_lock = step == ShutdownStep::Run,
                     Some(FromGuardian::Interrupted) => interrupted = true,
@@ -425,7 +488,7 @@ impl Exec {
             "lockring: lock {} was revoked ({}), terminating the command",
             self.name, revocation.reason
         ));
-        command.forward(Signal::TERM);
+        command.revoke();
     }
 
     fn report_killed(&self, processes: &str) {
@@ -479,7 +542,7 @@ fn has_run(error: &lockring_client::Error) -> bool {
 
 /// Ends the lease of a command that was killed. Others get the lock right away, or after the lock
 /// delay.
-async fn abandon(client: &Client, guard: LockGuard, ended: &Ended) {
+async fn abandon(client: &Client, guard: LockGuard, ended: Ended) {
     if matches!(ended, Ended::LeaseLost) {
         let _ = timeout(CLOSE_TIMEOUT, client.expire_session(guard.session())).await;
     } else {

@@ -5,38 +5,47 @@ use std::io;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
+/// The signals that ask a program to stop.
+pub(super) const STOP_REQUESTS: [Signal; 4] =
+    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
+
 /// The signals that are forwarded.
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Starts to catch the signals. Call this before the command starts. Otherwise, an early signal
-    /// would end this process instead of being forwarded.
+    /// Starts to catch the signals that would end this process.
     ///
     /// Signals that this process ignores are still ignored, and the command inherits that. For
     /// example, `nohup` makes a program ignore SIGHUP, and a script makes its background jobs
     /// ignore SIGINT and SIGQUIT.
-    pub(super) fn catch() -> io::Result<Self> {
+    pub(super) fn catch_fatal() -> io::Result<Self> {
+        Self(Vec::new())
+            .and(&STOP_REQUESTS)?
+            .and(&[Signal::USR1, Signal::USR2])
+    }
+
+    /// Also catches the signals that stop and continue a job. Call this before the command starts.
+    pub(super) fn and_job_control(self) -> io::Result<Self> {
+        self.and(&[Signal::TSTP, Signal::CONT])
+    }
+
+    fn and(mut self, signals: &[Signal]) -> io::Result<Self> {
         let ignored = ignored();
-        let forwarded = [
-            (Signal::HUP, SignalKind::hangup()),
-            (Signal::INT, SignalKind::interrupt()),
-            (Signal::QUIT, SignalKind::quit()),
-            (Signal::TERM, SignalKind::terminate()),
-            (Signal::USR1, SignalKind::user_defined1()),
-            (Signal::USR2, SignalKind::user_defined2()),
-            (Signal::TSTP, SignalKind::from_raw(Signal::TSTP.as_raw())),
-            (Signal::CONT, SignalKind::from_raw(Signal::CONT.as_raw())),
-        ];
-        let caught = forwarded
-            .into_iter()
+        for &signal in signals {
             // Even if SIGCONT is ignored, it continues this process. The command must continue too.
-            .filter(|(signal, _)| *signal == Signal::CONT || ignored & bit(*signal) == 0)
-            .map(|(signal, kind)| Ok((signal, unix::signal(kind)?)));
-        Ok(Self(caught.collect::<io::Result<_>>()?))
+            if signal == Signal::CONT || ignored & bit(signal) == 0 {
+                let arrivals = unix::signal(SignalKind::from_raw(signal.as_raw()))?;
+                self.0.push((signal, arrivals));
+            }
+        }
+        Ok(self)
     }
 
     /// Waits for the next signal. Cancellation-safe.
     pub(super) async fn next(&mut self) -> Signal {
+        if self.0.is_empty() {
+            return std::future::pending().await;
+        }
         let waits = self.0.iter_mut().map(|(signal, arrivals)| {
             let signal = *signal;
             Box::pin(async move {
@@ -48,14 +57,20 @@ impl Signals {
     }
 }
 
-/// Ends this process with SIGINT. After Ctrl-C, bash ends a script only if its command has died of
-/// that signal: see <https://www.cons.org/cracauer/sigint.html>.
+/// Ends this process with a signal that it has caught, so that its parent sees the cause. After
+/// Ctrl-C, bash ends a script only if its command has died of SIGINT: see
+/// <https://www.cons.org/cracauer/sigint.html>.
 ///
 /// Returns in process 1, as in a container, which the kernel protects from the signal.
-pub(super) fn die_of_sigint() {
+pub(super) fn die_of(signal: Signal) {
     if std::process::id() != 1 {
-        let _ = signal_hook::low_level::emulate_default_handler(Signal::INT.as_raw());
+        let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
     }
+}
+
+/// The exit code that a shell reports for a process that has died of this signal.
+pub(super) fn exit_code(signal: Signal) -> u8 {
+    u8::try_from(128 + signal.as_raw()).unwrap_or(u8::MAX)
 }
 
 /// The signals that this process ignores.

@@ -6,7 +6,7 @@
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::calls::{Caller, Granted, nth_grant};
-use crate::support::three_nodes;
+use crate::support::{one_node, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,6 +48,10 @@ impl Drop for Exec {
 
 impl Exec {
     pub(crate) fn start(cluster: &Cluster, ttl: &str, script: &str) -> Self {
+        Self::start_with(cluster, &["--ttl", ttl], script)
+    }
+
+    fn start_with(cluster: &Cluster, options: &[&str], script: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let process = isolated_command("setpriv")
             // Ctrl-C ends the tests, but does not reach the process group of `exec`.
@@ -55,7 +59,9 @@ impl Exec {
             // `exec` does not forward signals that it ignores. The tests may run under `nohup`,
             // which ignores SIGHUP, so `env` makes `exec` start without ignored signals.
             .args(["env", "--default-signal", env!("CARGO_BIN_EXE_lockring")])
-            .args(["exec", "job", "--ttl", ttl, "--endpoints"])
+            .args(["exec", "job"])
+            .args(options)
+            .arg("--endpoints")
             .arg(cluster.endpoints().join(","))
             .args(["--", "sh", "-c", script])
             .arg(dir.path())
@@ -70,6 +76,11 @@ impl Exec {
 
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
+    }
+
+    async fn wait_for_file(&self, name: &str) {
+        let exists = async || self.file(name).exists().then_some(());
+        wait_for(name, TIMEOUT, exists).await.unwrap();
     }
 
     pub(crate) fn pid(&self) -> Pid {
@@ -284,22 +295,172 @@ async fn descendant_may_finish_after_the_command() {
     assert!(exec.file("out").exists());
 }
 
-#[tokio::test]
-async fn signal_for_exec_ends_the_grace_period_and_is_not_forwarded() {
-    let cluster = three_nodes().await;
-    for (signal, code) in [("TERM", Some(7)), ("KILL", None)] {
-        let script = leaving_behind(&format!(
-            "trap ': > out' TERM; read _ _ _ exec _ < /proc/$PPID/stat; kill -{signal} $exec; \
-             sleep 2.5; : > out"
-        ));
-        let mut exec = Exec::start(&cluster, "10m", &script);
-        assert_eq!(exec.ended().await.code(), code);
+/// A script that runs `prelude`, starts a worker through `launcher`, and waits for it.
+///
+/// The worker writes its process ID to `worker`. After SIGTERM, it waits until the script has
+/// ended, and creates `cleaning`. When the test has created `proceed`, it creates `cleaned`.
+fn script_with_worker(prelude: &str, launcher: &str) -> String {
+    let worker = "clean_up() { \
+            while [ -e /proc/$0 ]; do sleep 0.01; done; : > cleaning; \
+            until [ -e proceed ]; do sleep 0.01; done; : > cleaned; exit; }; \
+        trap clean_up TERM; echo $$ > worker.new; mv worker.new worker; \
+        while :; do sleep 0.05; done";
+    format!("cd \"$0\"; {prelude}; {launcher} sh -c '{worker}' $$ & wait")
+}
 
-        let caller = Caller::of(&cluster);
-        let is_free = async || (caller.lock("job").await["state"] == "free").then_some(());
-        wait_for("the release", TIMEOUT, is_free).await.unwrap();
-        assert!(!exec.file("out").exists(), "{signal}");
+/// Checks that the worker of [`script_with_worker`] finishes its cleanup with the lock held.
+async fn finish_cleanup(exec: &Exec, caller: &Caller) {
+    exec.wait_for_file("cleaning").await;
+    assert_eq!(caller.lock("job").await["state"], "held");
+    std::fs::write(exec.file("proceed"), "").unwrap();
+    exec.wait_for_file("cleaned").await;
+}
+
+/// Why the lease with this fence has ended, and the explanation of `lockring why`.
+async fn end_of_lease(caller: &Caller, fence: u64) -> (String, String) {
+    let why = caller
+        .get(&format!("/v1/locks/job/why?fence={fence}"))
+        .await;
+    let cause = why["end"]["cause"].as_str().unwrap_or_default();
+    (cause.to_owned(), why["sentences"].to_string())
+}
+
+/// Regression test: the script died of SIGTERM at once, and the worker was killed in its handler.
+#[tokio::test]
+async fn program_below_a_script_cleans_up_after_sigterm() {
+    let cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    // With `setsid`, the worker is outside the process group that receives the signal.
+    for (prelude, launcher, code) in [(":", "", 143), ("trap 'exit 0' TERM", "setsid", 0)] {
+        let mut exec = Exec::start(&cluster, "10m", &script_with_worker(prelude, launcher));
+        pid_in(&exec.file("worker")).await;
+        kill_process(exec.pid(), Signal::TERM).unwrap();
+        finish_cleanup(&exec, &caller).await;
+        assert_eq!(exec.ended().await.code(), Some(code));
     }
+}
+
+#[tokio::test]
+async fn program_below_a_script_cleans_up_after_a_revocation_or_the_death_of_exec() {
+    let cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    let mut exec = Exec::start(&cluster, "10m", &script_with_worker(":", ""));
+    pid_in(&exec.file("worker")).await;
+    let revoke = json!({"reason": "maintenance", "deadline_ms": 600_000});
+    let revoked = caller.post("/v1/locks/job/revoke", "revoke", revoke).await;
+    revoked.expect(200).unwrap();
+    finish_cleanup(&exec, &caller).await;
+    assert_eq!(exec.ended().await.code(), Some(LOST));
+
+    let options = ["--ttl", "10m", "--wait", "1m"];
+    let mut exec = Exec::start_with(&cluster, &options, &script_with_worker(":", ""));
+    let worker = pid_in(&exec.file("worker")).await;
+    exec.process.kill().unwrap();
+    finish_cleanup(&exec, &caller).await;
+    acquire_after_end(&caller, &[worker]).await;
+}
+
+#[tokio::test]
+async fn cleanup_does_not_outlive_the_lease() {
+    let cluster = one_node().await;
+    let mut exec = Exec::start(&cluster, "5s", &script_with_worker(":", ""));
+    let worker = pid_in(&exec.file("worker")).await;
+    kill_process(exec.pid(), Signal::TERM).unwrap();
+    exec.wait_for_file("cleaning").await;
+    kill_process(exec.pid(), Signal::STOP).unwrap();
+    acquire_after_end(&Caller::of(&cluster), &[worker]).await;
+    kill_process(exec.pid(), Signal::CONT).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(LOST));
+}
+
+#[tokio::test]
+async fn second_signal_kills_the_descendants_and_fails_the_run() {
+    let cluster = one_node().await;
+    let script = script_with_worker("trap 'exit 0' TERM", "");
+    let mut exec = Exec::start_with(&cluster, &["--ttl", "10m", "--once-per", "1h"], &script);
+    let worker = pid_in(&exec.file("worker")).await;
+    kill_process(exec.pid(), Signal::TERM).unwrap();
+    exec.wait_for_file("cleaning").await;
+    kill_process(exec.pid(), Signal::HUP).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(128 + 9));
+    // The run has not started a period.
+    acquire_after_end(&Caller::of(&cluster), &[worker]).await;
+}
+
+#[tokio::test]
+async fn signal_in_the_grace_period_fails_the_run() {
+    let cluster = one_node().await;
+    let options = ["--ttl", "10m", "--wait", "1m", "--once-per", "1h"];
+    // Each run starts only if the run before it has not started a period.
+    for (signal, code) in [("TERM", Some(143)), ("HUP", Some(137)), ("KILL", None)] {
+        let script = format!(
+            "read _ _ _ exec _ < /proc/$PPID/stat; \
+             (while [ -e /proc/$$ ]; do sleep 0.01; done; kill -{signal} $exec; exec sleep 600) &"
+        );
+        let mut exec = Exec::start_with(&cluster, &options, &script);
+        assert_eq!(exec.ended().await.code(), code, "{signal}");
+    }
+    acquire_after_end(&Caller::of(&cluster), &[]).await;
+}
+
+#[tokio::test]
+async fn descendant_may_finish_after_the_command_has_died_of_sighup() {
+    let cluster = one_node().await;
+    let script = "cd \"$0\"; (while [ -e /proc/$$ ]; do sleep 0.01; done; : > out) & kill -HUP $$";
+    let mut exec = Exec::start(&cluster, "10m", script);
+    assert_eq!(exec.ended().await.code(), Some(128 + 1));
+    assert!(exec.file("out").exists());
+}
+
+/// Regression test: `why` reported each restart of a daemon as a loss that a witness had seen.
+#[tokio::test]
+async fn orderly_stop_releases_the_lock_unless_it_has_a_lock_delay() {
+    let cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    for (prelude, signal, lock_delay, expected) in [
+        (":", Signal::TERM, "0", "released"),
+        ("trap 'exit 143' TERM", Signal::TERM, "0", "released"),
+        (":", Signal::INT, "0", "released"),
+        (":", Signal::HUP, "0", "released"),
+        ("trap 'kill -KILL $$' TERM", Signal::TERM, "0", "died"),
+        (":", Signal::TERM, "1m", "died"),
+    ] {
+        let script = format!("cd \"$0\"; {prelude}; : > begun; while :; do sleep 0.05; done");
+        let options = ["--ttl", "10m", "--wait", "1m", "--lock-delay", lock_delay];
+        let mut exec = Exec::start_with(&cluster, &options, &script);
+        exec.wait_for_file("begun").await;
+        let fence = caller.held_fence("job").await.unwrap();
+        kill_process(exec.pid(), signal).unwrap();
+        exec.ended().await;
+
+        let has_ended = async || caller.held_fence("job").await.is_none().then_some(());
+        wait_for("the release", TIMEOUT, has_ended).await.unwrap();
+        let (cause, explanation) = end_of_lease(&caller, fence).await;
+        assert_eq!(cause, expected, "{prelude} {signal:?}");
+        assert!(!explanation.contains("witness"), "{explanation}");
+    }
+}
+
+/// Regression test: the lock stayed held until its TTL had passed.
+#[tokio::test]
+async fn waiter_that_is_terminated_as_it_is_granted_the_lock_releases_it() {
+    let cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    let session = caller.open("holder").await;
+    let held = caller.acquire(&session, "job", 0).await;
+    let options = ["--ttl", "10m", "--wait", "10m"];
+    let mut exec = Exec::start_with(&cluster, &options, ": > \"$0/begun\"");
+    caller.wait_queued("job", 1).await;
+
+    kill_process(exec.pid(), Signal::STOP).unwrap();
+    wait_state(exec.pid(), |state| state == Some('T')).await;
+    caller.release(&held).await;
+    kill_process(exec.pid(), Signal::TERM).unwrap();
+    kill_process(exec.pid(), Signal::CONT).unwrap();
+
+    assert_eq!(exec.ended().await.signal(), Some(Signal::TERM.as_raw()));
+    assert!(!exec.file("begun").exists());
+    acquire_after_end(&caller, &[]).await;
 }
 
 /// Regression test: a restarted daemon was killed in silence, and messages were written in pieces.
