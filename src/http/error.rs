@@ -173,10 +173,24 @@ pub(super) fn plain(code: ErrorCode, detail: impl Into<String>) -> ErrorReply {
 
 fn of_service(error: ServiceError, service: &Service) -> ErrorReply {
     match error {
-        ServiceError::Refused { revision, refusal } => ErrorReply {
-            revision: Some(revision),
-            ..refused(refusal, service.now())
-        },
+        ServiceError::Refused { revision, refusal } => {
+            // The outcome of a wait does not record a delay, so this is the lock's current one.
+            let delay = match &refusal {
+                Refusal::WaitTimeout { lock, .. } => service.view(|machine| machine.delay_of(lock)),
+                _ => None,
+            };
+            let now = service.now();
+            let mut error = refused(refusal, now);
+            error.revision = Some(revision);
+            if let Some((until, cause)) = delay {
+                let ms = until.ms_since(now);
+                let closed = format!("; the lock is closed {}: {cause}", timestamp::lasting(ms));
+                error.problem.detail.push_str(&closed);
+                error.problem.retry_after_ms = Some(ms);
+                error.problem.delay_cause = Some(cause);
+            }
+            error
+        }
         ServiceError::Unready { leader, why } => {
             let mut error = plain(ErrorCode::Unready, why);
             error.problem.leader = leader.and_then(|leader| service.api_of(leader));

@@ -10,7 +10,7 @@ use crate::fence::Fence;
 use crate::limits::LISTED_MAX;
 use crate::lock::{Lease, Lock, Waiter, as_count};
 use crate::name::{LockName, Owner, SessionId, TokenId};
-use crate::outcome::{Grant, LeaseRow, Queued, SessionEndCause};
+use crate::outcome::{DelayCause, Grant, LeaseRow, Queued, SessionEndCause};
 use crate::session::{Session, State};
 use crate::time::{ClusterTime, Deadline};
 use crate::usage::Usage;
@@ -28,6 +28,13 @@ impl Machine {
     pub fn lock(&self, lock: &LockName) -> Option<LockView> {
         let row = self.locks.get(lock)?;
         Some(self.lock_view(lock, row))
+    }
+
+    /// When the delay of a lock ends, and why it has begun. `None` if the lock is not in a delay.
+    #[must_use]
+    pub fn delay_of(&self, lock: &LockName) -> Option<(Deadline, DelayCause)> {
+        let delay = self.locks.get(lock)?.delay()?;
+        Some((delay.until, delay.cause))
     }
 
     /// The locks in use, in the order of their names. The names start with `prefix`, and come after

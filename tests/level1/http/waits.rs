@@ -103,7 +103,7 @@ async fn wait_times_out() {
 }
 
 #[tokio::test]
-async fn wait_for_a_lock_in_a_delay_times_out_without_a_holder() {
+async fn wait_for_a_lock_in_a_delay_times_out_with_the_cause() {
     let node = Node::alone().await;
     let with_delay = r#"{"lock_delay_ms":60000}"#;
     let opened = node.post("/v1/sessions", with_delay).await.success(201);
@@ -114,8 +114,11 @@ async fn wait_for_a_lock_in_a_delay_times_out_without_a_holder() {
     broken.success(200);
     let late = node.post("/v1/locks/a/acquire", r#"{"wait_ms":60}"#).await;
     let problem = late.problem(408, "wait_timeout");
-    let expected = "no session holds the lock; requests ahead: 0";
-    assert_eq!(problem["detail"], expected);
+    let expected = "no session holds the lock; requests ahead: 0; the lock is closed ";
+    let detail = problem["detail"].as_str().unwrap();
+    assert!(detail.starts_with(expected), "{detail}");
+    assert_eq!(problem["delay_cause"], "lock_delay");
+    assert!((1..=60_000).contains(&problem["retry_after_ms"].as_u64().unwrap()));
     node.stop().await;
 }
 
