@@ -167,7 +167,12 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
     let lock = match acquired {
         Ok(lock) => lock,
         Err(error) if error.is_held() => {
-            return answer(id, json!({ "held": true }));
+            let fields = json!({
+                "held": true,
+                "delay_cause": error.delay_cause(),
+                "retry_after_ms": error.retry_after().map(|time| time.as_millis()),
+            });
+            return answer(id, fields);
         }
         Err(error) => return answer(id, json!({ "error": error.to_string() })),
     };

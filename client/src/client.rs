@@ -117,6 +117,9 @@ impl ClientBuilder {
 
     /// Adds the address of a server, or several with commas between them. Name all nodes, or a load
     /// balancer: with a single node, the client can lose its locks when that node stops.
+    ///
+    /// The client connects to no other address. If the leader is not among these endpoints, a
+    /// follower forwards each write to it.
     #[must_use]
     pub fn endpoint(mut self, urls: impl AsRef<str>) -> Self {
         let urls = urls.as_ref().split(',').map(str::trim);

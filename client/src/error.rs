@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::wire::{Certainty, ErrorCode, Problem, Retry, SessionEndCause};
+use crate::wire::{Certainty, DelayCause, ErrorCode, Problem, Retry, SessionEndCause};
 
 /// Why a call failed.
 ///
@@ -168,11 +168,26 @@ impl Error {
     }
 
     /// Whether the lock was not free in time: others hold it, or it is closed for a while, see
-    /// [`ErrorCode::Delayed`].
+    /// [`Self::delay_cause`].
     #[must_use]
     pub fn is_held(&self) -> bool {
         use ErrorCode::{Delayed, Held, WaitTimeout};
         matches!(self.code(), Some(Held | Delayed | WaitTimeout))
+    }
+
+    /// Why the lock is closed for a while, if that is why it was not acquired. For example,
+    /// [`DelayCause::OncePer`] means that its job has been completed in this period. `None` if
+    /// others hold the lock or wait for it, and for other errors.
+    #[must_use]
+    pub fn delay_cause(&self) -> Option<DelayCause> {
+        self.problem()?.delay_cause
+    }
+
+    /// When to try again, if the cluster has said so. With a [`Self::delay_cause`], this is the
+    /// remaining time of the delay.
+    #[must_use]
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.problem()?.retry_after_ms.map(Duration::from_millis)
     }
 
     /// Such an attempt has no effect, and a new session would only add a request.

@@ -118,6 +118,9 @@ impl LockRequest {
 impl<G> LockRequest<G> {
     /// How long to wait for the lock. Default: without a limit. If the cluster does not answer,
     /// the [timeout](crate::ClientBuilder::timeout) of the client is added.
+    ///
+    /// Prefer this to cancelling the future, and set it below any outer deadline. The cluster
+    /// grants a lock to the oldest waiter, which would otherwise often be about to cancel.
     pub const fn wait(mut self, wait: Duration) -> Self {
         self.options.wait = Some(wait);
         self

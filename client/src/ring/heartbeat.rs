@@ -45,7 +45,7 @@ impl Heartbeat {
             owner: Some(owner.to_owned()),
             lock_delay: None,
         };
-        let session = client.sessions().open(&settings).await?;
+        let session = client.sessions().open(&settings, None).await?;
         Ok(Arc::new(Self {
             id: session.id,
             end: AtomicU64::new(session.end.nanos()),

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use lockring_core::{Owner, SessionId};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::countdown::{BootTime, countdown_end, lifetime, millis};
@@ -165,8 +165,15 @@ impl Sessions {
         }
     }
 
-    /// Opens a session. If the future is dropped, the request continues, and its session is closed.
-    pub(crate) async fn open(self: &Arc<Self>, settings: &Settings) -> Result<Session, Error> {
+    /// Opens a session, and holds the `permit` until the request has ended.
+    ///
+    /// If the future is dropped, the current attempt continues, and its session is closed. It is
+    /// not retried: above a rate limit, such retries would use up the quota of the other callers.
+    pub(crate) async fn open(
+        self: &Arc<Self>,
+        settings: &Settings,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Session, Error> {
         let owner = settings.owner.as_deref().map(Owner::parse).transpose();
         let owner = owner.map_err(|error| Error::invalid("owner", error))?;
         let open = OpenSession {
@@ -178,19 +185,27 @@ impl Sessions {
         let sessions = self.clone();
         let work = self.begin_work();
         self.check_open()?;
-        let (caller, opened) = oneshot::channel();
+        let (mut caller, opened) = oneshot::channel();
         self.spawn(async move {
-            let session = sessions.send_open(&open, work).await;
+            let session = sessions.send_open(&open, work, caller.closed()).await;
             let _ = caller.send(session);
+            drop(permit);
         });
         opened.await.unwrap_or(Err(Error::Closed))
     }
 
-    async fn send_open(self: Arc<Self>, open: &OpenSession, work: Work) -> Result<Session, Error> {
+    async fn send_open(
+        self: Arc<Self>,
+        open: &OpenSession,
+        work: Work,
+        abandoned: impl Future<Output = ()>,
+    ) -> Result<Session, Error> {
         let transport = &self.transport;
         let path = route::SESSIONS.to_owned();
         let mut request = transport.request(Method::Post, path, to_json(open));
-        let answer = transport.call(&mut request, from_json::<Opened>).await?;
+        let answer = transport
+            .call_until(&mut request, from_json::<Opened>, abandoned)
+            .await?;
         let id = answer.body.session;
         let ttl = lifetime(answer.body.ttl_ms);
         Ok(Session {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockring_core::{Fence, LockName};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -94,17 +94,7 @@ impl SessionPool {
         wait_end: BootTime,
     ) -> Result<LockSession, Error> {
         let permit = self.admit(wait_end).await?;
-
-        // A task holds the permit, because the request continues if this future is dropped.
-        let sessions = self.sessions.clone();
-        let settings = settings.clone();
-        let (caller, opened) = oneshot::channel();
-        self.sessions.spawn(async move {
-            let _ = caller.send(sessions.open(&settings).await);
-            drop(permit);
-        });
-
-        let session = opened.await.unwrap_or(Err(Error::Closed))?;
+        let session = self.sessions.open(settings, Some(permit)).await?;
         Ok(LockSession {
             renewal: self.renewals.add(session.id, session.ttl, session.end),
             session,

@@ -1,8 +1,11 @@
 //! More calls at once than a slow cluster answers within the timeout of an attempt, which is 3 s.
 
-use tokio::task::JoinSet;
+use std::time::Duration;
 
-use super::scripted::Fault::{Delay, RefuseLate};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::scripted::Fault::{Delay, Refuse, RefuseLate};
 use super::scripted::*;
 use crate::wire::{Certainty, ErrorCode, Release, Released};
 use crate::{Client, Error, Fence, SessionId};
@@ -89,4 +92,20 @@ async fn locks_wait_for_a_cluster_that_first_answers_within_the_timeout() {
     pass(7_000).await;
     heal();
     assert!(calls.join_all().await.iter().all(Result::is_ok));
+}
+
+/// Regression test: above a rate limit, the retries for callers that had left used up the quota.
+#[tokio::test(start_paused = true)]
+async fn opening_a_session_is_not_retried_for_a_caller_that_has_left() {
+    let client = start();
+    inject(ALWAYS, OPEN, Refuse(ErrorCode::Unready));
+
+    let cancelled = timeout(Duration::from_secs(2), client.lock("db")).await;
+    assert!(cancelled.is_err());
+    pass(1).await;
+    let attempts = sent(OPEN).len();
+    assert!(attempts > 1);
+
+    pass(20_000).await;
+    assert_eq!(sent(OPEN).len(), attempts);
 }

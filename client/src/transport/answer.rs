@@ -10,6 +10,10 @@ use crate::countdown::BootTime;
 use crate::error::{Error, Source};
 use crate::wire::{Certainty, Problem};
 
+/// Longer bodies of foreign responses are not shown in errors.
+const EXPLANATION_BYTES_MAX: usize = 200;
+const NOT_A_PROBLEM: &str = "its body is not an error of lockring";
+
 /// The response to a successful request.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer<T> {
@@ -77,6 +81,14 @@ pub(crate) fn rejection(status: u16, body: &[u8]) -> Error {
             certainty: problem.certainty,
             problem,
         },
-        Err(error) => foreign(status, error),
+        Err(_) => foreign(status, explanation(body).unwrap_or(NOT_A_PROBLEM)),
     }
+}
+
+/// The body of a response, if it is one short line of text. For example, that is how a port with
+/// TLS answers plain HTTP.
+fn explanation(body: &[u8]) -> Option<&str> {
+    let text = str::from_utf8(body).ok()?.trim();
+    let is_line = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    (is_line && (1..=EXPLANATION_BYTES_MAX).contains(&text.len())).then_some(text)
 }

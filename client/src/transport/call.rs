@@ -1,9 +1,11 @@
 //! A call: one request with its retries.
 
+use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Transport;
 use super::answer::{Answer, Decode, timed_out};
@@ -18,6 +20,11 @@ use crate::wire::{Certainty, ErrorCode, Problem, Retry};
 const BACKOFF_FIRST: Duration = Duration::from_millis(10);
 /// A new leader is elected within a second, so longer pauses would waste time.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// The backoff above a rate limit, in place of the server's fixed `retry_after_ms` of one second.
+/// The quota refills continuously. After a full second, a caller that has just spent quota on its
+/// session often has no time left to acquire its lock, and that quota is wasted.
+const RATE_BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const RATE_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 impl Transport {
     /// Sends a request until it succeeds, is rejected permanently, or times out.
@@ -29,6 +36,18 @@ impl Transport {
         request: &mut Request,
         decode: Decode<T>,
     ) -> Result<Answer<T>, Error> {
+        self.call_until(request, decode, pending()).await
+    }
+
+    /// As [`Self::call`], but starts no further attempt once `abandoned` has completed. Unlike
+    /// dropping the future, this lets the current attempt finish, so its effect can be undone.
+    pub(crate) async fn call_until<T>(
+        self: &Arc<Self>,
+        request: &mut Request,
+        decode: Decode<T>,
+        abandoned: impl Future<Output = ()>,
+    ) -> Result<Answer<T>, Error> {
+        let mut abandoned = pin!(abandoned);
         let deadline = Instant::now() + request.timeout;
         let mut certainty = match request.wait {
             Wait::No | Wait::IfHeld => Certainty::NoEffect,
@@ -36,6 +55,7 @@ impl Transport {
             Wait::Queued | Wait::Granted => Certainty::Unknown,
         };
         let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
+        let mut rate_backoff = Backoff::new(RATE_BACKOFF_FIRST, RATE_BACKOFF_MAX);
         let mut untrusted = 0;
         let endpoints = &self.endpoints;
         let mut attempts = 0;
@@ -86,14 +106,21 @@ impl Transport {
                 _ => problem.retry_after_ms,
             });
             let retry_after = Duration::from_millis(retry_after.unwrap_or(0));
-            let pause = jittered(backoff.next()).max(retry_after);
+            let pause = if error.is_rate_limited() {
+                jittered(rate_backoff.next())
+            } else {
+                jittered(backoff.next()).max(retry_after)
+            };
             if !may_retry || Instant::now() + pause >= deadline {
                 return Err(cause.unwrap_or(error).with_certainty(certainty));
             }
 
-            previous_error = Some(error.clone());
+            let failure = error.clone();
             log!(DEBUG, server = server.endpoint.url(), %error, ?pause, "retrying");
-            tokio::time::sleep(pause).await;
+            if timeout(pause, &mut abandoned).await.is_ok() {
+                return Err(failure.with_certainty(certainty));
+            }
+            previous_error = Some(failure);
         }
     }
 
@@ -106,29 +133,28 @@ impl Transport {
         certainty: Certainty,
     ) -> bool {
         let had_no_effect = certainty == Certainty::NoEffect;
-        let needs_new_key = match problem.retry() {
+        match problem.retry() {
             // The client was idle for so long that its revision is too old. This response has
             // brought the current one.
-            Retry::Never if problem.code == ErrorCode::StaleRequest && had_no_effect => true,
-            Retry::Never => return false,
+            Retry::Never if problem.code == ErrorCode::StaleRequest && had_no_effect => {
+                if request.key.is_some() {
+                    request.key = Some(new_key());
+                    request.seen = self.revision();
+                }
+                true
+            }
+            Retry::Never => false,
             // Without `retry_after_ms`, the server does not expect a later attempt to succeed.
-            Retry::NewKey if problem.retry_after_ms.is_none() => return false,
-            // If an earlier attempt may have taken effect, keep the key, so that the cluster
-            // returns the outcome of that attempt.
-            Retry::NewKey => had_no_effect,
+            // The key stays the same: a gateway may have sent another copy of this attempt, which
+            // the cluster must recognize if it arrives late.
+            Retry::Later => problem.retry_after_ms.is_some(),
             Retry::SameKey => {
                 self.endpoints.skip(server);
                 if let Some(leader) = &problem.leader {
                     self.endpoints.set_leader(leader, server);
                 }
-                false
+                true
             }
-        };
-
-        if needs_new_key && request.key.is_some() {
-            request.key = Some(new_key());
-            request.seen = self.revision();
         }
-        true
     }
 }

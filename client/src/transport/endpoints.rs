@@ -1,11 +1,13 @@
-//! Chooses the server for each attempt of a request: the leader if it is known, otherwise one of
-//! the configured servers. If a server fails, the next one is chosen.
+//! Chooses one of the configured servers for each attempt of a request: the leader if it is known.
+//! If a server fails, the next one is chosen.
 //!
 //! Every node accepts every request. But followers forward writes to the leader, so it is faster to
-//! ask the leader. Responses have its address in a header. The leader may have stopped since, or
-//! the address may not be reachable from this client. So a server that failed is not used as the
-//! leader for a while, even if others still name it, and for longer if it fails again. The
-//! configured servers are always kept.
+//! ask the leader. Responses have the leader's address in a header. The client uses that address
+//! only if it is a configured endpoint: requests carry the access token, and in the client's
+//! network, another address can be unreachable or belong to another service.
+//!
+//! The leader may have stopped since a server named it. So a server that failed is not used as the
+//! leader for a while, even if others still name it, and for longer if it fails again.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,7 +45,6 @@ pub(crate) const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) endpoint: Endpoint,
-    pub(crate) is_configured: bool,
     /// Whether its last response came from another cluster.
     is_foreign: AtomicBool,
     idle: Mutex<Vec<Idle>>,
@@ -67,10 +68,9 @@ struct Idle {
 }
 
 impl Server {
-    fn new(endpoint: Endpoint, is_configured: bool) -> Arc<Self> {
+    fn new(endpoint: Endpoint) -> Arc<Self> {
         Arc::new(Self {
             endpoint,
-            is_configured,
             is_foreign: AtomicBool::new(false),
             idle: Mutex::new(Vec::new()),
             batchers: Mutex::default(),
@@ -141,7 +141,7 @@ impl Server {
     }
 }
 
-/// The configured servers, and the leader if it is not one of them.
+/// The configured servers.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     configured_count: usize,
@@ -170,7 +170,7 @@ impl Endpoints {
     /// `configured` must not be empty.
     pub(crate) fn new(configured: Vec<Endpoint>, tls: Option<Tls>) -> Self {
         assert!(!configured.is_empty(), "the builder checks this");
-        let servers = configured.into_iter().map(|url| Server::new(url, true));
+        let servers = configured.into_iter().map(Server::new);
         Self {
             configured_count: servers.len(),
             tls,
@@ -193,8 +193,8 @@ impl Endpoints {
     }
 
     /// Uses this server next, because the server `by` has named it as the leader. Does nothing if
-    /// the address is invalid, or if the server has just failed. A server cannot recommend itself:
-    /// it may have lost its leadership without noticing it.
+    /// the address is not configured, or if the server has just failed. A server cannot recommend
+    /// itself: it may have lost its leadership without noticing it.
     pub(crate) fn set_leader(&self, url: &str, by: &Server) {
         let mut state = locked(&self.state);
         if state.servers[0].endpoint.url() == url {
@@ -212,10 +212,9 @@ impl Endpoints {
         }
         let mut servers = state.servers.iter();
         let known = servers.position(|server| server.endpoint.url() == endpoint.url());
-        let leader = known.and_then(|index| state.servers.remove(index));
-        state.servers.retain(|server| server.is_configured);
-        let leader = leader.unwrap_or_else(|| Server::new(endpoint, false));
-        state.servers.push_front(leader);
+        if let Some(leader) = known.and_then(|index| state.servers.remove(index)) {
+            state.servers.push_front(leader);
+        }
     }
 
     /// Records that a server did not respond.
@@ -272,8 +271,8 @@ impl Endpoints {
     /// Whether no configured server belongs to the cluster that responded first.
     pub(crate) fn are_all_foreign(&self) -> bool {
         let state = locked(&self.state);
-        let mut configured = state.servers.iter().filter(|server| server.is_configured);
-        configured.all(|server| server.is_foreign.load(Ordering::Relaxed))
+        let mut servers = state.servers.iter();
+        servers.all(|server| server.is_foreign.load(Ordering::Relaxed))
     }
 
     /// Begins to resolve the names of all servers, so that their delays do not add up.
@@ -297,13 +296,8 @@ impl Endpoints {
     pub(crate) fn skip(&self, server: &Server) {
         server.close_idle();
         let mut state = locked(&self.state);
-        if state.servers[0].endpoint.url() != server.endpoint.url() {
-            return;
-        }
-        if state.servers[0].is_configured {
+        if state.servers[0].endpoint.url() == server.endpoint.url() {
             state.servers.rotate_left(1);
-        } else {
-            state.servers.pop_front();
         }
     }
 }
@@ -325,7 +319,7 @@ mod tests {
 
     /// A server that the client does not use names a leader.
     fn name_leader(endpoints: &Endpoints, url: &str) {
-        let by = Server::new(Endpoint::parse("http://e:1").unwrap(), false);
+        let by = Server::new(Endpoint::parse("http://e:1").unwrap());
         endpoints.set_leader(url, &by);
     }
 
@@ -392,14 +386,14 @@ mod tests {
     async fn server_that_fails_again_is_avoided_for_longer() {
         let endpoints = three();
         for seconds in [1, 2, 4] {
-            name_leader(&endpoints, "http://d:9");
+            name_leader(&endpoints, "http://c:1");
             let leader = endpoints.pick();
-            assert_eq!(leader.endpoint.url(), "http://d:9");
+            assert_eq!(leader.endpoint.url(), "http://c:1");
             endpoints.failed(&leader);
             endpoints.failed(&leader);
             tokio::time::advance(Duration::from_secs(seconds) - Duration::from_millis(1)).await;
-            name_leader(&endpoints, "http://d:9");
-            assert_ne!(picked(&endpoints), "http://d:9");
+            name_leader(&endpoints, "http://c:1");
+            assert_ne!(picked(&endpoints), "http://c:1");
             tokio::time::advance(Duration::from_millis(1)).await;
         }
     }
@@ -438,20 +432,13 @@ mod tests {
         assert_eq!(locked(&server.batchers).len(), 2);
     }
 
+    /// Regression test: the access token was sent to any address that a response named.
     #[test]
-    fn unconfigured_leader_is_used_unless_its_address_is_invalid() {
+    fn leader_that_is_not_configured_is_ignored() {
         let endpoints = three();
-        name_leader(&endpoints, "http://d:9");
-        assert_eq!(picked(&endpoints), "http://d:9");
-        let server = endpoints.pick();
-        name_leader(&endpoints, "d:9");
-        assert!(
-            Arc::ptr_eq(&server, &endpoints.pick()),
-            "its idle connections are kept"
-        );
-        for nonsense in ["", "nowhere", "https://d:9", "http://d:9/a?b"] {
-            name_leader(&endpoints, nonsense);
-            assert_eq!(picked(&endpoints), "http://d:9");
+        for url in ["http://d:9", "b:2", "http://b:1/a", "https://b:1", "", "b"] {
+            name_leader(&endpoints, url);
+            assert_eq!(picked(&endpoints), "http://a:1", "{url}");
         }
     }
 }

@@ -43,9 +43,7 @@ impl Transport {
         let opened = Connection::open(&server.endpoint, token.as_deref(), self.timeouts.connect);
         let opened = opened.await;
         opened.map_err(|error| match error.kind() {
-            // A leader that is not a configured endpoint may have an internal certificate. It only
-            // counts as unreachable, so that the client falls back to a configured server.
-            std::io::ErrorKind::InvalidData if server.is_configured => Error::Distrusted {
+            std::io::ErrorKind::InvalidData => Error::Distrusted {
                 server: server.endpoint.url().to_owned(),
                 certainty: Certainty::NoEffect,
                 source: Source::new(error),

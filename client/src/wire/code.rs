@@ -27,9 +27,9 @@ pub enum Retry {
     Never,
     /// Retry after a pause with the same key. The request takes effect at most once.
     SameKey,
-    /// Retry after a pause with a new key. Keep the old key if an earlier attempt may have had an
-    /// effect.
-    NewKey,
+    /// Retry with the same key when the limit may have cleared, for example after
+    /// `retry_after_ms`. The cluster does not store this refusal as the outcome of the key.
+    Later,
 }
 
 macro_rules! error_codes {
@@ -144,7 +144,7 @@ error_codes! {
     /// The request is not valid HTTP, or its body is not valid JSON.
     Malformed: "malformed", 400, NoEffect, Never, "malformed request";
     /// A limit of the cluster, of this node or of the token is reached.
-    Limit: "limit", 429, NoEffect, NewKey, "a limit is reached";
+    Limit: "limit", 429, NoEffect, Later, "a limit is reached";
     /// The token is missing or unknown.
     Unauthenticated: "unauthenticated", 401, NoEffect, Never, "a valid token is required";
     /// The token lacks the required permission, or the session was opened with a token of another

@@ -77,10 +77,11 @@ pub struct Problem {
     /// `unauthenticated`, `forbidden`: the missing permission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permission: Option<String>,
-    /// `limit`, `delayed`, `unready`: milliseconds to wait before trying again.
+    /// `limit`, `unready`: milliseconds to wait before trying again. With `delay_cause`:
+    /// milliseconds until the delay ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
-    /// `delayed`: why the lock is closed.
+    /// `delayed`, and `wait_timeout` if the lock is in a delay: why the lock is closed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delay_cause: Option<DelayCause>,
     /// `unready`: API address of the leader, if known.
@@ -129,7 +130,7 @@ impl Problem {
     pub const fn retry(&self) -> Retry {
         match (self.code, self.status) {
             (ErrorCode::Other, 503 | 504) => Retry::SameKey,
-            (ErrorCode::Other, 429) => Retry::NewKey,
+            (ErrorCode::Other, 429) => Retry::Later,
             (code, _) => code.retry(),
         }
     }
@@ -166,7 +167,7 @@ mod tests {
         body["holders"] = serde_json::json!([{"mode": "since_version_9"}]);
         for (status, retry) in [
             (409, Retry::Never),
-            (429, Retry::NewKey),
+            (429, Retry::Later),
             (503, Retry::SameKey),
         ] {
             body["status"] = status.into();

@@ -117,8 +117,7 @@ async fn batch_is_sent_again_if_its_idle_connection_was_broken() {
             match batches.fetch_add(1, Ordering::Relaxed) {
                 // The second batch is sent on an idle connection, which the server closes.
                 1 => Act::Cut,
-                // After this error, a client uses new keys if no earlier attempt can have had an
-                // effect. Here, the attempt that got no response may have had an effect.
+                // The keys must also stay the same after this error.
                 2 => respond_to_batch(request, |_| {
                     let mut limit = Problem::new(ErrorCode::Limit, "too many at once");
                     limit.retry_after_ms = Some(1);

@@ -114,8 +114,9 @@ async fn status_decides_whether_an_unknown_error_is_retried() {
     assert_eq!(keys(&seen), [keys(&seen)[0]; 2]);
 }
 
+/// Regression test: with a new key, a gateway's late copy of the first attempt took effect, too.
 #[tokio::test]
-async fn limit_is_retried_with_a_new_key_if_the_server_says_when() {
+async fn limit_is_retried_with_the_same_key_if_the_server_says_when() {
     let mut soon = Problem::new(ErrorCode::Limit, "too many at once");
     soon.retry_after_ms = Some(1);
     let fixed = Problem::new(ErrorCode::Limit, "1000000 sessions, at most 1000000");
@@ -126,20 +127,37 @@ async fn limit_is_retried_with_a_new_key_if_the_server_says_when() {
         .unwrap_err();
     assert_eq!(error.problem().unwrap().detail, fixed.detail);
     let seen = fake.seen();
-    assert_eq!(seen.requests.len(), 2);
-    assert_ne!(keys(&seen)[0], keys(&seen)[1]);
+    assert_eq!(keys(&seen), [keys(&seen)[0]; 2]);
+}
+
+/// Regression test: above the rate limit, callers with a deadline got almost no locks.
+#[tokio::test]
+async fn rate_limit_is_retried_with_the_backoff_of_the_client() {
+    let mut limit = Problem::new(ErrorCode::Limit, "too many requests");
+    limit.limit = Some("requests_per_second".to_owned());
+    limit.retry_after_ms = Some(3_600_000);
+    let fake = Fake::script([Act::problem(&limit), Act::ok(CLUSTER)]).await;
+    client(&fake).admin().cluster().await.unwrap();
 }
 
 #[tokio::test]
-async fn uncertain_request_keeps_its_key_after_a_limit() {
-    let mut soon = Problem::new(ErrorCode::Limit, "too many at once");
-    soon.retry_after_ms = Some(1);
-    let opened = Act::Reply(201, String::new(), OPENED.to_owned());
-    let fake = Fake::script([Act::Cut, Act::problem(&soon), opened]).await;
-    let client = client(&fake);
-    client.open_session(&OpenSession::default()).await.unwrap();
-    let seen = fake.seen();
-    assert_eq!(keys(&seen), [keys(&seen)[0]; 3]);
+async fn error_shows_the_explanation_in_a_foreign_response() {
+    for (body, expected) in [
+        ("This port needs TLS: use https://\n", "use https://"),
+        ("<html>\n</html>", "its body is not an error of lockring"),
+    ] {
+        let fake = Fake::script([Act::Reply(400, String::new(), body.to_owned())]).await;
+        let builder = Client::builder().endpoint(&*fake.url);
+        let client = builder.timeout(Duration::from_millis(100)).build().unwrap();
+        let error = loop {
+            match client.admin().cluster().await.unwrap_err() {
+                // On a busy machine, the first attempt can time out.
+                Error::NoAnswer { .. } => {}
+                error => break error,
+            }
+        };
+        assert!(error.to_string().ends_with(expected), "{error}");
+    }
 }
 
 /// Regression test: if a client was idle while the cluster stored many outcomes, its next call
@@ -289,7 +307,7 @@ async fn leader_is_used_until_it_stops() {
     let leader = Fake::script([Act::ok(CLUSTER)]).await;
     let hint = format!("lockring-leader: {}\r\n", leader.url);
     let follower = Fake::script([Act::Reply(200, hint, CLUSTER.to_owned())]).await;
-    let client = Client::new([&*follower.url]).unwrap();
+    let client = Client::new([&*follower.url, &*leader.url]).unwrap();
     for _ in 0..3 {
         client.admin().cluster().await.unwrap();
     }
@@ -306,6 +324,23 @@ async fn leader_is_used_until_it_stops() {
         3,
         "the stopped leader is skipped, although the follower still names it"
     );
+}
+
+/// Regression test: the access token was sent to any address that a response named.
+#[tokio::test]
+async fn leader_that_is_not_configured_gets_no_request() {
+    let leader = Fake::script([Act::ok(CLUSTER)]).await;
+    let mut unready = Problem::new(ErrorCode::Unready, "test");
+    unready.leader = Some(leader.url.clone());
+    let hint = format!("lockring-leader: {}\r\n", leader.url);
+    let served = Act::Reply(200, hint, CLUSTER.to_owned());
+    let follower = Fake::script([Act::problem(&unready), served]).await;
+
+    let client = client(&follower);
+    for _ in 0..2 {
+        client.admin().cluster().await.unwrap();
+    }
+    assert_eq!(leader.seen().requests, []);
 }
 
 #[tokio::test]

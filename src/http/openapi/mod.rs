@@ -344,8 +344,10 @@ impl IntoParams for LastEventId {
 fn table_of_codes() -> String {
     let row = |code: ErrorCode| {
         let retry = match (code, code.retry()) {
-            (ErrorCode::Held | ErrorCode::Delayed | ErrorCode::WaitTimeout, _)
-            | (_, Retry::NewKey) => "later, with a new key",
+            (ErrorCode::Held | ErrorCode::Delayed | ErrorCode::WaitTimeout, _) => {
+                "later, with a new key"
+            }
+            (_, Retry::Later) => "later, with the same key",
             (_, Retry::Never) => "no",
             (_, Retry::SameKey) => "yes, with the same key",
         };

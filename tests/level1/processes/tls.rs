@@ -208,7 +208,10 @@ async fn command_line_uses_the_given_ca_and_token() {
     expect_code(4, run(&["cluster", "transfer"], &trusting(WORKER)));
     // The roots of the system count only if there is no CA.
     std::fs::copy(dir.join("theirs.pem"), dir.join("system.pem")).unwrap();
-    expect_code(5, run(&["locks"], &["--token", WORKER]));
+    let without_ca = run(&["locks"], &["--token", WORKER]);
+    let message = String::from_utf8_lossy(&without_ca.stderr);
+    assert!(message.contains("--cacert"), "{message}");
+    expect_code(5, without_ca);
     std::fs::copy(dir.join("ca.pem"), dir.join("system.pem")).unwrap();
     expect_code(0, run(&["locks"], &["--token", WORKER]));
     // A client certificate replaces the token.

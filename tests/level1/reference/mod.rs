@@ -95,8 +95,10 @@ fn reference_of_the_errors_is_current() {
         };
         // A client does not retry the first three by itself, but its user can try again later.
         let retry = match (code, code.retry()) {
-            (ErrorCode::Held | ErrorCode::Delayed | ErrorCode::WaitTimeout, _)
-            | (_, Retry::NewKey) => "later, with a new key",
+            (ErrorCode::Held | ErrorCode::Delayed | ErrorCode::WaitTimeout, _) => {
+                "later, with a new key"
+            }
+            (_, Retry::Later) => "later, with the same key",
             (_, Retry::Never) => "no",
             (_, Retry::SameKey) => "yes, with the same key",
         };
