@@ -1,9 +1,11 @@
 //! `lockring cluster`
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
+use lockring_client::Error;
 use lockring_client::wire::{self, AddNode, InitCluster, NodeRole};
 use tokio::time::{Instant, sleep};
 
@@ -172,11 +174,11 @@ async fn status(options: &CallOptions) -> anyhow::Result<wire::Cluster> {
         return Ok(cluster);
     }
     // An election may be in progress, or only the node that answered is cut off from the leader.
+    // Members that require a token report only at the configured endpoints, see `report_of`.
+    let members = cluster.nodes.iter().map(|node| &node.api);
+    let urls: BTreeSet<_> = members.chain(&options.endpoints.urls).collect();
     for _ in 0..CHECKS_MAX {
-        let reports = cluster
-            .nodes
-            .iter()
-            .map(|node| report_of(&node.api, options));
+        let reports = urls.iter().map(|url| report_of(url, options));
         // Each check takes the whole interval, even if all nodes respond at once.
         let (reports, ()) = tokio::join!(join_all(reports), sleep(CHECK_INTERVAL));
         let mut reports = reports.into_iter().flatten();
@@ -187,11 +189,16 @@ async fn status(options: &CallOptions) -> anyhow::Result<wire::Cluster> {
     Ok(cluster)
 }
 
-async fn report_of(url: &str, options: &CallOptions) -> Option<wire::Cluster> {
+/// Asks one node. The request has the access token only if the user has configured this address.
+async fn report_of(url: &str, options: &CallOptions) -> Result<wire::Cluster, Error> {
     let mut endpoint = options.endpoints.clone();
+    if !endpoint.urls.iter().any(|configured| configured == url) {
+        endpoint.token = None;
+        endpoint.token_file = None;
+    }
     endpoint.urls = vec![url.to_owned()];
-    let client = endpoint.client_with_timeouts(CHECK_INTERVAL, CHECK_INTERVAL);
-    client.ok()?.admin().cluster().await.ok()
+    let client = endpoint.client_with_timeouts(CHECK_INTERVAL, CHECK_INTERVAL)?;
+    client.admin().cluster().await
 }
 
 /// The cluster as one of its members reports it. A node that waits to be added answers as well, but
@@ -206,7 +213,7 @@ async fn any_report(options: &CallOptions, within: Duration) -> anyhow::Result<w
         if let Some(report) = reports.iter().flatten().find(|it| !it.nodes.is_empty()) {
             return Ok(report.clone());
         }
-        let Some((silent, _)) = urls.iter().zip(reports).find(|(_, it)| it.is_none()) else {
+        let Some((silent, _)) = urls.iter().zip(reports).find(|(_, it)| it.is_err()) else {
             break;
         };
         if Instant::now() >= deadline {
@@ -346,7 +353,9 @@ async fn join(node: &AddNode, options: &CallOptions) -> anyhow::Result<()> {
     drop(progress);
     print_cluster(cluster, options.json)?;
     if let Some(node) = find(cluster, id)
-        && report_of(&node.api, options).await.is_none()
+        && let Err(error) = report_of(&node.api, options).await
+        // A node that asks for a token has answered, too.
+        && error.problem().is_none()
     {
         print::message(format_args!(
             "warning: no node answers at {}. Clients need this address. To change it, run \

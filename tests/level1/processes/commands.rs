@@ -3,8 +3,10 @@
 //! Exit codes: 2 means invalid arguments, 3 that the lock was held, and 4 that the request was
 //! rejected or the leadership lost. `exec` returns 123 if the lock was revoked.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, wait_for};
@@ -327,4 +329,42 @@ async fn empty_variables_count_as_unset() {
     }
     let ran = command.output().await.unwrap();
     assert!(ran.status.success(), "{ran:?}");
+}
+
+/// Starts a server that answers each request with this body. Returns its URL and the heads of the
+/// requests.
+fn fake_node(body: &Value) -> (String, mpsc::Receiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let head = "HTTP/1.1 200 OK\r\nlockring-revision: 1\r\nconnection: close";
+    let body = body.to_string();
+    let response = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let (heads, received) = mpsc::channel();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let _ = heads.send(lines.take_while(|line| !line.is_empty()).collect());
+            let _ = stream.write_all(response.as_bytes());
+        }
+    });
+    (url, received)
+}
+
+/// Regression test: without a leader, `status` sent the token to the address of each member.
+#[test]
+fn status_sends_the_token_only_to_configured_endpoints() {
+    let report = |nodes| json!({"cluster": "c", "leader": null, "term": 1, "nodes": nodes});
+    let (member, at_member) = fake_node(&report(json!([])));
+    let node = json!({"id": 1, "api": member, "peer": "a:1", "role": "voter", "reachable": true});
+    let (configured, at_configured) = fake_node(&report(json!([node])));
+
+    let status = lockring_command()
+        .args(["cluster", "status", "--token", "s3cret"])
+        .args(["--endpoints", &configured])
+        .output()
+        .unwrap();
+    assert_eq!(status.status.code(), Some(5), "{status:?}");
+    assert!(at_configured.try_iter().any(|head| head.contains("s3cret")));
+    let probe = at_member.recv_timeout(TIMEOUT).unwrap();
+    assert!(!probe.contains("s3cret"), "{probe}");
 }
