@@ -22,6 +22,11 @@ const (
 	pollPause = 10 * time.Millisecond
 	// The most sessions that a call opens if it does not wait.
 	sessionsPerTryMax = 3
+	// A call with a deadline leaves the queue when this fraction of its time is left, or marginMax
+	// if that is less. The cluster grants a lock to the oldest waiter, which would otherwise often
+	// be about to cancel. Under contention, most grants would then be wasted.
+	marginDivisor = 4
+	marginMax     = 2 * time.Second
 )
 
 // waitSlots lets requests that wait in a queue use half of the descriptors of this process. The
@@ -38,6 +43,8 @@ type settings struct {
 	mode                    any
 	value                   string
 	waits, isCampaign       bool
+	// For a call that waits: when it stops waiting in queues, by the clock of leases.
+	waitEnds time.Duration
 	// For a call that does not wait: how much of its retry timeout its requests have used.
 	spent *time.Duration
 	// The ring member that has the session. Its session survives the end of its time: if a later
@@ -53,6 +60,24 @@ func (s *settings) limitRetries(r *request) {
 	}
 	r.patience = patience
 	r.spent = s.spent
+}
+
+// waitLeft returns for how long a call with these settings may still wait in a queue.
+func (s *settings) waitLeft() time.Duration {
+	if !s.waits {
+		return 0
+	}
+	return max(s.waitEnds-now(), 0)
+}
+
+// endOfWait returns when a call stops waiting in queues: so early that a grant at the last moment
+// still arrives before the deadline of ctx.
+func endOfWait(ctx context.Context) time.Duration {
+	left := forever
+	if deadline, hasDeadline := ctx.Deadline(); hasDeadline {
+		left = min(time.Until(deadline), forever)
+	}
+	return now() + left - min(left/marginDivisor, marginMax)
 }
 
 // Shared takes the lock together with others that use this option, as a reader.
@@ -89,7 +114,11 @@ func MaxHold(limit time.Duration) Option {
 }
 
 // Lock waits for a lock until ctx is done. The end of ctx does not release the lock later.
-// The error of ctx does not say that the lock is held: the cluster may be unavailable.
+//
+// If ctx has a deadline, the call leaves the queue when a quarter of its time is left, at most 2 s,
+// so that the lock is not granted to a caller that is about to give up. It returns at the deadline,
+// with an error that matches [context.DeadlineExceeded]. The error is also an [ErrHeld] if the
+// cluster has answered that the lock was not free. Otherwise the cluster may be unavailable.
 //
 // Clients get the lock in the order in which their requests reach the cluster, and continue to wait
 // during an outage of any length. But if ctx has no deadline, and no node has ever answered this
@@ -137,7 +166,13 @@ func (c *Client) lock(
 	}
 	ctx, cancel := either(ctx, c.active)
 	defer cancel()
+	settings.waitEnds = endOfWait(ctx)
 	s, err := c.acquire(ctx, sorted, settings)
+	if settings.waits && errors.Is(err, ErrHeld) {
+		// Returning early would let a caller that loops until ctx is done join the queue again.
+		<-ctx.Done()
+		err = fmt.Errorf("%w: %w", context.Cause(ctx), err)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("lockring: lock %q: %w", label(names), err)
 	}
@@ -257,7 +292,7 @@ func (s *session) acquireAll(ctx context.Context, names []string) error {
 			locks = append(locks, map[string]any{"lock": name, "mode": s.mode})
 		}
 		err := s.send(ctx, kindPlain, "", map[string]any{"locks": locks})
-		if !s.waits || !errors.Is(err, ErrHeld) {
+		if !s.waitsAfter(err) {
 			return err
 		}
 	}
@@ -267,6 +302,11 @@ func (s *session) acquireAll(ctx context.Context, names []string) error {
 		}
 	}
 	return nil
+}
+
+// waitsAfter reports whether a request has found a lock not free, and there is time to wait for it.
+func (s *session) waitsAfter(err error) bool {
+	return errors.Is(err, ErrHeld) && s.waitLeft() > 0
 }
 
 func (s *session) acquireOne(ctx context.Context, name string) error {
@@ -280,8 +320,8 @@ func (s *session) acquireOne(ctx context.Context, name string) error {
 	}
 
 	// The refusal of a wait would not say whether the session had ended while it was idle.
-	if !s.waits || s.wasIdle.Load() || c.waits.Load() >= tryFirstFrom {
-		if err := s.send(ctx, kindPlain, name, body); !s.waits || !errors.Is(err, ErrHeld) {
+	if s.waitLeft() == 0 || s.wasIdle.Load() || c.waits.Load() >= tryFirstFrom {
+		if err := s.send(ctx, kindPlain, name, body); !s.waitsAfter(err) {
 			return err
 		}
 	}
@@ -298,23 +338,24 @@ func (s *session) acquireOne(ctx context.Context, name string) error {
 	defer logHolders.Stop()
 
 	for pause := backoff(0); ctx.Err() == nil; pause.sleep(ctx) {
-		if err := s.wait(ctx, name, body); !errors.Is(err, ErrHeld) {
+		if err := s.wait(ctx, name, body); !s.waitsAfter(err) {
 			return err
 		}
 	}
 	return context.Cause(ctx)
 }
 
-// wait waits in the queue of a lock. The error is an ErrHeld if it should be called again: the
+// wait waits in the queue of a lock. An ErrHeld can come before the call's time is over: the
 // cluster ends a wait after waitMax, or if its connection breaks.
 func (s *session) wait(ctx context.Context, name string, body map[string]any) error {
+	pause := time.Second + time.Duration(s.client.waits.Load())*pollPause
 	select {
 	case waitSlots() <- struct{}{}:
 		defer func() { <-waitSlots() }()
 		body = maps.Clone(body)
-		body["wait_ms"] = waitMax.Milliseconds()
+		body["wait_ms"] = milliseconds(min(s.waitLeft(), waitMax))
 		return s.send(ctx, kindWait, name, body)
-	case <-time.After(time.Second + time.Duration(s.client.waits.Load())*pollPause):
+	case <-time.After(min(pause, s.waitLeft())):
 		// The calls that have the slots may wait for other locks, and even for this caller.
 		return s.send(ctx, kindPlain, name, body)
 	case <-ctx.Done():

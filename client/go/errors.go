@@ -10,7 +10,7 @@ import (
 // The errors of this package wrap these, so use [errors.Is].
 var (
 	// ErrHeld says that a lock is not free: others have it, or it is closed for a while by
-	// [LockDelay] or [Lock.Complete].
+	// [LockDelay] or [Lock.Complete]. The DelayCause of the [Error] tells these cases apart.
 	ErrHeld = errors.New("held by others")
 	// ErrLost says that a lock has ended before its release.
 	ErrLost = errors.New("lock lost")
@@ -44,6 +44,14 @@ type Error struct {
 	Detail string `json:"detail"` // for people
 	Cause  string `json:"cause"`  // with the code session_gone: why the session has ended
 	Limit  string `json:"limit"`  // with the code limit: its name
+
+	// For an [ErrHeld]: why the lock is closed for a while. For example, "once_per" if its job has
+	// been completed in this period, or "lock_delay" if its last holder has lost it. It is empty if
+	// others hold the lock or wait for it.
+	DelayCause string `json:"delay_cause"`
+	// When to try again, counted from the response. With a DelayCause, this is the remaining time
+	// of the delay.
+	RetryAfterMS int64 `json:"retry_after_ms"`
 }
 
 func (e *Error) Error() string { return fmt.Sprintf("%s [%s]", e.Detail, e.Code) }

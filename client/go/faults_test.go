@@ -3,9 +3,12 @@
 package lockring_test
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -164,4 +167,36 @@ func TestBurstNeedsFewConnections(t *testing.T) {
 		t.Errorf("%d simultaneous requests", most.Load())
 	}
 	expect(t, client.Close(), nil)
+}
+
+// Otherwise a contended lock is mostly granted to callers that are about to give up.
+func TestWaitLeavesTheQueueBeforeItsDeadline(t *testing.T) {
+	t.Parallel()
+	const timeout = 2 * time.Second
+	endpoint := intercept(t, shared.nodes[0].API,
+		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
+			content, _ := io.ReadAll(r.Body)
+			r.Body = io.NopCloser(bytes.NewReader(content))
+			var body struct {
+				WaitMS int64 `json:"wait_ms"`
+			}
+			json.Unmarshal(content, &body)
+			if body.WaitMS > (timeout * 3 / 4).Milliseconds() {
+				t.Errorf("waits for %d ms with a timeout of %v", body.WaitMS, timeout)
+			}
+			forward.ServeHTTP(w, r)
+		})
+	lock := take(t, newClient(t, shared.endpoints, never), "deadline")
+	defer unlock(t, lock)
+
+	client := newClient(t, endpoint, never)
+	// On a busy machine, the refusal can arrive after the deadline.
+	until(t, "the error says that the lock is held", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		defer cancel()
+		_, err := client.Lock(ctx, "deadline")
+		expect(t, err, context.DeadlineExceeded)
+		expect(t, ctx.Err(), context.DeadlineExceeded)
+		return errors.Is(err, lockring.ErrHeld)
+	})
 }

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -26,6 +27,8 @@ const (
 	signEvery = time.Second
 	// The size limit of a response. A renewal of 8,192 sessions usually returns 1 MiB.
 	answerBytesMax = 64 << 20
+	// Longer bodies of foreign responses are not shown in errors.
+	explanationBytesMax = 200
 )
 
 var (
@@ -177,14 +180,42 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	}
 	response, err := transport.RoundTrip(request)
 	if err != nil {
-		return nil, err
+		return nil, withAdvice(err)
 	}
 
 	if err := c.heard(n, response); err != nil && r.kind != kindProbe {
-		response.Body.Close()
-		return nil, err
+		defer response.Body.Close()
+		if err == errForeign {
+			return nil, err
+		}
+		return nil, withExplanation(err, response)
 	}
 	return response, nil
+}
+
+// withAdvice says how to correct the setting, if a TLS handshake has failed because of one.
+func withAdvice(err error) error {
+	switch {
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		return fmt.Errorf("%w (set the CA of the nodes with LOCKRING_CACERT or Config.TLS)", err)
+	case errors.As(err, new(tls.RecordHeaderError)):
+		return fmt.Errorf("%w (if this port does not use TLS, use http://)", err)
+	}
+	return err
+}
+
+// withExplanation adds the body of a response that is not from a node, if it is one short line of
+// text. For example, that is how a port with TLS answers plain HTTP.
+func withExplanation(err error, response *http.Response) error {
+	if response.ContentLength < 0 || response.ContentLength > explanationBytesMax {
+		return err
+	}
+	body, _ := io.ReadAll(response.Body)
+	line := strings.TrimSpace(string(body))
+	if line == "" || strings.ContainsFunc(line, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return err
+	}
+	return fmt.Errorf("%w: %s", err, line)
 }
 
 func (r *request) read(response *http.Response, timeout *time.Timer) error {

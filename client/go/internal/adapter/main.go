@@ -109,9 +109,14 @@ func (c command) run(ctx context.Context) {
 		err = errors.New("unknown command " + c.Do)
 	}
 
+	var refusal *lockring.Error
 	switch {
-	case errors.Is(err, lockring.ErrHeld):
+	case errors.Is(err, lockring.ErrHeld) && errors.As(err, &refusal):
 		a["held"] = true
+		if refusal.DelayCause != "" {
+			a["delay_cause"] = refusal.DelayCause
+			a["retry_after_ms"] = refusal.RetryAfterMS
+		}
 	case errors.Is(err, context.Canceled):
 		a["cancelled"] = true
 	case err != nil:
@@ -131,8 +136,8 @@ func (c command) lock(ctx context.Context) (fence uint64, err error) {
 		limited, cancel := context.WithTimeout(ctx, c.Wait.duration())
 		defer cancel()
 		lock, err = client.LockAll(limited, names, c.options()...)
-		if errors.Is(err, context.DeadlineExceeded) {
-			// This error does not say whether the lock is held.
+		if errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, lockring.ErrHeld) {
+			// The cluster has not said in time whether the lock is held.
 			lock, err = client.TryLockAll(ctx, names, c.options()...)
 		}
 	}
