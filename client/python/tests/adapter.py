@@ -40,7 +40,8 @@ def write(**fields: object) -> None:
 
 def failure(error: BaseException) -> Fields:
     if isinstance(error, LockTimeout):
-        return {"held": True}
+        left_ms = None if error.retry_after is None else round(error.retry_after * 1000)
+        return {"held": True, "delay_cause": error.delay_cause, "retry_after_ms": left_ms}
     if isinstance(error, (CancelledError, asyncio.CancelledError)):
         return {"cancelled": True}
     return {"error": str(error)}

@@ -273,8 +273,12 @@ function explain(cause: unknown, session: Session): unknown {
     return new LockLostError(cause.message, { cause });
   }
   if (!isHeld(cause)) return cause;
-  const { detail } = cause.problem;
-  return new LockTimeoutError(`${session.label} was not free in time: ${detail}`, { cause });
+  const { detail, delay_cause, retry_after_ms } = cause.problem;
+  return new LockTimeoutError(`${session.label} was not free in time: ${detail}`, {
+    cause,
+    delayCause: delay_cause as string | undefined,
+    retryAfterMs: retry_after_ms as number | undefined,
+  });
 }
 
 function compareBytes(a: string, b: string): number {

@@ -32,6 +32,8 @@ const WAIT_MS_PER_ATTEMPT = 25_000;
 const PAUSE_MS_MIN = 20;
 const PAUSE_MS_MAX = 1_000;
 const PAUSE_MS_QUEUED = 50;
+/** Longer bodies of foreign responses are not shown in errors. */
+const EXPLANATION_BYTES_MAX = 200;
 
 export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "signals"> {
   /** Returns the body. This is called again if the request is sent as a new one. */
@@ -194,10 +196,11 @@ export class Cluster {
         if (!isRateLimited(error)) call.onFailure?.(error);
         throwIfAborted(signals);
         if (error instanceof RefusedError) {
-          // The cluster stores such a refusal with the key. All calls of this package can be sent
-          // as new ones without harm, even if an earlier attempt has had an effect.
-          if (error.code === "stale_request" || error.status === 429) request = undefined;
-          else if (!CANNOT_SERVE.includes(error.status)) throw error;
+          // A stale request needs a new key. That does no harm, even if an earlier attempt has had
+          // an effect, because its session is not reused. After status 429, the key stays the same:
+          // a gateway may have sent another copy, which the cluster must recognize if it arrives.
+          if (error.code === "stale_request") request = undefined;
+          else if (error.status !== 429 && !CANNOT_SERVE.includes(error.status)) throw error;
         }
 
         // A timeout does not say what is wrong, and the last attempt has almost no time.
@@ -255,16 +258,20 @@ export class Cluster {
   }
 
   /** Sends a request once, with the current token. Fails unless our cluster answers. */
-  send(node: Node, request: Request, timeoutMs: number): Promise<Response> {
+  async send(node: Node, request: Request, timeoutMs: number): Promise<Response> {
     const headers: Request["headers"] = { ...request.headers, "content-type": "application/json" };
     const token = this.#token();
     if (token) headers.authorization = `Bearer ${token}`;
 
     const onHead: Request["onHead"] = (status, received) => {
+      if (!request.onPart && mayExplainItself(received)) return;
       this.#identify(status, received);
       request.onHead?.(status, received);
     };
-    return node.send({ ...request, headers, onHead }, timeoutMs);
+    const response = await node.send({ ...request, headers, onHead }, timeoutMs);
+    if (mayExplainItself(response.headers))
+      throw notFromLockring(response.status, response.content);
+    return response;
   }
 
   /** Lets later calls start at another node: most have no time to wait for one that has failed. */
@@ -290,7 +297,7 @@ export class Cluster {
    */
   #identify(status: number, headers: Response["headers"]): void {
     const identity = /^([0-9a-f]+)-(\d+)$/.exec(String(headers["lockring-cluster"]));
-    if (!identity) throw new Error(`a response with status ${status} that is not from lockring`);
+    if (!identity) throw notFromLockring(status);
 
     const [, number, digits] = identity;
     const known = this.#identity;
@@ -318,6 +325,18 @@ function randomKey(): string {
 
   if (descriptor !== undefined) fs.closeSync(descriptor);
   return bytes.toString("hex");
+}
+
+/** Whether a response is not from a node, and has a body that is short enough for an error. */
+function mayExplainItself(headers: Response["headers"]): boolean {
+  return !headers["lockring-cluster"] && Number(headers["content-length"]) <= EXPLANATION_BYTES_MAX;
+}
+
+/** Shows a body that is one line of text, such as the answer of a port with TLS to plain HTTP. */
+function notFromLockring(status: number, content = ""): Error {
+  const message = `a response with status ${status} that is not from lockring`;
+  const line = content.trim();
+  return new Error(/^[ -~]+$/.test(line) ? `${message}: ${line}` : message);
 }
 
 function unavailable(failures: Map<Node, Error>): UnavailableError {

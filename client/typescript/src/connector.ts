@@ -22,6 +22,17 @@ const ALTERNATIVE_AFTER_MS = 250;
 /** A node that takes longer to accept a connection is not available. */
 const CONNECT_MS_MAX = 1_000;
 const HANDSHAKE_MS_MAX = 3_000;
+/** The error codes for a certificate that no trusted CA has signed. */
+const UNKNOWN_ISSUER = [
+  "CERT_SIGNATURE_FAILURE",
+  "DEPTH_ZERO_SELF_SIGNED_CERT",
+  "SELF_SIGNED_CERT_IN_CHAIN",
+  "UNABLE_TO_GET_ISSUER_CERT",
+  "UNABLE_TO_GET_ISSUER_CERT_LOCALLY",
+  "UNABLE_TO_VERIFY_LEAF_SIGNATURE",
+];
+/** How the versions of OpenSSL report a response that is not TLS. */
+const NOT_TLS = ["ERR_SSL_PACKET_LENGTH_TOO_LONG", "ERR_SSL_WRONG_VERSION_NUMBER"];
 
 /** A node has not answered, or not accepted a connection. */
 export class Timeout extends Error {}
@@ -67,7 +78,9 @@ export class Connector {
     if (!this.#certificates) return socket;
     const secure = tls.connect({ socket, ...this.#tlsOptions(this.#certificates) });
     const expire = (): void => void secure.destroy(new Timeout("no TLS handshake in time"));
-    await once(secure, "secureConnect").finally(startTimeout(HANDSHAKE_MS_MAX, expire));
+    await once(secure, "secureConnect")
+      .catch(throwWithAdvice)
+      .finally(startTimeout(HANDSHAKE_MS_MAX, expire));
     return secure;
   }
 
@@ -83,6 +96,17 @@ export class Connector {
     const servername = net.isIP(host) ? undefined : host;
     return { host, servername, secureContext: certificates() };
   }
+}
+
+/** If a handshake has failed because of a setting, the error says how to correct the setting. */
+function throwWithAdvice(error: NodeJS.ErrnoException): never {
+  const { code = "" } = error;
+  if (UNKNOWN_ISSUER.includes(code)) {
+    error.message += " (set the CA of the nodes with LOCKRING_CACERT or the option `ca`)";
+  } else if (NOT_TLS.includes(code)) {
+    error.message = "this port does not use TLS: use http://";
+  }
+  throw error;
 }
 
 /** Connects to the first address that accepts. One that is silent delays the next only briefly. */

@@ -8,6 +8,23 @@ export class LockringError extends Error {
 /** The lock was not free in time. */
 export class LockTimeoutError extends LockringError {
   override readonly name = "LockTimeoutError";
+  /**
+   * Why the lock is closed for a while: for example, `"once_per"` if its job has been completed in
+   * this period, or `"lock_delay"` if its last holder has lost it. It is `undefined` if others hold
+   * the lock or wait for it.
+   */
+  readonly delayCause?: string;
+  /** With `delayCause`: the remaining time of the delay. */
+  readonly retryAfterMs?: number;
+
+  constructor(
+    message?: string,
+    options: { cause?: unknown; delayCause?: string; retryAfterMs?: number } = {},
+  ) {
+    super(message, options);
+    this.delayCause = options.delayCause;
+    this.retryAfterMs = options.retryAfterMs;
+  }
 }
 
 /** The lease has ended, or may have ended: another client can have the lock. */

@@ -35,7 +35,9 @@ async function cancellable(id, wait) {
     return await wait(cancellation.signal);
   } catch (error) {
     if (cancellation.signal.aborted) return { cancelled: true };
-    if (error instanceof LockTimeoutError) return { held: true };
+    if (error instanceof LockTimeoutError) {
+      return { held: true, delay_cause: error.delayCause, retry_after_ms: error.retryAfterMs };
+    }
     throw error;
   } finally {
     waits.delete(id);

@@ -6,6 +6,7 @@ import logging
 import math
 import random
 import re
+import ssl
 import time
 import uuid
 from collections.abc import AsyncGenerator
@@ -48,6 +49,10 @@ _TURNS = 32
 _RELEASE_TURNS = 2 * _TURNS
 # How long the newest request goes first after a caller has given up. Releases stay in order.
 _LIFO_TIME = 1.0
+# OpenSSL's verification codes for a certificate that no trusted CA has signed.
+_UNKNOWN_ISSUER = {2, 7, 18, 19, 20, 21}
+# How the versions of OpenSSL report a response that is not TLS.
+_NOT_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"}
 
 
 class Request(NamedTuple):
@@ -87,7 +92,12 @@ class Deadline:
 
 
 def describe(node: Node, error: BaseException) -> str:
-    return f"{node.url}: {str(error) or type(error).__name__}"
+    text = f"{node.url}: {str(error) or type(error).__name__}"
+    if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in _UNKNOWN_ISSUER:
+        return f"{text} (set the CA of the nodes with LOCKRING_CACERT or `cafile`)"
+    if isinstance(error, ssl.SSLError) and getattr(error, "reason", None) in _NOT_TLS:
+        return f"{text} (if this port does not use TLS, use http://)"
+    return text
 
 
 class Cluster:
@@ -264,7 +274,7 @@ class Cluster:
         # Any answer counts, because a gateway may answer this path itself.
         if request is _PROBE:
             return Answer(status, {}, sent)
-        self._check_cluster(node, status, headers)
+        self._check_cluster(node, status, headers, body)
 
         # A token must only be sent to addresses that the user has given.
         leader = headers.get("lockring-leader", "").rstrip("/")
@@ -310,14 +320,19 @@ class Cluster:
         if self.preferred is node:
             self.preferred = self.nodes[(self.nodes.index(node) + 1) % len(self.nodes)]
 
-    def _check_cluster(self, node: Node, status: int, headers: dict[str, str]) -> None:
+    def _check_cluster(
+        self, node: Node, status: int, headers: dict[str, str], body: bytes = b""
+    ) -> None:
         """Fails if the node belongs to no cluster, to another, or to one from before a recovery.
 
         Such a cluster would grant the same locks again.
         """
         identity = re.fullmatch("([0-9a-f]+)-([0-9]+)", headers.get("lockring-cluster", ""))
         if not identity:
-            raise ConnectionError(f"a response with status {status} that is not from lockring")
+            text = f"a response with status {status} that is not from lockring"
+            # For example, a port with TLS answers plain HTTP with one line of text.
+            line = re.fullmatch(b"[ -~]{1,200}", body.strip())
+            raise ConnectionError(f"{text}: {line[0].decode()}" if line else text)
 
         number, generation = identity.groups()
         met = self.settings.cluster or number

@@ -8,7 +8,19 @@ class Error(Exception):
 
 
 class LockTimeout(Error):
-    """The lock was not free in time."""
+    """The lock was not free in time.
+
+    `delay_cause` is `None` if others hold the lock or wait for it. Otherwise the lock is closed for
+    another `retry_after` seconds, and `delay_cause` says why: for example, `"once_per"` if its job
+    has been completed in this period, or `"lock_delay"` if its last holder has lost it.
+    """
+
+    def __init__(
+        self, *args: object, delay_cause: Optional[str] = None, retry_after: Optional[float] = None
+    ) -> None:
+        super().__init__(*args)
+        self.delay_cause = delay_cause
+        self.retry_after = retry_after
 
 
 class LockLost(Error):

@@ -148,7 +148,7 @@ class Hold:
 
         self._is_past_gate = await gate.begin(time_left)
         if not self._is_past_gate:
-            raise self._not_free()
+            raise self._not_free({"detail": "another block of this lock object holds it"})
 
     async def _acquire(self, end: float) -> None:
         wanted = SessionTerms(self.terms.ttl, self.terms.owner, self.terms.lock_delay)
@@ -157,24 +157,24 @@ class Hold:
 
         while True:
             session = idle or await self.sessions.open(wanted, deadline=self._deadline)
-            refusal = None
+            problem: dict[str, Any] = {}
             try:
                 if await self._attempt(session, end):
                     return
             except Refused as refused:
-                refusal = refused.code
-                session.cause = refused.problem.get("cause", session.cause)
-                if idle and refusal not in _NOT_FREE:
+                problem = refused.problem
+                session.cause = problem.get("cause", session.cause)
+                if idle and refused.code not in _NOT_FREE:
                     # For example, the token has changed.
                     self.sessions.close_idle()
-                elif refusal not in (*_NOT_FREE, "session_gone", "lease_ended"):
+                elif refused.code not in (*_NOT_FREE, "session_gone", "lease_ended"):
                     raise
 
             self.sessions.check_open()
             self._check_operator(session)
             if end <= time.monotonic():
-                if refusal in _NOT_FREE:
-                    raise self._not_free()
+                if problem.get("code") in _NOT_FREE:
+                    raise self._not_free(problem)
                 if is_replacement:
                     raise Unavailable(f"the sessions that waited for {self.terms} were lost")
 
@@ -201,8 +201,13 @@ class Hold:
         detail = f"an operator has ended the session that waited for {self.terms}"
         raise Refused({"code": "session_gone", "cause": session.cause, "detail": detail})
 
-    def _not_free(self) -> LockTimeout:
-        return LockTimeout(f"{self.terms} was not free within {self.terms.timeout} s")
+    def _not_free(self, problem: dict[str, Any]) -> LockTimeout:
+        left_ms = problem.get("retry_after_ms")
+        return LockTimeout(
+            f"{self.terms} was not free within {self.terms.timeout} s: {problem.get('detail')}",
+            delay_cause=problem.get("delay_cause"),
+            retry_after=None if left_ms is None else left_ms / 1000,
+        )
 
     async def _attempt(self, session: Session, end: float) -> bool:
         """Acquires all locks in this session, or gives it back. Returns `False` if it is lost."""

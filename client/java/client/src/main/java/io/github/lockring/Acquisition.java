@@ -36,6 +36,7 @@ final class Acquisition {
   private final List<String> names;
   private final long deadline;
   private volatile Session session;
+  private volatile RefusedException lastRefusal;
   private boolean isReused;
   private int restarts;
 
@@ -70,6 +71,11 @@ final class Acquisition {
   void abandon() {
     result.cancel(false);
     result.thenAccept(granted -> granted.ifPresent(sessions::discard));
+  }
+
+  /** Tells why the {@link #result} is empty. */
+  LockTimeoutException timeout() {
+    return lastRefusal.asTimeout(request);
   }
 
   private void open() {
@@ -154,6 +160,9 @@ final class Acquisition {
         .thenApply(done -> true)
         .exceptionallyCompose(
             error -> {
+              if (Futures.cause(error) instanceof RefusedException e) {
+                lastRefusal = e;
+              }
               if (RefusedException.hasCode(error, "held", "delayed")) {
                 return completedFuture(false);
               }

@@ -3,11 +3,13 @@ package io.github.lockring;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import java.security.cert.CertPathBuilderException;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Consumer;
+import javax.net.ssl.SSLException;
 
 /**
  * Sends a request to one node after the other, until it has a final answer or its time is over.
@@ -209,6 +211,19 @@ final class Call {
     while (root.getMessage() == null && root.getCause() != null) {
       root = root.getCause();
     }
-    return root == error ? error.toString() : error + " (" + root + ")";
+    return (root == error ? error.toString() : error + " (" + root + ")") + advice(error);
+  }
+
+  /** How to correct the setting, if a TLS handshake has failed because of one. */
+  private static String advice(Throwable error) {
+    for (var cause = error; cause != null; cause = cause.getCause()) {
+      if (cause instanceof CertPathBuilderException) {
+        return " (set the CA of the nodes with LOCKRING_CACERT or LockringClient.Builder.caFile)";
+      }
+      if (cause instanceof SSLException && String.valueOf(cause).contains("plaintext")) {
+        return " (if this port does not use TLS, use http://)";
+      }
+    }
+    return "";
   }
 }

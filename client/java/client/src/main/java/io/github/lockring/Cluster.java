@@ -86,8 +86,11 @@ final class Cluster {
     var headers = response.headers();
     var identity = IDENTITY.matcher(headers.firstValue("Lockring-Cluster").orElse(""));
     if (!identity.matches()) {
-      throw new UnavailableException(
-          "status " + response.status() + ", but not from a lockring cluster");
+      String message = "status " + response.status() + ", but not from a lockring cluster";
+      // For example, a port with TLS answers plain HTTP with one line of text.
+      String line = response.body().strip();
+      boolean isShortLine = line.matches("[ -~]{1,200}");
+      throw new UnavailableException(isShortLine ? message + ": " + line : message);
     }
     checkIdentity(identity.group(1), Long.parseLong(identity.group(2)));
     headers.firstValue("Lockring-Leader").ifPresent(this::follow);

@@ -14,6 +14,7 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.BiFunction;
 import java.util.function.Function;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
@@ -77,7 +78,20 @@ public final class LockringClient implements AutoCloseable {
    * @throws RefusedException with the code {@code session_gone}, if an operator ends the session
    */
   public Lease lock(LockRequest request) throws InterruptedException {
-    return acquire(request, Clock.FOREVER).orElseThrow();
+    return lock(request, Duration.ofNanos(Clock.FOREVER));
+  }
+
+  /**
+   * Waits for a lock for a limited time. Unlike {@link #tryLock(LockRequest, Duration)}, this tells
+   * why the lock was not free.
+   *
+   * @param wait how long to wait for other holders; not at all if it is zero or negative
+   * @throws LockTimeoutException if the lock was not free in time
+   * @throws UnavailableException during an outage, or while a quota is used up; usually 10 s after
+   *     the end of the wait
+   */
+  public Lease lock(LockRequest request, Duration wait) throws InterruptedException {
+    return acquire(request, nanos(wait), LockringClient::orTimeout);
   }
 
   /** Takes an exclusive lock if it is free, see {@link #tryLock(LockRequest, Duration)}. */
@@ -98,7 +112,7 @@ public final class LockringClient implements AutoCloseable {
    *     the end of the wait
    */
   public Optional<Lease> tryLock(LockRequest request, Duration wait) throws InterruptedException {
-    return acquire(request, nanos(wait));
+    return acquire(request, nanos(wait), (lease, acquisition) -> lease);
   }
 
   /**
@@ -108,12 +122,17 @@ public final class LockringClient implements AutoCloseable {
    * one. Callbacks that block delay the futures of other calls. Give them an executor.
    */
   public CompletableFuture<Lease> lockAsync(LockRequest request) {
-    return acquireAsync(request, Clock.FOREVER, Optional::orElseThrow);
+    return lockAsync(request, Duration.ofNanos(Clock.FOREVER));
   }
 
-  /** Does the same as {@link #tryLock(LockRequest, Duration)}, in the way of {@link #lockAsync}. */
+  /** Does the same as {@link #lock(LockRequest, Duration)} without blocking. */
+  public CompletableFuture<Lease> lockAsync(LockRequest request, Duration wait) {
+    return acquireAsync(request, nanos(wait), LockringClient::orTimeout);
+  }
+
+  /** Does the same as {@link #tryLock(LockRequest, Duration)} without blocking. */
   public CompletableFuture<Optional<Lease>> tryLockAsync(LockRequest request, Duration wait) {
-    return acquireAsync(request, nanos(wait), lease -> lease);
+    return acquireAsync(request, nanos(wait), (lease, acquisition) -> lease);
   }
 
   /**
@@ -148,13 +167,20 @@ public final class LockringClient implements AutoCloseable {
     return new IllegalStateException("the client is closed; create a new one");
   }
 
-  private Optional<Lease> acquire(LockRequest request, long wait) throws InterruptedException {
+  private static Lease orTimeout(Optional<Lease> lease, Acquisition acquisition) {
+    return lease.orElseThrow(acquisition::timeout);
+  }
+
+  private <T> T acquire(
+      LockRequest request, long wait, BiFunction<Optional<Lease>, Acquisition, T> convert)
+      throws InterruptedException {
     if (Thread.interrupted()) {
       throw new InterruptedException();
     }
     var acquisition = start(request, wait);
     try {
-      return Futures.await(acquisition.result).map(it -> new Lease(sessions, it, request));
+      var lease = Futures.await(acquisition.result).map(it -> new Lease(sessions, it, request));
+      return convert.apply(lease, acquisition);
     } catch (InterruptedException e) {
       acquisition.abandon();
       throw e;
@@ -162,7 +188,7 @@ public final class LockringClient implements AutoCloseable {
   }
 
   private <T> CompletableFuture<T> acquireAsync(
-      LockRequest request, long wait, Function<Optional<Lease>, T> convert) {
+      LockRequest request, long wait, BiFunction<Optional<Lease>, Acquisition, T> convert) {
     var acquisition = start(request, wait);
     var future = new CompletableFuture<T>();
     future.whenComplete((value, error) -> acquisition.result.cancel(false));
@@ -173,8 +199,12 @@ public final class LockringClient implements AutoCloseable {
             return;
           }
           var lease = granted.map(it -> new Lease(sessions, it, request));
-          if (!future.complete(convert.apply(lease))) {
-            lease.ifPresent(Lease::closeAsync);
+          try {
+            if (!future.complete(convert.apply(lease, acquisition))) {
+              lease.ifPresent(Lease::closeAsync);
+            }
+          } catch (LockTimeoutException e) {
+            future.completeExceptionally(e);
           }
         },
         Threads.RESULTS);

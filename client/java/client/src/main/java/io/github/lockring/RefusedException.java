@@ -1,6 +1,8 @@
 package io.github.lockring;
 
+import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
+import java.time.Duration;
 import java.util.List;
 
 /** The cluster has refused a request, for example because the token is wrong. */
@@ -9,6 +11,8 @@ public final class RefusedException extends LockringException {
 
   private final String code;
   private final String limit;
+  private final String delayCause;
+  private final Duration retryAfter;
   final String sessionEnd;
 
   /** Creates the exception, for example in a test. */
@@ -16,6 +20,8 @@ public final class RefusedException extends LockringException {
     super(message, null);
     this.code = code;
     limit = "";
+    delayCause = null;
+    retryAfter = null;
     sessionEnd = "";
   }
 
@@ -23,6 +29,11 @@ public final class RefusedException extends LockringException {
     super(message(problem), null);
     code = Answer.textOrEmpty(problem, "code");
     limit = Answer.textOrEmpty(problem, "limit");
+    delayCause = Answer.optional(problem, "delay_cause").map(JsonElement::getAsString).orElse(null);
+    retryAfter =
+        Answer.optional(problem, "retry_after_ms")
+            .map(millis -> Duration.ofMillis(millis.getAsLong()))
+            .orElse(null);
     sessionEnd = Answer.textOrEmpty(problem, "cause");
   }
 
@@ -38,6 +49,12 @@ public final class RefusedException extends LockringException {
   /** Such an attempt has no effect, and a new session would only add a request. */
   static boolean isRateLimited(Throwable error) {
     return error instanceof RefusedException e && e.limit.equals("requests_per_second");
+  }
+
+  /** For the refusal of a lock that was not free. */
+  LockTimeoutException asTimeout(LockRequest request) {
+    String message = request + " was not free in time: " + getMessage();
+    return new LockTimeoutException(message, delayCause, retryAfter);
   }
 
   boolean isTemporary() {

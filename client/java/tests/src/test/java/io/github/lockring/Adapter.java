@@ -88,17 +88,19 @@ final class Adapter {
     String name = command.get("name").getAsString();
     var limit =
         command.has("wait_ms") ? millis(command, "wait_ms") : Duration.ofNanos(Clock.FOREVER);
-    var wait = client.tryLockAsync(request(name, command), limit);
+    var wait = client.lockAsync(request(name, command), limit);
     waits.put(id, wait);
     wait.whenComplete(
-        (granted, error) -> {
-          if (error != null) {
+        (lease, error) -> {
+          if (error instanceof LockTimeoutException timeout) {
+            var fields = new HashMap<String, Object>(Map.of("held", true));
+            timeout.delayCause().ifPresent(cause -> fields.put("delay_cause", cause));
+            timeout.retryAfter().ifPresent(time -> fields.put("retry_after_ms", time.toMillis()));
+            answer(id, fields);
+          } else if (error != null) {
             answer(
                 id, wait.isCancelled() ? Map.of("cancelled", true) : Map.of("error", "" + error));
-          } else if (granted.isEmpty()) {
-            answer(id, Map.of("held", true));
           } else {
-            var lease = granted.get();
             held.put(id, new Held(name, lease));
             answer(id, Map.of("fence", lease.fence(name)));
             lease.lost().thenAccept(why -> write(Map.of("lost", id, "why", why)));

@@ -1,7 +1,6 @@
 package io.github.lockring;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
-import static java.util.concurrent.TimeUnit.SECONDS;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -63,7 +62,7 @@ class PagesTest {
     }
 
     var executor = ForkJoinPool.commonPool();
-    var granted = client.lockAsync(LockRequest.of("invoices/7")).orTimeout(60, SECONDS);
+    var granted = client.lockAsync(LockRequest.of("invoices/7"), Duration.ofSeconds(60));
     var done =
         granted.thenAcceptAsync(
             lease -> {
@@ -82,6 +81,13 @@ class PagesTest {
           lease.complete(Duration.ofHours(1));
         }
       }
+    }
+
+    try (var lease = client.lock(LockRequest.of("reports/hourly"), Duration.ZERO)) {
+      write(lease.fence());
+      lease.complete(Duration.ofHours(1));
+    } catch (LockTimeoutException e) {
+      assertEquals("once_per", e.delayCause().orElse("still running"));
     }
     assertEquals(5, fences.size());
   }
