@@ -7,6 +7,7 @@ import ssl
 import subprocess
 import time
 
+from cluster import Proxy
 from program import LONG_TTL, SOON, until
 
 
@@ -87,6 +88,34 @@ def job_runs_once(cluster):
     program.lock("a").release()
     assert "error" not in program.lock("a", wait_ms=0).run("complete", period_ms=LONG_TTL)
     assert "held" in program.request("a", wait_ms=0).answer()
+
+
+def refusal_has_a_reason(cluster):
+    """A caller can tell a held lock from a delayed one, and learns how long the delay lasts."""
+    holder = cluster.start_program()
+    program = cluster.start_program()
+    running = holder.lock("running", ttl_ms=LONG_TTL)
+    assert "error" not in holder.lock("done", ttl_ms=LONG_TTL).run("complete", period_ms=LONG_TTL)
+    holder.lock("lost", ttl_ms=LONG_TTL, lock_delay_ms=60_000)
+    cluster.take_away("lost", "break")
+
+    expected = {
+        "running": (None, 0),
+        "done": ("once_per", LONG_TTL),
+        "lost": ("lock_delay", 60_000),
+    }
+    calls = [
+        program.request(name, ttl_ms=LONG_TTL, **settings)
+        for name in expected
+        for settings in ({"wait_ms": 0}, {"wait_ms": 2_000}, {"wait_ms": 0, "others": ["z"]})
+    ]
+    for call in calls:
+        answer = call.answer()
+        cause, delay_ms = expected[call.name]
+        assert answer.get("held") and answer.get("delay_cause") == cause, (call.name, answer)
+        left_ms = answer.get("retry_after_ms") or 0
+        assert delay_ms / 100 <= left_ms <= delay_ms, (call.name, answer)
+    running.release()
 
 
 def leader_is_observed(cluster):
@@ -198,6 +227,37 @@ def endpoint_has_a_path(cluster):
     lock.release()
 
 
+def leader_must_be_configured(cluster):
+    """A client follows `Lockring-Leader` to its own endpoints, and to no other address."""
+
+    def start_node(received):
+        def change(data):
+            if b" HTTP/1.1\r\n" in data:
+                received.append(data)
+            header = f"lockring-leader: {leader.url}".encode()
+            return re.sub(rb"lockring-leader: \S+", header, data)
+
+        return Proxy(cluster.leader()["api"].removeprefix("http://"), change)
+
+    at_leader = []
+    leader = start_node(at_leader)
+    follower = start_node([])
+
+    program = cluster.start_program([follower.url])
+    lock = program.lock("a", action="campaign", value="one")
+    program.run("observe", name="a", value="one")
+    lock.release()
+    assert not at_leader, at_leader[0]
+
+    program = cluster.start_program([follower.url, leader.url])
+
+    def acquires_at_leader():
+        program.lock("a").release()
+        return any(b"/acquire " in request for request in at_leader)
+
+    until(acquires_at_leader)
+
+
 def token_is_replaced(cluster):
     """A holder keeps its lock when its token file is replaced, and the old token stops working."""
     file = cluster.directory / "token"
@@ -270,6 +330,26 @@ def system_roots_are_used(cluster):
         roots = {"JAVA_TOOL_OPTIONS": f"{option}={store} {option}Password=secret"}
     cluster.start_program([endpoint], **roots).lock("a").release()
     assert "error" in refused.answer()
+
+
+def tls_mistake_is_explained(cluster):
+    """If the scheme is wrong or the CA is not set, the error says what to change."""
+    secure, files = _start_tls(cluster, ssl.CERT_NONE)
+    # What a node with TLS answers to plain HTTP.
+    body = b"This port needs TLS: use https://\n"
+    head = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n"
+    response = head + b"content-length: %d\r\n\r\n" % len(body) + body
+    needs_tls = cluster.start_balancer(answer=lambda data: data and response)
+    plain = cluster.leader()["api"].replace("http://", "https://")
+
+    programs = {
+        "use https://": cluster.start_program([needs_tls.url]),
+        "use http://": cluster.start_program([plain], **files),
+        "LOCKRING_CACERT": cluster.start_program([secure]),
+    }
+    calls = {advice: program.request("a", wait_ms=0) for advice, program in programs.items()}
+    for advice, call in calls.items():
+        assert advice in call.answer()["error"], call.answer()
 
 
 def _start_tls(cluster, verify_mode):

@@ -69,7 +69,7 @@ def repeated_request_ends_its_session(cluster):
 
 def rate_limit_costs_no_session(cluster):
     """An attempt above the rate limit spoils no session, but a lost attempt before it does."""
-    refusal = _rate_refusal(cluster)
+    refusal = _refusal(cluster, "requests_per_second")
     to_drop = []
     to_refuse = []
 
@@ -103,6 +103,33 @@ def rate_limit_costs_no_session(cluster):
     to_drop.append(b"/acquire ")
     assert not is_reused_after_refused_acquire()
     assert not to_refuse
+
+
+def limit_does_not_change_the_key(cluster):
+    """A request keeps its key after status 429, because a gateway may still deliver a copy."""
+    refusals = []
+    to_refuse = []
+    keys = []
+
+    def change(data):
+        if to_refuse and to_refuse[0] in data:
+            keys.append(re.search(rb"(?i)\nidempotency-key: *(\S+)", data)[1])
+            if len(keys) == 1:
+                # The request must have no effect, so it gets a path that does not exist.
+                return data.replace(to_refuse[0], b"/unknown/path ")
+        return refusals[-1] if data.startswith(b"HTTP/1.1 404 ") else data
+
+    program = cluster.start_program([cluster.start_balancer(change).url])
+    for limit in ("requests_per_second", "waits"):
+        refusals.append(_refusal(cluster, limit))
+        for request in (b"/sessions ", b"/acquire ", b"/release "):
+            until(lambda: not cluster.sessions())
+            keys.clear()
+            to_refuse[:] = [request]
+            # With a period, the client cannot release the lock by closing its session.
+            lock = program.lock("a", ttl_ms=LONG_TTL)
+            assert "error" not in lock.run("complete", period_ms=1)
+            assert keys[0] == keys[1], (limit, request)
 
 
 def renewal_is_answered_after_release(cluster):
@@ -266,8 +293,8 @@ def operator_ends_idle_session(cluster):
         cluster.end_session(_use(program, ttl_ms=LONG_TTL))
 
 
-def _rate_refusal(cluster):
-    """A response as for `requests_per_second_max`, which asks for a retry at once."""
+def _refusal(cluster, limit):
+    """A response with status 429 for this limit, which asks for a retry at once."""
     with urllib.request.urlopen(cluster.leader()["api"] + "/healthz", timeout=SOON) as response:
         identity = response.headers["lockring-cluster"]
 
@@ -276,7 +303,7 @@ def _rate_refusal(cluster):
         "title": "Too Many Requests",
         "status": 429,
         "code": "limit",
-        "limit": "requests_per_second",
+        "limit": limit,
         "detail": "too many requests",
         "certainty": "no_effect",
         "retry_after_ms": 1,
