@@ -131,8 +131,9 @@ async fn completion_that_is_never_polled_keeps_its_period() {
 
     drop(completion);
     pass(10).await;
-    let error = client.try_lock("db").await.unwrap_err();
-    assert_eq!(error.code(), Some(ErrorCode::Delayed));
+    let releases = sent("/release");
+    assert_eq!(releases.len(), 1);
+    assert!(releases[0].contains(r#""once_per_ms":600000"#));
 }
 
 #[tokio::test(start_paused = true)]

@@ -46,13 +46,13 @@ async fn why_tells_the_causes_of_lost_locks_apart_on_every_node() {
     let witness = Witness::start(&cluster);
     let (mut exec, fence) = start_job(&cluster, "10m").await;
     kill_both(&mut exec).await;
-    explained(&cluster, fence, "a witness").await;
+    explained(&cluster, fence, "its process had ended").await;
     drop(witness);
 
     let (_exec, fence) = start_job(&cluster, "10m").await;
     assert_eq!(run(&cluster, "revoke job --reason deploy").await.1, 0);
     let why = explained(&cluster, fence, "An operator had revoked").await;
-    assert!(!why.contains("a witness"), "{why}");
+    assert!(!why.contains("its process had ended"), "{why}");
 
     let body = json!({"ttl_ms": 600_000, "max_hold_ms": 100});
     let granted = caller
