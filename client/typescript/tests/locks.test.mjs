@@ -186,7 +186,7 @@ describe("client", { concurrency: true }, () => {
       keys.push(headers["idempotency-key"]);
       return (faults.shift() ?? forward)(forward);
     });
-    const lock = await new Client(node).lock("repeated");
+    const lock = await new Client(node).lock("repeated", { ttlMs: LONG_MS });
     assert.deepEqual(faults, []);
     assert.equal(new Set(keys.slice(0, 4)).size, 1);
     assert.notEqual(keys[4], keys[0]);
