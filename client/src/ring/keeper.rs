@@ -293,7 +293,8 @@ impl<H: SlotHandler> Keeper<H> {
 
         let table = &self.snapshot.table;
         let member = &self.joining.member;
-        let due = self.owned_slots.update(table, member, self.on_ring);
+        let pace = |slots: &[u16]| self.handler.pace_give_up(slots);
+        let due = self.owned_slots.update(table, member, self.on_ring, pace);
         for step in due.steps {
             let handler = self.handler.clone();
             self.tasks.spawn(async move {

@@ -99,6 +99,17 @@ pub trait SlotHandler: Send + Sync + 'static {
         let _ = slots;
         async {}
     }
+
+    /// How many of these moving slots, counted from the first, to close and give up next: at least
+    /// one. The member keeps serving the others until [`Self::give_up`] has returned. With `None`,
+    /// each slot is closed as soon as it moves.
+    ///
+    /// This is for the cache of lockring, and can change in any version.
+    #[doc(hidden)]
+    fn pace_give_up(&self, slots: &[u16]) -> Option<usize> {
+        let _ = slots;
+        None
+    }
 }
 
 impl SlotHandler for () {}
@@ -114,6 +125,10 @@ impl<H: SlotHandler> SlotHandler for Arc<H> {
 
     fn lose(&self, slots: &SlotSet) -> impl Future<Output = ()> + Send {
         H::lose(self, slots)
+    }
+
+    fn pace_give_up(&self, slots: &[u16]) -> Option<usize> {
+        H::pace_give_up(self, slots)
     }
 }
 

@@ -15,10 +15,14 @@
 //! So no request uses a slot while the handler is called for it, and there are never two calls for
 //! a slot at the same time.
 //!
+//! A handler can *pace* step 4. The member then keeps serving most of the moving slots, and closes
+//! only a few at a time. Once `give_up` has begun for a slot, the slot is not served again before
+//! it has been taken again.
+//!
 //! At most one take and one release are in flight. Slots that become due meanwhile go into the next
 //! one, so a busy cluster gets fewer and larger requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use lockring_core::{MemberName, RingTable, SLOTS, SessionId, SlotRange};
@@ -41,6 +45,8 @@ enum Phase {
     Busy(HandlerCall),
     /// The service has the slot.
     Owned(Ownership),
+    /// The service has the slot, but its gate is closed, and the last requests are still inside.
+    Closing(Ownership),
 }
 
 /// A method of the handler.
@@ -121,7 +127,9 @@ impl OwnedSlots {
         let slots = table.slots_of(member);
         let mut served = slots.filter(|number| table.server(*number) == Some(member));
         served.all(|number| match self.slots[usize::from(number)].phase {
-            Phase::Owned(ownership) => ownership.epoch == table.slot_epoch(number),
+            Phase::Owned(ownership) | Phase::Closing(ownership) => {
+                ownership.epoch == table.slot_epoch(number)
+            }
             Phase::Absent | Phase::Busy(HandlerCall::GiveUp) => table.owner(number) != Some(member),
             Phase::Busy(HandlerCall::TakeOver | HandlerCall::Lose) => false,
         })
@@ -129,13 +137,16 @@ impl OwnedSlots {
 
     /// Compares the slots with a table, opens and closes their gates, and returns what is due. The
     /// caller must execute that. `session` is the session with which `member` is in the table, or
-    /// `None` if the member is not in it or has lost this session.
+    /// `None` if the member is not in it or has lost this session. `pace` is
+    /// [`SlotHandler::pace_give_up`](super::SlotHandler::pace_give_up).
     pub(super) fn update(
         &mut self,
         table: &RingTable,
         member: &MemberName,
         session: Option<SessionId>,
+        pace: impl FnOnce(&[u16]) -> Option<usize>,
     ) -> Due {
+        let postponed = self.postponed(table, member, pace);
         let mut is_in_table = vec![false; SLOTS];
         for number in table.slots_of(member) {
             is_in_table[usize::from(number)] = true;
@@ -170,13 +181,17 @@ impl OwnedSlots {
                     }
                     continue;
                 }
-                (Phase::Owned(ownership), Some(taken)) if ownership == taken && is_owner => {
+                (Phase::Owned(ownership) | Phase::Closing(ownership), Some(taken))
+                    if ownership == taken && (is_owner || postponed.contains(&number)) =>
+                {
+                    slot.phase = Phase::Owned(ownership);
                     self.gates.open(index, epoch);
                     continue;
                 }
-                (Phase::Owned(ownership), _) => {
+                (Phase::Owned(ownership) | Phase::Closing(ownership), _) => {
                     let is_unused = self.gates.close(index);
                     if !is_unused {
+                        slot.phase = Phase::Closing(ownership);
                         continue;
                     }
                     // If the member is the server in the same session, no other one has served the
@@ -211,6 +226,34 @@ impl OwnedSlots {
             take: ranges(&take),
             release: ranges(&release),
         }
+    }
+
+    /// The slots that are moving away from `member`, but that it keeps serving for now.
+    fn postponed(
+        &self,
+        table: &RingTable,
+        member: &MemberName,
+        pace: impl FnOnce(&[u16]) -> Option<usize>,
+    ) -> BTreeSet<u16> {
+        let leaving = table
+            .moving()
+            .iter()
+            .filter(|moving| moving.from.as_ref() == Some(member))
+            .flat_map(|moving| moving.first..=moving.last);
+
+        let mut open = Vec::new();
+        let mut is_step_running = false;
+        for number in leaving {
+            match self.slots[usize::from(number)].phase {
+                Phase::Owned(_) => open.push(number),
+                Phase::Closing(_) | Phase::Busy(HandlerCall::GiveUp) => is_step_running = true,
+                Phase::Absent | Phase::Busy(_) => {}
+            }
+        }
+
+        let candidates = if is_step_running { &[] } else { &*open };
+        let closed_now = pace(candidates).map_or(open.len(), |count| count.min(candidates.len()));
+        open.into_iter().skip(closed_now).collect()
     }
 
     /// Records that a call of the handler has returned.

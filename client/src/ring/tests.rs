@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockring_core::limits::SLOTS_PER_BATCH;
 use lockring_core::{
     Addresses, Close, ClusterTime, Command, Entry, Machine, MemberName, NewSession, Op, Outcome,
     Owner, Renew, RingName, RingOp, RingTable, SLOTS, SessionId, SlotsOf, TokenId, Ttl, Weight,
@@ -25,6 +26,8 @@ const TTL_MS: u64 = 60_000;
 const REQUESTS_APART: u64 = 100;
 /// Number of fixed slots that are checked after each step.
 const PROBES: usize = 32;
+/// How many slots a member that paces its handler closes at a time.
+const PACED_SLOTS: usize = 48;
 
 fn operation(change: Change, slots: SlotsOf) -> RingOp {
     match change {
@@ -163,7 +166,9 @@ impl Ring {
     fn update_slots(&mut self, nth: usize) {
         let member = &mut self.members[nth];
         let session = member.session.filter(|_| member.is_on_ring);
-        let due = (member.owned_slots).update(&member.table, &member.name, session);
+        // Every other member paces its handler.
+        let pace = |_: &[u16]| nth.is_multiple_of(2).then_some(PACED_SLOTS);
+        let due = (member.owned_slots).update(&member.table, &member.name, session, pace);
 
         // The previous epochs tell the handler whether others have served the slots since.
         let steps = due.steps.iter();
@@ -217,6 +222,15 @@ impl Ring {
                 member.changes.push_back((change, slots));
             }
         }
+    }
+
+    /// The calls of a member's handler return.
+    fn finish_steps(&mut self, nth: usize) {
+        let member = &mut self.members[nth];
+        for finished in std::mem::take(&mut member.steps) {
+            member.owned_slots.finish(&finished);
+        }
+        self.update_slots(nth);
     }
 
     fn confirm(&mut self, nth: usize) {
@@ -285,12 +299,7 @@ impl Ring {
             // This ends a drain. The member keeps the slots that have not moved.
             (5..10, Some(session)) => drop(self.join_with(nth, session)),
             (10..40, _) => self.update_table(nth),
-            (40..60, _) => {
-                for finished in std::mem::take(&mut member.steps) {
-                    member.owned_slots.finish(&finished);
-                }
-                self.update_slots(nth);
-            }
+            (40..60, _) => self.finish_steps(nth),
             (60..80, _) => self.change_slots(nth),
             // Requests begin in many slots, because only few slots move at the same time.
             (80..90, Some(session)) => {
@@ -349,6 +358,8 @@ impl Ring {
                 );
 
                 let Some(epoch) = entered else { continue };
+                let given_up = member.given_up[usize::from(slot)];
+                assert!(given_up < epoch, "seed {seed}: slot {slot} was reopened");
                 let (last, before) = *self.served.entry(slot).or_insert((nth, epoch));
                 let rises = epoch > before || epoch == before && last == nth;
                 assert!(
@@ -416,6 +427,37 @@ fn two_members_never_serve_the_same_slot() {
     ring.settle();
     let servers: BTreeSet<_> = ring.served.values().map(|(nth, _)| nth).collect();
     assert!(servers.len() > 1, "only {servers:?} served");
+}
+
+/// The ring lets 128 slots move at a time. Member 0 paces its handler, and member 1 does not.
+#[test]
+fn paced_member_keeps_serving_the_moving_slots_of_later_steps() {
+    for (old, new, step) in [(0, 1, PACED_SLOTS), (1, 0, SLOTS_PER_BATCH)] {
+        let mut ring = Ring::new(0);
+        ring.join(old);
+        // The simulation loses some requests.
+        for _ in 0..10 {
+            ring.update_table(old);
+            ring.finish_steps(old);
+            ring.change_slots(old);
+        }
+        ring.confirm(old);
+        let closed = |ring: &Ring| {
+            let gates = &ring.members[old].gates;
+            let slots = (0..SLOTS as u16).filter(|slot| gates.is_closed(*slot));
+            slots.count()
+        };
+        assert_eq!(closed(&ring), 0);
+
+        ring.join(new);
+        // No further slots are closed while `give_up` runs.
+        for _ in 0..2 {
+            ring.update_table(old);
+            assert_eq!(closed(&ring), step);
+        }
+        ring.finish_steps(old);
+        assert_eq!(closed(&ring), SLOTS_PER_BATCH.min(2 * step));
+    }
 }
 
 /// Regression test: a task that is aborted still finishes its poll, on another thread.
