@@ -14,6 +14,8 @@ use super::inline;
 const ARGS_MAX: i64 = 1024 * 1024;
 /// Maximum length of an argument. Redis accepts 512 MiB, which is too long for a cache.
 pub const BULK_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Maximum length of an argument for a [truncating](Parser::truncating) parser, as in Redis.
+const TRUNCATED_BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Maximum length of a line, which contains a number or an inline request.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
@@ -75,6 +77,10 @@ pub struct Parser {
     left: i64,
     /// The length of the next argument, if the length has been read.
     bulk: Option<usize>,
+    /// The length to which longer arguments are truncated. Without it, they are errors.
+    truncate_to: Option<usize>,
+    /// The bytes of the next argument that must still be removed from the input.
+    excess: usize,
     /// How far the input has been read.
     at: usize,
     /// The arguments of an inline request, without their quotes.
@@ -83,6 +89,40 @@ pub struct Parser {
 }
 
 impl Parser {
+    /// A parser that keeps only the first `length` bytes of a longer argument. This lets a server
+    /// reject one oversized argument without buffering it, and without closing the connection.
+    ///
+    /// After [`Parsed::Incomplete`], the caller must call [`Self::take_excess`].
+    #[must_use]
+    pub fn truncating(length: usize) -> Self {
+        Self {
+            truncate_to: Some(length),
+            ..Self::default()
+        }
+    }
+
+    /// The bytes of an oversized argument that the caller must now remove from its input, which has
+    /// `input_len` bytes. The caller should then call [`Self::step`] again.
+    pub fn take_excess(&mut self, input_len: usize) -> Option<Range<usize>> {
+        let start = self.at + self.bulk?;
+        let length = self.excess.min(input_len.saturating_sub(start));
+        self.excess -= length;
+        (length > 0).then_some(start..start + length)
+    }
+
+    /// How many more bytes the input will hold once the argument that is being read has arrived.
+    #[must_use]
+    pub fn bytes_missing(&self, input_len: usize) -> usize {
+        let end = self.bulk.map_or(0, |length| self.at + length + 2);
+        end.saturating_sub(input_len)
+    }
+
+    /// The memory that the parser uses for the positions of the current request's arguments.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        size_of_val(&*self.ranges)
+    }
+
     /// Continues to parse. After [`Parsed::Incomplete`], pass the same input again, with the new
     /// bytes at its end. After `Command(n)` or `Nothing(n)`, leave out the first `n` bytes.
     pub fn step(&mut self, input: &[u8]) -> Result<Parsed, ProtocolError> {
@@ -153,16 +193,23 @@ impl Parser {
                 };
                 let length = integer(number).and_then(|length| usize::try_from(length).ok());
                 let length = length.ok_or("invalid bulk length")?;
-                if length > BULK_BYTES_MAX {
-                    let max = BULK_BYTES_MAX;
+                let max = self
+                    .truncate_to
+                    .map_or(BULK_BYTES_MAX, |_| TRUNCATED_BULK_BYTES_MAX);
+                if length > max {
                     return Err(format!("invalid bulk length {length}, at most {max}").into());
                 }
 
+                let kept = length.min(self.truncate_to.unwrap_or(length));
                 self.at = end;
-                self.bulk = Some(length);
-                length
+                self.bulk = Some(kept);
+                self.excess = length - kept;
+                kept
             }
         };
+        if self.excess > 0 {
+            return Ok(false);
+        }
 
         let end = self.at + length;
         match input.get(end..end + 2) {
@@ -238,6 +285,24 @@ pub fn integer(text: &[u8]) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_argument_is_truncated_however_the_input_is_divided() {
+        let request = b"*3\r\n$1\r\na\r\n$12\r\n0123\r\n6789ab\r\n$4\r\nlast\r\n";
+        for piece in 1..=request.len() {
+            let mut parser = Parser::truncating(4);
+            let mut pieces = request.chunks(piece);
+            let mut input = Vec::new();
+            while parser.step(&input) == Ok(Parsed::Incomplete) {
+                match parser.take_excess(input.len()) {
+                    Some(excess) => drop(input.drain(excess)),
+                    None => input.extend(pieces.next().unwrap()),
+                }
+            }
+            let args: Vec<_> = parser.args(&input).iter().collect();
+            assert_eq!(args, [&b"a"[..], b"0123", b"last"], "{piece}");
+        }
+    }
 
     #[test]
     fn memory_for_many_words_is_released_after_the_request() {
