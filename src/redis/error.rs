@@ -62,7 +62,9 @@ impl From<ServiceError> for Error {
         match error {
             ServiceError::Unready { why, .. } => format!("CLUSTERDOWN {why}").into(),
             ServiceError::Indeterminate => {
-                "ERR the cluster did not answer in time; the command may have taken effect".into()
+                // Not `ERR`, which phpredis turns into `false`, as if nothing had happened.
+                "UNCERTAIN the cluster did not answer in time; the command may have taken effect"
+                    .into()
             }
             ServiceError::Refused {
                 refusal: Refusal::Limit { limit },
