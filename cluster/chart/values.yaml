@@ -60,7 +60,10 @@ cache:
   # Replacing the token `cache` interrupts the cache until all pods have the new one.
   nodes: 0
   memory: 256MiB
-  # The limit must be at least twice `memory`.
+  # A pod that stops sends its values to the other pods, and loses those that it has not sent when
+  # this time is over. Allow 10 s per GiB of `memory` at 1 Gbit/s, plus 30 s.
+  terminationGracePeriodSeconds: 120
+  # The limit must be at least twice `memory`, plus 512Mi for the requests and replies of a burst.
   resources:
     requests: { cpu: 100m, memory: 512Mi }
     limits: { memory: 1Gi }

@@ -27,7 +27,7 @@ spec:
       {{- include "lockring.pod" . | nindent 6 }}
       {{- include "lockring.spread" (list . "cache") | nindent 6 }}
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 120
+      terminationGracePeriodSeconds: {{ .Values.cache.terminationGracePeriodSeconds }}
       containers:
         - name: cache
           {{- include "lockring.container" . | nindent 10 }}
