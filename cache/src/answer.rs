@@ -1,4 +1,7 @@
 //! Answers the requests of another node, see [`crate::peer`].
+//!
+//! This needs no permits and does not queue behind client connections, so nodes that forward to
+//! each other cannot deadlock. Its memory is bounded because it handles one call at a time.
 
 use std::io;
 use std::time::Duration;
@@ -8,14 +11,15 @@ use futures_util::SinkExt;
 use lockring_client::MembershipState;
 use tokio::time::{Instant, timeout};
 
-use crate::buffer;
-use crate::node::{Node, Routed};
+use crate::node::Node;
 use crate::peer::{Answer, Call, REACH_WITHIN, Request, Response, encode, frames};
+use crate::scheduler::Scheduler;
 use crate::tls::Stream;
+use crate::{buffer, execute, migration};
 
 /// How long the other side can take to prove that it is a node.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-/// While a long request arrives, this node sends an empty answer as a heartbeat at this interval.
+/// While requests arrive or run, this node sends something at least this often.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(10);
 
 /// Serves a connection that has begun with this nonce.
@@ -24,27 +28,31 @@ pub(crate) async fn serve(node: &Node, mut stream: Stream, nonce: &[u8]) -> io::
     let accepted = node.peers.accept(&mut stream, &me, nonce, node.clock());
     timeout(HANDSHAKE_WITHIN, accepted).await??;
     let (mut calls, mut out) = frames(stream);
-    let mut answered = Instant::now();
+    let scheduler = Scheduler::new();
+    let answer = |response| {
+        let clock = node.clock();
+        encode(&Answer { clock, response })
+    };
+
+    let mut last_sent = Instant::now();
     loop {
         calls.receive().await?;
         while let Some(Call { id, until, request }) = calls.take::<Call>()? {
             let response = respond(node, until, request).await;
-            let answer = Answer {
-                clock: node.clock(),
-                response: Some((id, response)),
-            };
-            out.feed(encode(&answer)).await?;
-            answered = Instant::now();
+            out.feed(answer(Some((id, response)))).await?;
+
+            // Answers to calls that have arrived together are sent together, if that is soon.
+            if last_sent.elapsed() >= HEARTBEAT_EVERY || !calls.has_more() {
+                SinkExt::<Bytes>::flush(&mut out).await?;
+                last_sent = Instant::now();
+            }
+            scheduler.wait_for_turn().await;
         }
-        if answered.elapsed() >= HEARTBEAT_EVERY {
-            let answer = Answer {
-                clock: node.clock(),
-                response: None,
-            };
-            out.feed(encode(&answer)).await?;
-            answered = Instant::now();
+
+        if last_sent.elapsed() >= HEARTBEAT_EVERY {
+            out.feed(answer(None)).await?;
+            last_sent = Instant::now();
         }
-        // Answers to requests that have arrived together are sent together.
         SinkExt::<Bytes>::flush(&mut out).await?;
         buffer::shrink(out.write_buffer_mut());
     }
@@ -53,18 +61,12 @@ pub(crate) async fn serve(node: &Node, mut stream: Stream, nonce: &[u8]) -> io::
 async fn respond(node: &Node, until: u64, request: Request) -> Response {
     match request {
         // Before this node has joined, the request is meant for a dead one with its name.
-        Request::Run { .. } if matches!(node.state(), None | Some(MembershipState::Lost)) => {
+        Request::Run(_) if matches!(node.state(), None | Some(MembershipState::Lost)) => {
             Response::Lost
         }
-        Request::Run { epoch, parts } => {
-            let routed = Routed {
-                epoch,
-                deadline_ms: Some(until),
-            };
-            Response::Ran(node.execute(routed, &parts))
-        }
+        Request::Run(batch) => Response::Ran(execute::run_batch(node, &batch, Some(until))),
         Request::Keep(slots) => {
-            node.store_moved(slots);
+            migration::receive(node, slots);
             Response::Kept
         }
         Request::Reach(peer) => {

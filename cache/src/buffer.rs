@@ -1,16 +1,95 @@
-//! Frees the memory of a buffer after a large message, because its connection may stay idle.
+//! Byte buffers that release their memory after a large message, because their connection may stay
+//! idle for a long time.
+
+use std::ops::{Deref, Range};
 
 use bytes::BytesMut;
 
-/// The capacity that an empty buffer keeps for the next message.
-pub(crate) const KEPT_BYTES: usize = 64 << 10;
+use crate::limits::ALLOWANCE_BYTES;
 
-/// Replaces a buffer that is much larger than its content.
+/// A queue of bytes. Unlike `BytesMut`, it can tell how much memory it uses.
+#[derive(Debug, Default)]
+pub(crate) struct Buffer {
+    bytes: Vec<u8>,
+    /// The number of bytes at the front that were consumed.
+    start: usize,
+}
+
+impl Deref for Buffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes[self.start..]
+    }
+}
+
+impl Buffer {
+    /// The vector to append to. Its existing content must not be changed.
+    pub(crate) const fn tail(&mut self) -> &mut Vec<u8> {
+        &mut self.bytes
+    }
+
+    /// The memory in use, which includes consumed bytes that were not released yet.
+    pub(crate) const fn memory(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Removes `length` bytes from the front.
+    pub(crate) fn consume(&mut self, length: usize) {
+        self.start += length;
+        // Moving the rest only after a fixed share was consumed keeps the amortized cost constant.
+        if self.start < self.len() / 4 {
+            return;
+        }
+
+        self.bytes.drain(..self.start);
+        self.start = 0;
+        if self.bytes.capacity() > ALLOWANCE_BYTES + 2 * self.bytes.len() {
+            self.bytes.shrink_to_fit();
+        }
+    }
+
+    /// Removes bytes from the middle.
+    pub(crate) fn remove(&mut self, range: Range<usize>) {
+        self.bytes
+            .drain(self.start + range.start..self.start + range.end);
+    }
+}
+
+/// Replaces the buffer of a codec if it is much larger than its content.
 pub(crate) fn shrink(buffer: &mut BytesMut) {
     // A buffer that has just doubled must stay.
-    let spare_max = KEPT_BYTES + 8 * buffer.len();
+    let spare_max = 2 * ALLOWANCE_BYTES + 8 * buffer.len();
     // Unlike `capacity`, this also counts the consumed bytes at the beginning of the buffer.
     if buffer.try_reclaim(spare_max + 1) {
         *buffer = BytesMut::from(&**buffer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_released_as_the_content_is_consumed() {
+        let mut buffer = Buffer::default();
+        buffer
+            .tail()
+            .extend((0..1_000_000_u32).map(|nth| nth as u8));
+
+        for nth in (0..1_000_000).step_by(1_000) {
+            assert_eq!(buffer[0], nth as u8);
+            buffer.consume(1_000);
+            assert!(buffer.memory() <= buffer.len() * 5 / 4);
+        }
+        assert!(buffer.tail().capacity() <= ALLOWANCE_BYTES);
+    }
+
+    #[test]
+    fn buffer_of_a_codec_is_released_after_a_large_frame() {
+        let mut buffer = BytesMut::zeroed(1 << 20);
+        drop(buffer.split_to(1 << 20));
+        shrink(&mut buffer);
+        assert!(!buffer.try_reclaim(1 << 19));
     }
 }

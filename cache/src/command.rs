@@ -1,349 +1,430 @@
-//! The commands on keys, and how they are divided among the nodes.
+//! The commands on keys, and how they are split into operations.
 //!
-//! A command can have keys of several nodes. It is divided into parts, each for the slot of one key
-//! or for several whole slots. Each part is run by the node that serves its slots (`values.rs`),
-//! and the replies are combined.
+//! A command can name keys of several nodes. It is therefore split into [`Operation`]s, each of
+//! which touches one slot and runs at the node that serves this slot.
 
-use std::iter;
 use std::ops::Range;
-use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use lockring_core::{SLOTS, slot_of};
-use lockring_resp::integer;
+use lockring_resp::{Args, Glob, integer};
 use serde::{Deserialize, Serialize};
 
 use crate::reply::{INVALID_CURSOR, Refusal, Reply, SYNTAX};
 
-/// Maximum number of optional arguments, apart from keys and their values. Options can be repeated,
-/// and `SCAN` reads them again for each slot.
-const OPTIONS_MAX: usize = 16;
-
-/// A command with its arguments. Its name is in lower case.
-pub(crate) type Args = Arc<[Bytes]>;
-
-/// Copies a command from the input of a connection. Its arguments share one allocation.
-pub(crate) fn copy_args<'a>(words: impl Iterator<Item = &'a [u8]> + Clone) -> Args {
-    let mut buffer = BytesMut::with_capacity(words.clone().map(<[u8]>::len).sum());
-    let copy = |(nth, word)| {
-        buffer.extend_from_slice(word);
-        if nth == 0 {
-            buffer.make_ascii_lowercase();
-        }
-        buffer.split().freeze()
-    };
-    words.enumerate().map(copy).collect()
+/// What an operation does. Most variants are the Redis commands with these names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Command {
+    Get,
+    GetDel,
+    GetEx,
+    GetSet,
+    StrLen,
+    Set,
+    SetEx,
+    PSetEx,
+    SetNx,
+    Incr,
+    IncrBy,
+    Decr,
+    DecrBy,
+    Del,
+    Exists,
+    Touch,
+    Type,
+    Expire,
+    PExpire,
+    ExpireAt,
+    PExpireAt,
+    Persist,
+    Ttl,
+    PTtl,
+    /// Stores what the origin has for a key. Clients cannot send this. The arguments after the key
+    /// are the slot's epoch, its number of changes and the TTL in milliseconds, each as a
+    /// big-endian `u64`, followed by the value if there is one.
+    Fill,
+    /// Counts the keys of a slot.
+    DbSize,
+    /// Removes the keys of a slot.
+    Flush,
+    /// Lists the keys of a slot that match a pattern.
+    Keys,
 }
 
-/// What one node does for a command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Part {
-    /// The number of its transaction, or 0. A node runs all parts of a transaction together.
-    pub(crate) transaction: u32,
-    pub(crate) slots: Slots,
-    pub(crate) args: Args,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Slots {
-    /// The slot of the key.
-    One(u16),
-    /// All keys of these slots.
-    Whole(Vec<u16>),
-}
-
-impl Slots {
-    pub(crate) fn as_slice(&self) -> &[u16] {
-        match self {
-            Self::One(slot) => std::slice::from_ref(slot),
-            Self::Whole(slots) => slots,
-        }
-    }
-}
-
-/// A command, and how it is divided. Its parts are made only when they are about to run, because
-/// they take much more memory than the command.
-#[derive(Clone, Debug)]
-pub(crate) struct Plan {
-    args: Args,
-    split: Split,
-    combine: Combine,
-}
-
-/// How a command is divided into parts.
-#[derive(Clone, Debug)]
-enum Split {
-    /// One part, for the slot of its key.
-    OneKey,
-    /// A part with this name for each `width` arguments, of which the first is a key.
-    EachKey { name: &'static str, width: usize },
-    /// One part, for these whole slots.
-    Slots(Range<usize>),
-}
-
-/// How the replies of the parts are combined.
-#[derive(Clone, Copy, Debug)]
-enum Combine {
-    /// There is only one.
-    Single,
-    /// An array with all of them.
-    List,
-    /// The sum of numbers, the elements of arrays, or `OK`.
-    Sum,
-    /// The next cursor, and the elements of arrays.
-    Scan(usize),
-}
-
-/// Where the keys of a command are.
+/// How a request is split into operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Keys {
-    /// The first argument after the name.
-    One,
-    /// All arguments after the name.
-    Each,
-    /// Every other argument after the name, with values between them.
-    Pairs,
-    /// It is about all keys.
-    All,
+enum Split {
+    /// One operation, with all arguments.
+    No,
+    /// One operation per key.
+    PerKey,
+    /// One operation per key and value.
+    PerPair,
+    /// One operation for each of the slots.
+    PerSlot,
+    /// One operation per slot, for some slots from a cursor on.
+    Scan,
 }
 
-/// The commands with their arity, which includes the name. A negative number `-n` means at least
-/// `n` arguments.
-const COMMANDS: [(&str, i32, Keys); 33] = {
-    use Keys::{All, Each, One, Pairs};
-    [
-        ("get", 2, One),
-        ("set", -3, One),
-        ("mget", -2, Each),
-        ("del", -2, Each),
-        ("expire", -3, One),
-        ("incr", 2, One),
-        ("setex", 4, One),
-        ("exists", -2, Each),
-        ("ttl", 2, One),
-        ("mset", -3, Pairs),
-        ("incrby", 3, One),
-        ("dbsize", 1, All),
-        ("decr", 2, One),
-        ("decrby", 3, One),
-        ("expireat", -3, One),
-        ("flushall", -1, All),
-        ("flushdb", -1, All),
-        ("getdel", 2, One),
-        ("getex", -2, One),
-        ("getset", 3, One),
-        ("keys", 2, All),
-        ("persist", 2, One),
-        ("pexpire", -3, One),
-        ("pexpireat", -3, One),
-        ("psetex", 4, One),
-        ("pttl", 2, One),
-        ("scan", -2, All),
-        ("setnx", 3, One),
-        ("strlen", 2, One),
-        ("touch", -2, Each),
-        ("type", 2, One),
-        ("unlink", -2, Each),
-        // Stores what the origin has for a key. Clients cannot send it.
-        ("fill", i32::MAX, One),
-    ]
+/// The name, the arity, the operation and the split of each command. As in Redis, the arity
+/// includes the name, and `-n` means at least `n`. The most common commands come first.
+const COMMANDS: [(&str, i32, Command, Split); 32] = [
+    ("get", 2, Command::Get, Split::No),
+    ("set", -3, Command::Set, Split::No),
+    ("mget", -2, Command::Get, Split::PerKey),
+    ("del", -2, Command::Del, Split::PerKey),
+    ("expire", -3, Command::Expire, Split::No),
+    ("incr", 2, Command::Incr, Split::No),
+    ("setex", 4, Command::SetEx, Split::No),
+    ("exists", -2, Command::Exists, Split::PerKey),
+    ("ttl", 2, Command::Ttl, Split::No),
+    ("mset", -3, Command::Set, Split::PerPair),
+    ("incrby", 3, Command::IncrBy, Split::No),
+    ("dbsize", 1, Command::DbSize, Split::PerSlot),
+    ("decr", 2, Command::Decr, Split::No),
+    ("decrby", 3, Command::DecrBy, Split::No),
+    ("expireat", -3, Command::ExpireAt, Split::No),
+    ("flushall", -1, Command::Flush, Split::PerSlot),
+    ("flushdb", -1, Command::Flush, Split::PerSlot),
+    ("getdel", 2, Command::GetDel, Split::No),
+    ("getex", -2, Command::GetEx, Split::No),
+    ("getset", 3, Command::GetSet, Split::No),
+    ("keys", 2, Command::Keys, Split::PerSlot),
+    ("persist", 2, Command::Persist, Split::No),
+    ("pexpire", -3, Command::PExpire, Split::No),
+    ("pexpireat", -3, Command::PExpireAt, Split::No),
+    ("psetex", 4, Command::PSetEx, Split::No),
+    ("pttl", 2, Command::PTtl, Split::No),
+    ("scan", -2, Command::Keys, Split::Scan),
+    ("setnx", 3, Command::SetNx, Split::No),
+    ("strlen", 2, Command::StrLen, Split::No),
+    ("touch", -2, Command::Touch, Split::PerKey),
+    ("type", 2, Command::Type, Split::No),
+    ("unlink", -2, Command::Del, Split::PerKey),
+];
+
+/// The arguments of a `SCAN` without `MATCH`.
+const MATCH_ALL: Args<'static> = Args {
+    bytes: b"*",
+    ranges: std::slice::from_ref(&(0..1)),
 };
 
-/// Divides a command into parts. `None` if it is not a command on keys. `keys_total` is an
-/// estimate, with which `SCAN` finds about as many keys as the client asks for.
-pub(crate) fn plan(args: &Args, keys_total: usize) -> Result<Option<Plan>, Refusal> {
-    let has_name = |(known, ..): &&(&str, i32, Keys)| args[0] == *known;
-    let Some((known, arity, keys)) = COMMANDS.iter().find(has_name) else {
-        return Ok(None);
-    };
-
-    let min = arity.unsigned_abs() as usize;
-    let has_all_values = *keys != Keys::Pairs || args.len() % 2 == 1;
-    if args.len() < min || (*arity > 0 && args.len() > min) || !has_all_values {
-        return Err(wrong_arity(known));
-    }
-    if matches!(keys, Keys::One | Keys::All) && args.len() > min + OPTIONS_MAX {
-        return Err(wrong_arity(known));
+impl Command {
+    /// Whether the operation can be repeated or skipped without an effect on the stored values.
+    pub(crate) const fn is_read(self) -> bool {
+        use Command::{DbSize, Exists, Get, Keys, PTtl, StrLen, Ttl, Type};
+        matches!(
+            self,
+            Get | Exists | StrLen | Ttl | PTtl | Type | Keys | DbSize
+        )
     }
 
-    let each_key = |name, width| Split::EachKey { name, width };
-    let (split, combine) = match (*keys, *known) {
-        (Keys::One, _) => (Split::OneKey, Combine::Single),
-        (Keys::Each, "mget") => (each_key("get", 1), Combine::List),
-        (Keys::Each, name) => (each_key(name, 1), Combine::Sum),
-        (Keys::Pairs, _) => (each_key("set", 2), Combine::Sum),
-        (Keys::All, "scan") => {
-            let (first, end) = window(args, keys_total)?;
-            (Split::Slots(first..end), Combine::Scan(end % SLOTS))
+    /// Whether the operation is part of a command on the whole keyspace.
+    pub(crate) const fn is_keyspace(self) -> bool {
+        matches!(self, Self::DbSize | Self::Flush | Self::Keys)
+    }
+
+    /// The reply if no node serves the slot. A read of a key is a cache miss, as it would be after
+    /// the loss of the value. Everything else fails.
+    pub(crate) fn unavailable(self) -> Reply {
+        match self {
+            Self::Get => Reply::Null,
+            Self::Exists | Self::StrLen => Reply::Integer(0),
+            Self::Ttl | Self::PTtl => Reply::Integer(-2),
+            Self::Type => Reply::Simple("none".into()),
+            _ => Reply::error("TRYAGAIN the node with this key is not available"),
         }
-        (Keys::All, _) => (Split::Slots(0..SLOTS), Combine::Sum),
-    };
-    let args = Arc::clone(args);
-    Ok(Some(Plan {
-        args,
-        split,
-        combine,
-    }))
+    }
 }
 
-/// The slots that a `SCAN` visits. Its cursor is the next slot. As a slot is visited as a whole, no
-/// key is missed, even if slots move to other nodes between two calls.
-fn window(args: &[Bytes], keys_total: usize) -> Result<(usize, usize), Refusal> {
-    const SLOTS_MIN: usize = 16;
-    const SLOTS_MAX: usize = SLOTS / 16;
-    let cursor = integer(&args[1]).and_then(|cursor| usize::try_from(cursor).ok());
-    let first = cursor.filter(|slot| *slot < SLOTS).ok_or(INVALID_CURSOR)?;
-    let mut options = args[2..].chunks(2);
-    let count = options.find(|option| option[0].eq_ignore_ascii_case(b"count"));
-    let wanted = match count.map(|option| option.get(1)) {
-        None => 10,
-        Some(count) => {
-            let count = count
-                .and_then(|count| integer(count))
-                .filter(|count| *count > 0);
-            usize::try_from(count.ok_or(SYNTAX)?).unwrap_or(usize::MAX)
+/// The part of a command that touches one slot. It borrows its arguments.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Operation<'a> {
+    pub(crate) command: Command,
+    pub(crate) slot: u16,
+    /// The arguments without the name of the command. The first one is the key, if there is one.
+    pub(crate) args: Args<'a>,
+}
+
+impl Operation<'_> {
+    /// Whether the reply contains the value that the key has before the operation.
+    pub(crate) fn returns_value(self) -> bool {
+        match self.command {
+            Command::Get | Command::GetDel | Command::GetEx | Command::GetSet => true,
+            Command::Set => {
+                let mut options = self.args.from(2).iter();
+                options.any(|option| option.eq_ignore_ascii_case(b"get"))
+            }
+            _ => false,
         }
-    };
-    let slots = (wanted.saturating_mul(SLOTS) / keys_total.max(1)).clamp(SLOTS_MIN, SLOTS_MAX);
-    Ok((first, SLOTS.min(first + slots)))
+    }
+
+    /// The memory that a copy of the arguments takes.
+    pub(crate) fn args_bytes(self) -> usize {
+        let size = |arg: &[u8]| size_of::<Range<usize>>() + arg.len();
+        self.args.iter().map(size).sum()
+    }
+}
+
+/// An [`Operation`] that can wait in a queue, and be sent to another node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct OwnedOperation {
+    pub(crate) command: Command,
+    pub(crate) slot: u16,
+    /// Consecutive operations with the same number run atomically.
+    pub(crate) transaction: Option<u64>,
+    bytes: Bytes,
+    ranges: Box<[Range<usize>]>,
+}
+
+impl OwnedOperation {
+    pub(crate) fn new<'a>(
+        command: Command,
+        slot: u16,
+        transaction: Option<u64>,
+        args: impl Iterator<Item = &'a [u8]> + Clone,
+    ) -> Self {
+        let mut bytes = Vec::with_capacity(args.clone().map(<[u8]>::len).sum());
+        let append = |arg| {
+            let start = bytes.len();
+            bytes.extend_from_slice(arg);
+            start..bytes.len()
+        };
+        let ranges = args.map(append).collect();
+        Self {
+            command,
+            slot,
+            transaction,
+            bytes: bytes.into(),
+            ranges,
+        }
+    }
+
+    pub(crate) fn copy(operation: Operation<'_>, transaction: Option<u64>) -> Self {
+        let args = operation.args.iter();
+        Self::new(operation.command, operation.slot, transaction, args)
+    }
+
+    pub(crate) fn borrow(&self) -> Operation<'_> {
+        Operation {
+            command: self.command,
+            slot: self.slot,
+            args: Args {
+                bytes: &self.bytes,
+                ranges: &self.ranges,
+            },
+        }
+    }
+
+    pub(crate) fn is_same_transaction(&self, other: &Self) -> bool {
+        self.transaction.is_some() && self.transaction == other.transaction
+    }
+}
+
+/// A cursor over the operations of a request. It does not borrow the request, so a connection can
+/// pause in the middle of a long command.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    command: Command,
+    remaining: Remaining,
+    /// For a command with several operations: the reply into which theirs are
+    /// [merged](Reply::merge).
+    pub(crate) initial_reply: Option<Reply>,
+}
+
+#[derive(Debug)]
+enum Remaining {
+    /// The arguments from `next` on, in groups of `width` that each begin with a key.
+    Keys { next: usize, width: usize },
+    /// These slots. `pattern` is the position of the argument that selects keys.
+    Slots {
+        slots: Range<u16>,
+        pattern: Option<usize>,
+    },
+}
+
+impl Plan {
+    /// Validates a request, and plans its operations. Returns `None` if the request is not a
+    /// command on keys. `keys_total` estimates the number of keys in the cache, for `SCAN`.
+    pub(crate) fn parse(
+        request: Args<'_>,
+        keys_total: impl FnOnce() -> usize,
+    ) -> Result<Option<Self>, Refusal> {
+        let given = request.get(0);
+        let Some(&(name, arity, command, split)) = COMMANDS
+            .iter()
+            .find(|(name, ..)| given.eq_ignore_ascii_case(name.as_bytes()))
+        else {
+            return Ok(None);
+        };
+
+        let min = arity.unsigned_abs() as usize;
+        let lacks_value = split == Split::PerPair && request.len().is_multiple_of(2);
+        if request.len() < min || (arity > 0 && request.len() > min) || lacks_value {
+            return Err(wrong_arity(name));
+        }
+
+        let keys = |width| Remaining::Keys { next: 1, width };
+        let remaining = match split {
+            Split::No => keys(request.len() - 1),
+            Split::PerKey => keys(1),
+            Split::PerPair => keys(2),
+            Split::PerSlot => Remaining::Slots {
+                slots: 0..SLOTS as u16,
+                pattern: (command == Command::Keys).then_some(1),
+            },
+            Split::Scan => return Self::scan(request, keys_total()).map(Some),
+        };
+        if command == Command::Keys {
+            Glob::parse(request.get(1))?;
+        }
+
+        let initial_reply = (split != Split::No).then(|| match command {
+            Command::Get | Command::Keys => Reply::Array(Vec::new()),
+            Command::Set | Command::Flush => Reply::OK,
+            _ => Reply::Integer(0),
+        });
+        Ok(Some(Self {
+            command,
+            remaining,
+            initial_reply,
+        }))
+    }
+
+    /// The cursor of a `SCAN` is the next slot to visit. Each slot is visited as a whole, so no key
+    /// is missed even if slots migrate between two calls.
+    fn scan(request: Args<'_>, keys_total: usize) -> Result<Self, Refusal> {
+        const SLOTS_MIN: usize = 16;
+        const SLOTS_MAX: usize = SLOTS / 16;
+        let number = |arg| integer(arg).and_then(|number| usize::try_from(number).ok());
+        let first = number(request.get(1))
+            .filter(|slot| *slot < SLOTS)
+            .ok_or(INVALID_CURSOR)?;
+        if !request.len().is_multiple_of(2) {
+            return Err(SYNTAX.into());
+        }
+
+        let mut count = 10;
+        let mut pattern = None;
+        let mut wants_strings = true;
+        for position in (3..request.len()).step_by(2) {
+            let value = request.get(position);
+            match &*request.get(position - 1).to_ascii_lowercase() {
+                b"count" => count = number(value).filter(|count| *count > 0).ok_or(SYNTAX)?,
+                b"match" => pattern = Some(Glob::parse(value).map(|_| position)?),
+                b"type" => wants_strings = value.eq_ignore_ascii_case(b"string"),
+                _ => return Err(SYNTAX.into()),
+            }
+        }
+
+        let slots = (count.saturating_mul(SLOTS) / keys_total.max(1)).clamp(SLOTS_MIN, SLOTS_MAX);
+        let slots = if wants_strings {
+            first as u16..SLOTS.min(first + slots) as u16
+        } else {
+            0..0
+        };
+        Ok(Self {
+            command: Command::Keys,
+            initial_reply: Some(Reply::Page(slots.end % SLOTS as u16, Vec::new())),
+            remaining: Remaining::Slots { slots, pattern },
+        })
+    }
+
+    /// The next operation, if any. `request` must be the one that was parsed.
+    pub(crate) fn peek<'a>(&self, request: Args<'a>) -> Option<Operation<'a>> {
+        let args_at = |positions: Range<usize>| {
+            let ranges = request.ranges.get(positions)?;
+            Some(Args { ranges, ..request })
+        };
+        let (slot, args) = match &self.remaining {
+            Remaining::Keys { next, width } => {
+                let args = args_at(*next..next + width)?;
+                (slot_of(args.get(0)), args)
+            }
+            Remaining::Slots { slots, pattern } => {
+                let pattern = pattern.and_then(|position| args_at(position..position + 1));
+                (slots.clone().next()?, pattern.unwrap_or(MATCH_ALL))
+            }
+        };
+        Some(Operation {
+            command: self.command,
+            slot,
+            args,
+        })
+    }
+
+    /// Whether no operation remains.
+    pub(crate) fn is_done(&self, request: Args<'_>) -> bool {
+        match &self.remaining {
+            Remaining::Keys { next, .. } => *next == request.len(),
+            Remaining::Slots { slots, .. } => slots.is_empty(),
+        }
+    }
+
+    /// Moves past the operation that [`Self::peek`] has returned.
+    pub(crate) const fn advance(&mut self) {
+        match &mut self.remaining {
+            Remaining::Keys { next, width } => *next += *width,
+            Remaining::Slots { slots, .. } => slots.start += 1,
+        }
+    }
 }
 
 pub(crate) fn wrong_arity(name: &str) -> Refusal {
     format!("ERR wrong number of arguments for '{name}' command").into()
 }
 
-impl Plan {
-    pub(crate) fn parts_total(&self) -> usize {
-        match self.split {
-            Split::OneKey | Split::Slots(_) => 1,
-            Split::EachKey { width, .. } => (self.args.len() - 1) / width,
-        }
-    }
-
-    /// The parts, with this [`Part::transaction`].
-    pub(crate) fn into_parts(self, transaction: u32) -> impl Iterator<Item = Part> {
-        (0..self.parts_total()).map(move |nth| {
-            let args: Args = match self.split {
-                Split::OneKey | Split::Slots(_) => Arc::clone(&self.args),
-                Split::EachKey { name, width } => {
-                    let own = &self.args[1 + nth * width..][..width];
-                    iter::once(name.into()).chain(own.iter().cloned()).collect()
-                }
-            };
-            let slots = match &self.split {
-                Split::OneKey | Split::EachKey { .. } => Slots::One(slot_of(&args[1])),
-                Split::Slots(slots) => Slots::Whole(slots.clone().map(|it| it as u16).collect()),
-            };
-            Part {
-                transaction,
-                slots,
-                args,
-            }
-        })
-    }
-
-    /// Combines the replies of the parts.
-    pub(crate) fn combine(&self, replies: impl Iterator<Item = Reply>) -> Reply {
-        let replies = replies.take(self.parts_total());
-        match self.combine {
-            Combine::Single | Combine::Sum => merge_all(replies),
-            Combine::List => {
-                let all: Vec<Reply> = replies.collect();
-                let error = all.iter().find(|reply| matches!(reply, Reply::Error(_)));
-                error.cloned().unwrap_or(Reply::Array(all))
-            }
-            Combine::Scan(next) => match merge_all(replies) {
-                error @ Reply::Error(_) => error,
-                found => Reply::Array(vec![Reply::text(&next.to_string()), found]),
-            },
-        }
-    }
-}
-
-fn merge_all(replies: impl Iterator<Item = Reply>) -> Reply {
-    replies.reduce(merge).unwrap_or(Reply::Null)
-}
-
-/// Merges the replies of two parts: adds integers, and concatenates arrays. An error wins.
-pub(crate) fn merge(one: Reply, other: Reply) -> Reply {
-    match (one, other) {
-        (error @ Reply::Error(_), _) | (_, error @ Reply::Error(_)) => error,
-        (Reply::Integer(one), Reply::Integer(other)) => Reply::Integer(one + other),
-        (Reply::Array(mut one), Reply::Array(other)) => {
-            one.extend(other);
-            Reply::Array(one)
-        }
-        (one, _) => one,
-    }
-}
-
-impl Part {
-    pub(crate) fn name(&self) -> &[u8] {
-        &self.args[0]
-    }
-
-    /// Whether both belong to the same transaction.
-    pub(crate) const fn is_same_transaction(&self, other: &Self) -> bool {
-        self.transaction != 0 && self.transaction == other.transaction
-    }
-
-    /// The reply if no node can serve the slots at the moment. A read finds nothing, as after the
-    /// loss of the values. Everything else fails, because it would be incomplete.
-    pub(crate) fn unavailable(&self) -> Reply {
-        match self.name() {
-            b"get" => Reply::Null,
-            b"exists" | b"strlen" => Reply::Integer(0),
-            b"ttl" | b"pttl" => Reply::Integer(-2),
-            b"type" => Reply::Simple("none".into()),
-            _ => Reply::Error("TRYAGAIN the node with this key is not available".into()),
-        }
-    }
-
-    pub(crate) fn is_read(&self) -> bool {
-        matches!(
-            self.name(),
-            b"get"
-                | b"exists"
-                | b"strlen"
-                | b"ttl"
-                | b"pttl"
-                | b"type"
-                | b"keys"
-                | b"scan"
-                | b"dbsize"
-        )
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn args(line: &str) -> Args {
-        copy_args(line.split(' ').map(str::as_bytes))
-    }
+    /// The plan of a request, and its operations with their slots and arguments.
+    fn split(line: &str, keys_total: usize) -> Result<(Plan, Vec<(u16, String)>), Refusal> {
+        let request =
+            OwnedOperation::new(Command::Get, 0, None, line.split(' ').map(str::as_bytes));
+        let request = request.borrow().args;
+        let mut plan = Plan::parse(request, || keys_total)?.ok_or("not a command on keys")?;
 
-    fn planned(line: &str) -> Plan {
-        plan(&args(line), 1).unwrap().unwrap()
-    }
-
-    fn part(plan: &Plan, nth: usize) -> Part {
-        plan.clone().into_parts(0).nth(nth).unwrap()
+        let mut operations = Vec::new();
+        while let Some(operation) = plan.peek(request) {
+            let args: Vec<_> = operation.args.iter().map(String::from_utf8_lossy).collect();
+            operations.push((operation.slot, args.join(" ")));
+            plan.advance();
+        }
+        Ok((plan, operations))
     }
 
     #[test]
-    fn a_command_has_a_part_for_each_key() {
-        let mset = planned("MSET a 1 b 2");
-        assert_eq!(part(&mset, 1).args, args("set b 2"));
-        assert_eq!(part(&mset, 1).slots, Slots::One(slot_of(b"b")));
-        assert_eq!(part(&planned("mget a b c"), 2).args, args("get c"));
-        assert_eq!(part(&planned("DEL a b"), 0).args, args("del a"));
-        let many_options = format!("scan 0{}", " count 1".repeat(9));
-        for line in ["get", "get a b", "mset a", "fill a", &many_options] {
-            let error = plan(&args(line), 1).unwrap_err();
-            assert!(error.contains("wrong number"), "{line}: {error}");
+    fn command_has_one_operation_per_key() {
+        let [a, b] = [b"a", b"b"].map(|key| slot_of(key));
+        for (line, expected) in [
+            ("MSET a 1 b 2", &[(a, "a 1"), (b, "b 2")][..]),
+            ("mget a b", &[(a, "a"), (b, "b")]),
+            ("set a b nx", &[(a, "a b nx")]),
+        ] {
+            let (_, operations) = split(line, 1).unwrap();
+            let operations = operations.iter().map(|(slot, args)| (*slot, &**args));
+            assert!(operations.eq(expected.iter().copied()), "{line}");
         }
-        assert!(plan(&args("ping"), 1).unwrap().is_none());
+    }
+
+    #[test]
+    fn invalid_request_is_rejected_before_any_operation() {
+        let long_pattern = "a".repeat(1_025);
+        for (line, expected) in [
+            ("get", "wrong number"),
+            ("get a b", "wrong number"),
+            ("mset a 1 b", "wrong number"),
+            ("fill a", "not a command on keys"),
+            ("scan 16384", "invalid cursor"),
+            ("scan 0 count", "syntax"),
+            ("scan 0 count 0", "syntax"),
+            (&format!("scan 0 match {long_pattern}"), "a pattern"),
+            (&format!("keys {long_pattern}"), "a pattern"),
+        ] {
+            let error = split(line, 1).unwrap_err();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
     }
 
     #[test]
@@ -353,56 +434,33 @@ mod tests {
             .unwrap();
         let (list, _) = list.split_once("##").unwrap();
         for (name, ..) in COMMANDS {
-            let is_listed = list.contains(&format!("`{}`", name.to_uppercase()));
-            assert_eq!(is_listed, name != "fill", "{name}");
+            let listed = format!("`{}`", name.to_uppercase());
+            assert!(list.contains(&listed), "{name}");
         }
     }
 
     #[test]
-    fn a_scan_visits_each_slot_once() {
+    fn scan_visits_each_slot_once() {
         let mut cursor = 0;
         let mut visited = Vec::new();
         loop {
-            let scan = planned(&format!("scan {cursor} match a* count 1000"));
-            let Slots::Whole(slots) = &part(&scan, 0).slots else {
-                panic!("a scan has whole slots")
-            };
-            visited.extend(slots.iter().copied());
-            let Combine::Scan(next) = scan.combine else {
-                panic!("a scan returns a cursor")
-            };
-            cursor = next;
-            if cursor == 0 {
-                break;
+            let (plan, operations) = split(&format!("scan {cursor} match a* count 9"), 1).unwrap();
+            visited.extend(operations);
+            match plan.initial_reply {
+                Some(Reply::Page(0, _)) => break,
+                Some(Reply::Page(next, _)) => cursor = next,
+                other => panic!("{other:?}"),
             }
         }
-        assert!(visited.into_iter().eq(0..SLOTS as u16));
-        assert!(plan(&args("scan 16384"), 1).is_err());
+        let expected = (0..SLOTS as u16).map(|slot| (slot, "a*".to_owned()));
+        assert!(visited.into_iter().eq(expected));
     }
 
     #[test]
-    fn a_scan_visits_more_slots_if_they_have_few_keys() {
+    fn scan_visits_more_slots_if_they_have_few_keys() {
         for (keys_total, expected) in [(100, 1024), (SLOTS / 20, 200), (10 * SLOTS, 16)] {
-            let scan = plan(&args("scan 0"), keys_total).unwrap().unwrap();
-            let Slots::Whole(slots) = &part(&scan, 0).slots else {
-                panic!("a scan has whole slots")
-            };
-            assert_eq!(slots.len(), expected, "{keys_total} keys");
+            let (_, operations) = split("scan 0", keys_total).unwrap();
+            assert_eq!(operations.len(), expected, "{keys_total} keys");
         }
-    }
-
-    #[test]
-    fn replies_are_combined() {
-        let of = |line: &str, replies: &[Reply]| planned(line).combine(replies.iter().cloned());
-        let one = Reply::Integer(1);
-        assert_eq!(
-            of("del a b", &[one.clone(), one.clone()]),
-            Reply::Integer(2)
-        );
-        assert_eq!(of("mset a 1 b 2", &[Reply::OK, Reply::OK]), Reply::OK);
-        let found = [Reply::text("v"), Reply::Null];
-        assert_eq!(of("mget a b", &found), Reply::Array(found.to_vec()));
-        let error = Reply::Error("ERR".into());
-        assert_eq!(of("del a b", &[one, error.clone()]), error);
     }
 }

@@ -1,79 +1,84 @@
-//! The connection of a client: reads requests, answers all that have arrived, and writes once.
+//! The task that serves one client. The crate documentation describes its steps.
 //!
-//! *Long pipelines.* Many clients read no reply before they have sent their last request. So this
-//! node keeps receiving while it sends, and answers the new requests when it has sent the earlier
-//! replies.
-//!
-//! *Stopping.* Clients send unanswered commands again. So a node that stops answers all that it has
-//! begun, begins no others, and then closes the connection.
+//! A command that has begun is always completed, even if its client has gone or the node is
+//! stopping. A node that stops also sends the reply, because clients repeat unanswered commands.
 
+use std::future::pending;
 use std::io;
-use std::pin::pin;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
-use lockring_resp::{Parsed, Parser, Proto, Replies};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use futures_util::FutureExt;
+use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::WaitForCancellationFuture;
 
-use crate::answer;
-use crate::batch::Batch;
-use crate::budget::NO_ROOM_FOR_REPLY;
-use crate::buffer;
-use crate::command::copy_args;
+use crate::buffer::Buffer;
+use crate::dispatch::{Dispatcher, Pause};
+use crate::forward::{Forwarder, Retry};
+use crate::input::Input;
+use crate::limits::{ALLOWANCE_BYTES, AUTHENTICATE_WITHIN, READ_BYTES, WINDOW_BYTES};
 use crate::node::Node;
-use crate::reply::Reply;
-use crate::session::{REQUEST_BYTES_MAX, RequestStep, Session};
+use crate::permits::Permits;
+use crate::queue::ReplyQueue;
+use crate::stall::{Situation, StallTimer};
 use crate::tls::{self, Stream};
+use crate::{answer, read_through};
 
-/// Bytes reserved for one read.
-const READ_BYTES: usize = 16 << 10;
-/// Requests are answered together until they have this many bytes, or this many arguments.
-const BATCH_BYTES: usize = 256 << 10;
-const BATCH_ARGS: usize = 10_000;
-/// Maximum length of a request before the client has sent the password, if there is one.
-const FIRST_REQUEST_BYTES_MAX: usize = 16 << 10;
-/// How long a client may take to send the password.
-const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
-/// How long a client may stop in the middle of a large request, or take to read some replies.
-const STALLED_MAX: Duration = Duration::from_secs(60);
+/// If a client reads nothing for this long, it may be sending its whole pipeline first. Only then
+/// are more than a window of its requests buffered. TCP's flow control slows down other clients.
+const READ_AHEAD_AFTER: Duration = Duration::from_millis(250);
 /// How long a client may go on sending, and has to read, after the last reply.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of clients with more than [`LARGE_BYTES`] of requests that are not answered yet.
-static LARGE_INPUTS: Semaphore = Semaphore::const_new(16);
-const LARGE_BYTES: usize = 1 << 20;
 
-struct Connection {
-    node: Arc<Node>,
-    stream: Stream,
-    session: Session,
-    parser: Parser,
+/// What a connection waits for before its next step. Pending output is sent in any case.
+#[derive(Clone, Copy, Debug)]
+enum Wait {
+    Nothing,
+    /// The client must send more, or read some replies.
+    Client,
+    /// Permits for this much room.
+    Room(usize),
+    /// A slot that no node serves.
+    Slot(Retry),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ClientState {
+    Open,
+    /// The client sends no more, but can still read.
+    HalfClosed,
+    /// The connection has failed, or this node has disconnected the client.
+    Gone,
+}
+
+struct Connection<'a> {
+    node: &'a Node,
+    address: SocketAddr,
+    reader: ReadHalf<Stream>,
+    sender: Sender,
+    state: ClientState,
     input: Input,
-    /// The deadline for the client to send the password.
-    authenticate_by: Instant,
+    dispatcher: Dispatcher<'a>,
+    queue: ReplyQueue,
+    forwarder: Forwarder,
+    permits: Permits<'a>,
+    stall_timer: StallTimer,
+    /// `None` once the client has authenticated. Until then, the connection gets no permits.
+    authenticate_by: Option<Instant>,
 }
 
-/// Requests that have arrived and are not answered.
-#[derive(Default)]
-struct Input {
-    bytes: BytesMut,
-    /// Needed to receive more than [`LARGE_BYTES`].
-    permit: Option<SemaphorePermit<'static>>,
-}
-
-/// What to do after a batch.
-enum Next {
-    /// Wait for more requests.
-    Read,
-    /// The input may have more requests.
-    Continue,
-    Close,
-    /// See [`RequestStep::Peer`].
-    Peer(Bytes),
+/// The sending half of a connection.
+struct Sender {
+    writer: WriteHalf<Stream>,
+    /// Whether TLS may still buffer bytes that were written.
+    needs_flush: bool,
+    /// Since when the socket has accepted no more output.
+    blocked_since: Option<Instant>,
 }
 
 /// Serves a client until either side closes the connection. Errors concern only that client, which
@@ -81,248 +86,286 @@ enum Next {
 pub(crate) async fn serve(node: Arc<Node>, stream: TcpStream) {
     let accepted = async {
         stream.set_nodelay(true)?;
-        tls::accept(node.config.tls.as_ref(), stream).await
+        limit_unsent_bytes(&stream)?;
+        let address = stream.peer_addr()?;
+        let stream = tls::accept(node.config.tls.as_ref(), stream).await?;
+        io::Result::Ok((address, stream))
     };
-    let stream = match accepted.await {
-        Ok(stream) => stream,
+    let (address, stream) = match accepted.await {
+        Ok(accepted) => accepted,
         Err(error) => {
             tracing::debug!(%error, "cannot accept a client");
             return;
         }
     };
-    let counters = &node.counters;
-    let id = counters.connections.fetch_add(1, Ordering::Relaxed) + 1;
+
+    let id = node.counters.connections.fetch_add(1, Ordering::Relaxed) + 1;
+    let (reader, writer) = tokio::io::split(stream);
     let connection = Connection {
-        session: Session::new(id, node.config.password.is_none()),
-        node: node.clone(),
-        stream,
-        parser: Parser::default(),
-        input: Input::default(),
-        authenticate_by: Instant::now() + AUTHENTICATE_WITHIN,
+        node: &node,
+        address,
+        reader,
+        sender: Sender {
+            writer,
+            needs_flush: false,
+            blocked_since: None,
+        },
+        state: ClientState::Open,
+        input: Input::new(),
+        dispatcher: Dispatcher::new(&node, id),
+        queue: ReplyQueue::default(),
+        forwarder: Forwarder::default(),
+        permits: node.pool.permits(),
+        stall_timer: StallTimer::new(),
+        authenticate_by: Some(Instant::now() + AUTHENTICATE_WITHIN),
     };
     let _ = connection.run().await;
-    counters.disconnections.fetch_add(1, Ordering::Relaxed);
+    node.counters.disconnections.fetch_add(1, Ordering::Relaxed);
 }
 
-impl Connection {
+impl Connection<'_> {
     async fn run(mut self) -> io::Result<()> {
-        let node = Arc::clone(&self.node);
+        let node = self.node;
         let as_client = node.clients.token();
+        self.serve_requests().await;
+
+        drop((self.permits, self.queue));
+        let stream = self.reader.unsplit(self.sender.writer);
+        match (self.state, self.dispatcher.peer_nonce) {
+            (ClientState::Gone, _) => Ok(()),
+            (_, None) => close(stream).await,
+            (_, Some(nonce)) => {
+                drop(as_client);
+                answer::serve(node, stream, &nonce).await
+            }
+        }
+    }
+
+    /// Returns when no further request will be served, and all replies have been sent.
+    async fn serve_requests(&mut self) {
+        let node = self.node;
         let mut stopping = pin!(node.stopping.cancelled());
-
-        while !node.stopping.is_cancelled() {
-            let (steps, next) = self.batch();
-            let received = self.input.bytes.len();
-            self.answer(steps).await?;
-            match next {
-                Next::Continue => {}
-                // More requests have arrived while the replies were sent.
-                Next::Read if self.input.bytes.len() > received => {}
-                Next::Read => tokio::select! {
-                    biased;
-                    read = self.read() => if read? == 0 {
-                        return Ok(());
-                    },
-                    () = &mut stopping => {}
-                },
-                Next::Close => break,
-                Next::Peer(nonce) => {
-                    drop(as_client);
-                    return answer::serve(&node, self.stream, &nonce).await;
-                }
+        loop {
+            // The first request does not queue behind busy clients: it may be a peer's handshake.
+            if self.dispatcher.requests > 0 {
+                node.scheduler.wait_for_turn().await;
             }
+            if self.state == ClientState::Gone || node.stopping.is_cancelled() {
+                self.dispatcher.close();
+            }
+
+            let pause = self.dispatch();
+            let mut wait = match pause {
+                _ if !self.queue.is_empty() => self.forward().await,
+                Pause::Yield => Wait::Nothing,
+                Pause::Room(bytes) => Wait::Room(bytes),
+                Pause::Input | Pause::Output | Pause::End => Wait::Client,
+            };
+            if self.send_without_waiting() {
+                // The released memory may be all that the next step needs.
+                wait = Wait::Nothing;
+            }
+
+            if self.queue.is_empty() && matches!(pause, Pause::Input | Pause::End) {
+                // Every request that has arrived is executed.
+                let is_over = pause == Pause::End || self.state != ClientState::Open;
+                if is_over && !self.has_output() {
+                    return;
+                }
+                self.forwarder = Forwarder::default();
+                wait = Wait::Client;
+            }
+            self.wait(wait, pause, stopping.as_mut()).await;
         }
-        self.close().await
     }
 
-    /// Takes the requests that have arrived, each with the protocol version for its reply.
-    fn batch(&mut self) -> (Vec<(RequestStep, Proto)>, Next) {
-        let mut steps = Vec::new();
-        let mut bytes = 0;
-        let mut args_total = 0;
-        let refuse = |error: &str| {
-            let error = format!("ERR Protocol error: {error}");
-            RequestStep::Close(Reply::Error(error.into()))
+    fn dispatch(&mut self) -> Pause {
+        let room = match self.authenticate_by {
+            None => self.permits.reserve_room(self.memory()),
+            Some(_) => (ALLOWANCE_BYTES - READ_BYTES).saturating_sub(self.queue.memory()),
         };
-
-        let next = loop {
-            let input = &self.input.bytes;
-            let step = match self.parser.step(input) {
-                Ok(Parsed::Command(length)) => {
-                    let args = copy_args(self.parser.args(&input[..length]).iter());
-                    self.input.bytes.advance(length);
-                    bytes += length;
-                    args_total += args.len();
-                    self.session.next(&self.node, &args)
-                }
-                Ok(Parsed::Nothing(length)) => {
-                    self.input.bytes.advance(length);
-                    continue;
-                }
-                Ok(Parsed::Incomplete) if input.len() >= self.request_bytes_max() => {
-                    refuse("the request is too large")
-                }
-                Ok(Parsed::Incomplete) => break Next::Read,
-                Err(error) => refuse(&error),
-            };
-
-            let next = match &step {
-                RequestStep::Close(_) => Some(Next::Close),
-                RequestStep::Peer(nonce) => Some(Next::Peer(nonce.clone())),
-                _ if bytes > BATCH_BYTES || args_total > BATCH_ARGS => Some(Next::Continue),
-                _ => None,
-            };
-            if !matches!(step, RequestStep::Peer(_) | RequestStep::Close(Reply::Null)) {
-                steps.push((step, self.session.proto));
-            }
-            if let Some(next) = next {
-                break next;
-            }
-        };
-
-        let commands = &self.node.counters.commands;
-        commands.fetch_add(steps.len() as u64, Ordering::Relaxed);
-        (steps, next)
+        let pause = self.dispatcher.run(&mut self.input, &mut self.queue, room);
+        if self.dispatcher.session.is_authenticated {
+            self.authenticate_by = None;
+        }
+        pause
     }
 
-    /// Runs the requests together, and sends the replies, in several pieces if they are large.
-    async fn answer(&mut self, steps: Vec<(RequestStep, Proto)>) -> io::Result<()> {
-        let mut part_counts = Vec::with_capacity(steps.len());
-        let mut plans = Vec::with_capacity(steps.len());
-        for (number, (step, _)) in (1..).zip(&steps) {
-            let transaction = match step {
-                RequestStep::Transaction(_) => number,
-                _ => 0,
-            };
-            let before = plans.len();
-            step.add_plans(transaction, &mut plans);
-            let added = plans[before..].iter();
-            part_counts.push(added.map(|(_, plan)| plan.parts_total()).sum());
+    /// Runs one round for the waiting operations, unless the connection must wait first.
+    async fn forward(&mut self) -> Wait {
+        if self.queue.is_output_full(self.input.len()) {
+            return Wait::Client;
+        }
+        let oldest = self.queue.waiting().next();
+        let needed = oldest.map_or(0, |(_, waiting)| waiting.room_needed);
+        let room = self.permits.reserve_room(self.memory());
+        if room < needed {
+            return Wait::Room(needed);
         }
 
-        let parts = plans
-            .into_iter()
-            .flat_map(|(transaction, plan)| plan.into_parts(transaction));
-        let mut batch = Batch::new(parts);
-        let mut steps = part_counts.into_iter().zip(steps).peekable();
-        while let Some((parts, _)) = steps.peek() {
-            self.node.run(&mut batch, *parts).await;
-
-            let mut charge = self.node.budget.charge();
-            let mut out = Vec::new();
-            while let Some((_, (step, proto))) = steps.next_if(|(parts, _)| batch.has(*parts)) {
-                let mut reply = step.reply(&mut batch);
-                if is_large_array(&reply) {
-                    charge.set(batch.size + out.len() + reply.size());
-                    if charge.is_over_budget() {
-                        reply = Reply::Error(NO_ROOM_FOR_REPLY.into());
-                    }
-                }
-                reply.write(&mut Replies::new(&mut out, proto));
+        let node = self.node;
+        let retry = self.forwarder.run_round(node, &mut self.queue, room).await;
+        if let Some(origin) = &node.origin {
+            // Loaded values are charged afterwards, so earlier ones must have been paid for.
+            if !self.permits.settle(self.memory()) {
+                return Wait::Room(0);
             }
+            read_through::load_misses(node, origin, &mut self.queue).await;
+        }
+        retry.map_or(Wait::Nothing, Wait::Slot)
+    }
 
-            charge.set(batch.size + out.len());
-            self.write(&out).await?;
+    /// Returns unused permits, and waits until another step can make progress. Meanwhile, sends
+    /// replies and receives requests.
+    async fn wait(
+        &mut self,
+        wait: Wait,
+        pause: Pause,
+        stopping: Pin<&mut WaitForCancellationFuture<'_>>,
+    ) {
+        let memory = self.memory();
+        let is_covered = self.authenticate_by.is_some() || self.permits.settle(memory);
+        if !self.permits.holds_any() {
+            self.stall_timer.reset();
+        }
+
+        let input_bytes_max = self.dispatcher.input_bytes_max();
+        let is_input_full = self.input.len() >= input_bytes_max;
+        let is_readable = self.state == ClientState::Open && !is_input_full;
+        let has_backlog = self.input.len() >= WINDOW_BYTES && pause != Pause::Input;
+        let sends = self.has_output();
+        let wait = match wait {
+            Wait::Nothing => return,
+            // More permits would only produce more output for a client that is not reading.
+            Wait::Room(_) if sends && is_covered && !has_backlog => Wait::Client,
+            Wait::Room(_) if self.authenticate_by.is_some() => Wait::Client,
+            Wait::Client if is_readable && !is_covered => Wait::Room(0),
+            wait => wait,
+        };
+        let reads = match wait {
+            Wait::Client => is_readable,
+            Wait::Slot(_) => is_readable && is_covered && pause == Pause::Input,
+            Wait::Room(_) | Wait::Nothing => false,
+        };
+
+        let blocked_since = sends.then(|| *self.sender.blocked_since.get_or_insert(Instant::now()));
+        let read = async {
+            if let Some(since) = blocked_since.filter(|_| has_backlog) {
+                sleep_until(since + READ_AHEAD_AFTER).await;
+            }
+            self.input.read(&mut self.reader, input_bytes_max).await
+        };
+        let contention = self.permits.contention();
+        let is_timed = self.permits.holds_any() && (sends || matches!(wait, Wait::Client));
+        let stalled = self.stall_timer.expired(|| Situation {
+            awaits_client: matches!(wait, Wait::Client),
+            is_contended: contention.exists(),
+            is_input_full,
+        });
+        let unblocked = async {
+            match wait {
+                // The surplus lets the next step do more than one operation.
+                Wait::Room(bytes) => self.permits.cover(memory + bytes + ALLOWANCE_BYTES).await,
+                Wait::Slot(Retry { epoch, backoff }) => {
+                    let _ = timeout(backoff, self.node.ring.newer_than(epoch)).await;
+                }
+                Wait::Client | Wait::Nothing => pending().await,
+            }
+        };
+        let unauthenticated = async {
+            match self.authenticate_by {
+                Some(deadline) => sleep_until(deadline).await,
+                None => pending().await,
+            }
+        };
+
+        tokio::select! {
+            biased;
+            () = unauthenticated => self.state = ClientState::Gone,
+            sent = self.sender.send(&mut self.queue.output), if sends => self.note_io(sent),
+            read = read, if reads => match read {
+                Ok(0) => self.state = ClientState::HalfClosed,
+                read => self.note_io(read.map(drop)),
+            },
+            () = unblocked => {}
+            reason = stalled, if is_timed => {
+                let client = self.address;
+                tracing::warn!(%client, bytes = memory, reason, "disconnecting a client");
+                self.state = ClientState::Gone;
+            }
+            () = stopping, if !self.node.stopping.is_cancelled() => {}
+        }
+    }
+
+    fn memory(&self) -> usize {
+        self.input.memory() + self.dispatcher.memory() + self.queue.memory()
+    }
+
+    fn has_output(&self) -> bool {
+        self.state != ClientState::Gone
+            && (!self.queue.output.is_empty() || self.sender.needs_flush)
+    }
+
+    /// Sends as much output as the socket accepts, or discards it if the client has gone. Returns
+    /// whether that has changed anything.
+    fn send_without_waiting(&mut self) -> bool {
+        let before = self.queue.output.len();
+        if self.has_output()
+            && let Some(sent) = self.sender.send(&mut self.queue.output).now_or_never()
+        {
+            self.note_io(sent);
+        }
+        if self.state == ClientState::Gone {
+            self.queue.output = Buffer::default();
+        }
+        self.queue.output.len() < before
+    }
+
+    fn note_io(&mut self, result: io::Result<()>) {
+        match result {
+            Ok(()) => self.stall_timer.note_progress(),
+            Err(_) => self.state = ClientState::Gone,
+        }
+    }
+}
+
+impl Sender {
+    /// Sends some of the output. This is cancel safe.
+    async fn send(&mut self, output: &mut Buffer) -> io::Result<()> {
+        if !output.is_empty() {
+            match self.writer.write(output).await? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => output.consume(written),
+            }
+            self.needs_flush = true;
+            self.blocked_since = None;
+        }
+        if output.is_empty() {
+            self.writer.flush().await?;
+            self.needs_flush = false;
         }
         Ok(())
     }
+}
 
-    fn request_bytes_max(&self) -> usize {
-        if self.session.is_authenticated {
-            REQUEST_BYTES_MAX
-        } else {
-            FIRST_REQUEST_BYTES_MAX
-        }
-    }
+/// Makes the progress of a slow client visible. By default, a socket becomes writable only after a
+/// third of its send buffer has drained, which can be more than a megabyte.
+fn limit_unsent_bytes(stream: &TcpStream) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_notsent_lowat(256 << 10)?;
+    #[cfg(not(target_os = "linux"))]
+    let _ = stream;
+    Ok(())
+}
 
-    /// Waits for more requests. Returns 0 when the client has closed the connection.
-    async fn read(&mut self) -> io::Result<usize> {
-        let is_large = self.input.bytes.len() >= LARGE_BYTES;
-        let read = self.input.read(&mut self.stream);
-        if !self.session.is_authenticated {
-            timeout_at(self.authenticate_by, read).await?
-        } else if is_large || self.session.has_large_transaction() {
-            // This client must not stall, because others may need its permit or its budget.
-            timeout(STALLED_MAX, read).await?
-        } else {
-            read.await
-        }
-    }
-
-    /// Sends the replies, and receives more requests in the meantime.
-    async fn write(&mut self, out: &[u8]) -> io::Result<()> {
-        let input_bytes_max = self.request_bytes_max();
-        let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
-        for chunk in out.chunks(BATCH_BYTES) {
-            let mut write = pin!(timeout(STALLED_MAX, async {
-                writer.write_all(chunk).await?;
-                writer.flush().await
-            }));
-            let mut is_open = true;
-            loop {
-                let may_read = is_open && self.input.bytes.len() < input_bytes_max;
-                tokio::select! {
-                    biased;
-                    written = &mut write => break written??,
-                    // A client that has half-closed the connection can still read.
-                    read = self.input.read(&mut reader), if may_read => {
-                        is_open = read.is_ok_and(|read| read > 0);
-                    }
-                }
-            }
-        }
+/// Closes the connection after the last reply. The client may still be sending. This node reads and
+/// ignores that, because the client might not receive the last reply otherwise.
+async fn close(mut stream: Stream) -> io::Result<()> {
+    let closed = async {
+        // With TLS, this sends a message, and may wait for a client that does not read.
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
         Ok(())
-    }
-
-    /// Closes the connection after the last reply. The client may still be sending. This node reads
-    /// and ignores that, because the client might not receive the last reply otherwise.
-    async fn close(&mut self) -> io::Result<()> {
-        let closed = async {
-            // With TLS, this sends a message, and may wait for a client that does not read.
-            self.stream.shutdown().await?;
-            let mut ignored = vec![0; READ_BYTES];
-            while self.stream.read(&mut ignored).await? > 0 {}
-            Ok(())
-        };
-        timeout(CLOSE_WITHIN, closed).await?
-    }
-}
-
-/// Other replies have at most one value, and are not refused.
-fn is_large_array(reply: &Reply) -> bool {
-    matches!(reply, Reply::Array(_)) && reply.size() > LARGE_BYTES
-}
-
-impl Input {
-    /// Reads more bytes. This is cancel safe.
-    async fn read(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<usize> {
-        if self.bytes.len() < LARGE_BYTES {
-            self.permit = None;
-        } else if self.permit.is_none() {
-            self.permit = LARGE_INPUTS.acquire().await.ok();
-        }
-        buffer::shrink(&mut self.bytes);
-        self.bytes.reserve(READ_BYTES);
-        stream.read_buf(&mut self.bytes).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn large_buffer_is_released_after_the_request() {
-        // The buffer doubles when it is full, so it is only a little longer than the last request.
-        for length in [100_000, 600_000, 4 * LARGE_BYTES - 4 * READ_BYTES] {
-            let request = vec![b'x'; length];
-            let mut input = Input::default();
-            let mut stream = request.as_slice();
-            while input.read(&mut stream).await.unwrap() > 0 {}
-
-            input.bytes.advance(length);
-            input.read(&mut stream).await.unwrap();
-            assert!(!input.bytes.try_reclaim(buffer::KEPT_BYTES + 1), "{length}");
-        }
-    }
+    };
+    timeout(CLOSE_WITHIN, closed).await?
 }

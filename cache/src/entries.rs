@@ -76,6 +76,10 @@ impl Entry {
         Bytes::from_owner(Arc::clone(&self.data)).slice(self.key_length as usize..)
     }
 
+    pub(crate) fn value_len(&self) -> usize {
+        self.data.len() - self.key_length as usize
+    }
+
     /// Whether it has a value that has not expired.
     pub(crate) const fn is_live(&self, now: u64) -> bool {
         self.has_value && now < self.expires

@@ -1,34 +1,133 @@
-//! The cache tier: nodes that share the keys of a hash ring, and speak the protocol of Redis.
+//! The cache tier: nodes that partition keys with a lockring hash ring and speak the Redis
+//! protocol.
 //!
-//! Every node accepts the requests of every client. It runs those for its own slots, and sends the
-//! others to the nodes that serve them. A node is a member of the ring like any other service, with
-//! the client crate. So at most one node serves a slot at a time, also after a pause or a
-//! partition.
+//! A key hashes to one of 16,384 slots, and the ring guarantees that at most one node serves a slot
+//! at a time, even after a process pause or a network partition. A client can connect to any node.
+//! Values are kept in memory and are not replicated: they migrate with their slots, but can be
+//! evicted, or lost with their node. After a write has been acknowledged, no read returns an older
+//! value.
 //!
-//! Values are in memory, and not replicated. They move with their slots when nodes join and leave,
-//! but are lost with a node that dies, and may be evicted. An old value never comes back after a
-//! newer one was acknowledged.
+//! A node runs on one thread. `cache/README.md` describes it for users, and `limits.rs` defines
+//! every limit of the request path.
 //!
-//! To follow a request, read `connection.rs`, then `command.rs`, `route.rs`, `node.rs` and
-//! `values.rs`. A file imports only from those before it in this list.
+//! # The request path
+//!
+//! ```text
+//!            input       operations           pending queue               output
+//! client ──▶ buffer ──▶ one per key ──┬──▶ [ ready │ waiting │ ready ] ──▶ buffer ──▶ client
+//!                       or per slot   │              │    ▲                  ▲
+//!                                     │              ▼    │ one round        │
+//!                                     │          other cache nodes           │
+//!                                     └── local slot: run immediately ───────┘
+//! ```
+//!
+//! Each client connection is a task that repeats four steps (`connection.rs`):
+//!
+//! 1. **Dispatch** (`dispatch.rs`). Parse the buffered requests, and split each command into
+//!    *operations*, each of which touches one slot: `MGET` has one operation per key, and `KEYS`
+//!    one per slot. An operation for a local slot runs immediately, on arguments that are borrowed
+//!    from the input buffer. Any other operation is copied into the pending queue.
+//! 2. **Forward** (`forward.rs`). Send the waiting operations to the nodes that serve their slots,
+//!    with one call per node, and wait for all responses. This is a *round*. An operation that was
+//!    not executed, for example because its slot is migrating, stays in the queue for the next
+//!    round.
+//! 3. **Reply** (`queue.rs`). Move the replies from the front of the queue to the output buffer,
+//!    merging those that belong to one command. While the queue is empty, replies bypass it.
+//! 4. **Wait** for whatever prevents further progress: the client, permits, or a
+//!    migrating slot.
+//!
+//! ## Ordering
+//!
+//! The operations of one connection for the same slot run in request order, also while the slot
+//! migrates. These rules ensure that:
+//!
+//! - An operation does not run immediately while an earlier one for its slot is waiting.
+//! - A connection has one round in flight at most, and routes it with a single ring table.
+//! - A node that rejects an operation also rejects the later ones for that slot in the same call.
+//! - An operation whose response was lost is not repeated, because later ones may have run.
+//!
+//! The operations of a transaction are queued at `EXEC`, and each node runs its share without
+//! interruption (`execute.rs`). Transactions are therefore atomic per node, not across nodes.
+//!
+//! # Backpressure
+//!
+//! Apart from a small allowance, every byte that a connection buffers needs a permit from one pool
+//! (`permits.rs`). A connection that cannot get permits waits, so no command fails because of the
+//! memory that other clients use.
+//!
+//! Half of the pool is reserved for connections that need little memory, so that ordinary pipelines
+//! do not queue behind slow transfers of large values.
+//!
+//! Before each step, a connection reserves *room* for the step's results. The size of a reply is
+//! known before its operation runs, because it depends only on the stored value. If the reply would
+//! exceed the room, the operation does not run, and reports how much room it needs. A call to
+//! another node carries the caller's room, so the same rule bounds forwarded replies, and a node's
+//! share of a transaction is admitted as a whole. Three things are charged after the fact: one
+//! read from the socket, one reply to a command without keys, and the values that are being loaded
+//! from the origin (`read_through.rs`).
+//!
+//! Waiting for memory can deadlock or starve, which the design prevents as follows:
+//!
+//! - **Connections that wait for each other.** Half-read requests and open transactions can hold
+//!   the whole pool. So one connection at a time, the one that has waited longest, gets the
+//!   *overdraft*: it may exceed the pool until its usage is covered by permits again. Its usage is
+//!   still bounded by the limits on requests, transactions and replies.
+//! - **Nodes that wait for each other.** Serving another node never needs permits (`answer.rs`).
+//!   A node runs one call per peer connection at a time, and the caller has paid for the response.
+//! - **Clients that stall.** While other connections wait for permits, a connection is closed if it
+//!   holds permits and its client has stalled (`stall.rs`). Commands that have begun are completed.
+//!   Time spent waiting for permits or for other nodes does not count as idling.
+//! - **Pipelines that are sent before any reply is read.** While a client reads nothing, a node
+//!   buffers further requests, and executes them as long as the output is smaller than the input.
+//!   If the input reaches its limit and the client still does not read, the connection is closed.
+//!
+//! # Scheduling and failure detection
+//!
+//! Client connections share a time slice (`scheduler.rs`). When the slice is used up, all of them
+//! pause until the runtime has polled the other tasks, which include the links to other nodes and
+//! `/healthz`. The latency of those tasks therefore does not depend on the number of busy clients.
+//!
+//! A node treats a peer as down when no byte has arrived from that peer for a while. It measures
+//! this time in ticks, and a late tick counts only once, so that a stall of the node itself is not
+//! mistaken for the peer's silence (`peer.rs`).
+//!
+//! # Migration
+//!
+//! When the ring moves a slot, the old owner closes the slot, sends its values, and then releases
+//! it. Operations for a closed slot wait, and so do all later replies of their connections. The old
+//! owner therefore closes only as many slots at a time as it can send in a fraction of a second, at
+//! the rate that it has measured (`migration.rs`).
+//!
+//! Two rules keep stale values from returning: a slot's values are valid only under the epoch in
+//! which they were stored (`store.rs`), and a forwarded write is rejected if it arrives after its
+//! deadline and the slot has changed since (`peer.rs`).
 
-mod budget;
+// A module imports only from the modules that are listed before it.
+mod limits;
 mod buffer;
+mod input;
+mod permits;
+mod scheduler;
 mod reply;
 mod entries;
 mod store;
 mod command;
 mod values;
-mod batch;
 mod tls;
 mod config;
 mod peer;
 mod origin;
 mod node;
-mod route;
-mod moves;
+mod execute;
+mod migration;
 mod answer;
+mod queue;
+mod forward;
+mod read_through;
 mod session;
+mod transaction;
+mod dispatch;
+mod stall;
 mod connection;
 mod listen;
 mod metrics;

@@ -9,8 +9,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of connections to one listener.
-const CONNECTIONS_MAX: usize = 10_000;
+use crate::limits::CONNECTIONS_MAX;
+
 /// Pause after an error, which usually means that the process has too many open files.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Time without data after which TCP keepalive checks whether the client still exists. There is no

@@ -23,15 +23,15 @@ use lockring_resp::BULK_BYTES_MAX;
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
-use crate::command::Part;
+use crate::command::{Command, Operation, OwnedOperation};
 use crate::store::SlotVersion;
 
 /// Timeout for one value, including the time in which its request is queued.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of requests at the same time.
-const CALLS_MAX: usize = 64;
+pub(crate) const CALLS_MAX: usize = 64;
 /// Maximum number of idle connections.
 const IDLE_MAX: usize = 64;
 /// How long the node remembers that there is no value, in milliseconds.
@@ -137,7 +137,7 @@ impl Origin {
     }
 
     /// Loads the value of a key.
-    pub(crate) async fn load(&self, key: &[u8]) -> Result<Found, String> {
+    pub(crate) async fn load(&self, key: &[u8], deadline: Instant) -> Result<Found, String> {
         if leaves_the_path(key) {
             return Ok(Found {
                 value: None,
@@ -145,7 +145,7 @@ impl Origin {
             });
         }
 
-        let loaded = timeout(TIMEOUT, async {
+        let loaded = timeout_at(deadline, async {
             let _permit = self.calls.acquire().await;
             self.request(key).await
         });
@@ -174,18 +174,13 @@ impl Origin {
     }
 }
 
-/// The command that stores the value for the key of a `get`.
-pub(crate) fn fill(get: &Part, version: SlotVersion, value: Option<Bytes>, ttl_ms: u64) -> Part {
-    let mut args = vec!["fill".into(), get.args[1].clone()];
-    for number in [version.epoch, version.changes, ttl_ms] {
-        args.push(Bytes::from(number.to_string()));
-    }
-    args.extend(value);
-    Part {
-        transaction: 0,
-        slots: get.slots.clone(),
-        args: args.into(),
-    }
+/// The operation that stores what the origin has for the key of a `GET`.
+pub(crate) fn fill(get: Operation<'_>, version: SlotVersion, found: &Found) -> OwnedOperation {
+    let numbers = [version.epoch, version.changes, found.ttl_ms].map(u64::to_be_bytes);
+    let args = std::iter::once(get.args.get(0))
+        .chain(numbers.iter().map(|number| &number[..]))
+        .chain(found.value.as_deref());
+    OwnedOperation::new(Command::Fill, get.slot, None, args)
 }
 
 /// An error with its causes.
@@ -252,26 +247,29 @@ mod tests {
     use http::HeaderValue;
     use lockring_core::limits::NUMBERS_PER_SECOND;
     use tokio::net::TcpListener;
+    use tokio::time::timeout;
 
     use super::*;
-    use crate::command::Slots;
     use crate::reply::Reply;
     use crate::store::Store;
-    use crate::values::Runner;
+    use crate::values::run;
 
     /// Loads a value under this epoch, while something else happens. Returns whether it is stored.
     fn is_stored(store: &mut Store, epoch: u64, meanwhile: impl Fn(&mut Store)) -> bool {
-        let get = Part {
-            transaction: 0,
-            slots: Slots::One(5),
-            args: ["get".into(), "k".into()].into(),
+        let get = OwnedOperation::new(Command::Get, 5, None, [&b"k"[..]].into_iter());
+        let found = Found {
+            value: Some("v".into()),
+            ttl_ms: u64::MAX,
         };
         store.set_epoch(5, u64::MAX, epoch);
-        let fill = fill(&get, store.version(5), Some("v".into()), u64::MAX);
+        let fill = fill(get.borrow(), store.version(5), &found);
         meanwhile(store);
-        let mut runner = Runner { store };
-        runner.run(&fill, 5);
-        runner.run(&get, 5) != Reply::Null
+        run(store, fill.borrow());
+        run(store, get.borrow()) != Reply::Null
+    }
+
+    async fn load(origin: &Origin, key: &str) -> Result<Found, String> {
+        origin.load(key.as_bytes(), Instant::now() + TIMEOUT).await
     }
 
     /// Epochs begin at a number that rises with the day on which the lock cluster was created.
@@ -320,7 +318,7 @@ mod tests {
             }
             timeout(Duration::from_secs(1), listener.accept()).await
         };
-        let loads = join_all((0..=CALLS_MAX).map(|_| origin.load(b"k")));
+        let loads = join_all((0..=CALLS_MAX).map(|_| load(&origin, "k")));
         tokio::select! {
             one_more = connections => assert!(one_more.is_err()),
             _ = loads => unreachable!("there is no reply"),
@@ -346,10 +344,10 @@ mod tests {
             "",
             "./",
         ] {
-            assert_eq!(origin.load(key.as_bytes()).await.unwrap().value, None);
+            assert_eq!(load(&origin, key).await.unwrap().value, None);
         }
         for key in ["a/b", "1..9", "a../..b", ".../a", "#tag"] {
-            assert!(origin.load(key.as_bytes()).await.is_err(), "{key}");
+            assert!(load(&origin, key).await.is_err(), "{key}");
         }
     }
 

@@ -11,12 +11,18 @@
 //! and that the called node is the intended one: another process may have got its address. After
 //! that, both send frames: their length as a `u32`, and a [`Call`] or an [`Answer`] in postcard.
 //!
-//! *Slow or dead.* A node counts as dead if no byte arrives from it. While it receives a long
-//! request, it sends empty answers as heartbeats.
+//! # Failure detection
 //!
-//! *Late writes.* A request that has timed out can still arrive, after a newer write. So each
-//! answer carries the clock of its node. From that, the caller computes a deadline on this clock,
-//! and sends it with the request. The caller never reports a failure before that deadline.
+//! A call fails if no byte arrives from the called node for a while. A slow link or a long queue
+//! is therefore not a failure. While a node receives a long request, it sends empty answers as
+//! heartbeats.
+//!
+//! # Late writes
+//!
+//! A request that has timed out can still arrive, after a newer write. So each answer carries the
+//! clock of its node. From that, the caller computes a deadline on this clock, and sends it with
+//! the request. The caller never reports a failure before that deadline, and the called node
+//! rejects a write if its slot has changed since the deadline.
 
 use std::collections::HashMap;
 use std::io;
@@ -35,12 +41,13 @@ use sha2::Sha256;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::codec::{Decoder, FramedWrite, LengthDelimitedCodec};
 
 use crate::buffer;
-use crate::command::Part;
+use crate::command::OwnedOperation;
 use crate::entries::Rank;
+use crate::limits::MESSAGE_BYTES_MAX;
 use crate::reply::Reply;
 use crate::store::SlotVersion;
 use crate::tls::{self, Stream, Tls};
@@ -48,9 +55,11 @@ use crate::tls::{self, Stream, Tls};
 /// The name under which cache nodes publish their address on the ring.
 pub(crate) const ADDRESS: &str = "redis";
 /// The version of this protocol.
-pub(crate) const VERSION: &str = "9";
-/// Longer than the longest request of a client.
-const FRAME_BYTES_MAX: usize = 128 << 20;
+pub(crate) const VERSION: &str = "10";
+/// Enough for the largest request or transaction of a client, and a window of other operations.
+const FRAME_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
+/// The number of ticks in which a timeout is measured: see [`until_silent`].
+const TICKS: u32 = 8;
 /// Maximum number of requests that wait for one node.
 const WAITING_MAX: usize = 1024;
 /// How long a node tries to connect for [`Request::Reach`].
@@ -97,8 +106,7 @@ pub(crate) struct Answer {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Run these parts of commands. The epoch is that of the ring table that routed them.
-    Run { epoch: u64, parts: Vec<Part> },
+    Run(Batch),
     /// Store the values of slots that are moving to this node.
     Keep(Vec<MovingSlot>),
     /// Try to connect to the given node, to check that it is reachable.
@@ -107,36 +115,65 @@ pub(crate) enum Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
-    Ran(Vec<PartResult>),
+    /// The outcomes of the first operations of a batch. The others have not run.
+    Ran(Vec<Outcome>),
     /// The node runs nothing, because it has not reached the lockring cluster in time.
     Lost,
     Kept,
     Reached(Result<(), String>),
 }
 
-/// What a node has done with a part.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PartResult {
-    Done(Reply),
-    /// The slots for which it has not run, and the reply for the others.
-    Partly(Vec<u16>, Option<Reply>),
-    /// A `get` has missed, and the caller should ask the origin. `old` is an expired value.
-    Missing {
-        version: SlotVersion,
-        old: Option<Bytes>,
-    },
-    /// This node may have lost the slots while it ran the part.
-    Uncertain,
+/// The operations of one connection that a node should run, in order.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Batch {
+    /// The epoch of the ring table that routed the operations.
+    pub(crate) epoch: u64,
+    /// How many bytes of stored data the replies may contain.
+    pub(crate) room: usize,
+    /// Beyond this many bytes, the replies of a transaction are replaced by errors.
+    pub(crate) reply_bytes_max: usize,
+    pub(crate) operations: Vec<Arc<OwnedOperation>>,
 }
 
-impl PartResult {
-    /// About how much memory its values need.
-    pub(crate) fn size(&self) -> usize {
+/// What a node has done with an operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    Done(Reply),
+    /// A `GET` has missed, and the caller should load the value from the origin.
+    Missed(Miss),
+    /// The operation has not run, because the node does not serve its slot.
+    NotServed,
+    /// The operation has not run, because its reply needs this much room. For the first operation
+    /// of a transaction, this covers the whole transaction. It ends the batch.
+    NeedsRoom(usize),
+    /// The operation has not run, because it, or its transaction, is a late write. It ends the
+    /// batch.
+    Late,
+}
+
+/// A cache miss at a node that has an origin.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Miss {
+    /// The version of the slot at the time. `None` if no node serves the slot.
+    pub(crate) version: Option<SlotVersion>,
+    /// An expired value, as a fallback if the origin fails.
+    pub(crate) expired: Option<Bytes>,
+}
+
+impl Outcome {
+    /// The bytes of stored data in the outcome, which count toward [`Batch::room`].
+    pub(crate) fn data_bytes(&self) -> usize {
         match self {
-            Self::Done(reply) | Self::Partly(_, Some(reply)) => reply.size(),
-            Self::Missing { old: Some(old), .. } => old.len(),
-            _ => 0,
+            Self::Done(reply) => reply.size() - size_of::<Reply>(),
+            Self::Missed(miss) => miss.size(),
+            Self::NotServed | Self::NeedsRoom(_) | Self::Late => 0,
         }
+    }
+}
+
+impl Miss {
+    pub(crate) fn size(&self) -> usize {
+        self.expired.as_ref().map_or(0, Bytes::len)
     }
 }
 
@@ -167,11 +204,29 @@ pub(crate) enum CallError {
     Unanswered,
 }
 
+/// When a call without a response fails.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeouts {
+    /// The call fails if no byte arrives from the node for this long.
+    pub(crate) silence: Duration,
+    /// The call fails no earlier than this long after the last byte, even if its connection breaks.
+    /// This determines the deadline for late writes.
+    pub(crate) grace: Duration,
+}
+
 type Caller = oneshot::Sender<Result<Response, CallError>>;
+
+/// A call that waits to be sent.
+#[derive(Debug)]
+struct Queued {
+    request: Request,
+    grace: Duration,
+    caller: Caller,
+}
 
 #[derive(Clone, Debug)]
 struct Link {
-    requests: mpsc::Sender<(Request, Caller)>,
+    requests: mpsc::Sender<Queued>,
     /// When the last byte has arrived.
     last_received: Arc<Mutex<Instant>>,
     task: AbortHandle,
@@ -183,61 +238,53 @@ pub(crate) struct Peers {
     ring: String,
     password: String,
     tls: Option<Tls>,
-    /// An unanswered call fails no earlier than this long after the last byte from its node.
-    grace: Duration,
     links: Mutex<HashMap<Peer, Link>>,
 }
 
 impl Peers {
-    pub(crate) fn new(
-        ring: &str,
-        password: Option<&str>,
-        tls: Option<Tls>,
-        grace: Duration,
-    ) -> Self {
+    pub(crate) fn new(ring: &str, password: Option<&str>, tls: Option<Tls>) -> Self {
         Self {
             ring: ring.to_owned(),
             password: password.unwrap_or_default().to_owned(),
             tls,
-            grace,
             links: Mutex::default(),
         }
     }
 
-    /// Sends a request. Requests to one node are run in order. Fails if nothing arrives from the
-    /// node `within` this time. The request may then still take effect.
+    /// Sends a request, and waits for the response. Requests to one node are run in order.
     pub(crate) async fn call(
         self: &Arc<Self>,
         peer: &Peer,
         request: Request,
-        within: Duration,
+        Timeouts { silence, grace }: Timeouts,
     ) -> Result<Response, CallError> {
-        let link = self.link(peer, connect_within(within));
+        // Connecting gets less time than the call, so that the call knows that it was not sent.
+        let link = self.link(peer, silence * 9 / 10);
         let (caller, answered) = oneshot::channel();
-        let mut called = pin!(async {
-            let sent = link.requests.send((request, caller)).await;
-            sent.map_err(|_| CallError::NotSent)?;
+        let called = async {
+            let queued = Queued {
+                request,
+                grace,
+                caller,
+            };
+            link.requests
+                .send(queued)
+                .await
+                .map_err(|_| CallError::NotSent)?;
             answered.await.unwrap_or(Err(CallError::Unanswered))
-        });
+        };
 
-        let mut silent_since = Instant::now();
-        loop {
-            match timeout_at(silent_since + within, &mut called).await {
-                Ok(Err(CallError::Unanswered)) => break,
-                Ok(called) => return called,
-                Err(_) => {}
-            }
-            let last_received = *link.last_received.lock();
-            if last_received <= silent_since {
+        match until_silent(silence, || *link.last_received.lock(), called).await {
+            Some(Err(CallError::Unanswered)) => {}
+            Some(result) => return result,
+            None => {
                 // The next request gets another connection, because this one may be broken.
                 link.task.abort();
                 link.requests.closed().await;
-                break;
             }
-            silent_since = last_received;
         }
 
-        let grace_end = *link.last_received.lock() + self.grace;
+        let grace_end = *link.last_received.lock() + grace;
         sleep_until(grace_end).await;
         Err(CallError::Unanswered)
     }
@@ -272,7 +319,9 @@ impl Peers {
 
     /// Connects to a node. Also returns its clock.
     pub(crate) async fn connect(&self, peer: &Peer, within: Duration) -> io::Result<(Stream, u64)> {
-        timeout(within, self.handshake(peer)).await?
+        until_silent(within, || (), self.handshake(peer))
+            .await
+            .ok_or(io::ErrorKind::TimedOut)?
     }
 
     async fn handshake(&self, peer: &Peer) -> io::Result<(Stream, u64)> {
@@ -316,9 +365,26 @@ impl Peers {
     }
 }
 
-/// Connecting gets less time than a call, so that the call knows that it was not sent.
-pub(crate) fn connect_within(call_within: Duration) -> Duration {
-    call_within * 9 / 10
+/// Runs `future`, but returns `None` once `progress` has stayed the same for `silence`.
+///
+/// The time is counted in ticks, and a tick that fires late counts only once. So if this node was
+/// paused or busy, it gets the chance to read what has arrived before it blames the other node.
+async fn until_silent<P: PartialEq, T>(
+    silence: Duration,
+    progress: impl Fn() -> P,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    let mut future = pin!(future);
+    let mut silent_ticks = 0;
+    while silent_ticks < TICKS {
+        let before = progress();
+        match timeout(silence / TICKS, &mut future).await {
+            Ok(output) => return Some(output),
+            Err(_) if progress() == before => silent_ticks += 1,
+            Err(_) => silent_ticks = 0,
+        }
+    }
+    None
 }
 
 fn nonce() -> String {
@@ -383,6 +449,11 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         }
     }
 
+    /// Whether bytes of a further frame have arrived.
+    pub(crate) fn has_more(&self) -> bool {
+        !self.input.is_empty()
+    }
+
     /// The next frame, if it is complete.
     pub(crate) fn take<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
         let frame = self.codec.decode(&mut self.input)?;
@@ -402,7 +473,7 @@ async fn connect_while_needed(
     peers: &Peers,
     peer: &Peer,
     within: Duration,
-    requests: &mut mpsc::Receiver<(Request, Caller)>,
+    requests: &mut mpsc::Receiver<Queued>,
 ) -> io::Result<(Stream, u64)> {
     let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
     let mut connected = peers.connect(peer, within).await;
@@ -415,7 +486,7 @@ async fn connect_while_needed(
             tokio::select! {
                 biased;
                 connected = &mut attempt => break connected,
-                Some((_, caller)) = requests.recv() => {
+                Some(Queued { caller, .. }) = requests.recv() => {
                     is_needed = true;
                     let _ = caller.send(Err(CallError::NotSent));
                 }
@@ -430,18 +501,17 @@ async fn run_link(
     peers: Arc<Peers>,
     peer: Peer,
     connect_within: Duration,
-    mut requests: mpsc::Receiver<(Request, Caller)>,
+    mut requests: mpsc::Receiver<Queued>,
     last_received: Arc<Mutex<Instant>>,
 ) {
     let connected = connect_while_needed(&peers, &peer, connect_within, &mut requests).await;
-    let grace_ms = u64::try_from(peers.grace.as_millis()).unwrap_or_default();
     drop(peers);
     let (stream, clock) = match connected {
         Ok((stream, clock)) => (stream, Mutex::new(clock)),
         Err(error) => {
             tracing::debug!(peer.address, %error, "cannot connect to a cache node");
             requests.close();
-            while let Some((_, caller)) = requests.recv().await {
+            while let Some(Queued { caller, .. }) = requests.recv().await {
                 // The caller may have stopped waiting.
                 let _ = caller.send(Err(CallError::NotSent));
             }
@@ -455,16 +525,16 @@ async fn run_link(
 
     let send = async {
         let mut next = 0_u64;
-        while let Some((request, caller)) = requests.recv().await {
+        while let Some(queued) = requests.recv().await {
             // The caller may have stopped waiting.
-            if !caller.is_closed() {
+            if !queued.caller.is_closed() {
                 next += 1;
-                waiting.lock().insert(next, caller);
-                let until = *clock.lock() + grace_ms;
+                waiting.lock().insert(next, queued.caller);
+                let grace_ms = u64::try_from(queued.grace.as_millis()).unwrap_or_default();
                 let call = Call {
                     id: next,
-                    until,
-                    request,
+                    until: *clock.lock() + grace_ms,
+                    request: queued.request,
                 };
                 out.feed(encode(&call)).await?;
             }
@@ -516,14 +586,33 @@ mod tests {
             session: String::new(),
             address: silent.local_addr().unwrap().to_string(),
         };
-        let peers = Arc::new(Peers::new("r", None, None, Duration::ZERO));
-        let within = Duration::from_secs(1);
+        let peers = Arc::new(Peers::new("r", None, None));
+        let timeouts = Timeouts {
+            silence: Duration::from_secs(1),
+            grace: Duration::ZERO,
+        };
 
         let begun = Instant::now();
         for _ in 0..100 {
-            let called = peers.call(&peer, Request::Keep(Vec::new()), within).await;
+            let called = peers.call(&peer, Request::Keep(Vec::new()), timeouts).await;
             assert_eq!(called.unwrap_err(), CallError::NotSent);
         }
-        assert!(begun.elapsed() <= within);
+        assert!(begun.elapsed() <= timeouts.silence);
+    }
+
+    /// Regression test: a node that was busy for a second took its healthy peers for dead.
+    #[tokio::test(start_paused = true)]
+    async fn own_stall_is_not_the_silence_of_a_peer() {
+        let silence = Duration::from_secs(1);
+        let response = async {
+            tokio::time::advance(10 * silence).await;
+            tokio::time::sleep(silence / 2).await;
+        };
+        assert!(until_silent(silence, || (), response).await.is_some());
+
+        let begun = Instant::now();
+        let never = std::future::pending::<()>();
+        assert!(until_silent(silence, || (), never).await.is_none());
+        assert_eq!(begun.elapsed(), silence);
     }
 }

@@ -9,6 +9,12 @@ use serde::{Deserialize, Serialize};
 pub(crate) const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const SYNTAX: &str = "ERR syntax error";
 pub(crate) const INVALID_CURSOR: &str = "ERR invalid cursor";
+// The next two errors must not begin with `ERR`, because phpredis turns such errors into `false`
+// instead of throwing an exception.
+pub(crate) const UNCERTAIN: &str =
+    "UNCERTAIN no response from the node with this key; the command may have been executed";
+pub(crate) const REPLY_TOO_LARGE: &str =
+    "TOOLARGE the reply exceeds 64 MiB; the command may have been executed";
 
 /// The text of an error reply.
 pub(crate) type Refusal = Cow<'static, str>;
@@ -22,6 +28,8 @@ pub(crate) enum Reply {
     Bulk(Bytes),
     Array(Vec<Self>),
     Map(Vec<(Self, Self)>),
+    /// The reply to `SCAN`: the next cursor, and keys.
+    Page(u16, Vec<Self>),
     /// Text for a human reader.
     Text(String),
     Error(Cow<'static, str>),
@@ -29,6 +37,10 @@ pub(crate) enum Reply {
 
 impl Reply {
     pub(crate) const OK: Self = Self::Simple(Cow::Borrowed("OK"));
+
+    pub(crate) fn error(text: impl Into<Refusal>) -> Self {
+        Self::Error(text.into())
+    }
 
     pub(crate) fn text(text: &str) -> Self {
         Self::Bulk(Bytes::copy_from_slice(text.as_bytes()))
@@ -38,11 +50,14 @@ impl Reply {
         Self::Integer(i64::try_from(number).unwrap_or(i64::MAX))
     }
 
-    /// About how much memory it needs.
+    /// The approximate memory of the reply, which is also an upper bound for its encoding unless it
+    /// is an error.
     pub(crate) fn size(&self) -> usize {
         let more = match self {
             Self::Bulk(bytes) => bytes.len(),
-            Self::Array(elements) => elements.iter().map(Self::size).sum(),
+            Self::Array(elements) | Self::Page(_, elements) => {
+                elements.iter().map(Self::size).sum()
+            }
             Self::Map(pairs) => pairs
                 .iter()
                 .map(|(key, value)| key.size() + value.size())
@@ -53,17 +68,30 @@ impl Reply {
         size_of::<Self>() + more
     }
 
+    /// Merges the reply of one more operation into the reply to a command: adds integers, collects
+    /// values, and concatenates lists of keys. The first error replaces everything else.
+    pub(crate) fn merge(&mut self, other: Self) {
+        match (self, other) {
+            (Self::Error(_), _) => {}
+            (merged, error @ Self::Error(_)) => *merged = error,
+            (Self::Integer(sum), Self::Integer(number)) => *sum += number,
+            (Self::Array(keys) | Self::Page(_, keys), Self::Array(more)) => keys.extend(more),
+            (Self::Array(values), value) => values.push(value),
+            _ => {}
+        }
+    }
+
     pub(crate) fn write(&self, replies: &mut Replies<'_>) {
         match self {
             Self::Simple(text) => replies.simple(text),
             Self::Null => replies.null(),
             Self::Integer(number) => replies.integer(*number),
             Self::Bulk(bytes) => replies.bulk(bytes),
-            Self::Array(elements) => {
-                replies.array(elements.len());
-                for element in elements {
-                    element.write(replies);
-                }
+            Self::Array(elements) => write_array(elements, replies),
+            Self::Page(cursor, keys) => {
+                replies.array(2);
+                replies.bulk(cursor.to_string().as_bytes());
+                write_array(keys, replies);
             }
             Self::Map(pairs) => {
                 replies.map(pairs.len());
@@ -75,5 +103,12 @@ impl Reply {
             Self::Text(text) => replies.text(text),
             Self::Error(text) => replies.error(text),
         }
+    }
+}
+
+fn write_array(elements: &[Reply], replies: &mut Replies<'_>) {
+    replies.array(elements.len());
+    for element in elements {
+        element.write(replies);
     }
 }

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::Config;
-use crate::moves::Mover;
+use crate::migration::{Migrator, check_reachability};
 use crate::node::Node;
 use crate::peer::ADDRESS;
 use crate::{connection, listen, metrics};
@@ -160,20 +160,22 @@ async fn follow(config: &Config) -> Result<RingView, String> {
 
 async fn join(node: &Arc<Node>) -> Result<Membership, String> {
     let config = &node.config;
-    let mover = Mover::default();
-    mover.0.get_or_init(|| Arc::downgrade(node));
-    let member = node.ring.member(config.member.as_str());
-    let member = member.ttl(config.ttl).weight(config.weight.units().into());
-    // Thousands of busy clients can delay a task of this runtime for longer than the TTL.
-    let member = member.renew_on_client_thread();
-    let joined = member.address(ADDRESS, &node.address).join(mover).await;
-    joined.map_err(|error| format!("cannot join the ring: {error}"))
+    node.ring
+        .member(config.member.as_str())
+        .ttl(config.ttl)
+        .weight(config.weight.units().into())
+        // A long step, such as a large transaction, must not cost the node its session.
+        .renew_on_client_thread()
+        .address(ADDRESS, &node.address)
+        .join(Migrator::new(node))
+        .await
+        .map_err(|error| format!("cannot join the ring: {error}"))
 }
 
 /// Waits until other nodes reach this one. Otherwise, it would get keys that they cannot use.
 async fn check_address(node: &Node) -> Result<(), String> {
     let deadline = Instant::now() + REACHED_WITHIN;
-    while let Err(problem) = node.is_reached().await {
+    while let Err(problem) = check_reachability(node).await {
         if Instant::now() > deadline {
             return Err(problem);
         }

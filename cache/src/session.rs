@@ -1,19 +1,18 @@
-//! Commands about the connection of a client, and transactions.
+//! The state of a client's connection, and the commands that use no keys.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use lockring_resp::{BULK_BYTES_MAX, Glob, Proto, integer};
+use lockring_resp::{Args, Glob, Proto, integer};
 use subtle::ConstantTimeEq;
 
-use crate::budget::{Charge, NO_ROOM_FOR_TRANSACTION};
-use crate::command::{self, Args, Plan, wrong_arity};
+use crate::command::wrong_arity;
+use crate::limits::ENTRY_BYTES_MAX;
 use crate::node::Node;
 use crate::peer::VERSION;
 use crate::reply::{NO_INTEGER, Refusal, Reply};
+use crate::store::Store;
 
-/// Maximum length of a request, and of all requests that wait until the client reads replies.
-pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// The version of Redis that this server imitates, and reports to clients.
 const REDIS_VERSION: &str = "7.0.15";
 /// Maximum length of the name of a client.
@@ -28,239 +27,112 @@ pub(crate) struct Session {
     pub(crate) proto: Proto,
     pub(crate) is_authenticated: bool,
     name: Bytes,
-    transaction: Option<Transaction>,
 }
 
-/// The commands since `MULTI`.
+/// What the connection must do for a request.
 #[derive(Debug)]
-struct Transaction {
-    commands: Vec<RequestStep>,
-    /// About how much memory they need.
-    size: usize,
-    charge: Charge,
-    is_refused: bool,
-}
-
-impl Transaction {
-    fn queue(&mut self, step: RequestStep, args: &Args) -> Result<(), &'static str> {
-        if self.is_refused {
-            return Ok(());
-        }
-
-        let size = |arg: &Bytes| size_of::<Bytes>() + arg.len();
-        self.size += step.size() + args.iter().map(size).sum::<usize>();
-        if self.size > REQUEST_BYTES_MAX {
-            return Err("ERR the transaction is too large");
-        }
-        self.charge.set(self.size);
-        if self.charge.is_over_budget() {
-            return Err(NO_ROOM_FOR_TRANSACTION);
-        }
-
-        self.commands.push(step);
-        Ok(())
-    }
-
-    /// After a refusal, nothing up to `EXEC` is run.
-    fn refuse(&mut self, error: Refusal) -> RequestStep {
-        self.is_refused = true;
-        self.commands = Vec::new();
-        self.charge.set(0);
-        RequestStep::Reply(Reply::Error(error))
-    }
-}
-
-/// What happens with a request.
-#[derive(Debug)]
-pub(crate) enum RequestStep {
+pub(crate) enum Action {
     Reply(Reply),
-    /// Run the parts, and combine their replies.
-    Run(Plan),
-    /// Run all commands of a transaction together.
-    Transaction(Vec<RequestStep>),
-    /// Reply, and close the connection.
-    Close(Reply),
-    /// The other side says that it is a node of the cache, and has sent this nonce.
+    Multi,
+    Exec,
+    Discard,
+    Reset,
+    /// Close the connection, after this reply if there is one.
+    Close(Option<Reply>),
+    /// The other side says that it is a cache node, and has sent this nonce.
     Peer(Bytes),
 }
 
-impl RequestStep {
-    /// Adds the commands that have to be run, each with this number of its transaction.
-    pub(crate) fn add_plans(&self, transaction: u32, plans: &mut Vec<(u32, Plan)>) {
-        match self {
-            Self::Run(plan) => plans.push((transaction, plan.clone())),
-            Self::Transaction(steps) => {
-                for step in steps {
-                    step.add_plans(transaction, plans);
-                }
-            }
-            Self::Reply(_) | Self::Close(_) | Self::Peer(_) => {}
-        }
-    }
-
-    /// About how much memory it takes in a transaction, without its arguments.
-    fn size(&self) -> usize {
-        match self {
-            Self::Reply(reply) => size_of::<Self>() + reply.size(),
-            _ => size_of::<Self>() + size_of::<Plan>(),
-        }
-    }
-
-    /// The reply, given those of the parts.
-    pub(crate) fn reply(self, part_replies: &mut impl Iterator<Item = Reply>) -> Reply {
-        match self {
-            Self::Reply(reply) | Self::Close(reply) => reply,
-            Self::Run(plan) => plan.combine(part_replies),
-            Self::Transaction(steps) => {
-                let replies = steps.into_iter().map(|step| step.reply(part_replies));
-                Reply::Array(replies.collect())
-            }
-            Self::Peer(_) => Reply::Null,
-        }
-    }
-}
-
 impl Session {
-    pub(crate) fn new(id: u64, is_authenticated: bool) -> Self {
+    pub(crate) fn new(id: u64, node: &Node) -> Self {
         Self {
             id,
             proto: Proto::default(),
-            is_authenticated,
+            is_authenticated: node.config.password.is_none(),
             name: Bytes::new(),
-            transaction: None,
         }
     }
 
-    pub(crate) fn has_large_transaction(&self) -> bool {
-        self.transaction
-            .as_ref()
-            .is_some_and(|it| it.charge.is_large())
-    }
-
-    /// Decides what to do with a request.
-    pub(crate) fn next(&mut self, node: &Node, args: &Args) -> RequestStep {
-        let step = self.step(node, args);
-        let step = step.unwrap_or_else(|refusal| RequestStep::Reply(Reply::Error(refusal)));
-        let Some(transaction) = &mut self.transaction else {
-            return step;
-        };
-        match step {
-            RequestStep::Reply(Reply::Error(error)) => transaction.refuse(error),
-            RequestStep::Reply(Reply::Simple(text)) if text == "MULTI" => {
-                RequestStep::Reply(Reply::OK)
-            }
-            RequestStep::Run(_) | RequestStep::Reply(_) => match transaction.queue(step, args) {
-                Ok(()) => RequestStep::Reply(Reply::Simple("QUEUED".into())),
-                Err(error) => transaction.refuse(error.into()),
-            },
-            other => other,
-        }
-    }
-
-    fn step(&mut self, node: &Node, args: &Args) -> Result<RequestStep, Refusal> {
-        let name = &*args[0];
-        match (name, args.len()) {
-            (b"lockring.peer", 3) if args[1] == VERSION => {
-                return Ok(RequestStep::Peer(args[2].clone()));
+    /// Handles a request that is not a command on keys, or whose client has not authenticated.
+    pub(crate) fn handle(
+        &mut self,
+        node: &Node,
+        store: &Store,
+        request: Args<'_>,
+    ) -> Result<Action, Refusal> {
+        let name = request.get(0).to_ascii_lowercase();
+        let args: Vec<&[u8]> = request.from(1).iter().collect();
+        Ok(match (&*name, &*args) {
+            (b"lockring.peer", [version, nonce]) if *version == VERSION.as_bytes() => {
+                Action::Peer(Bytes::copy_from_slice(nonce))
             }
             (b"lockring.peer", _) => return Err("ERR another version of the cache".into()),
             // A web page can make a browser send a request to the cache. Without this, the lines of
             // its body would be run as commands.
-            (b"post" | b"host:", _) => return Ok(RequestStep::Close(Reply::Null)),
-            (b"auth", _) => {
-                self.auth(node, &args[1..])?;
-                return Ok(RequestStep::Reply(Reply::OK));
+            (b"post" | b"host:", _) => Action::Close(None),
+            (b"auth", args) => {
+                self.auth(node, args)?;
+                Action::Reply(Reply::OK)
             }
-            (b"hello", _) => return self.hello(node, &args[1..]).map(RequestStep::Reply),
-            (b"quit", _) => return Ok(RequestStep::Close(Reply::OK)),
-            (b"reset", 1) => {
-                *self = Self::new(self.id, node.config.password.is_none());
-                return Ok(RequestStep::Reply(Reply::Simple("RESET".into())));
+            (b"hello", args) => Action::Reply(self.hello(node, args)?),
+            (b"quit", _) => Action::Close(Some(Reply::OK)),
+            (b"reset", []) => {
+                *self = Self::new(self.id, node);
+                Action::Reset
             }
             _ if !self.is_authenticated => return Err("NOAUTH Authentication required.".into()),
-            (b"multi", 1) if self.transaction.is_some() => {
-                return Err("ERR MULTI calls can not be nested".into());
-            }
-            (b"multi", 1) => {
-                self.transaction = Some(Transaction {
-                    commands: Vec::new(),
-                    size: 0,
-                    charge: node.budget.charge(),
-                    is_refused: false,
-                });
-                // `next` replies `OK`, and does not add this to the transaction.
-                return Ok(RequestStep::Reply(Reply::Simple("MULTI".into())));
-            }
-            (b"exec", 1) => return self.exec(),
-            (b"discard", 1) => {
-                self.end_transaction()?;
-                return Ok(RequestStep::Reply(Reply::OK));
-            }
-            _ => {}
-        }
-
-        if let Some(plan) = command::plan(args, node.keys_total_for(name))? {
-            return Ok(RequestStep::Run(plan));
-        }
-        self.keyless_command(node, name, args)
-            .map(RequestStep::Reply)
+            (b"multi", []) => Action::Multi,
+            (b"exec", []) => Action::Exec,
+            (b"discard", []) => Action::Discard,
+            (b"info", _) => Action::Reply(Reply::Text(info(node, store))),
+            (name, args) => Action::Reply(self.keyless_command(node, name, args)?),
+        })
     }
 
-    fn exec(&mut self) -> Result<RequestStep, Refusal> {
-        let transaction = self.end_transaction()?;
-        if transaction.is_refused {
-            return Err("EXECABORT Transaction discarded because of previous errors.".into());
-        }
-        Ok(RequestStep::Transaction(transaction.commands))
-    }
-
-    fn end_transaction(&mut self) -> Result<Transaction, Refusal> {
-        let error = "ERR EXEC and DISCARD need a MULTI before them";
-        self.transaction.take().ok_or_else(|| error.into())
-    }
-
-    /// Commands that do not use any key.
     fn keyless_command(
         &mut self,
         node: &Node,
         name: &[u8],
-        args: &[Bytes],
+        args: &[&[u8]],
     ) -> Result<Reply, Refusal> {
         Ok(match (name, args) {
-            (b"ping", [_]) => Reply::Simple("PONG".into()),
-            (b"ping" | b"echo", [_, text]) => Reply::Bulk(text.clone()),
-            (b"select", [_, database]) => match integer(database).ok_or(NO_INTEGER)? {
+            (b"ping", []) => Reply::Simple("PONG".into()),
+            // The parser has truncated such a text.
+            (b"ping" | b"echo", [text]) if text.len() > ENTRY_BYTES_MAX => {
+                return Err(
+                    format!("ERR the text can have at most {ENTRY_BYTES_MAX} bytes").into(),
+                );
+            }
+            (b"ping" | b"echo", [text]) => Reply::Bulk(Bytes::copy_from_slice(text)),
+            (b"select", [database]) => match integer(database).ok_or(NO_INTEGER)? {
                 0 => Reply::OK,
                 _ => return Err("ERR DB index is out of range".into()),
             },
-            (b"client", [_, subcommand, rest @ ..]) => {
+            (b"client", [subcommand, rest @ ..]) => {
                 self.client(&subcommand.to_ascii_lowercase(), rest)?
             }
             // Clients work without a description of the commands.
-            (b"command", [_, subcommand, ..]) if subcommand.eq_ignore_ascii_case(b"count") => {
+            (b"command", [subcommand, ..]) if subcommand.eq_ignore_ascii_case(b"count") => {
                 Reply::Integer(0)
             }
-            (b"command", [_, subcommand, ..]) if subcommand.eq_ignore_ascii_case(b"docs") => {
+            (b"command", [subcommand, ..]) if subcommand.eq_ignore_ascii_case(b"docs") => {
                 Reply::Map(Vec::new())
             }
             (b"command", _) => Reply::Array(Vec::new()),
-            (b"config", [_, subcommand, patterns @ ..])
-                if subcommand.eq_ignore_ascii_case(b"get") =>
-            {
+            (b"config", [subcommand, patterns @ ..]) if subcommand.eq_ignore_ascii_case(b"get") => {
                 settings(node, patterns)
             }
-            (b"info", _) => Reply::Text(info(node)),
             _ => return Err(unknown(name)),
         })
     }
 
-    fn auth(&mut self, node: &Node, args: &[Bytes]) -> Result<(), Refusal> {
+    fn auth(&mut self, node: &Node, args: &[&[u8]]) -> Result<(), Refusal> {
         let (user, password) = match args {
             [_] if node.config.password.is_none() => {
                 return Err("ERR AUTH <password> called without any password configured".into());
             }
             [password] => (&b"default"[..], password),
-            [user, password] => (&**user, password),
+            [user, password] => (*user, password),
             _ => return Err(wrong_arity("auth")),
         };
         if user != b"default" || !is_password(node, password) {
@@ -270,7 +142,7 @@ impl Session {
         Ok(())
     }
 
-    fn hello(&mut self, node: &Node, args: &[Bytes]) -> Result<Reply, Refusal> {
+    fn hello(&mut self, node: &Node, args: &[&[u8]]) -> Result<Reply, Refusal> {
         let proto = match args.first().map(|version| integer(version)) {
             None => self.proto,
             Some(Some(2)) => Proto::Resp2,
@@ -317,7 +189,7 @@ impl Session {
         Ok(Reply::Map(pairs.collect()))
     }
 
-    fn client(&mut self, subcommand: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
+    fn client(&mut self, subcommand: &[u8], args: &[&[u8]]) -> Result<Reply, Refusal> {
         Ok(match (subcommand, args) {
             (b"id", []) => Reply::count(self.id as usize),
             (b"getname", []) if self.name.is_empty() => Reply::Null,
@@ -333,33 +205,26 @@ impl Session {
     }
 }
 
-impl Node {
-    /// Only `SCAN` needs this number.
-    fn keys_total_for(&self, name: &[u8]) -> usize {
-        if name == b"scan" {
-            self.keys_total()
-        } else {
-            0
-        }
-    }
-}
-
 fn is_password(node: &Node, given: &[u8]) -> bool {
     let wanted = node.config.password.as_ref();
     wanted.is_none_or(|wanted| wanted.as_bytes().ct_eq(given).into())
 }
 
-fn valid_name(name: &Bytes) -> Result<Bytes, Refusal> {
+fn valid_name(name: &[u8]) -> Result<Bytes, Refusal> {
     let is_plain = name.iter().all(u8::is_ascii_graphic);
     if !is_plain || name.len() > NAME_BYTES_MAX {
         return Err(
             "ERR Client names cannot contain spaces, newlines or special characters.".into(),
         );
     }
-    // A clone would keep the whole request in memory.
     Ok(Bytes::copy_from_slice(name))
 }
 
+/// The error for a command that the cache does not have.
+///
+/// In Redis, this error begins with `ERR`. But phpredis turns such errors into `false`, so an
+/// application that needs the command would misbehave silently. Libraries that probe for commands
+/// look for the words `unknown command`.
 fn unknown(name: &[u8]) -> Refusal {
     let why = match name {
         b"watch" | b"unwatch" => ": this cache has no optimistic locking",
@@ -376,16 +241,16 @@ fn unknown(name: &[u8]) -> Refusal {
         _ => "",
     };
     let name: String = String::from_utf8_lossy(name).chars().take(128).collect();
-    format!("ERR unknown command '{name}'{why}").into()
+    format!("UNSUPPORTED unknown command '{name}'{why}").into()
 }
 
-fn settings(node: &Node, patterns: &[Bytes]) -> Reply {
+fn settings(node: &Node, patterns: &[&[u8]]) -> Reply {
     let settings = [
         ("appendonly", "no".to_owned()),
         ("databases", "1".to_owned()),
         ("maxmemory", node.config.memory.to_string()),
         ("maxmemory-policy", "allkeys-lru".to_owned()),
-        ("proto-max-bulk-len", BULK_BYTES_MAX.to_string()),
+        ("proto-max-bulk-len", ENTRY_BYTES_MAX.to_string()),
         ("save", String::new()),
         ("timeout", "0".to_owned()),
     ];
@@ -398,15 +263,13 @@ fn settings(node: &Node, patterns: &[Bytes]) -> Reply {
     Reply::Map(wanted.collect())
 }
 
-fn info(node: &Node) -> String {
-    let (keys, bytes, stats) = {
-        let store = node.store();
-        (store.len(), store.bytes(), store.stats)
-    };
+fn info(node: &Node, store: &Store) -> String {
+    let bytes = store.bytes();
+    let stats = store.stats;
     let counters = &node.counters;
     let clients = counters.connections.load(Ordering::Relaxed)
         - counters.disconnections.load(Ordering::Relaxed);
-    let keyspace = match keys {
+    let keyspace = match store.len() {
         0 => String::new(),
         keys => format!("db0:keys={keys},expires=0,avg_ttl=0\r\n"),
     };

@@ -12,13 +12,10 @@ use lockring_core::SLOTS;
 use serde::{Deserialize, Serialize};
 
 use crate::entries::{Entries, Entry, OVERHEAD_BYTES, Rank};
+use crate::limits::{ENTRY_BYTES_MAX, KEY_BYTES_MAX};
 
 /// The expiry of a value that does not expire.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// Maximum length of a key. A match with a pattern can take the product of their lengths.
-const KEY_BYTES_MAX: usize = 16 << 10;
-/// Maximum length of a key and its value together.
-const LENGTH_MAX: u64 = 8 << 20;
 /// A key and its value can take at most the memory limit divided by this.
 const MEMORY_DIVISOR: u64 = 4;
 
@@ -114,6 +111,11 @@ impl Store {
             .filter(|entry| entry.is_live(self.now))
     }
 
+    /// The length of a key's value, even if that has expired. 0 if there is none.
+    pub(crate) fn value_len(&self, slot: u16, key: &[u8]) -> usize {
+        self.entries.get(slot, key).map_or(0, Entry::value_len)
+    }
+
     /// When a key expires, if it has a value.
     pub(crate) fn expires(&self, slot: u16, key: &[u8]) -> Option<u64> {
         self.peek(slot, key).map(|entry| entry.expires)
@@ -159,7 +161,10 @@ impl Store {
         self.changes[usize::from(slot)].last_at
     }
 
-    /// Stores a value, and replaces the previous one. After an error, the previous one remains.
+    /// Stores a value, and replaces the previous one.
+    ///
+    /// If the value is too large, the previous one is removed, as in memcached. Many clients ignore
+    /// the error, and would otherwise keep reading a value that they believe to have replaced.
     pub(crate) fn put(
         &mut self,
         slot: u16,
@@ -167,9 +172,9 @@ impl Store {
         value: &[u8],
         expires: u64,
     ) -> Result<(), String> {
-        self.insert(slot, key, Some(value), expires, None)?;
         self.note_change(slot);
-        Ok(())
+        self.insert(slot, key, Some(value), expires, None)
+            .inspect_err(|_| drop(self.entries.remove(slot, key)))
     }
 
     /// Stores a value that has moved here, with the [rank](Self::rank) that it had.
@@ -222,11 +227,11 @@ impl Store {
             ));
         }
         let length = key.len() + value.unwrap_or_default().len();
-        let max = LENGTH_MAX.min(self.bytes_max / MEMORY_DIVISOR);
+        let max = (ENTRY_BYTES_MAX as u64).min(self.bytes_max / MEMORY_DIVISOR);
         if length as u64 > max {
+            // The actual length is unknown, because the parser truncates long arguments.
             return Err(format!(
-                "ERR the value is too large: it has {length} bytes with its key, the maximum is \
-                 {max}"
+                "ERR the value is too large: with its key, it can have at most {max} bytes"
             ));
         }
 
@@ -426,14 +431,23 @@ mod tests {
     }
 
     #[test]
-    fn large_value_is_limited_and_not_copied_for_a_read() {
+    fn large_value_is_not_copied_for_a_read() {
         let mut store = Store::new(1 << 20, 0);
         store.put(0, b"k", &[0; 200_000], NEVER).unwrap();
-        let error = store.put(0, b"k", &[0; 300_000], NEVER).unwrap_err();
-        assert!(error.contains("too large"), "{error}");
-
         let [first, second] = [(); 2].map(|()| store.get(0, b"k").unwrap());
         assert_eq!(first.as_ptr(), second.as_ptr());
+    }
+
+    #[test]
+    fn value_that_is_too_large_removes_the_previous_one() {
+        let mut store = Store::new(1 << 20, 0);
+        store.put(0, b"k", b"old", NEVER).unwrap();
+        store.set_time(7, 0);
+
+        let error = store.put(0, b"k", &[0; 300_000], NEVER).unwrap_err();
+        assert!(error.contains("too large"), "{error}");
+        assert_eq!(store.get(0, b"k"), None);
+        assert_eq!(store.changed_at(0), 7);
     }
 
     #[test]

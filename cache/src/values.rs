@@ -1,113 +1,136 @@
-//! Runs commands on the values of a node.
+//! Runs operations on the store.
 
 use bytes::Bytes;
-use lockring_resp::{Glob, integer};
+use lockring_resp::{Args, Glob, integer};
 
-use crate::command::Part;
+use crate::command::{Command, Operation};
 use crate::reply::{NO_INTEGER, Refusal, Reply, SYNTAX};
 use crate::store::{NEVER, SlotVersion, Store};
 
-/// Runs commands on the store. All of them see the same current time.
-#[derive(Debug)]
-pub(crate) struct Runner<'a> {
-    pub(crate) store: &'a mut Store,
+/// Runs an operation. The caller must serve its slot.
+pub(crate) fn run(store: &mut Store, operation: Operation<'_>) -> Reply {
+    let Operation {
+        command,
+        slot,
+        args,
+    } = operation;
+    let key = args.iter().next().unwrap_or_default();
+    Runner { store, slot, key }
+        .run(command, args.from(1))
+        .unwrap_or_else(Reply::Error)
+}
+
+/// An upper bound for the bytes of stored data that the reply would contain if the operation ran
+/// now.
+pub(crate) fn reply_bytes(store: &Store, operation: Operation<'_>) -> usize {
+    let Operation { slot, args, .. } = operation;
+    if operation.command == Command::Keys {
+        let size = |key: &[u8]| size_of::<Reply>() + key.len();
+        store.keys(slot).map(size).sum()
+    } else if operation.returns_value() {
+        store.value_len(slot, args.get(0))
+    } else {
+        0
+    }
+}
+
+struct Runner<'a> {
+    store: &'a mut Store,
+    slot: u16,
+    /// The first argument, which is a pattern for [`Command::Keys`].
+    key: &'a [u8],
 }
 
 impl Runner<'_> {
-    /// Runs a part for one of its slots.
-    pub(crate) fn run(&mut self, part: &Part, slot: u16) -> Reply {
-        let replied = self.try_run(slot, &part.args);
-        replied.unwrap_or_else(Reply::Error)
-    }
-
-    fn try_run(&mut self, slot: u16, args: &[Bytes]) -> Result<Reply, Refusal> {
-        let key = args.get(1).map_or(&[][..], |key| key);
-        Ok(match &*args[0] {
-            b"get" => bulk(self.store.get(slot, key)),
-            b"set" => return self.set(slot, key, args),
-            b"setex" => {
-                let expires = self.expiry("setex", b"ex", &args[2], 1)?;
-                self.put(slot, key, &args[3], expires)?
+    /// `args` are the arguments after the key.
+    fn run(&mut self, command: Command, args: Args<'_>) -> Result<Reply, Refusal> {
+        let Self { slot, key, .. } = *self;
+        Ok(match command {
+            Command::Get => bulk(self.get()),
+            Command::Set => self.set(args)?,
+            Command::SetEx => {
+                self.put(args.get(1), self.expiry("setex", b"ex", args.get(0), 1)?)?
             }
-            b"psetex" => {
-                let expires = self.expiry("psetex", b"px", &args[2], 1)?;
-                self.put(slot, key, &args[3], expires)?
+            Command::PSetEx => {
+                self.put(args.get(1), self.expiry("psetex", b"px", args.get(0), 1)?)?
             }
-            b"setnx" if self.store.peek(slot, key).is_some() => Reply::Integer(0),
-            b"setnx" => {
-                self.put(slot, key, &args[2], NEVER)?;
+            Command::SetNx if self.expires().is_some() => Reply::Integer(0),
+            Command::SetNx => {
+                self.put(args.get(0), NEVER)?;
                 Reply::Integer(1)
             }
-            b"getset" => {
-                let old = self.store.get(slot, key);
-                self.put(slot, key, &args[2], NEVER)?;
+            Command::GetSet => {
+                let old = self.get();
+                self.put(args.get(0), NEVER)?;
                 bulk(old)
             }
-            b"getdel" => {
-                let old = self.store.get(slot, key);
+            Command::GetDel => {
+                let old = self.get();
                 self.store.remove(slot, key);
                 bulk(old)
             }
-            b"getex" => return self.getex(slot, key, args),
-            b"strlen" => Reply::count(self.store.get(slot, key).map_or(0, |it| it.len())),
-            b"incr" => return self.add(slot, key, 1),
-            b"decr" => return self.add(slot, key, -1),
-            b"incrby" => return self.add(slot, key, integer(&args[2]).ok_or(NO_INTEGER)?),
-            b"decrby" => {
-                let by = integer(&args[2]).ok_or(NO_INTEGER)?.checked_neg();
-                return self.add(slot, key, by.ok_or("ERR decrement would overflow")?);
+            Command::GetEx => self.getex(args)?,
+            Command::StrLen => Reply::count(self.get().map_or(0, |value| value.len())),
+            Command::Incr => self.add(1)?,
+            Command::Decr => self.add(-1)?,
+            Command::IncrBy => self.add(integer(args.get(0)).ok_or(NO_INTEGER)?)?,
+            Command::DecrBy => {
+                let by = integer(args.get(0)).ok_or(NO_INTEGER)?.checked_neg();
+                self.add(by.ok_or("ERR decrement would overflow")?)?
             }
-            b"del" | b"unlink" => Reply::Integer(self.store.remove(slot, key).into()),
-            b"exists" | b"touch" => Reply::Integer(self.store.get(slot, key).is_some().into()),
-            b"type" => Reply::Simple(match self.store.peek(slot, key) {
-                Some(_) => "string".into(),
-                None => "none".into(),
-            }),
-            b"ttl" => self.ttl(slot, key, 1000),
-            b"pttl" => self.ttl(slot, key, 1),
-            b"persist" => {
-                let expires = self.store.expires(slot, key);
-                let has_expiry = expires.is_some_and(|expires| expires != NEVER);
+            Command::Del => Reply::Integer(self.store.remove(slot, key).into()),
+            Command::Exists | Command::Touch => Reply::Integer(self.get().is_some().into()),
+            Command::Type => Reply::Simple(self.expires().map_or("none", |_| "string").into()),
+            Command::Ttl => self.ttl(1000),
+            Command::PTtl => self.ttl(1),
+            Command::Persist => {
+                let has_expiry = self.expires().is_some_and(|expires| expires != NEVER);
                 if has_expiry {
                     self.store.expire(slot, key, NEVER);
                 }
                 Reply::Integer(has_expiry.into())
             }
-            b"expire" => return self.expire(slot, "expire", b"ex", args),
-            b"pexpire" => return self.expire(slot, "pexpire", b"px", args),
-            b"expireat" => return self.expire(slot, "expireat", b"exat", args),
-            b"pexpireat" => return self.expire(slot, "pexpireat", b"pxat", args),
-            b"fill" => self.fill(slot, key, args),
-            _ => return self.run_for_all_keys(slot, args),
-        })
-    }
-
-    fn run_for_all_keys(&mut self, slot: u16, args: &[Bytes]) -> Result<Reply, Refusal> {
-        Ok(match &*args[0] {
-            b"dbsize" => Reply::count(self.store.keys(slot).count()),
-            b"flushall" | b"flushdb" => {
+            Command::Expire => self.expire("expire", b"ex", args)?,
+            Command::PExpire => self.expire("pexpire", b"px", args)?,
+            Command::ExpireAt => self.expire("expireat", b"exat", args)?,
+            Command::PExpireAt => self.expire("pexpireat", b"pxat", args)?,
+            Command::Fill => self.fill(args).ok_or(NO_INTEGER)?,
+            Command::DbSize => Reply::count(self.store.keys(slot).count()),
+            Command::Flush => {
                 self.store.clear(slot);
                 Reply::OK
             }
-            b"keys" => self.keys(slot, Some(&args[1]))?,
-            b"scan" => self.scan(slot, &args[2..])?,
-            _ => return Err("ERR this node does not know the command yet".into()),
+            Command::Keys => {
+                let pattern = Glob::parse(key)?;
+                let keys = self.store.keys(slot).filter(|key| pattern.matches(key));
+                Reply::Array(keys.map(Bytes::copy_from_slice).map(Reply::Bulk).collect())
+            }
         })
     }
 
-    fn put(&mut self, slot: u16, key: &[u8], value: &[u8], expires: u64) -> Result<Reply, Refusal> {
-        self.store.put(slot, key, value, expires)?;
+    fn get(&mut self) -> Option<Bytes> {
+        self.store.get(self.slot, self.key)
+    }
+
+    /// When the key expires, if it has a value.
+    fn expires(&self) -> Option<u64> {
+        self.store.expires(self.slot, self.key)
+    }
+
+    fn put(&mut self, value: &[u8], expires: u64) -> Result<Reply, Refusal> {
+        self.store.put(self.slot, self.key, value, expires)?;
         Ok(Reply::OK)
     }
 
-    fn set(&mut self, slot: u16, key: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
-        let value = &args[2];
-        if args.len() == 3 {
-            return self.put(slot, key, value, NEVER);
+    fn set(&mut self, args: Args<'_>) -> Result<Reply, Refusal> {
+        let value = args.get(0);
+        if args.len() == 1 {
+            return self.put(value, NEVER);
         }
-        let options = Options::parse(&args[3..], &[b"nx", b"xx", b"get", b"keepttl"])?;
+
+        let options = Options::parse(args.from(1), &[b"nx", b"xx", b"get", b"keepttl"])?;
         let mut expires = self.expiry("set", &options.expiry, options.number, 1)?;
-        let before = self.store.expires(slot, key);
+        let before = self.expires();
         if let Some(kept) = before
             && options.expiry == b"keepttl"
         {
@@ -116,38 +139,41 @@ impl Runner<'_> {
         let is_set = options
             .exists
             .is_none_or(|exists| exists == before.is_some());
+
         // Only with `GET`, the command reads the value, which counts as a hit or a miss.
         let reply = if options.returns_old {
-            bulk(self.store.get(slot, key))
+            bulk(self.get())
         } else if is_set {
             Reply::OK
         } else {
             Reply::Null
         };
         if is_set {
-            self.put(slot, key, value, expires)?;
+            self.put(value, expires)?;
         }
         Ok(reply)
     }
 
-    fn getex(&mut self, slot: u16, key: &[u8], args: &[Bytes]) -> Result<Reply, Refusal> {
-        let options = Options::parse(&args[2..], &[b"persist"])?;
-        let value = self.store.get(slot, key);
+    fn getex(&mut self, args: Args<'_>) -> Result<Reply, Refusal> {
+        let options = Options::parse(args, &[b"persist"])?;
+        let value = self.get();
         if value.is_some() && !options.expiry.is_empty() {
             let expires = self.expiry("getex", &options.expiry, options.number, 1)?;
-            self.store.expire(slot, key, expires);
+            self.store.expire(self.slot, self.key, expires);
         }
         Ok(bulk(value))
     }
 
-    fn add(&mut self, slot: u16, key: &[u8], by: i64) -> Result<Reply, Refusal> {
-        let old = self.store.peek(slot, key);
+    fn add(&mut self, by: i64) -> Result<Reply, Refusal> {
+        let old = self.store.peek(self.slot, self.key);
         let expires = old.map_or(NEVER, |old| old.expires);
-        let before = old.map_or(Some(0), |old| integer(&old.value()));
-        let after = before.ok_or(NO_INTEGER)?.checked_add(by);
-        let after = after.ok_or("ERR increment or decrement would overflow")?;
-        self.put(slot, key, after.to_string().as_bytes(), expires)?;
-        Ok(Reply::Integer(after))
+        let sum = old
+            .map_or(Some(0), |old| integer(&old.value()))
+            .ok_or(NO_INTEGER)?
+            .checked_add(by)
+            .ok_or("ERR increment or decrement would overflow")?;
+        self.put(sum.to_string().as_bytes(), expires)?;
+        Ok(Reply::Integer(sum))
     }
 
     /// When a key expires, in milliseconds of the wall clock. This can be in the past, but is at
@@ -169,28 +195,21 @@ impl Runner<'_> {
         Ok(u64::try_from(time).unwrap_or(0).max(1))
     }
 
-    fn expire(
-        &mut self,
-        slot: u16,
-        name: &str,
-        unit: &[u8],
-        args: &[Bytes],
-    ) -> Result<Reply, Refusal> {
-        let allows = conditions(&args[3..])?;
-        let expires = self.expiry(name, unit, &args[2], i64::MIN)?;
-        let before = self.store.expires(slot, &args[1]);
-        let is_changed = before.is_some_and(|before| allows(before, expires));
+    fn expire(&mut self, name: &str, unit: &[u8], args: Args<'_>) -> Result<Reply, Refusal> {
+        let allows = conditions(args.from(1))?;
+        let expires = self.expiry(name, unit, args.get(0), i64::MIN)?;
+        let is_changed = self.expires().is_some_and(|before| allows(before, expires));
         if is_changed && expires <= self.store.now() {
-            self.store.remove(slot, &args[1]);
+            self.store.remove(self.slot, self.key);
         } else if is_changed {
-            self.store.expire(slot, &args[1], expires);
+            self.store.expire(self.slot, self.key, expires);
         }
         Ok(Reply::Integer(is_changed.into()))
     }
 
     /// The remaining time, in units of this many milliseconds.
-    fn ttl(&self, slot: u16, key: &[u8], unit: i64) -> Reply {
-        Reply::Integer(match self.store.expires(slot, key) {
+    fn ttl(&self, unit: i64) -> Reply {
+        Reply::Integer(match self.expires() {
             None => -2,
             Some(NEVER) => -1,
             Some(expires) => {
@@ -200,46 +219,18 @@ impl Runner<'_> {
         })
     }
 
-    fn keys(&self, slot: u16, pattern: Option<&Bytes>) -> Result<Reply, Refusal> {
-        let pattern = pattern.map_or(Ok(Glob::ALL), |pattern| Glob::parse(pattern))?;
-        let keys = self.store.keys(slot).filter(|key| pattern.matches(key));
-        let keys = keys.map(|key| Reply::Bulk(Bytes::copy_from_slice(key)));
-        Ok(Reply::Array(keys.collect()))
-    }
-
-    fn scan(&self, slot: u16, options: &[Bytes]) -> Result<Reply, Refusal> {
-        let mut pattern = None;
-        let mut wants_strings = true;
-        for option in options.chunks(2) {
-            let [name, value] = option else {
-                return Err(SYNTAX.into());
-            };
-            match &*name.to_ascii_lowercase() {
-                b"match" => pattern = Some(value),
-                b"count" => {}
-                b"type" => wants_strings = value.eq_ignore_ascii_case(b"string"),
-                _ => return Err(SYNTAX.into()),
-            }
-        }
-        if wants_strings {
-            self.keys(slot, pattern)
-        } else {
-            Ok(Reply::Array(Vec::new()))
-        }
-    }
-
-    /// `fill KEY EPOCH CHANGES TTL_MS [VALUE]`
-    fn fill(&mut self, slot: u16, key: &[u8], args: &[Bytes]) -> Reply {
-        let number = |arg: &Bytes| std::str::from_utf8(arg).ok()?.parse::<u64>().ok();
-        let numbers = [2, 3, 4].map(|nth| args.get(nth).and_then(number));
-        let [Some(epoch), Some(changes), Some(ttl_ms)] = numbers else {
-            return Reply::Error(NO_INTEGER.into());
+    /// See [`Command::Fill`]. `None` if the arguments are malformed.
+    fn fill(&mut self, args: Args<'_>) -> Option<Reply> {
+        let mut args = args.iter();
+        let mut number = || Some(u64::from_be_bytes(args.next()?.try_into().ok()?));
+        let version = SlotVersion {
+            epoch: number()?,
+            changes: number()?,
         };
-        let value = args.get(5).map(|value| &**value);
-        let expires = self.store.now().saturating_add(ttl_ms);
-        let version = SlotVersion { epoch, changes };
-        self.store.fill(slot, key, value, expires, version);
-        Reply::OK
+        let expires = self.store.now().saturating_add(number()?);
+        self.store
+            .fill(self.slot, self.key, args.next(), expires, version);
+        Some(Reply::OK)
     }
 }
 
@@ -262,7 +253,7 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     /// `flags` are the options without a number that the command has.
-    fn parse(args: &'a [Bytes], flags: &[&[u8]]) -> Result<Self, Refusal> {
+    fn parse(args: Args<'a>, flags: &[&[u8]]) -> Result<Self, Refusal> {
         let mut options = Self::default();
         let mut args = args.iter();
         while let Some(arg) = args.next() {
@@ -296,12 +287,12 @@ impl<'a> Options<'a> {
 
 /// Parses the conditions of `EXPIRE`. The result says whether they allow a change from one time to
 /// another. A key that does not expire counts as the one that expires last.
-fn conditions(args: &[Bytes]) -> Result<impl Fn(u64, u64) -> bool, Refusal> {
+fn conditions(args: Args<'_>) -> Result<impl Fn(u64, u64) -> bool + use<>, Refusal> {
     let known = ["nx", "xx", "gt", "lt"];
     let is = |arg: &[u8], option: &str| arg.eq_ignore_ascii_case(option.as_bytes());
-    let unknown = |arg: &&Bytes| !known.iter().any(|option| is(arg, option));
+    let unknown = |arg: &&[u8]| !known.iter().any(|option| is(arg, option));
     if let Some(arg) = args.iter().find(unknown) {
-        let arg = String::from_utf8_lossy(arg);
+        let arg: String = String::from_utf8_lossy(arg).chars().take(128).collect();
         return Err(format!("ERR Unsupported option {arg}").into());
     }
     let has = |option: &str| args.iter().any(|arg| is(arg, option));

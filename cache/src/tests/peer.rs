@@ -8,12 +8,12 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::either::Either;
 
-use crate::peer::{Peer, Peers, Request};
+use crate::peer::{Peer, Peers, Request, Timeouts};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn peers(ring: &str, password: &str) -> Arc<Peers> {
-    Arc::new(Peers::new(ring, Some(password), None, Duration::ZERO))
+    Arc::new(Peers::new(ring, Some(password), None))
 }
 
 async fn listen() -> (TcpListener, Peer) {
@@ -52,7 +52,11 @@ async fn time_for_a_connection_depends_on_the_call() {
     let slow = node(Duration::from_secs(1)).await;
     let peers = peers("r", "secret");
     assert_eq!(peers.connect(&slow, PATIENCE).await.unwrap().1, 7);
-    let call = peers.call(&slow, Request::Keep(Vec::new()), Duration::from_millis(200));
+    let timeouts = Timeouts {
+        silence: Duration::from_millis(200),
+        grace: Duration::ZERO,
+    };
+    let call = peers.call(&slow, Request::Keep(Vec::new()), timeouts);
     call.await.expect_err("it counts as dead");
 }
 

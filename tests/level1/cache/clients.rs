@@ -38,6 +38,45 @@ async fn hello_does_not_change_earlier_replies_of_its_pipeline() {
     assert_eq!(&replies, b"$-1\r\n%");
 }
 
+/// Regression test: Rails ignores the error, and kept serving the old value.
+#[tokio::test]
+async fn write_that_is_too_large_removes_the_old_value() {
+    let setup = Setup::new().await;
+    let nodes = setup.start(&["a"], &[]).await;
+    let mut client = connect(&nodes[0].address).await.unwrap();
+
+    // The second length is above the limit for a whole request.
+    for length in [8 << 20, 70 << 20] {
+        let value = vec![0_u8; length];
+        client.set("k", "old").await.unwrap();
+        assert_eq!(client.set_nx("k", &value).await, Ok(false));
+        assert_eq!(client.exists("k").await, Ok(true));
+
+        let error = client.set("k", &value).await.unwrap_err();
+        assert!(error.to_string().contains("too large"), "{error}");
+        assert_eq!(client.get("k").await, Ok(None));
+    }
+}
+
+/// Regression test: phpredis turns an error with the code `ERR` into `false`, so Laravel's rate
+/// limiter let all attempts through.
+#[tokio::test]
+async fn unknown_command_has_an_error_code_of_its_own() {
+    let setup = Setup::new().await;
+    let nodes = setup.start(&["a"], &[]).await;
+    let mut client = connect(&nodes[0].address).await.unwrap();
+    for words in [["EVAL", "return 1"], ["CLIENT", "LIST"], ["CONFIG", "SET"]] {
+        let mut request = redis::Cmd::new();
+        let error = request
+            .arg(&words)
+            .exec_async(&mut client)
+            .await
+            .unwrap_err();
+        assert_eq!(error.code(), Some("UNSUPPORTED"), "{error}");
+        assert!(error.to_string().contains("unknown command"), "{error}");
+    }
+}
+
 /// Regression test: the request was received, but not answered until another one arrived.
 #[tokio::test]
 async fn request_that_arrives_during_a_long_reply_is_answered() {

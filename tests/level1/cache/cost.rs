@@ -3,8 +3,6 @@
 use lockring_load::cpu_seconds;
 use redis::AsyncCommands;
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::support::cache::{Setup, connect};
 
@@ -34,38 +32,20 @@ async fn long_command_costs_as_much_as_several_short_ones() {
     assert!(long < 3.0 * short, "{long} s against {short} s");
 }
 
-/// Regression test: each connection could take 64 MiB.
+/// Regression test: each step of a long command waited again. Here, that would take four minutes.
 #[tokio::test]
-async fn large_replies_and_transactions_of_all_clients_share_a_limit() {
+async fn waits_for_a_dead_node_do_not_add_up() {
     let setup = Setup::new().await;
-    let nodes = setup.start(&["a"], &[]).await;
+    let nodes = setup.start_small_and_large().await;
     let mut client = connect(&nodes[0].address).await.unwrap();
-    let value = vec![0_u8; 7 << 20];
-    let () = client.set("k", &value).await.unwrap();
-    for nth in 0..4_500 {
-        let long_key = format!("{nth}{}", "k".repeat(16_000));
-        let () = client.set(long_key, "").await.unwrap();
+    nodes[1].signal(Signal::KILL);
+
+    let mut pipeline = redis::pipe();
+    for _ in 0..6 {
+        pipeline.cmd("DBSIZE");
     }
-
-    let mut unread = Vec::new();
-    for expected in *b"**-" {
-        let mut stream = TcpStream::connect(&nodes[0].address).await.unwrap();
-        stream
-            .write_all(b"MGET k k k k k k k k k\r\n")
-            .await
-            .unwrap();
-        assert_eq!(stream.read_u8().await.unwrap(), expected);
-        unread.push(stream);
-    }
-
-    // "Too large" would mean that the node has collected another 64 MiB first.
-    let error = client.keys::<_, ()>("*").await.unwrap_err();
-    assert!(error.to_string().contains("too many"), "{error}");
-
-    let mut transaction = redis::pipe();
-    transaction.atomic().set("other", &value);
-    transaction.exec_async(&mut client).await.unwrap_err();
-    assert!(client.get("k").await == Ok(value));
+    let error = pipeline.exec_async(&mut client).await.unwrap_err();
+    assert!(error.to_string().contains("not available"), "{error}");
 }
 
 /// Regression test: replies piled up behind a key of the dead node, which then was "too large".

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use jepsen_lite::link::{Connections, Flow, Proxy};
 use jepsen_lite::{ReservedPort, wait_for};
+use lockring_client::Client;
 use lockring_core::slot_of;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, RedisResult};
@@ -68,6 +69,21 @@ impl Pair {
         }
     }
 
+    async fn drain_far(&mut self) {
+        self.far.signal(Signal::TERM);
+        self.far.drained(&self.setup.cluster).await;
+        settled(&self.setup.cluster.api(1), &["near"]).await;
+    }
+
+    /// Starts `far` again, behind a link that delays each piece of 16 KiB by 16 ms.
+    fn rejoin_far_slowly(&self) -> CacheNode {
+        let slow = Flow::Late(Duration::from_millis(16));
+        self.link.change(|link| link.there = slow);
+        let announce = self.link.address().to_string();
+        let options = ["--listen", &self.far.address, "--announce", &announce];
+        self.setup.start_one("far", &options)
+    }
+
     /// Writes the key. The first attempts can fail on a busy machine.
     async fn set(&mut self, value: &[u8]) {
         let set = async || self.client.set::<_, _, ()>(&self.key, value).await.ok();
@@ -84,7 +100,7 @@ async fn write_that_has_failed_does_not_replace_a_later_one() {
         pair.set(b"first").await;
         pair.link.change(|link| link.there = Flow::Stalled);
         let failed: RedisResult<()> = pair.client.set(&pair.key, "old").await;
-        assert!(failed.unwrap_err().to_string().contains("no response"));
+        assert_eq!(failed.unwrap_err().code(), Some("UNCERTAIN"));
         let mut request = redis::cmd(later);
         let request = request.arg(&pair.key).arg(expected);
         request.exec_async(&mut direct).await.unwrap();
@@ -154,6 +170,42 @@ async fn large_value_passes_a_slow_link() {
     wait_for("the value", TIMEOUT, is_read).await.unwrap();
 }
 
+/// Regression test: the old node closed 128 slots at once, and dropped what it had not sent in 7 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_migration_of_many_slots_keeps_all_values() {
+    let mut pair = Pair::start("1h").await;
+    let api = pair.setup.cluster.api(1);
+    let client = Client::new(pair.setup.cluster.endpoints()).unwrap();
+    let table = client
+        .follow_ring("cache")
+        .await
+        .unwrap()
+        .now()
+        .table
+        .clone();
+
+    // One key for each of the first slots that `far` gets when it joins again.
+    let is_far = |slot: &u16| table.owner(*slot).unwrap().as_str() == "far";
+    let keys: Vec<_> = (0..)
+        .filter(is_far)
+        .take(36)
+        .map(|slot| {
+            let mut keys = (0_u32..).map(|nth| nth.to_be_bytes().to_vec());
+            keys.find(|key| slot_of(key) == slot).unwrap()
+        })
+        .collect();
+
+    pair.drain_far().await;
+    for key in &keys {
+        let () = pair.client.set(key, vec![7_u8; 256 << 10]).await.unwrap();
+    }
+
+    // The proxy forwards 16 pieces for each value, so all of them need 9 s.
+    let _far = pair.rejoin_far_slowly();
+    settled(&api, &["far", "near"]).await;
+    assert_eq!(pair.client.exists(&keys).await, Ok(keys.len()));
+}
+
 /// Regression test: the old node counted as stalled although bytes flowed, and exited.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_hand_over_drops_values_and_no_old_one_returns() {
@@ -163,19 +215,13 @@ async fn slow_hand_over_drops_values_and_no_old_one_returns() {
     let keys = (0_u32..).map(|nth| nth.to_be_bytes().to_vec());
     let keys: Vec<_> = keys.filter(|key| slot_of(key) == slot).take(40).collect();
 
-    pair.far.signal(Signal::TERM);
-    pair.far.drained(&pair.setup.cluster).await;
-    settled(&api, &["near"]).await;
+    pair.drain_far().await;
     for key in &keys {
         let () = pair.client.set(key, vec![7_u8; 1 << 20]).await.unwrap();
     }
 
     // The proxy forwards 64 pieces for each value, so the slot would need 40 s.
-    let slow = Flow::Late(Duration::from_millis(16));
-    pair.link.change(|link| link.there = slow);
-    let announce = pair.link.address().to_string();
-    let options = ["--listen", &pair.far.address, "--announce", &announce];
-    let mut far = pair.setup.start_one("far", &options);
+    let mut far = pair.rejoin_far_slowly();
     settled(&api, &["far", "near"]).await;
 
     let mut direct = connect(&far.address).await.unwrap();
@@ -186,7 +232,8 @@ async fn slow_hand_over_drops_values_and_no_old_one_returns() {
     // Neither the request that was in flight nor the old node may bring a value back.
     let () = direct.del(&keys).await.unwrap();
     pair.link.change(|link| link.there = Flow::Clear);
-    pair.set(b"this follows that request").await;
+    // Nothing shows that the request has arrived.
+    sleep(Duration::from_secs(1)).await;
     assert_eq!(direct.exists(&keys).await, Ok(0));
 
     far.signal(Signal::TERM);

@@ -1,5 +1,6 @@
 //! Tests the cache tier with real processes and faults.
 
+mod backpressure;
 mod clients;
 mod cost;
 mod dev;

@@ -77,6 +77,42 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
     assert_eq!(read_all(&mut connection).await, VALUES);
 }
 
+/// Each pipeline increments every counter three times, while slots move to the client's node and
+/// away from it. A reordered operation would get the reply of another one.
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_for_one_key_stay_in_order_while_its_slot_migrates() {
+    const COUNTERS: usize = 1_000;
+    let setup = Setup::new().await;
+    let mut a = setup.start(&["a"], &["--weight", "8"]).await.remove(0);
+    let mut client = connect(&a.address).await.unwrap();
+    let mut pipeline = redis::pipe();
+    for nth in 0..3 * COUNTERS {
+        pipeline.incr(nth % COUNTERS, 1);
+    }
+
+    let count = async {
+        loop {
+            // On a busy machine, a slot can be closed for so long that a write fails.
+            let Ok(replies) = pipeline.query_async::<Vec<u64>>(&mut client).await else {
+                continue;
+            };
+            for (earlier, later) in replies.iter().zip(&replies[COUNTERS..]) {
+                assert_eq!(earlier + 1, *later);
+            }
+        }
+    };
+    let migrate = async {
+        let mut b = setup.start_one("b", &[]);
+        settled(&setup.cluster.api(1), &["a", "b"]).await;
+        b.signal(Signal::TERM);
+        b.drained(&setup.cluster).await;
+    };
+    tokio::select! {
+        () = migrate => assert_eq!(a.status(), None),
+        () = count => {}
+    }
+}
+
 /// Regression test: values that arrived at a full node were the first to be evicted.
 #[tokio::test(flavor = "multi_thread")]
 async fn values_in_use_stay_if_they_move_to_a_full_node() {

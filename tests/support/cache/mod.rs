@@ -159,6 +159,15 @@ impl Setup {
         nodes
     }
 
+    /// Starts the node `large`, and then `small` with a ninth of the slots. This is much faster
+    /// than an even split, and most keys of `small`'s clients are forwarded.
+    pub(crate) async fn start_small_and_large(&self) -> [CacheNode; 2] {
+        let large = self.start_one("large", &["--weight", "8"]);
+        let small = self.start_one("small", &[]);
+        settled(&self.cluster.api(1), &["large", "small"]).await;
+        [small, large]
+    }
+
     pub(crate) fn start_one(&self, member: &str, more: &[&str]) -> CacheNode {
         CacheNode::start(&self.cluster, self.dir.path(), member, more)
     }

@@ -1,0 +1,287 @@
+//! Parses a client's requests, runs their local operations, and queues the others.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use bytes::Bytes;
+use lockring_resp::Args;
+
+use crate::command::{Operation, OwnedOperation, Plan};
+use crate::input::Input;
+use crate::limits::{MESSAGE_BYTES_MAX, TIME_SLICE, UNAUTHENTICATED_BYTES_MAX};
+use crate::node::Node;
+use crate::peer::Outcome;
+use crate::queue::{ENTRY_BYTES, Entry, ReplyQueue};
+use crate::reply::{Refusal, Reply};
+use crate::session::{Action, Session};
+use crate::store::Store;
+use crate::transaction::Transaction;
+use crate::{execute, values};
+
+/// Why dispatching has paused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pause {
+    /// The window or the time slice is used up.
+    Yield,
+    /// The input has no complete request.
+    Input,
+    /// The client must read some replies first.
+    Output,
+    /// The next operation needs this much room.
+    Room(usize),
+    /// No further request will be dispatched.
+    End,
+}
+
+/// The state of a connection between and within requests.
+#[derive(Debug)]
+pub(crate) struct Dispatcher<'a> {
+    node: &'a Node,
+    pub(crate) session: Session,
+    /// The remaining operations of the first request of the input, once it has begun.
+    plan: Option<Plan>,
+    transaction: Option<Transaction>,
+    /// The number of requests that have begun.
+    pub(crate) requests: u64,
+    is_closing: bool,
+    /// Set if the other side has identified itself as a cache node.
+    pub(crate) peer_nonce: Option<Bytes>,
+}
+
+impl<'a> Dispatcher<'a> {
+    pub(crate) fn new(node: &'a Node, id: u64) -> Self {
+        Self {
+            node,
+            session: Session::new(id, node),
+            plan: None,
+            transaction: None,
+            requests: 0,
+            is_closing: false,
+            peer_nonce: None,
+        }
+    }
+
+    pub(crate) fn memory(&self) -> usize {
+        self.transaction.as_ref().map_or(0, Transaction::memory)
+    }
+
+    pub(crate) const fn input_bytes_max(&self) -> usize {
+        if self.session.is_authenticated {
+            MESSAGE_BYTES_MAX
+        } else {
+            UNAUTHENTICATED_BYTES_MAX
+        }
+    }
+
+    /// Begins no further request. One that has begun is still completed.
+    pub(crate) const fn close(&mut self) {
+        self.is_closing = true;
+    }
+
+    /// Dispatches requests from the input until their results have taken `room` bytes, or something
+    /// else makes it pause.
+    pub(crate) fn run(&mut self, input: &mut Input, queue: &mut ReplyQueue, room: usize) -> Pause {
+        let store = &mut *self.node.store();
+        let started = Instant::now();
+        let memory_max = room.saturating_add(queue.memory() + self.memory());
+        loop {
+            if let Some(pause) = self.parse_request(input, queue) {
+                return pause;
+            }
+            if queue.is_output_full(input.len()) {
+                return Pause::Output;
+            }
+            // Half of the room is left for the replies to the waiting operations.
+            if queue.is_window_full(room / 2) {
+                return Pause::Yield;
+            }
+
+            let room_left = memory_max.saturating_sub(queue.memory() + self.memory());
+            if let Err(needed) = self.step(store, input.request(), queue, room_left) {
+                return Pause::Room(needed);
+            }
+            if self.plan.is_none() {
+                input.advance();
+            }
+            if started.elapsed() >= TIME_SLICE {
+                return Pause::Yield;
+            }
+        }
+    }
+
+    /// Finds the request to work on, or returns why there is none.
+    fn parse_request(&mut self, input: &mut Input, queue: &mut ReplyQueue) -> Option<Pause> {
+        if self.plan.is_some() {
+            return None;
+        }
+        if !self.is_closing {
+            let error = match input.parse() {
+                Ok(true) => return None,
+                Ok(false) if input.len() < self.input_bytes_max() => return Some(Pause::Input),
+                Ok(false) => "the request is too large".into(),
+                Err(error) => error,
+            };
+            let error = format!("ERR Protocol error: {error}");
+            queue.push(Entry::Ready(Reply::error(error)));
+            self.close();
+        }
+
+        // Nothing else will be executed, so this memory can be released now.
+        *input = Input::new();
+        self.transaction = None;
+        Some(Pause::End)
+    }
+
+    /// Begins a request, or dispatches its next operation. The error is the room that this needs.
+    fn step(
+        &mut self,
+        store: &mut Store,
+        request: Args<'_>,
+        queue: &mut ReplyQueue,
+        room: usize,
+    ) -> Result<(), usize> {
+        let room = room.checked_sub(ENTRY_BYTES).ok_or(ENTRY_BYTES)?;
+        if self.plan.is_none() {
+            self.begin(store, request, queue);
+        }
+        let Some(plan) = &mut self.plan else {
+            return Ok(());
+        };
+
+        if let Some(operation) = plan.peek(request) {
+            match &mut self.transaction {
+                Some(transaction) => {
+                    check_room(operation.args_bytes(), room)?;
+                    transaction.push_operation(operation);
+                }
+                None => queue.push(run_or_copy(self.node, store, operation, queue, room)?),
+            }
+            plan.advance();
+        }
+
+        if plan.is_done(request) {
+            let end = plan.initial_reply.is_some().then_some(Entry::EndMerge);
+            self.plan = None;
+            self.finish(end, queue);
+        }
+        Ok(())
+    }
+
+    /// Plans a command on keys, or handles any other request completely.
+    fn begin(&mut self, store: &Store, request: Args<'_>, queue: &mut ReplyQueue) {
+        let node = self.node;
+        node.counters.commands.fetch_add(1, Ordering::Relaxed);
+        self.requests += 1;
+
+        let planned = if self.session.is_authenticated {
+            Plan::parse(request, || node.keys_total(store))
+        } else {
+            Ok(None)
+        };
+        let handled = planned.and_then(|plan| match plan {
+            Some(plan) => {
+                if let Some(initial) = plan.initial_reply.clone() {
+                    self.push(Entry::BeginMerge(initial), queue);
+                }
+                self.plan = Some(plan);
+                Ok(())
+            }
+            None => {
+                let action = self.session.handle(node, store, request)?;
+                queue.push(Entry::Protocol(self.session.proto));
+                self.perform(action, queue)
+            }
+        });
+
+        if let Err(error) = handled {
+            if let Some(transaction) = &mut self.transaction {
+                transaction.abort();
+            }
+            queue.push(Entry::Ready(Reply::Error(error)));
+        }
+    }
+
+    fn perform(&mut self, action: Action, queue: &mut ReplyQueue) -> Result<(), Refusal> {
+        const NO_MULTI: &str = "ERR EXEC and DISCARD need a MULTI before them";
+        match action {
+            Action::Reply(reply) => self.finish(Some(Entry::Ready(reply)), queue),
+            Action::Multi if self.transaction.is_some() => {
+                return Err("ERR MULTI calls can not be nested".into());
+            }
+            Action::Multi => {
+                self.transaction = Some(Transaction::new(self.requests));
+                queue.push(Entry::Ready(Reply::OK));
+            }
+            Action::Exec => self.transaction.take().ok_or(NO_MULTI)?.commit(queue)?,
+            Action::Discard => {
+                self.transaction.take().ok_or(NO_MULTI)?;
+                queue.push(Entry::Ready(Reply::OK));
+            }
+            Action::Reset => {
+                self.transaction = None;
+                queue.push(Entry::Ready(Reply::Simple("RESET".into())));
+            }
+            Action::Close(reply) => {
+                if let Some(reply) = reply {
+                    queue.push(Entry::Ready(reply));
+                }
+                self.close();
+            }
+            Action::Peer(nonce) => {
+                self.peer_nonce = Some(nonce);
+                self.close();
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a command with its last entry. Within a transaction, also acknowledges the command.
+    fn finish(&mut self, last: Option<Entry>, queue: &mut ReplyQueue) {
+        if let Some(last) = last {
+            self.push(last, queue);
+        }
+        if let Some(transaction) = &mut self.transaction {
+            queue.push(Entry::Ready(transaction.end_command()));
+        }
+    }
+
+    /// Adds an entry to the open transaction, or else to the queue.
+    fn push(&mut self, entry: Entry, queue: &mut ReplyQueue) {
+        match &mut self.transaction {
+            Some(transaction) => transaction.push(entry),
+            None => queue.push(entry),
+        }
+    }
+}
+
+/// Runs an operation immediately if this node serves its slot and no earlier operation for the slot
+/// is waiting. Otherwise, copies it for a later round. The error is the room that this needs.
+fn run_or_copy(
+    node: &Node,
+    store: &mut Store,
+    operation: Operation<'_>,
+    queue: &ReplyQueue,
+    room: usize,
+) -> Result<Entry, usize> {
+    let mut miss = None;
+    if !queue.has_waiting(operation.slot)
+        && let Some(guard) = node.serve(operation.slot)
+    {
+        check_room(values::reply_bytes(store, operation), room)?;
+        match execute::run(node, store, &guard, operation) {
+            Outcome::Done(reply) => return Ok(Entry::Ready(reply)),
+            Outcome::Missed(missed) => miss = Some(missed),
+            outcome => unreachable!("an operation that has run cannot be {outcome:?}"),
+        }
+    } else {
+        check_room(operation.args_bytes(), room)?;
+    }
+    Ok(Entry::waiting(OwnedOperation::copy(operation, None), miss))
+}
+
+const fn check_room(bytes: usize, room: usize) -> Result<(), usize> {
+    if bytes > room {
+        return Err(ENTRY_BYTES + bytes);
+    }
+    Ok(())
+}

@@ -1,0 +1,191 @@
+//! Runs operations for the slots that this node serves.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use hashbrown::{HashMap, HashSet};
+use lockring_client::SlotGuard;
+use lockring_core::planted::{self, Plant};
+
+use crate::command::{Command, Operation, OwnedOperation};
+use crate::limits::TIME_SLICE;
+use crate::node::Node;
+use crate::peer::{Batch, Miss, Outcome};
+use crate::reply::{REPLY_TOO_LARGE, Reply, UNCERTAIN};
+use crate::store::{Absence, Store};
+use crate::values;
+
+/// Runs one operation, under the guard for its slot.
+pub(crate) fn run(
+    node: &Node,
+    store: &mut Store,
+    guard: &SlotGuard,
+    operation: Operation<'_>,
+) -> Outcome {
+    let reply = values::run(store, operation);
+    // If the process was paused, another node may have taken the slot before the store was read.
+    if !guard.is_valid() {
+        return uncertain(node, operation.command);
+    }
+
+    let is_miss = operation.command == Command::Get && reply == Reply::Null;
+    if is_miss
+        && node.origin.is_some()
+        && let Absence::Unknown(expired) = store.absence(operation.slot, operation.args.get(0))
+    {
+        let version = Some(store.version(operation.slot));
+        return Outcome::Missed(Miss { version, expired });
+    }
+    Outcome::Done(reply)
+}
+
+/// The outcome of an operation that has not run, because no node serves its slot.
+pub(crate) fn unavailable(node: &Node, command: Command) -> Outcome {
+    if command == Command::Get && node.origin.is_some() {
+        Outcome::Missed(Miss::default())
+    } else {
+        Outcome::Done(command.unavailable())
+    }
+}
+
+/// The outcome of an operation that may or may not have run.
+pub(crate) fn uncertain(node: &Node, command: Command) -> Outcome {
+    if command.is_read() {
+        unavailable(node, command)
+    } else {
+        Outcome::Done(Reply::error(UNCERTAIN))
+    }
+}
+
+/// Runs the operations of a batch in order, until the room or the time slice is used up, but never
+/// stops within a transaction. Returns at least one outcome.
+///
+/// `deadline_ms` is the time on [`Node::clock`] from which the sender may have reported a failure.
+/// It is `None` for the clients of this node.
+pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) -> Vec<Outcome> {
+    let store = &mut *node.store();
+    let started = Instant::now();
+    // This is decided first, because the batch's own writes do not make its later ones late.
+    let first_late = deadline_ms.and_then(|deadline| first_late_write(store, batch, deadline));
+
+    let mut room = batch.room;
+    let mut rejected_slots = HashSet::new();
+    let mut outcomes = Vec::with_capacity(batch.operations.len());
+    for unit in batch.operations.chunk_by(|a, b| a.is_same_transaction(b)) {
+        if first_late.is_some_and(|position| position < outcomes.len() + unit.len()) {
+            outcomes.push(Outcome::Late);
+            break;
+        }
+        let needed = room_needed(store, unit).min(batch.reply_bytes_max);
+        if needed > room {
+            outcomes.push(Outcome::NeedsRoom(needed));
+            break;
+        }
+
+        let mut unit_bytes = 0;
+        for operation in unit {
+            // A slot that was taken after the sender's table is rejected, because the operation
+            // could have been delayed while the slot was at another node.
+            let guard = node.serve(operation.slot).filter(|guard| {
+                guard.epoch() <= batch.epoch && !rejected_slots.contains(&operation.slot)
+            });
+            let Some(guard) = guard else {
+                rejected_slots.insert(operation.slot);
+                outcomes.push(Outcome::NotServed);
+                continue;
+            };
+
+            let mut outcome = run(node, store, &guard, operation.borrow());
+            let bytes = outcome.data_bytes();
+            if unit_bytes + bytes > batch.reply_bytes_max {
+                outcome = Outcome::Done(Reply::error(REPLY_TOO_LARGE));
+            } else {
+                unit_bytes += bytes;
+            }
+            outcomes.push(outcome);
+        }
+
+        room = room.saturating_sub(unit_bytes);
+        if started.elapsed() >= TIME_SLICE {
+            break;
+        }
+    }
+    outcomes
+}
+
+/// The position of the first write whose slot has changed since the deadline. The client may have
+/// got an error for that write, and that change may be its newer value.
+fn first_late_write(store: &Store, batch: &Batch, deadline_ms: u64) -> Option<usize> {
+    if planted::is(Plant::LateCacheWrite) {
+        return None;
+    }
+    batch.operations.iter().position(|operation| {
+        !operation.command.is_read() && store.changed_at(operation.slot) >= deadline_ms
+    })
+}
+
+/// An upper bound for the stored data in the replies to one operation or one transaction.
+fn room_needed(store: &Store, unit: &[Arc<OwnedOperation>]) -> usize {
+    if let [operation] = unit {
+        return values::reply_bytes(store, operation.borrow());
+    }
+
+    // A transaction can read what it has written, which is at most as long as the write's
+    // arguments.
+    let mut written = HashMap::<u16, usize>::new();
+    let mut total = 0;
+    for operation in unit.iter().map(|operation| operation.borrow()) {
+        let longest_write = written.entry(operation.slot).or_default();
+        if operation.returns_value() {
+            total += values::reply_bytes(store, operation).max(*longest_write);
+        }
+        if !operation.command.is_read() {
+            *longest_write = operation.args_bytes().max(*longest_write);
+        }
+    }
+    total
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::NEVER;
+
+    fn operation(command: Command, slot: u16, args: &[&[u8]]) -> Arc<OwnedOperation> {
+        let args = args.iter().copied();
+        Arc::new(OwnedOperation::new(command, slot, Some(1), args))
+    }
+
+    #[test]
+    fn room_for_a_transaction_covers_stored_values_and_its_own_writes() {
+        let mut store = Store::new(1 << 20, 0);
+        store.put(1, b"stored", &[0; 3_000], NEVER).unwrap();
+        let transaction = [
+            operation(Command::Set, 1, &[b"stored", b"new", b"GET"]),
+            operation(Command::Set, 2, &[b"k", &[0; 50_000]]),
+            operation(Command::Get, 2, &[b"k"]),
+            operation(Command::Get, 2, &[b"k"]),
+            operation(Command::Get, 3, &[b"absent"]),
+        ];
+        assert!((103_000..104_000).contains(&room_needed(&store, &transaction)));
+    }
+
+    #[test]
+    fn write_is_late_only_if_its_slot_has_changed_since_the_deadline() {
+        let mut store = Store::new(1 << 20, 0);
+        store.set_time(100, 0);
+        store.remove(2, b"other");
+        let batch = Batch {
+            epoch: 0,
+            room: 0,
+            reply_bytes_max: 0,
+            operations: vec![
+                operation(Command::Del, 1, &[b"k"]),
+                operation(Command::Get, 2, &[b"k"]),
+                operation(Command::Del, 2, &[b"k"]),
+            ],
+        };
+        assert_eq!(first_late_write(&store, &batch, 100), Some(2));
+        assert_eq!(first_late_write(&store, &batch, 101), None);
+    }
+}

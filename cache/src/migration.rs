@@ -1,0 +1,405 @@
+//! Migrates the values of slots to their new owners.
+//!
+//! The old owner closes a slot, sends its values, and only then releases the slot. So the new owner
+//! has the values when it begins to serve. The slot's epoch tells both nodes whether their values
+//! are up to date (`store.rs`), even if some were lost in transit.
+//!
+//! The ring lets a member keep serving a moving slot until the member releases it. A node uses this
+//! to migrate in *steps*: it closes only as many slots at a time as it can send in [`STEP_TARGET`].
+//!
+//! The ring marks a member as stalled if it releases no slot for 10 s, and a stalled node exits
+//! with all its values. So each step has a deadline, after which its unsent values are dropped.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use lockring_client::wire::MemberState;
+use lockring_client::{SlotHandler, SlotSet};
+use lockring_core::limits::STALLED_MS;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::node::Node;
+use crate::peer::{MovingEntry, MovingSlot, Peer, REACH_WITHIN, Request, Response, Timeouts};
+use crate::store::{NEVER, Store};
+
+/// How long a step should take. Requests for its slots wait this long.
+const STEP_TARGET: Duration = Duration::from_millis(200);
+/// The size of the first step, and the minimum size of the following ones.
+const STEP_BYTES_MIN: usize = 16 << 10;
+/// A step is at most this many times as large as the previous one. The rate of a small step says
+/// little about a large one, because buffers and traffic shapers absorb short bursts.
+const STEP_GROWTH_MAX: f64 = 4.0;
+/// The deadline of a step. The rest of the ring's time is for the commit that releases the slots.
+const STEP_WITHIN: Duration = Duration::from_millis(STALLED_MS - 3_000);
+/// If the new owner is unreachable for this long, the values for it are dropped.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(5);
+/// The delay between two attempts to send values.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The entries of one request take about this much memory.
+const REQUEST_BYTES: usize = 1 << 20;
+/// No grace is needed, because epochs protect against late values. The silence is long enough for
+/// the other node to find out that it cannot connect, in [`Request::Reach`].
+const TIMEOUTS: Timeouts = Timeouts {
+    silence: REACH_WITHIN.saturating_mul(2),
+    grace: Duration::ZERO,
+};
+
+/// The handler for the slots that a node gains and loses.
+#[derive(Debug)]
+pub(crate) struct Migrator {
+    /// The node owns its membership, which owns this handler.
+    node: Weak<Node>,
+    last_step: Mutex<Option<Step>>,
+    /// Since when sending values to other nodes has been failing.
+    failing_since: Mutex<Option<Instant>>,
+}
+
+/// The measurement of a step.
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    bytes: usize,
+    duration: Duration,
+    ended: Instant,
+}
+
+/// The entries of a slot that its new owner has not confirmed: those below the index `end`.
+#[derive(Clone, Copy, Debug)]
+struct Unsent {
+    slot: u16,
+    end: usize,
+}
+
+impl SlotHandler for Migrator {
+    async fn take_over(&self, slots: &SlotSet) {
+        let Some(node) = self.node.upgrade() else {
+            return;
+        };
+        node.for_each_slot(slots.iter().collect(), |store, (slot, before)| {
+            store.set_epoch(slot, before, slots.epoch());
+        })
+        .await;
+
+        // An unreachable node must get no more slots. It stalls here, and leaves the ring.
+        let has_missed_values = node.arrivals.lock().note_take_over(slots);
+        if has_missed_values {
+            while let Err(problem) = check_reachability(&node).await {
+                tracing::warn!(problem, "got no values for new slots, not serving them");
+                sleep(10 * RETRY_DELAY).await;
+            }
+        }
+    }
+
+    fn pace_give_up(&self, slots: &[u16]) -> Option<usize> {
+        let node = self.node.upgrade()?;
+        let store = node.store();
+        let sizes = slots.iter().map(|slot| slot_bytes(&store, *slot));
+        Some(slots_in_next_step(self.recent_step(), sizes))
+    }
+
+    async fn give_up(&self, slots: &SlotSet) {
+        let Some(node) = self.node.upgrade() else {
+            return;
+        };
+        let slots: Vec<u16> = slots.iter().map(|(slot, _)| slot).collect();
+        let size = |slot: &u16| slot_bytes(&node.store(), *slot);
+        let bytes = slots.iter().map(size).sum();
+
+        if self.recent_step().is_none() {
+            *self.failing_since.lock() = None;
+        }
+        let started = Instant::now();
+        self.migrate(&node, slots).await;
+        *self.last_step.lock() = Some(Step {
+            bytes,
+            duration: started.elapsed(),
+            ended: Instant::now(),
+        });
+    }
+}
+
+impl Migrator {
+    pub(crate) fn new(node: &Arc<Node>) -> Self {
+        Self {
+            node: Arc::downgrade(node),
+            last_step: Mutex::default(),
+            failing_since: Mutex::default(),
+        }
+    }
+
+    /// The previous step of the current migration. An earlier migration may have had other peers,
+    /// or a faster link.
+    fn recent_step(&self) -> Option<Step> {
+        let last = *self.last_step.lock();
+        last.filter(|step| step.ended.elapsed() < STEP_WITHIN)
+    }
+
+    /// Sends the values of closed slots to their new owners, or drops them.
+    async fn migrate(&self, node: &Node, mut slots: Vec<u16>) {
+        let deadline = Instant::now() + STEP_WITHIN;
+        let (unsent, cause) = loop {
+            let unsent = send_to_owners(node, slots, deadline).await;
+            if unsent.is_empty() {
+                *self.failing_since.lock() = None;
+                return;
+            }
+            if Instant::now() >= deadline {
+                *self.failing_since.lock() = None;
+                break (unsent, "the link is too slow");
+            }
+            // The next step does not wait again for a node that is still unreachable.
+            let since = *self.failing_since.lock().get_or_insert_with(Instant::now);
+            if since.elapsed() > UNREACHABLE_MAX {
+                break (unsent, "a node is unreachable");
+            }
+
+            // The new owner may be dead. Then the slots soon get another one.
+            sleep(RETRY_DELAY).await;
+            slots = unsent.iter().map(|it| it.slot).collect();
+        };
+
+        let mut dropped = 0;
+        node.for_each_slot(unsent, |store, Unsent { slot, end }| {
+            dropped += store.below(slot, end).count() as u64;
+            store.clear(slot);
+        })
+        .await;
+        node.counters.dropped.fetch_add(dropped, Ordering::Relaxed);
+        tracing::warn!(
+            dropped,
+            cause,
+            "could not send all values to their new nodes"
+        );
+    }
+}
+
+/// Stores the values of slots that are moving to this node.
+pub(crate) fn receive(node: &Node, slots: Vec<MovingSlot>) {
+    node.arrivals
+        .lock()
+        .note_values(slots.iter().map(|moving| moving.slot));
+    let mut store = node.store();
+    for moving in slots {
+        let MovingSlot { slot, epoch, .. } = moving;
+        // A delayed request carries stale values.
+        if store.epoch(slot) > epoch {
+            continue;
+        }
+        store.set_epoch(slot, epoch, epoch);
+        for entry in moving.entries {
+            let expires = store.now().saturating_add(entry.ttl_ms);
+            store.put_moved(slot, &entry.key, &entry.value, expires, entry.rank);
+        }
+    }
+}
+
+/// Asks the other nodes whether one of them reaches this node. The error says why not.
+pub(crate) async fn check_reachability(node: &Node) -> Result<(), String> {
+    let peers = &node.migration_peers;
+    let ring = node.ring.now();
+    let me = node.identity();
+    let others = ring
+        .members
+        .iter()
+        .filter(|row| row.state != MemberState::Lost)
+        .filter_map(Peer::of)
+        .filter(|other| other.member != me.member);
+
+    let mut result = Ok(());
+    for other in others {
+        let name = &other.member;
+        let at = &other.address;
+        // A call would not say why it cannot connect.
+        if let Err(error) = peers.connect(&other, TIMEOUTS.silence).await {
+            result = Err(format!(
+                "cannot connect to the cache node {name} at {at}: {error}"
+            ));
+            continue;
+        }
+
+        let answer = peers.call(&other, Request::Reach(me.clone()), TIMEOUTS);
+        result = Err(match answer.await {
+            Ok(Response::Reached(Ok(()))) => return Ok(()),
+            Ok(Response::Reached(Err(error))) => format!(
+                "{name} cannot connect to {}: {error}; all cache nodes must reach each other, see \
+                 --announce",
+                me.address
+            ),
+            _ => format!("the cache node {name} at {at} does not respond"),
+        });
+    }
+    result
+}
+
+/// How many of the slots with these sizes fit into the next step. The result is at least 1.
+fn slots_in_next_step(last: Option<Step>, sizes: impl Iterator<Item = usize>) -> usize {
+    let budget = last.map_or(0, |step| {
+        let growth = STEP_TARGET.div_duration_f64(step.duration);
+        (step.bytes as f64 * growth.min(STEP_GROWTH_MAX)) as usize
+    });
+
+    let mut total = 0;
+    let fitting = sizes.take_while(|size| {
+        total += size;
+        total <= budget.max(STEP_BYTES_MIN)
+    });
+    fitting.count().max(1)
+}
+
+fn slot_bytes(store: &Store, slot: u16) -> usize {
+    let entries = store.below(slot, usize::MAX);
+    entries.map(|(_, entry)| entry.bytes()).sum()
+}
+
+/// Makes one attempt for each new owner. Returns what is left.
+async fn send_to_owners(node: &Node, slots: Vec<u16>, deadline: Instant) -> Vec<Unsent> {
+    let ring = node.ring.now();
+    let mut by_owner: BTreeMap<&str, Vec<Unsent>> = BTreeMap::new();
+    for slot in slots {
+        if let Some(owner) = ring.table.owner(slot) {
+            let all = Unsent {
+                slot,
+                end: usize::MAX,
+            };
+            by_owner.entry(owner.as_str()).or_default().push(all);
+        }
+    }
+    by_owner.remove(node.config.member.as_str());
+
+    // Concurrently, so that a slow owner does not use up the time of the others.
+    let mut sends = Vec::new();
+    for (owner, unsent) in &mut by_owner {
+        if let Some(peer) = ring.member(owner).and_then(Peer::of) {
+            sends.push(send_to(node, peer, unsent));
+        }
+    }
+    let _ = timeout_at(deadline, join_all(sends)).await;
+    by_owner.into_values().flatten().collect()
+}
+
+/// Sends values to one node until a request fails, and removes from `unsent` what it confirms.
+async fn send_to(node: &Node, peer: Peer, unsent: &mut Vec<Unsent>) {
+    while !unsent.is_empty() {
+        let mut rest = unsent.clone();
+        let values = next_values(&node.store(), &mut rest);
+        let keys: usize = values.iter().map(|slot| slot.entries.len()).sum();
+        let request = Request::Keep(values);
+        let Ok(Response::Kept) = node.migration_peers.call(&peer, request, TIMEOUTS).await else {
+            return;
+        };
+
+        *unsent = rest;
+        node.counters
+            .moved
+            .fetch_add(keys as u64, Ordering::Relaxed);
+    }
+}
+
+/// Takes the values for one request from `unsent`.
+fn next_values(store: &Store, unsent: &mut Vec<Unsent>) -> Vec<MovingSlot> {
+    let mut moving = Vec::new();
+    let mut bytes = 0;
+    while bytes <= REQUEST_BYTES
+        && let Some(Unsent { slot, end }) = unsent.pop()
+    {
+        let mut entries = Vec::new();
+        for (index, entry) in store.below(slot, end) {
+            let ttl_ms = match entry.expires {
+                NEVER => NEVER,
+                expires => expires - store.now(),
+            };
+            entries.push(MovingEntry {
+                key: Bytes::copy_from_slice(entry.key()),
+                value: entry.value(),
+                ttl_ms,
+                rank: store.rank(entry),
+            });
+
+            bytes += entry.bytes();
+            if bytes > REQUEST_BYTES {
+                unsent.push(Unsent { slot, end: index });
+                break;
+            }
+        }
+        moving.push(MovingSlot {
+            slot,
+            epoch: store.epoch(slot),
+            entries,
+        });
+    }
+    moving
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::repeat_n;
+
+    use lockring_core::limits::SLOTS_PER_BATCH;
+
+    use super::*;
+
+    const GIGABIT: f64 = 125e6;
+
+    /// The numbers of slots in the first steps of a migration, and their durations.
+    async fn steps(slot_bytes: usize, bytes_per_second: f64) -> Vec<(usize, Duration)> {
+        let mut last = None;
+        let mut steps = Vec::new();
+        for _ in 0..10 {
+            let slots = slots_in_next_step(last, repeat_n(slot_bytes, SLOTS_PER_BATCH));
+            let bytes = slots * slot_bytes;
+            let round_trip = Duration::from_millis(1);
+            let duration = round_trip + Duration::from_secs_f64(bytes as f64 / bytes_per_second);
+            sleep(duration).await;
+            let ended = Instant::now();
+            last = Some(Step {
+                bytes,
+                duration,
+                ended,
+            });
+            steps.push((slots, duration));
+        }
+        steps
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steps_approach_the_target_at_any_scale() {
+        for scale in [1, 16, 256] {
+            let steps = steps((768 << 10) / scale, GIGABIT / scale as f64).await;
+            assert!(steps.iter().all(|(_, duration)| *duration <= STEP_TARGET));
+            assert!(steps[9].1 > STEP_TARGET * 9 / 10, "{scale}: {steps:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_cache_soon_moves_whole_batches() {
+        assert_eq!(steps(0, GIGABIT).await[0].0, SLOTS_PER_BATCH);
+        assert_eq!(steps(1_000, GIGABIT).await[2].0, SLOTS_PER_BATCH);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slot_that_exceeds_the_target_moves_alone() {
+        let steps = steps(100 << 20, GIGABIT).await;
+        assert!(steps.iter().all(|(slots, _)| *slots == 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_of_an_earlier_migration_is_not_used() {
+        let fast = Step {
+            bytes: 1 << 30,
+            duration: STEP_TARGET,
+            ended: Instant::now(),
+        };
+        let migrator = Migrator {
+            node: Weak::new(),
+            last_step: Mutex::new(Some(fast)),
+            failing_since: Mutex::default(),
+        };
+        assert!(migrator.recent_step().is_some());
+        sleep(STEP_WITHIN).await;
+        assert!(migrator.recent_step().is_none());
+    }
+}

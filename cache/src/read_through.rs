@@ -1,0 +1,103 @@
+//! Completes the reads that have missed by loading their values from the origin.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::Instant;
+
+use crate::command::OwnedOperation;
+use crate::forward;
+use crate::limits::WINDOW_OPERATIONS;
+use crate::node::Node;
+use crate::origin::{self, CALLS_MAX, Found, Origin, TIMEOUT};
+use crate::peer::{Batch, Miss, Outcome};
+use crate::queue::ReplyQueue;
+use crate::reply::Reply;
+use crate::store::SlotVersion;
+
+/// Loads the values for the misses in the queue.
+///
+/// The size of a value is unknown until it has been loaded. So this begins no further load once the
+/// reply window is used up, and the connection pays for the values afterwards. The oldest operation
+/// is always loaded, which guarantees progress.
+pub(crate) async fn load_misses(node: &Node, origin: &Origin, queue: &mut ReplyQueue) {
+    let deadline = Instant::now() + TIMEOUT;
+    let misses: Vec<_> = queue
+        .waiting()
+        .take(WINDOW_OPERATIONS)
+        .filter_map(|(position, waiting)| {
+            Some((position, waiting.operation.clone(), waiting.miss.clone()?))
+        })
+        .collect();
+
+    let mut misses = misses.into_iter().peekable();
+    let mut loads = FuturesUnordered::new();
+    loop {
+        while loads.len() < CALLS_MAX
+            && let Some((position, get, miss)) =
+                misses.next_if(|(position, ..)| *position == 0 || queue.reply_window() > 0)
+        {
+            loads.push(async move { (position, load(node, origin, &get, *miss, deadline).await) });
+        }
+        let Some((position, reply)) = loads.next().await else {
+            break;
+        };
+        queue.record(position, Outcome::Done(reply));
+    }
+    queue.flush();
+}
+
+/// The reply to one `GET`. Concurrent misses of a key share one request to the origin.
+async fn load(
+    node: &Node,
+    origin: &Origin,
+    get: &OwnedOperation,
+    miss: Miss,
+    deadline: Instant,
+) -> Reply {
+    let key = get.borrow().args.get(0);
+    let waiting = origin.wait_for_load(Bytes::copy_from_slice(key), miss.version);
+    let mut is_first = false;
+    let loaded = waiting.cell.get_or_init(|| {
+        is_first = true;
+        origin.load(key, deadline)
+    });
+    let loaded = loaded.await.clone();
+
+    // The client that has loaded the value stores it. Until then, others share its result.
+    if is_first {
+        if let (Ok(found), Some(version)) = (&loaded, miss.version)
+            && found.ttl_ms > 0
+        {
+            store(node, get, version, found).await;
+        }
+        waiting.remove();
+    }
+
+    match (loaded, miss.expired) {
+        (Ok(found), _) => found.value.map_or(Reply::Null, Reply::Bulk),
+        (Err(error), Some(expired)) => {
+            tracing::debug!(error, "the origin has failed, using an expired value");
+            Reply::Bulk(expired)
+        }
+        (Err(error), None) => Reply::error(format!(
+            "ERR cannot load the value from the origin: {error}"
+        )),
+    }
+}
+
+/// Sends a loaded value to the node that serves its key.
+async fn store(node: &Node, get: &OwnedOperation, version: SlotVersion, found: &Found) {
+    let ring = node.ring.now();
+    let batch = Batch {
+        epoch: ring.epoch(),
+        room: 0,
+        reply_bytes_max: 0,
+        operations: vec![Arc::new(origin::fill(get.borrow(), version, found))],
+    };
+    let server = ring.table.server(get.slot);
+    // If this fails, the next client loads the value again.
+    let _ = forward::run_at(node, &ring, server, batch, node.config.grace()).await;
+}

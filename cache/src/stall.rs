@@ -1,0 +1,153 @@
+//! Decides when a client that holds memory has stalled for too long.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+use crate::limits::{CLIENT_IDLE_MAX, CLIENT_SLOW_MAX};
+
+const TICK: Duration = Duration::from_millis(250);
+
+/// The state of a connection at a tick.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Situation {
+    /// The connection waits only for its client. Otherwise, the client is not reading its replies,
+    /// but it may be blocked in a write because the connection waits for permits.
+    pub(crate) awaits_client: bool,
+    /// Other connections are waiting for its permits.
+    pub(crate) is_contended: bool,
+    /// Its input buffer is full.
+    pub(crate) is_input_full: bool,
+}
+
+/// Counts the time that a connection waits for its client while it holds permits.
+///
+/// The time is counted in ticks, which the connection awaits only while it waits for the client or
+/// has unread output. A late tick counts once, so waiting for other nodes or the CPU does not
+/// count.
+#[derive(Debug)]
+pub(crate) struct StallTimer {
+    ticks: Interval,
+    /// The time since the client last read or sent anything.
+    idle: Duration,
+    /// The time for which others have waited, since the connection last held no permits.
+    contended: Duration,
+}
+
+impl StallTimer {
+    pub(crate) fn new() -> Self {
+        let mut ticks = interval_at(Instant::now() + TICK, TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            ticks,
+            idle: Duration::ZERO,
+            contended: Duration::ZERO,
+        }
+    }
+
+    /// Records that the client has read or sent something.
+    pub(crate) const fn note_progress(&mut self) {
+        self.idle = Duration::ZERO;
+    }
+
+    /// Records that the connection holds no permits.
+    pub(crate) const fn reset(&mut self) {
+        self.idle = Duration::ZERO;
+        self.contended = Duration::ZERO;
+    }
+
+    /// Waits until the client must be disconnected, and returns the reason. This is cancel safe.
+    pub(crate) async fn expired(&mut self, situation: impl Fn() -> Situation) -> &'static str {
+        loop {
+            self.ticks.tick().await;
+            let situation = situation();
+            if situation.awaits_client {
+                self.idle += TICK;
+            }
+            if situation.is_contended {
+                self.contended += TICK;
+            }
+
+            let is_idle = situation.awaits_client && self.idle > CLIENT_IDLE_MAX;
+            if is_idle && situation.is_input_full {
+                return "its pipeline exceeds 64 MiB, and it does not read the replies";
+            }
+            if is_idle && situation.is_contended {
+                return "it neither reads nor sends, and other clients wait for its memory";
+            }
+            if self.contended > CLIENT_SLOW_MAX {
+                return "it is too slow, and other clients wait for its memory";
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+    const UNCONTENDED: Situation = Situation {
+        awaits_client: true,
+        is_contended: false,
+        is_input_full: false,
+    };
+    const CONTENDED: Situation = Situation {
+        is_contended: true,
+        ..UNCONTENDED
+    };
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_client_stays_until_others_need_its_memory() {
+        let mut timer = StallTimer::new();
+        assert!(timeout(HOUR, timer.expired(|| UNCONTENDED)).await.is_err());
+
+        let begun = Instant::now();
+        timer.expired(|| CONTENDED).await;
+        assert!(begun.elapsed() <= TICK);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_that_is_blocked_on_a_full_input_is_disconnected() {
+        let full = Situation {
+            is_input_full: true,
+            ..UNCONTENDED
+        };
+        let reason = StallTimer::new().expired(|| full).await;
+        assert!(reason.contains("pipeline"), "{reason}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_something_else_is_not_idling() {
+        let mut timer = StallTimer::new();
+        sleep(HOUR).await;
+
+        let begun = Instant::now();
+        timer.expired(|| CONTENDED).await;
+        assert_eq!(begun.elapsed(), CLIENT_IDLE_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_output_counts_only_toward_the_total_while_permits_are_awaited() {
+        let awaits_permits = Situation {
+            awaits_client: false,
+            ..CONTENDED
+        };
+        let begun = Instant::now();
+        StallTimer::new().expired(|| awaits_permits).await;
+        assert_eq!(begun.elapsed(), CLIENT_SLOW_MAX + TICK);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn trickling_client_cannot_keep_others_waiting_forever() {
+        let mut timer = StallTimer::new();
+        let begun = Instant::now();
+        let second = Duration::from_secs(1);
+        while timeout(second, timer.expired(|| CONTENDED)).await.is_err() {
+            timer.note_progress();
+        }
+        assert_eq!(begun.elapsed(), CLIENT_SLOW_MAX + TICK);
+    }
+}
