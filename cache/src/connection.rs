@@ -255,22 +255,24 @@ impl Connection<'_> {
             }
             self.input.read(&mut self.reader, input_bytes_max).await
         };
-        let contention = self.permits.contention();
-        let is_timed = self.permits.holds_any() && (sends || matches!(wait, Wait::Client));
-        let stalled = self.stall_timer.expired(|| Situation {
-            awaits_client: matches!(wait, Wait::Client),
-            is_contended: contention.exists(),
-            is_input_full,
-        });
-        let unblocked = async {
+        // Completes when the wait is over, or with a reason to disconnect the client.
+        let awaited = async {
             match wait {
                 // The surplus lets the next step do more than one operation.
                 Wait::Room(bytes) => self.permits.cover(memory + bytes + ALLOWANCE_BYTES).await,
                 Wait::Slot(Retry { epoch, backoff }) => {
                     let _ = timeout(backoff, self.node.ring.newer_than(epoch)).await;
                 }
+                Wait::Client if self.permits.holds_any() => {
+                    let situation = || Situation {
+                        is_contended: self.permits.is_contended(),
+                        is_input_full,
+                    };
+                    return Some(self.stall_timer.expired(situation).await);
+                }
                 Wait::Client | Wait::Nothing => pending().await,
             }
+            None
         };
         let unauthenticated = async {
             match self.authenticate_by {
@@ -287,12 +289,11 @@ impl Connection<'_> {
                 Ok(0) => self.state = ClientState::HalfClosed,
                 read => self.note_io(read.map(drop)),
             },
-            () = unblocked => {}
-            reason = stalled, if is_timed => {
+            reason = awaited => if let Some(reason) = reason {
                 let client = self.address;
                 tracing::warn!(%client, bytes = memory, reason, "disconnecting a client");
                 self.state = ClientState::Gone;
-            }
+            },
             () = stopping, if !self.node.stopping.is_cancelled() => {}
         }
     }

@@ -8,7 +8,7 @@ use lockring_client::SlotGuard;
 use lockring_core::planted::{self, Plant};
 
 use crate::command::{Command, Operation, OwnedOperation};
-use crate::limits::TIME_SLICE;
+use crate::limits::{MESSAGE_BYTES_MAX, TIME_SLICE};
 use crate::node::Node;
 use crate::peer::{Batch, Miss, Outcome};
 use crate::reply::{REPLY_TOO_LARGE, Reply, UNCERTAIN};
@@ -69,6 +69,7 @@ pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) ->
     let first_late = deadline_ms.and_then(|deadline| first_late_write(store, batch, deadline));
 
     let mut room = batch.room;
+    let mut reply_bytes_max = MESSAGE_BYTES_MAX.saturating_sub(batch.earlier_reply_bytes);
     let mut rejected_slots = HashSet::new();
     let mut outcomes = Vec::with_capacity(batch.operations.len());
     for unit in batch.operations.chunk_by(|a, b| a.is_same_transaction(b)) {
@@ -76,7 +77,7 @@ pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) ->
             outcomes.push(Outcome::Late);
             break;
         }
-        let needed = room_needed(store, unit).min(batch.reply_bytes_max);
+        let needed = room_needed(store, unit).min(reply_bytes_max);
         if needed > room {
             outcomes.push(Outcome::NeedsRoom(needed));
             break;
@@ -97,7 +98,7 @@ pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) ->
 
             let mut outcome = run(node, store, &guard, operation.borrow());
             let bytes = outcome.data_bytes();
-            if unit_bytes + bytes > batch.reply_bytes_max {
+            if unit_bytes + bytes > reply_bytes_max {
                 outcome = Outcome::Done(Reply::error(REPLY_TOO_LARGE));
             } else {
                 unit_bytes += bytes;
@@ -106,6 +107,7 @@ pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) ->
         }
 
         room = room.saturating_sub(unit_bytes);
+        reply_bytes_max = MESSAGE_BYTES_MAX;
         if started.elapsed() >= TIME_SLICE {
             break;
         }
@@ -178,7 +180,7 @@ mod tests {
         let batch = Batch {
             epoch: 0,
             room: 0,
-            reply_bytes_max: 0,
+            earlier_reply_bytes: 0,
             operations: vec![
                 operation(Command::Del, 1, &[b"k"]),
                 operation(Command::Get, 2, &[b"k"]),

@@ -10,9 +10,7 @@ use lockring_core::MemberName;
 
 use crate::command::OwnedOperation;
 use crate::execute;
-use crate::limits::{
-    ATOMIC_OPERATIONS_MAX, KEYSPACE_WAIT_MAX, MESSAGE_BYTES_MAX, SLOT_WAIT_MAX, WINDOW_OPERATIONS,
-};
+use crate::limits::{ATOMIC_OPERATIONS_MAX, KEYSPACE_WAIT_MAX, SLOT_WAIT_MAX, WINDOW_OPERATIONS};
 use crate::node::Node;
 use crate::peer::{Batch, CallError, Outcome, Peer, Request, Response, Timeouts};
 use crate::queue::ReplyQueue;
@@ -61,13 +59,14 @@ impl Forwarder {
         let started = Instant::now();
 
         // The oldest operation gets all the room that it needs, which guarantees progress.
-        let oldest_needs = queue.waiting().next()?.1.room_needed;
+        let (_, oldest) = queue.waiting().next()?;
+        let oldest_needs = oldest.room_needed;
         let share = (room - oldest_needs).min(queue.reply_window()) / calls.len().max(1);
-        // The replies of a transaction accumulate until its last node has run its share.
-        let reply_bytes_max = MESSAGE_BYTES_MAX.saturating_sub(queue.reply_bytes());
         let grace = node.config.grace() + self.extra_grace;
         let results = join_all(calls.iter().enumerate().map(|(nth, call)| {
             let operations = call.operations.iter().map(|(_, it)| it.clone());
+            // The replies of a transaction stay in the queue until its last node has run its share.
+            let continues = call.operations[0].1.is_same_transaction(&oldest.operation);
             let batch = Batch {
                 epoch: ring.epoch(),
                 room: if nth == 0 {
@@ -75,7 +74,7 @@ impl Forwarder {
                 } else {
                     share
                 },
-                reply_bytes_max,
+                earlier_reply_bytes: if continues { queue.reply_bytes() } else { 0 },
                 operations: operations.collect(),
             };
             run_at(node, &ring, call.server, batch, grace)

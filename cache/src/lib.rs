@@ -55,8 +55,8 @@
 //! (`permits.rs`). A connection that cannot get permits waits, so no command fails because of the
 //! memory that other clients use.
 //!
-//! Half of the pool is reserved for connections that need little memory, so that ordinary pipelines
-//! do not queue behind slow transfers of large values.
+//! The pool has three size classes, so that connections that need little memory do not queue behind
+//! slow transfers of large values.
 //!
 //! Before each step, a connection reserves *room* for the step's results. The size of a reply is
 //! known before its operation runs, because it depends only on the stored value. If the reply would

@@ -25,11 +25,13 @@ pub(crate) const CONNECTIONS_MAX: usize = 10_000;
 /// nobody else in the meantime, so this must take much less time than failure detection.
 pub(crate) const ATOMIC_OPERATIONS_MAX: usize = 10_000;
 
-/// The size of the permit pool, which all client connections of a node share.
-pub(crate) const POOL_BYTES: usize = 128 << 20;
-
-/// Half of the pool is reserved for connections that use at most this much memory.
-pub(crate) const SMALL_CONNECTION_BYTES_MAX: usize = 2 << 20;
+/// The size classes of the permit pool, which all client connections of a node share: the memory up
+/// to which a connection belongs to the class, and the permits of the class.
+pub(crate) const POOL_CLASSES: [(usize, usize); 3] = [
+    (256 << 10, 32 << 20),
+    (2 << 20, 64 << 20),
+    (usize::MAX, 64 << 20),
+];
 
 /// The memory that each connection may use without permits, so that small commands never wait.
 pub(crate) const ALLOWANCE_BYTES: usize = 32 << 10;

@@ -29,6 +29,8 @@ use crate::store::{NEVER, Store};
 
 /// How long a step should take. Requests for its slots wait this long.
 const STEP_TARGET: Duration = Duration::from_millis(200);
+/// On a link with a long round trip, steps take longer, but at most this long.
+const STEP_TARGET_MAX: Duration = Duration::from_secs(1);
 /// The size of the first step, and the minimum size of the following ones.
 const STEP_BYTES_MIN: usize = 16 << 10;
 /// A step is at most this many times as large as the previous one. The rate of a small step says
@@ -64,7 +66,22 @@ pub(crate) struct Migrator {
 struct Step {
     bytes: usize,
     duration: Duration,
+    /// The duration of the shortest step of this migration, which approximates the round trip.
+    shortest: Duration,
     ended: Instant,
+}
+
+impl Step {
+    /// A step that has just ended.
+    fn new(bytes: usize, started: Instant, previous: Option<Self>) -> Self {
+        let duration = started.elapsed();
+        Self {
+            bytes,
+            duration,
+            shortest: previous.map_or(duration, |step| step.shortest.min(duration)),
+            ended: Instant::now(),
+        }
+    }
 }
 
 /// The entries of a slot that its new owner has not confirmed: those below the index `end`.
@@ -109,16 +126,13 @@ impl SlotHandler for Migrator {
         let size = |slot: &u16| slot_bytes(&node.store(), *slot);
         let bytes = slots.iter().map(size).sum();
 
-        if self.recent_step().is_none() {
+        let previous = self.recent_step();
+        if previous.is_none() {
             *self.failing_since.lock() = None;
         }
         let started = Instant::now();
         self.migrate(&node, slots).await;
-        *self.last_step.lock() = Some(Step {
-            bytes,
-            duration: started.elapsed(),
-            ended: Instant::now(),
-        });
+        *self.last_step.lock() = Some(Step::new(bytes, started, previous));
     }
 }
 
@@ -238,7 +252,10 @@ pub(crate) async fn check_reachability(node: &Node) -> Result<(), String> {
 /// How many of the slots with these sizes fit into the next step. The result is at least 1.
 fn slots_in_next_step(last: Option<Step>, sizes: impl Iterator<Item = usize>) -> usize {
     let budget = last.map_or(0, |step| {
-        let growth = STEP_TARGET.div_duration_f64(step.duration);
+        // A target below the round trip would shrink the steps without making them shorter.
+        // The factor is above 2, so that a step of one slot can grow to two.
+        let target = (step.shortest * 5 / 2).clamp(STEP_TARGET, STEP_TARGET_MAX);
+        let growth = target.div_duration_f64(step.duration);
         (step.bytes as f64 * growth.min(STEP_GROWTH_MAX)) as usize
     });
 
@@ -346,23 +363,34 @@ mod tests {
 
     /// The numbers of slots in the first steps of a migration, and their durations.
     async fn steps(slot_bytes: usize, bytes_per_second: f64) -> Vec<(usize, Duration)> {
+        steps_with(slot_bytes, bytes_per_second, Duration::from_millis(1)).await
+    }
+
+    async fn steps_with(
+        slot_bytes: usize,
+        bytes_per_second: f64,
+        round_trip: Duration,
+    ) -> Vec<(usize, Duration)> {
         let mut last = None;
         let mut steps = Vec::new();
         for _ in 0..10 {
             let slots = slots_in_next_step(last, repeat_n(slot_bytes, SLOTS_PER_BATCH));
             let bytes = slots * slot_bytes;
-            let round_trip = Duration::from_millis(1);
-            let duration = round_trip + Duration::from_secs_f64(bytes as f64 / bytes_per_second);
-            sleep(duration).await;
-            let ended = Instant::now();
-            last = Some(Step {
-                bytes,
-                duration,
-                ended,
-            });
-            steps.push((slots, duration));
+            let started = Instant::now();
+            sleep(round_trip + Duration::from_secs_f64(bytes as f64 / bytes_per_second)).await;
+            last = Some(Step::new(bytes, started, last));
+            steps.push((slots, started.elapsed()));
         }
         steps
+    }
+
+    /// Regression test: the steps stayed at one slot, and a drain took 40 times as long.
+    #[tokio::test(start_paused = true)]
+    async fn long_round_trip_does_not_keep_the_steps_small() {
+        for slot_bytes in [1_000, 20_000] {
+            let steps = steps_with(slot_bytes, GIGABIT, Duration::from_millis(220)).await;
+            assert!(steps[9].0 > SLOTS_PER_BATCH / 2, "{steps:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -382,17 +410,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slot_that_exceeds_the_target_moves_alone() {
-        let steps = steps(100 << 20, GIGABIT).await;
+        let steps = steps(200 << 20, GIGABIT).await;
         assert!(steps.iter().all(|(slots, _)| *slots == 1));
     }
 
     #[tokio::test(start_paused = true)]
     async fn rate_of_an_earlier_migration_is_not_used() {
-        let fast = Step {
-            bytes: 1 << 30,
-            duration: STEP_TARGET,
-            ended: Instant::now(),
-        };
+        let fast = Step::new(1 << 30, Instant::now(), None);
         let migrator = Migrator {
             node: Weak::new(),
             last_step: Mutex::new(Some(fast)),

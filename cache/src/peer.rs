@@ -130,8 +130,9 @@ pub(crate) struct Batch {
     pub(crate) epoch: u64,
     /// How many bytes of stored data the replies may contain.
     pub(crate) room: usize,
-    /// Beyond this many bytes, the replies of a transaction are replaced by errors.
-    pub(crate) reply_bytes_max: usize,
+    /// If the batch begins with a transaction: the bytes of replies that other nodes have already
+    /// returned for it. They count toward the limit of the transaction's reply.
+    pub(crate) earlier_reply_bytes: usize,
     pub(crate) operations: Vec<Arc<OwnedOperation>>,
 }
 

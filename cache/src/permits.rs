@@ -3,78 +3,88 @@
 //! One permit covers one byte. The crate documentation explains how connections use the pool, and
 //! why it cannot deadlock.
 
-use tokio::sync::{Mutex, MutexGuard, Semaphore};
+use std::ptr;
 
-use crate::limits::{ALLOWANCE_BYTES, POOL_BYTES, SMALL_CONNECTION_BYTES_MAX, WINDOW_BYTES};
+use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
 
-const HALF_BYTES: usize = POOL_BYTES / 2;
+use crate::limits::{ALLOWANCE_BYTES, POOL_CLASSES, WINDOW_BYTES};
 
 /// The permits that no connection holds.
 ///
-/// The pool has two halves, and a connection draws from one or the other depending on how much
-/// memory it needs in total. Clients that are slow to transfer large values therefore do not delay
-/// ordinary pipelines. Each half serves its waiters in FIFO order.
+/// The pool is divided into size classes. A connection takes all its permits from the class that
+/// matches its memory, so slow transfers of large values do not delay connections that need less.
 #[derive(Debug)]
 pub(crate) struct Pool {
-    small: Semaphore,
-    large: Semaphore,
+    classes: [Class; POOL_CLASSES.len()],
     /// The right to exceed the pool.
     overdraft: Mutex<()>,
+}
+
+#[derive(Debug)]
+struct Class {
+    connection_bytes_max: usize,
+    size: usize,
+    /// Serves its waiters in FIFO order.
+    free: Semaphore,
 }
 
 /// The permits of one connection. Dropping this returns them to the pool.
 #[derive(Debug)]
 pub(crate) struct Permits<'a> {
     pool: &'a Pool,
-    small: Held<'a>,
-    large: Held<'a>,
+    held: Option<(&'a Class, SemaphorePermit<'a>)>,
     overdraft: Option<MutexGuard<'a, ()>>,
 }
-
-/// The permits that a connection holds of one half of the pool.
-#[derive(Debug)]
-struct Held<'a> {
-    half: &'a Semaphore,
-    count: usize,
-}
-
-/// The halves of the pool whose waiters a connection can delay.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Contention<'a>([Option<&'a Semaphore>; 2]);
 
 impl Pool {
     pub(crate) fn new() -> Self {
         Self {
-            small: Semaphore::new(HALF_BYTES),
-            large: Semaphore::new(HALF_BYTES),
+            classes: POOL_CLASSES.map(|(connection_bytes_max, size)| Class {
+                connection_bytes_max,
+                size,
+                free: Semaphore::new(size),
+            }),
             overdraft: Mutex::new(()),
         }
     }
 
     /// An empty set of permits for a new connection.
-    pub(crate) fn permits(&self) -> Permits<'_> {
-        let none_of = |half| Held { half, count: 0 };
+    pub(crate) const fn permits(&self) -> Permits<'_> {
         Permits {
             pool: self,
-            small: none_of(&self.small),
-            large: none_of(&self.large),
+            held: None,
             overdraft: None,
         }
+    }
+
+    fn class_for(&self, bytes: usize) -> &Class {
+        self.classes
+            .iter()
+            .find(|class| bytes <= class.connection_bytes_max)
+            .expect("the last class has no limit")
+    }
+}
+
+impl Class {
+    /// A semaphore hands returned permits to its first waiter even if they do not suffice, so none
+    /// are available while anyone waits.
+    fn has_waiters(&self) -> bool {
+        self.free.available_permits() == 0
     }
 }
 
 impl<'a> Permits<'a> {
     /// Whether the connection uses more than its allowance.
     pub(crate) const fn holds_any(&self) -> bool {
-        self.covered() > ALLOWANCE_BYTES || self.overdraft.is_some()
+        self.held.is_some() || self.overdraft.is_some()
     }
 
-    /// Lets the connection find out later whether others wait for what it holds now.
-    pub(crate) fn contention(&self) -> Contention<'a> {
-        Contention([&self.small, &self.large].map(|held| {
-            let is_relevant = held.count > 0 || self.overdraft.is_some();
-            is_relevant.then_some(held.half)
-        }))
+    /// Whether another connection is waiting for what this one holds.
+    pub(crate) fn is_contended(&self) -> bool {
+        if self.overdraft.is_some() {
+            return self.pool.classes.iter().any(Class::has_waiters);
+        }
+        self.held.as_ref().is_some_and(|(it, _)| it.has_waiters())
     }
 
     /// Reserves room for one step of a connection that uses `used` bytes, without waiting. Returns
@@ -84,30 +94,32 @@ impl<'a> Permits<'a> {
             return usize::MAX;
         }
 
-        // A whole window while the pool is unused, and less as the pool fills. This room may not be
-        // needed, so it is never taken from the last part of the pool.
-        let available = self.half_for(used).half.available_permits();
-        let spare = available.saturating_sub(HALF_BYTES / 2);
-        self.try_cover(used + spare / (HALF_BYTES / 2 / WINDOW_BYTES));
+        // A whole window while the class is unused, and less as it fills. This room may not be
+        // needed, so it is never taken from the second half of the class.
+        let class = self.pool.class_for(used + WINDOW_BYTES);
+        let spare = class
+            .free
+            .available_permits()
+            .saturating_sub(class.size / 2);
+        let wanted = used + spare / (class.size / 2 / WINDOW_BYTES);
+        if wanted > self.covered() {
+            self.try_hold(class, wanted);
+        }
         self.covered().saturating_sub(used)
     }
 
     /// Adjusts the permits to `used` bytes, without waiting. Returns whether the connection may use
     /// that much. If not, it must [wait](Self::cover) before it uses more.
     pub(crate) fn settle(&mut self, used: usize) -> bool {
-        if !self.try_cover(used) {
+        if used <= ALLOWANCE_BYTES {
+            self.held = None;
+        } else if !self.try_hold(self.pool.class_for(used), used) && used > self.covered() {
             return self.overdraft.is_some();
         }
 
-        // The half that matches the new usage is released last.
-        let mut surplus = self.covered() - used;
-        let order = if used > SMALL_CONNECTION_BYTES_MAX {
-            [&mut self.small, &mut self.large]
-        } else {
-            [&mut self.large, &mut self.small]
-        };
-        for held in order {
-            surplus -= held.release(surplus);
+        let surplus = self.covered().saturating_sub(used);
+        if let Some((_, permits)) = &mut self.held {
+            drop(permits.split(surplus));
         }
         self.overdraft = None;
         true
@@ -116,80 +128,51 @@ impl<'a> Permits<'a> {
     /// Waits until the connection may use `bytes` in total. This is cancel safe, but a cancelled
     /// call loses its place in the queue.
     pub(crate) async fn cover(&mut self, bytes: usize) {
-        let missing = bytes.saturating_sub(self.covered());
-        if missing == 0 || self.overdraft.is_some() {
+        if bytes <= self.covered() || self.overdraft.is_some() {
             return;
         }
 
-        let pool = self.pool;
+        let class = self.pool.class_for(bytes);
         tokio::select! {
             biased;
-            () = self.half_for(bytes).acquire(missing) => {}
-            overdraft = pool.overdraft.lock() => self.overdraft = Some(overdraft),
+            // This never completes if the class is too small.
+            Ok(permits) = class.free.acquire_many(self.missing(class, bytes)) => {
+                self.add(class, permits);
+            }
+            overdraft = self.pool.overdraft.lock() => self.overdraft = Some(overdraft),
         }
     }
 
-    fn try_cover(&mut self, bytes: usize) -> bool {
-        let missing = bytes.saturating_sub(self.covered());
-        missing == 0 || self.half_for(bytes).try_acquire(missing)
+    /// Tries to cover `bytes` with permits of this class.
+    fn try_hold(&mut self, class: &'a Class, bytes: usize) -> bool {
+        class
+            .free
+            .try_acquire_many(self.missing(class, bytes))
+            .map(|permits| self.add(class, permits))
+            .is_ok()
     }
 
-    const fn covered(&self) -> usize {
-        ALLOWANCE_BYTES + self.small.count + self.large.count
-    }
-
-    const fn half_for(&mut self, total_bytes: usize) -> &mut Held<'a> {
-        if total_bytes > SMALL_CONNECTION_BYTES_MAX {
-            &mut self.large
-        } else {
-            &mut self.small
-        }
-    }
-}
-
-impl Contention<'_> {
-    /// Whether any connection is waiting. A semaphore hands returned permits to its first waiter
-    /// even if they do not suffice, so none are available while anyone waits.
-    pub(crate) fn exists(self) -> bool {
-        let mut halves = self.0.into_iter().flatten();
-        halves.any(|half| half.available_permits() == 0)
-    }
-}
-
-impl Held<'_> {
-    /// Never completes if `count` exceeds the size of the half.
-    async fn acquire(&mut self, count: usize) {
-        let permits = self.half.acquire_many(saturate(count)).await;
-        permits.expect("the pool is never closed").forget();
-        self.count += count;
-    }
-
-    fn try_acquire(&mut self, count: usize) -> bool {
-        let Ok(permits) = self.half.try_acquire_many(saturate(count)) else {
-            return false;
+    /// How many more permits of this class the connection needs to cover `bytes`.
+    fn missing(&self, class: &Class, bytes: usize) -> u32 {
+        let covered = match &self.held {
+            Some((own, _)) if ptr::eq(*own, class) => self.covered(),
+            _ => ALLOWANCE_BYTES,
         };
-        permits.forget();
-        self.count += count;
-        true
+        u32::try_from(bytes.saturating_sub(covered)).unwrap_or(u32::MAX)
     }
 
-    /// Releases at most `count` permits, and returns how many.
-    fn release(&mut self, count: usize) -> usize {
-        let count = count.min(self.count);
-        self.count -= count;
-        self.half.add_permits(count);
-        count
+    /// Adds permits. They replace those of another class.
+    fn add(&mut self, class: &'a Class, permits: SemaphorePermit<'a>) {
+        match &mut self.held {
+            Some((own, held)) if ptr::eq(*own, class) => held.merge(permits),
+            held => *held = Some((class, permits)),
+        }
     }
-}
 
-impl Drop for Held<'_> {
-    fn drop(&mut self) {
-        self.release(self.count);
+    fn covered(&self) -> usize {
+        let held = self.held.as_ref();
+        ALLOWANCE_BYTES + held.map_or(0, |(_, permits)| permits.num_permits())
     }
-}
-
-fn saturate(count: usize) -> u32 {
-    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -206,26 +189,27 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+    const POOL_BYTES: usize = 160 * MIB;
 
-    /// Connections that hold all permits.
-    fn exhaust(pool: &Pool) -> Vec<Permits<'_>> {
-        let hold = |bytes| {
+    /// Connections that each hold this many permits, until their class has none left.
+    fn exhaust(pool: &Pool, each: usize) -> Vec<Permits<'_>> {
+        let hold = || {
             let mut permits = pool.permits();
-            assert!(permits.settle(ALLOWANCE_BYTES + bytes));
-            permits
+            permits.settle(ALLOWANCE_BYTES + each).then_some(permits)
         };
-        let small = (0..HALF_BYTES / MIB).map(|_| hold(MIB));
-        small.chain([hold(HALF_BYTES)]).collect()
+        std::iter::from_fn(hold).collect()
     }
 
     fn available(pool: &Pool) -> usize {
-        pool.small.available_permits() + pool.large.available_permits()
+        let classes = pool.classes.iter();
+        classes.map(|class| class.free.available_permits()).sum()
     }
 
     #[test]
     fn allowance_needs_no_permits() {
         let pool = Pool::new();
-        let _all = exhaust(&pool);
+        let _all = [MIB / 8, MIB, 8 * MIB].map(|each| exhaust(&pool, each));
+        assert_eq!(available(&pool), 0);
 
         let mut small = pool.permits();
         assert_eq!(small.reserve_room(100), ALLOWANCE_BYTES - 100);
@@ -238,44 +222,47 @@ mod tests {
         let pool = Pool::new();
         let mut permits = pool.permits();
         assert_eq!(permits.reserve_room(0), WINDOW_BYTES);
+        assert!(permits.settle(ALLOWANCE_BYTES + 5));
+        assert_eq!(available(&pool), POOL_BYTES - 5);
         assert!(permits.settle(0));
         assert!(!permits.holds_any());
-        assert_eq!(available(&pool), POOL_BYTES);
     }
 
     #[test]
     fn overdraft_passes_on_only_when_it_is_repaid() {
         let pool = Pool::new();
-        let _all = exhaust(&pool);
+        let _all = exhaust(&pool, 8 * MIB);
         let mut first = pool.permits();
         first.cover(8 * MIB).now_or_never().unwrap();
 
         let mut second = pool.permits();
-        let mut waiting = pin!(second.cover(MIB));
-        assert!(first.settle(2 * MIB));
+        let mut waiting = pin!(second.cover(8 * MIB));
+        assert!(first.settle(4 * MIB));
         assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(first.is_contended());
 
         assert!(first.settle(0));
         assert!(waiting.now_or_never().is_some());
     }
 
+    /// Regression test: connections that grew gradually kept the permits of the smaller classes.
     #[test]
-    fn large_connections_contend_only_with_each_other() {
+    fn growing_connections_do_not_delay_smaller_ones() {
         let pool = Pool::new();
-        let mut large = pool.permits();
-        assert!(large.settle(HALF_BYTES / 2));
-        let mut overdrawn = pool.permits();
-        overdrawn.cover(2 * POOL_BYTES).now_or_never().unwrap();
-        assert!(!large.contention().exists() && !overdrawn.contention().exists());
-
-        let mut waiter = pool.permits();
-        let mut waiting = pin!(waiter.cover(HALF_BYTES));
-        assert!(waiting.as_mut().now_or_never().is_none());
-        assert!(large.contention().exists() && overdrawn.contention().exists());
+        let grow = |_| {
+            let mut permits = pool.permits();
+            let mut used = 0;
+            while used < 6 * MIB && permits.settle(used) {
+                used += 100_000;
+            }
+            permits
+        };
+        let growing: Vec<_> = (0..100).map(grow).collect();
+        assert!(growing[99].covered() < MIB);
 
         let mut small = pool.permits();
-        assert!(small.settle(MIB));
-        assert!(!small.contention().exists());
+        assert!(small.settle(200_000));
+        assert!(!small.is_contended());
     }
 
     /// Each connection needs all of its request before it can release any memory.

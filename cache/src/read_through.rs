@@ -94,7 +94,7 @@ async fn store(node: &Node, get: &OwnedOperation, version: SlotVersion, found: &
     let batch = Batch {
         epoch: ring.epoch(),
         room: 0,
-        reply_bytes_max: 0,
+        earlier_reply_bytes: 0,
         operations: vec![Arc::new(origin::fill(get.borrow(), version, found))],
     };
     let server = ring.table.server(get.slot);

@@ -11,9 +11,6 @@ const TICK: Duration = Duration::from_millis(250);
 /// The state of a connection at a tick.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Situation {
-    /// The connection waits only for its client. Otherwise, the client is not reading its replies,
-    /// but it may be blocked in a write because the connection waits for permits.
-    pub(crate) awaits_client: bool,
     /// Other connections are waiting for its permits.
     pub(crate) is_contended: bool,
     /// Its input buffer is full.
@@ -22,9 +19,10 @@ pub(crate) struct Situation {
 
 /// Counts the time that a connection waits for its client while it holds permits.
 ///
-/// The time is counted in ticks, which the connection awaits only while it waits for the client or
-/// has unread output. A late tick counts once, so waiting for other nodes or the CPU does not
-/// count.
+/// The time is counted in ticks, which the connection awaits only while it waits for the client. A
+/// late tick counts once, so waiting for permits, for other nodes or for the CPU does not count. In
+/// particular, a client may be unable to read because it is blocked in a write, and the connection
+/// has no permits to receive it.
 #[derive(Debug)]
 pub(crate) struct StallTimer {
     ticks: Interval,
@@ -61,14 +59,12 @@ impl StallTimer {
         loop {
             self.ticks.tick().await;
             let situation = situation();
-            if situation.awaits_client {
-                self.idle += TICK;
-            }
+            self.idle += TICK;
             if situation.is_contended {
                 self.contended += TICK;
             }
 
-            let is_idle = situation.awaits_client && self.idle > CLIENT_IDLE_MAX;
+            let is_idle = self.idle > CLIENT_IDLE_MAX;
             if is_idle && situation.is_input_full {
                 return "its pipeline exceeds 64 MiB, and it does not read the replies";
             }
@@ -90,7 +86,6 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
     const UNCONTENDED: Situation = Situation {
-        awaits_client: true,
         is_contended: false,
         is_input_full: false,
     };
@@ -127,17 +122,6 @@ mod tests {
         let begun = Instant::now();
         timer.expired(|| CONTENDED).await;
         assert_eq!(begun.elapsed(), CLIENT_IDLE_MAX);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn unread_output_counts_only_toward_the_total_while_permits_are_awaited() {
-        let awaits_permits = Situation {
-            awaits_client: false,
-            ..CONTENDED
-        };
-        let begun = Instant::now();
-        StallTimer::new().expired(|| awaits_permits).await;
-        assert_eq!(begun.elapsed(), CLIENT_SLOW_MAX + TICK);
     }
 
     #[tokio::test(start_paused = true)]

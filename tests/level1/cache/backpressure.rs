@@ -159,8 +159,16 @@ async fn replies_of_all_nodes_count_toward_the_limit_of_a_transaction() {
     // 67 MiB, of which no node has 64.
     let gets = (0..670).flat_map(|nth| packed("GET", nth % 70));
     let transaction = [&b"MULTI\r\n"[..], &Vec::from_iter(gets), b"EXEC\r\n"].concat();
-    let replies = send_then_read(&nodes[0].address, &transaction, 1).await;
-    assert!((60 * MIB..65 * MIB).contains(&replies.unwrap().len()));
+    let later = (0..70).flat_map(|key| packed("GET", key));
+    let requests = [transaction, later.collect()].concat();
+    let replies = send_then_read(&nodes[0].address, &requests, 1)
+        .await
+        .unwrap();
+
+    // The later commands are not affected.
+    let (executed, later) = replies.split_at(replies.len() - 70 * (MIB / 10 + 11));
+    assert!((60 * MIB..66 * MIB).contains(&executed.len()));
+    assert!(later.starts_with(b"$") && !later.contains(&b'-'));
 }
 
 /// Regression test: 1,000 idle clients kept 729 MiB.
