@@ -43,8 +43,8 @@ type settings struct {
 	mode                    any
 	value                   string
 	waits, isCampaign       bool
-	// For a call that waits: when it stops waiting in queues, by the clock of leases.
-	waitEnds time.Duration
+	// For a call that waits: when it stops waiting in queues, by the clock of its context.
+	waitEnds time.Time
 	// For a call that does not wait: how much of its retry timeout its requests have used.
 	spent *time.Duration
 	// The ring member that has the session. Its session survives the end of its time: if a later
@@ -67,17 +67,17 @@ func (s *settings) waitLeft() time.Duration {
 	if !s.waits {
 		return 0
 	}
-	return max(s.waitEnds-now(), 0)
+	return max(time.Until(s.waitEnds), 0)
 }
 
 // endOfWait returns when a call stops waiting in queues: so early that a grant at the last moment
 // still arrives before the deadline of ctx.
-func endOfWait(ctx context.Context) time.Duration {
+func endOfWait(ctx context.Context) time.Time {
 	left := forever
 	if deadline, hasDeadline := ctx.Deadline(); hasDeadline {
 		left = min(time.Until(deadline), forever)
 	}
-	return now() + left - min(left/marginDivisor, marginMax)
+	return time.Now().Add(left - min(left/marginDivisor, marginMax))
 }
 
 // Shared takes the lock together with others that use this option, as a reader.
@@ -117,8 +117,9 @@ func MaxHold(limit time.Duration) Option {
 //
 // If ctx has a deadline, the call leaves the queue when a quarter of its time is left, at most 2 s,
 // so that the lock is not granted to a caller that is about to give up. It returns at the deadline,
-// with an error that matches [context.DeadlineExceeded]. The error is also an [ErrHeld] if the
-// cluster has answered that the lock was not free. Otherwise the cluster may be unavailable.
+// or up to 1 s later if the cluster is silent, with an error that matches
+// [context.DeadlineExceeded]. The error is also an [ErrHeld] if the cluster has answered that the
+// lock was not free. Otherwise the cluster may be unavailable.
 //
 // Clients get the lock in the order in which their requests reach the cluster, and continue to wait
 // during an outage of any length. But if ctx has no deadline, and no node has ever answered this
@@ -170,8 +171,17 @@ func (c *Client) lock(
 	s, err := c.acquire(ctx, sorted, settings)
 	if settings.waits && errors.Is(err, ErrHeld) {
 		// Returning early would let a caller that loops until ctx is done join the queue again.
+		refused := time.Now()
 		<-ctx.Done()
+		if refusal := new(Error); errors.As(err, &refusal) {
+			refusal.RetryAfterMS = max(refusal.RetryAfterMS-time.Since(refused).Milliseconds(), 0)
+		}
 		err = fmt.Errorf("%w: %w", context.Cause(ctx), err)
+	}
+	// A context can have a cause of its own, such as that of context.WithTimeoutCause.
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) && errors.Is(err, context.Cause(ctx)) &&
+		!errors.Is(err, context.DeadlineExceeded) {
+		err = fmt.Errorf("%w: %w", context.DeadlineExceeded, err)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("lockring: lock %q: %w", label(names), err)

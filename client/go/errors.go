@@ -49,8 +49,8 @@ type Error struct {
 	// been completed in this period, or "lock_delay" if its last holder has lost it. It is empty if
 	// others hold the lock or wait for it.
 	DelayCause string `json:"delay_cause"`
-	// When to try again, counted from the response. With a DelayCause, this is the remaining time
-	// of the delay.
+	// When to try again. With a DelayCause, this is the remaining time of the delay, which is 0 if
+	// the delay has ended since the cluster answered.
 	RetryAfterMS int64 `json:"retry_after_ms"`
 }
 

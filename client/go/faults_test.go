@@ -192,9 +192,10 @@ func TestWaitLeavesTheQueueBeforeItsDeadline(t *testing.T) {
 	client := newClient(t, endpoint, never)
 	// On a busy machine, the refusal can arrive after the deadline.
 	until(t, "the error says that the lock is held", func() bool {
-		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, io.ErrNoProgress)
 		defer cancel()
 		_, err := client.Lock(ctx, "deadline")
+		expect(t, err, io.ErrNoProgress)
 		expect(t, err, context.DeadlineExceeded)
 		expect(t, ctx.Err(), context.DeadlineExceeded)
 		return errors.Is(err, lockring.ErrHeld)
