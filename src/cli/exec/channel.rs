@@ -71,7 +71,7 @@ pub(super) enum FromGuardian {
         code: u8,
         /// Whether the guardian ended the command because the lease ran out.
         lease_lost: bool,
-        /// The signal with which the guardian has ended descendants after the end of the command.
+        /// The signal that has ended descendants while the command was being stopped.
         /// `None` if they have finished, or have only exceeded the grace period of a command that
         /// ended by itself.
         cut_short_by: Option<i32>,

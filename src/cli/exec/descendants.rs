@@ -7,18 +7,15 @@
 //! same. Only processes of another user cannot be killed.
 
 use std::collections::HashSet;
-use std::fmt::Display;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpgid, getpid, kill_process, wait};
+use rustix::process::{
+    Pid, Signal, WaitOptions, WaitStatus, getpgid, getpid, kill_process, kill_process_group, wait,
+};
 
 /// Time between two rounds, in which the killed processes exit.
 const ROUND: Duration = Duration::from_millis(2);
-
-/// The maximum number of processes that [`terminate_all`] visits. Descendants that keep forking
-/// must not keep the guardian from its deadline.
-const TERMINATED_MAX: usize = 1024;
 
 /// Makes this process a subreaper: orphaned descendants become its children.
 pub(super) fn become_subreaper() -> std::io::Result<()> {
@@ -45,34 +42,19 @@ pub(super) fn kill_all(mut reaped: impl FnMut(Pid, WaitStatus)) -> bool {
     }
 }
 
-/// Sends SIGTERM to all descendants, except those in the process group `spared`.
-pub(super) fn terminate_all(spared: Option<Pid>) {
-    // The list is complete before the first signal, because a process that exits passes its
-    // children on to this process, where the search has already been.
-    let mut descendants = HashSet::new();
-    let mut unvisited = children();
-    while let Some(pid) = unvisited.pop() {
-        if descendants.insert(pid) {
-            unvisited.extend(children_of(pid));
-        }
-        if unvisited.is_empty() {
-            // Processes may have been orphaned during the search.
-            unvisited.extend(
-                children()
-                    .into_iter()
-                    .filter(|it| !descendants.contains(it)),
-            );
-        }
-        if descendants.len() == TERMINATED_MAX {
-            break;
-        }
-    }
-
-    for pid in descendants {
-        if getpgid(Some(pid)).is_ok_and(|group| Some(group) != spared) {
-            let _ = kill_process(pid, Signal::TERM);
+/// Sends SIGTERM to the process group of each child of this process, unless that group is already
+/// in `terminated`.
+///
+/// A whole group gets the signal at once, so a shell cannot run its next line after its child has
+/// died. A group whose parent is still alive is left to that parent, which may forward the signal:
+/// many programs skip their cleanup if they get it twice.
+pub(super) fn terminate_orphans(terminated: &mut HashSet<Pid>) {
+    // A child that has not been reaped keeps the ID of its group from being reused.
+    for group in children().into_iter().flat_map(|pid| getpgid(Some(pid))) {
+        if terminated.insert(group) {
+            let _ = kill_process_group(group, Signal::TERM);
             // A stopped process handles SIGTERM only after it continues.
-            let _ = kill_process(pid, Signal::CONT);
+            let _ = kill_process_group(group, Signal::CONT);
         }
     }
 }
@@ -112,14 +94,7 @@ pub(super) fn describe_children() -> Option<String> {
 
 /// The children of this process.
 fn children() -> Vec<Pid> {
-    children_of("self")
-}
-
-/// The children of the process with this directory in `/proc`.
-fn children_of(process: impl Display) -> Vec<Pid> {
-    let threads = std::fs::read_dir(format!("/proc/{process}/task"))
-        .into_iter()
-        .flatten();
+    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten();
     let lists = threads
         .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("children")).ok());
     let pids = lists.flat_map(|list| {

@@ -15,6 +15,7 @@
 //! The guardian has a process group of its own, so it does not receive the signals that a terminal
 //! sends to `exec`. It ignores the usual signals: to end the command, signal `exec`.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, IntoRawFd};
@@ -88,7 +89,9 @@ impl ExecGuardian {
             step: ShutdownStep::Run,
             exec_is_dead: false,
             status: None,
-            terminated_at: None,
+            terminated_groups: None,
+            term_forwarded_at: None,
+            stop_forwarded_at: None,
             is_aborted: false,
             cut_short_by: None,
             has_children: true,
@@ -128,8 +131,12 @@ struct Watch {
     exec_is_dead: bool,
     /// The command's exit status, once it has exited.
     status: Option<WaitStatus>,
-    /// When the guardian first sent SIGTERM.
-    terminated_at: Option<Instant>,
+    /// The process groups that have received SIGTERM. `None` until the guardian first sends it.
+    terminated_groups: Option<HashSet<Pid>>,
+    /// When `exec` first forwarded SIGTERM.
+    term_forwarded_at: Option<Instant>,
+    /// When `exec` last forwarded one of the [`STOP_REQUESTS`].
+    stop_forwarded_at: Option<Instant>,
     /// Whether a signal has ended the wait for the descendants.
     is_aborted: bool,
     /// See [`FromGuardian::Exited`].
@@ -152,6 +159,7 @@ impl Watch {
             }
             // Reap even without SIGCHLD: it never arrives if the parent of `exec` has blocked it.
             self.reap();
+            self.terminate_orphans();
         }
         Ok(())
     }
@@ -170,20 +178,17 @@ impl Watch {
             return;
         };
 
-        if self.terminated_at.is_some() {
-            // The process group has received SIGTERM together with the command.
-            descendants::terminate_all(Some(self.command));
-        } else {
+        if !self.is_terminating() {
             match status.terminating_signal() {
                 None => self.channel.send(&FromGuardian::Finished),
                 Some(raw) if STOP_REQUESTS.iter().any(|it| it.as_raw() == raw) => {}
                 Some(_) => return,
             }
-            let grace = self.run_while(|it| it.may_wait() && it.terminated_at.is_none());
+            let grace = self.run_while(|it| it.may_wait() && !it.is_terminating());
             let _ = timeout(GRACE_PERIOD, grace).await;
         }
 
-        if self.terminated_at.is_some() {
+        if self.is_terminating() {
             let _ = timeout(CLEANUP_PERIOD, self.run_while(Self::may_wait)).await;
         }
     }
@@ -191,6 +196,17 @@ impl Watch {
     /// Whether there are descendants that may continue after the end of the command.
     fn may_wait(&self) -> bool {
         self.has_children && self.step != ShutdownStep::Kill && !self.is_aborted
+    }
+
+    const fn is_terminating(&self) -> bool {
+        self.terminated_groups.is_some()
+    }
+
+    /// Whether the command is ending because it was asked to. An old signal does not count: a
+    /// daemon may have reloaded its configuration on SIGHUP.
+    fn is_stopping(&self) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < CLEANUP_PERIOD;
+        self.is_terminating() || self.stop_forwarded_at.is_some_and(is_recent)
     }
 
     /// Takes the step that is due, and returns the time until the next check.
@@ -229,10 +245,17 @@ impl Watch {
 
     /// Handles a signal that `exec` has received.
     fn forward(&mut self, signal: Signal) {
-        let is_repeated = self
-            .terminated_at
-            .is_some_and(|at| at.elapsed() > DUPLICATE_WINDOW);
-        if signal == Signal::TERM && !is_repeated {
+        if STOP_REQUESTS.contains(&signal) {
+            self.stop_forwarded_at = Some(Instant::now());
+        }
+
+        let is_first_term = signal == Signal::TERM
+            && self
+                .term_forwarded_at
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                <= DUPLICATE_WINDOW;
+        if is_first_term {
             self.terminate();
         } else if self.status.is_none() {
             self.signal_group(signal);
@@ -247,11 +270,22 @@ impl Watch {
     fn terminate(&mut self) {
         if self.status.is_none() {
             self.signal_group(Signal::TERM);
-        } else if self.terminated_at.is_none() {
-            descendants::terminate_all(None);
+            self.terminated_groups = Some(HashSet::from([self.command]));
+        } else if !self.is_terminating() {
+            self.terminated_groups = Some(HashSet::new());
             self.cut_short_by = Some(Signal::TERM);
+            self.terminate_orphans();
         }
-        self.terminated_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Once the command has ended, passes SIGTERM on to the descendants that have lost their
+    /// parent.
+    fn terminate_orphans(&mut self) {
+        if let Some(terminated) = &mut self.terminated_groups
+            && self.status.is_some()
+        {
+            descendants::terminate_orphans(terminated);
+        }
     }
 
     /// Sends a signal to the process group of the command, which must not have been reaped.
@@ -266,13 +300,20 @@ impl Watch {
     }
 
     fn reap(&mut self) {
+        let is_stopping = self.is_stopping();
         self.has_children = descendants::reap(WaitOptions::UNTRACED, |pid, status| {
-            if pid != self.command || self.status.is_some() {
-                return;
-            }
-            match status.stopping_signal() {
-                Some(signal) => self.channel.send(&FromGuardian::Stopped(signal)),
-                None => self.status = Some(status),
+            if pid == self.command && self.status.is_none() {
+                match status.stopping_signal() {
+                    Some(signal) => self.channel.send(&FromGuardian::Stopped(signal)),
+                    None => self.status = Some(status),
+                }
+            } else if is_stopping {
+                // A descendant that dies of the signal has not finished its work.
+                let died_of =
+                    |signal: &Signal| status.terminating_signal() == Some(signal.as_raw());
+                self.cut_short_by = self
+                    .cut_short_by
+                    .or(STOP_REQUESTS.into_iter().find(died_of));
             }
         });
     }
@@ -286,8 +327,7 @@ impl Watch {
             && let Some(children) = descendants::describe_children()
         {
             self.channel.send(&FromGuardian::LeftBehind(children));
-            let was_stopped = status.signaled() || self.terminated_at.is_some();
-            if was_stopped || !self.may_wait() {
+            if status.signaled() || self.is_stopping() || !self.may_wait() {
                 self.cut_short_by = Some(Signal::KILL);
             }
         } else if self.status.is_none() {

@@ -111,10 +111,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 ///
 /// SIGTERM goes to the process group of the command, whether it is forwarded or caused by a
 /// revocation, --max-hold or failed renewals. A shell script dies of it at once, so the remaining
-/// processes may clean up with the lock held. Those outside the group receive SIGTERM when the
-/// command ends. They are all killed 30 s after the end of the command, when this process receives
-/// another signal, or before the lease ends, whichever comes first. A run whose processes are cut
-/// short by a signal or a revocation does not exit with 0, and does not count for --once-per.
+/// processes may clean up with the lock held. Other process groups receive SIGTERM when both the
+/// command and their parent have ended. All processes are killed 30 s after the end of the command,
+/// when this process receives a second signal, or before the lease ends, whichever comes first. If
+/// a signal or a revocation cuts a process short after its parent has ended, the run does not exit
+/// with 0, and does not count for --once-per.
 ///
 /// In a systemd unit, set KillMode=mixed. Otherwise, systemd also signals the command directly, and
 /// the command receives SIGTERM twice.

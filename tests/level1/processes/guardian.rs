@@ -387,6 +387,58 @@ async fn second_signal_kills_the_descendants_and_fails_the_run() {
     acquire_after_end(&Caller::of(&cluster), &[worker]).await;
 }
 
+/// Regression test: these runs exited with 0 and started a period, although their work was not
+/// done.
+#[tokio::test]
+async fn run_fails_if_the_script_exits_with_0_and_its_worker_is_cut_short() {
+    let cluster = one_node().await;
+    let options = ["--ttl", "10m", "--wait", "1m", "--once-per", "1h"];
+    // Each run starts only if the run before it has not started a period.
+    for (signal, launcher, code) in [(Signal::HUP, "nohup", 137), (Signal::TERM, "setsid", 143)] {
+        let script = format!(
+            "cd \"$0\"; trap 'exit 0' HUP TERM; \
+             {launcher} sh -c ': > begun; exec sleep 600' & wait"
+        );
+        let mut exec = Exec::start_with(&cluster, &options, &script);
+        exec.wait_for_file("begun").await;
+        kill_process(exec.pid(), signal).unwrap();
+        assert_eq!(exec.ended().await.code(), Some(code), "{launcher}");
+    }
+    acquire_after_end(&Caller::of(&cluster), &[]).await;
+}
+
+/// Regression test: the worker got SIGTERM although its supervisor was alive and responsible for
+/// it.
+#[tokio::test]
+async fn process_group_with_a_live_parent_is_left_to_that_parent() {
+    let cluster = one_node().await;
+    let supervisor = "setsid sh -c \": > begun; exec sleep 600\" & \
+        trap \"while [ -e /proc/$0 ]; do sleep 0.01; done; sleep 0.5; \
+            kill -KILL $!; wait $!; echo \\$? > status; exit\" TERM; : > ready; wait";
+    let script = format!("cd \"$0\"; sh -c '{supervisor}' $$ & wait");
+    let mut exec = Exec::start(&cluster, "10m", &script);
+    exec.wait_for_file("begun").await;
+    exec.wait_for_file("ready").await;
+    kill_process(exec.pid(), Signal::TERM).unwrap();
+    exec.ended().await;
+    assert_eq!(
+        std::fs::read_to_string(exec.file("status")).unwrap(),
+        "137\n"
+    );
+}
+
+/// Regression test: a shell whose child got SIGTERM first went on with its next line.
+#[tokio::test]
+async fn sigterm_in_the_grace_period_does_not_let_a_script_continue() {
+    let cluster = one_node().await;
+    let script = "cd \"$0\"; read _ _ _ exec _ < /proc/$PPID/stat; \
+        for _ in 1 2 3 4 5 6 7 8; do sh -c 'sleep 600; : > next' & done; \
+        (while [ -e /proc/$$ ]; do sleep 0.01; done; kill -TERM $exec) &";
+    let mut exec = Exec::start(&cluster, "10m", script);
+    exec.ended().await;
+    assert!(!exec.file("next").exists());
+}
+
 #[tokio::test]
 async fn signal_in_the_grace_period_fails_the_run() {
     let cluster = one_node().await;
