@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -25,7 +26,7 @@ use crate::limits::{ALLOWANCE_BYTES, AUTHENTICATE_WITHIN, READ_BYTES, WINDOW_BYT
 use crate::node::Node;
 use crate::permits::Permits;
 use crate::queue::ReplyQueue;
-use crate::stall::{Situation, StallTimer};
+use crate::stall::{Situation, StallTimer, presumed_stalled};
 use crate::tls::{self, Stream};
 use crate::{answer, read_through};
 
@@ -258,8 +259,15 @@ impl Connection<'_> {
         // Completes when the wait is over, or with a reason to disconnect the client.
         let awaited = async {
             match wait {
-                // The surplus lets the next step do more than one operation.
-                Wait::Room(bytes) => self.permits.cover(memory + bytes + ALLOWANCE_BYTES).await,
+                Wait::Room(bytes) => {
+                    let unread_since = blocked_since.filter(|_| self.permits.holds_any());
+                    let stalled = unread_since.map(|at| presumed_stalled(at, &self.node.stalls));
+                    tokio::select! {
+                        // The surplus lets the next step do more than one operation.
+                        () = self.permits.cover(memory + bytes + ALLOWANCE_BYTES) => {}
+                        Some(reason) = OptionFuture::from(stalled) => return Some(reason),
+                    }
+                }
                 Wait::Slot(Retry { epoch, backoff }) => {
                     let _ = timeout(backoff, self.node.ring.newer_than(epoch)).await;
                 }
@@ -292,6 +300,7 @@ impl Connection<'_> {
             reason = awaited => if let Some(reason) = reason {
                 let client = self.address;
                 tracing::warn!(%client, bytes = memory, reason, "disconnecting a client");
+                self.node.stalls.notify_waiters();
                 self.state = ClientState::Gone;
             },
             () = stopping, if !self.node.stopping.is_cancelled() => {}

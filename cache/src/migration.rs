@@ -66,15 +66,17 @@ pub(crate) struct Migrator {
 struct Step {
     bytes: usize,
     duration: Duration,
-    /// The duration of the shortest step of this migration, which approximates the round trip.
+    /// The duration of the shortest recent step, which approximates the round trip.
     shortest: Duration,
     ended: Instant,
 }
 
 impl Step {
     /// A step that has just ended.
-    fn new(bytes: usize, started: Instant, previous: Option<Self>) -> Self {
+    fn new(slots: usize, bytes: usize, started: Instant, previous: Option<Self>) -> Self {
         let duration = started.elapsed();
+        // A step that could not have been smaller measures the round trip anew.
+        let previous = previous.filter(|_| slots > 1 && bytes > STEP_BYTES_MIN);
         Self {
             bytes,
             duration,
@@ -125,6 +127,7 @@ impl SlotHandler for Migrator {
         let slots: Vec<u16> = slots.iter().map(|(slot, _)| slot).collect();
         let size = |slot: &u16| slot_bytes(&node.store(), *slot);
         let bytes = slots.iter().map(size).sum();
+        let count = slots.len();
 
         let previous = self.recent_step();
         if previous.is_none() {
@@ -132,7 +135,7 @@ impl SlotHandler for Migrator {
         }
         let started = Instant::now();
         self.migrate(&node, slots).await;
-        *self.last_step.lock() = Some(Step::new(bytes, started, previous));
+        *self.last_step.lock() = Some(Step::new(count, bytes, started, previous));
     }
 }
 
@@ -371,14 +374,17 @@ mod tests {
         bytes_per_second: f64,
         round_trip: Duration,
     ) -> Vec<(usize, Duration)> {
-        let mut last = None;
+        // The previous step had a faster peer.
+        let started = Instant::now();
+        sleep(Duration::from_millis(1)).await;
+        let mut last = Some(Step::new(1, 0, started, None));
         let mut steps = Vec::new();
         for _ in 0..10 {
             let slots = slots_in_next_step(last, repeat_n(slot_bytes, SLOTS_PER_BATCH));
             let bytes = slots * slot_bytes;
             let started = Instant::now();
             sleep(round_trip + Duration::from_secs_f64(bytes as f64 / bytes_per_second)).await;
-            last = Some(Step::new(bytes, started, last));
+            last = Some(Step::new(slots, bytes, started, last));
             steps.push((slots, started.elapsed()));
         }
         steps
@@ -416,7 +422,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rate_of_an_earlier_migration_is_not_used() {
-        let fast = Step::new(1 << 30, Instant::now(), None);
+        let fast = Step::new(1, 1 << 30, Instant::now(), None);
         let migrator = Migrator {
             node: Weak::new(),
             last_step: Mutex::new(Some(fast)),

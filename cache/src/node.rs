@@ -8,6 +8,7 @@ use hashbrown::HashSet;
 use lockring_client::{Membership, MembershipState, RingView, SlotGuard, SlotSet};
 use lockring_core::SLOTS;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -36,6 +37,8 @@ pub(crate) struct Node {
     pub(crate) member: OnceLock<Membership>,
     store: Mutex<Store>,
     pub(crate) pool: Pool,
+    /// Notified when a client is disconnected because it has stalled.
+    pub(crate) stalls: Notify,
     /// The time slice of all client connections.
     pub(crate) scheduler: Scheduler,
     /// The links for forwarded operations.
@@ -115,6 +118,7 @@ impl Node {
         Ok(Self {
             store: Mutex::new(Store::new(config.memory, keeps_expired_ms)),
             pool: Pool::new(),
+            stalls: Notify::new(),
             scheduler: Scheduler::new(),
             peers: peers(),
             migration_peers: peers(),

@@ -40,7 +40,7 @@ use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::codec::{Decoder, FramedWrite, LengthDelimitedCodec};
 
@@ -538,6 +538,10 @@ async fn run_link(
                     request: queued.request,
                 };
                 out.feed(encode(&call)).await?;
+            }
+            if requests.is_empty() {
+                // Lets the other runnable connections add their calls, to share one system call.
+                yield_now().await;
             }
             if requests.is_empty() {
                 SinkExt::<Bytes>::flush(&mut out).await?;

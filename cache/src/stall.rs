@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+use tokio::sync::Notify;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until};
 
 use crate::limits::{CLIENT_IDLE_MAX, CLIENT_SLOW_MAX};
 
@@ -78,6 +79,19 @@ impl StallTimer {
     }
 }
 
+/// Waits until a client must be disconnected whose connection waits for permits, and which has read
+/// none of its replies since `blocked_since`. Returns the reason.
+///
+/// Such a client may be healthy, and blocked in a write. Only the overdraft can tell, and it tries
+/// one client at a time, so many clients that never read would starve the others for minutes.
+/// Therefore, those that have not read for long are disconnected as soon as `stalls` reports that
+/// another client has turned out to be stalled. Without stalled clients, they keep waiting.
+pub(crate) async fn presumed_stalled(blocked_since: Instant, stalls: &Notify) -> &'static str {
+    sleep_until(blocked_since + CLIENT_SLOW_MAX).await;
+    stalls.notified().await;
+    "it does not read its replies, and stalled clients have exhausted the memory"
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::time::{sleep, timeout};
@@ -122,6 +136,18 @@ mod tests {
         let begun = Instant::now();
         timer.expired(|| CONTENDED).await;
         assert_eq!(begun.elapsed(), CLIENT_IDLE_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_that_waits_for_permits_is_disconnected_only_after_another_has_stalled() {
+        let stalls = Notify::new();
+        let mut presumed = std::pin::pin!(presumed_stalled(Instant::now(), &stalls));
+        assert!(timeout(CLIENT_IDLE_MAX, &mut presumed).await.is_err());
+        stalls.notify_waiters();
+        assert!(timeout(HOUR, &mut presumed).await.is_err());
+
+        stalls.notify_waiters();
+        assert!(timeout(TICK, presumed).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
