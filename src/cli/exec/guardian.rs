@@ -49,6 +49,9 @@ const CLEANUP_PERIOD: Duration = Duration::from_secs(30);
 /// cleanup. For example, `timeout` signals its child, and then the process group of that child.
 const DUPLICATE_WINDOW: Duration = Duration::from_millis(250);
 
+/// A command that keeps running for this long after SIGHUP has taken it as a request to reload.
+const HANGUP_WINDOW: Duration = Duration::from_secs(2);
+
 /// Runs a command and kills it before its lease ends (internal)
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ExecGuardian {
@@ -91,7 +94,7 @@ impl ExecGuardian {
             status: None,
             terminated_groups: None,
             term_forwarded_at: None,
-            stop_forwarded_at: None,
+            stop_expected_until: None,
             is_aborted: false,
             cut_short_by: None,
             has_children: true,
@@ -135,8 +138,8 @@ struct Watch {
     terminated_groups: Option<HashSet<Pid>>,
     /// When `exec` first forwarded SIGTERM.
     term_forwarded_at: Option<Instant>,
-    /// When `exec` last forwarded one of the [`STOP_REQUESTS`].
-    stop_forwarded_at: Option<Instant>,
+    /// Until when the end of the command is attributed to a forwarded stop request.
+    stop_expected_until: Option<Instant>,
     /// Whether a signal has ended the wait for the descendants.
     is_aborted: bool,
     /// See [`FromGuardian::Exited`].
@@ -202,11 +205,9 @@ impl Watch {
         self.terminated_groups.is_some()
     }
 
-    /// Whether the command is ending because it was asked to. An old signal does not count: a
-    /// daemon may have reloaded its configuration on SIGHUP.
-    fn is_stopping(&self) -> bool {
-        let is_recent = |at: Instant| at.elapsed() < CLEANUP_PERIOD;
-        self.is_terminating() || self.stop_forwarded_at.is_some_and(is_recent)
+    /// Whether the command is ending because it was asked to.
+    const fn is_stopping(&self) -> bool {
+        self.is_terminating() || self.stop_expected_until.is_some()
     }
 
     /// Takes the step that is due, and returns the time until the next check.
@@ -245,8 +246,10 @@ impl Watch {
 
     /// Handles a signal that `exec` has received.
     fn forward(&mut self, signal: Signal) {
-        if STOP_REQUESTS.contains(&signal) {
-            self.stop_forwarded_at = Some(Instant::now());
+        if signal == Signal::HUP {
+            self.stop_expected_until = Some(Instant::now() + HANGUP_WINDOW);
+        } else if STOP_REQUESTS.contains(&signal) {
+            self.stop_expected_until = Some(Instant::now() + CLEANUP_PERIOD);
         }
 
         let is_first_term = signal == Signal::TERM
@@ -300,20 +303,24 @@ impl Watch {
     }
 
     fn reap(&mut self) {
-        let is_stopping = self.is_stopping();
+        let has_ended = self.status.is_some();
+        if !has_ended {
+            self.stop_expected_until.take_if(|at| *at < Instant::now());
+        }
+
+        // A descendant that died while the command was alive was the command's concern. It is
+        // reaped together with the command, at the latest.
+        let is_cleanup = has_ended && self.is_stopping();
         self.has_children = descendants::reap(WaitOptions::UNTRACED, |pid, status| {
             if pid == self.command && self.status.is_none() {
                 match status.stopping_signal() {
                     Some(signal) => self.channel.send(&FromGuardian::Stopped(signal)),
                     None => self.status = Some(status),
                 }
-            } else if is_stopping {
-                // A descendant that dies of the signal has not finished its work.
-                let died_of =
-                    |signal: &Signal| status.terminating_signal() == Some(signal.as_raw());
-                self.cut_short_by = self
-                    .cut_short_by
-                    .or(STOP_REQUESTS.into_iter().find(died_of));
+            } else if is_cleanup {
+                let is_cause = |it: &Signal| status.terminating_signal() == Some(it.as_raw());
+                let cause = STOP_REQUESTS.into_iter().find(is_cause);
+                self.cut_short_by = self.cut_short_by.or(cause);
             }
         });
     }

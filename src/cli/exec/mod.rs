@@ -114,8 +114,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// processes may clean up with the lock held. Other process groups receive SIGTERM when both the
 /// command and their parent have ended. All processes are killed 30 s after the end of the command,
 /// when this process receives a second signal, or before the lease ends, whichever comes first. If
-/// a signal or a revocation cuts a process short after its parent has ended, the run does not exit
-/// with 0, and does not count for --once-per.
+/// a forwarded signal or a revocation cuts a process short after the command has ended, the run
+/// does not exit with 0, and does not count for --once-per. Otherwise, the exit code of the command
+/// decides, so a script that traps a signal should not exit with 0 before its work is done.
 ///
 /// In a systemd unit, set KillMode=mixed. Otherwise, systemd also signals the command directly, and
 /// the command receives SIGTERM twice.

@@ -393,10 +393,11 @@ async fn second_signal_kills_the_descendants_and_fails_the_run() {
 async fn run_fails_if_the_script_exits_with_0_and_its_worker_is_cut_short() {
     let cluster = one_node().await;
     let options = ["--ttl", "10m", "--wait", "1m", "--once-per", "1h"];
-    // Each run starts only if the run before it has not started a period.
-    for (signal, launcher, code) in [(Signal::HUP, "nohup", 137), (Signal::TERM, "setsid", 143)] {
+    // Each run starts only if the run before it has not started a period. A background job ignores
+    // SIGINT, so the first worker has to be killed.
+    for (signal, launcher, code) in [(Signal::INT, "", 137), (Signal::TERM, "setsid", 143)] {
         let script = format!(
-            "cd \"$0\"; trap 'exit 0' HUP TERM; \
+            "cd \"$0\"; trap 'exit 0' INT TERM; \
              {launcher} sh -c ': > begun; exec sleep 600' & wait"
         );
         let mut exec = Exec::start_with(&cluster, &options, &script);
@@ -405,6 +406,22 @@ async fn run_fails_if_the_script_exits_with_0_and_its_worker_is_cut_short() {
         assert_eq!(exec.ended().await.code(), Some(code), "{launcher}");
     }
     acquire_after_end(&Caller::of(&cluster), &[]).await;
+}
+
+/// Regression test: the signal also ends a helper such as `tee`, which made a clean shutdown fail.
+#[tokio::test]
+async fn helper_that_dies_before_the_command_does_not_change_the_exit_code() {
+    let cluster = one_node().await;
+    // `cat` ignores SIGTERM, reaps no child, and ends when the test opens and closes the pipe.
+    let script = "cd \"$0\"; mkfifo pipe; sh -c 'echo $$ > new; mv new helper; exec sleep 600' & \
+        trap '' TERM; : > begun; exec cat pipe";
+    let mut exec = Exec::start(&cluster, "10m", script);
+    let helper = pid_in(&exec.file("helper")).await;
+    exec.wait_for_file("begun").await;
+    kill_process(exec.pid(), Signal::TERM).unwrap();
+    wait_state(helper, |state| matches!(state, None | Some('Z'))).await;
+    std::fs::write(exec.file("pipe"), "").unwrap();
+    assert_eq!(exec.ended().await.code(), Some(0));
 }
 
 /// Regression test: the worker got SIGTERM although its supervisor was alive and responsible for
