@@ -121,12 +121,12 @@ impl Cluster {
     }
 
     /// Three nodes, one of which has a simulated disk.
-    pub(super) async fn three_with_disk(id: NodeId, disk: FaultDisk) -> Self {
+    pub(super) async fn three_with_disk(
+        id: NodeId,
+        disk: FaultDisk,
+        raft_settings: RaftSettings,
+    ) -> Self {
         let disks = BTreeMap::from([(id, disk)]);
-        let raft_settings = RaftSettings {
-            stall_ms_max: 3_000,
-            ..RaftSettings::default()
-        };
         Self::begin_on(&[1, 2, 3], raft_settings, disks, PeerLimits::default()).await
     }
 

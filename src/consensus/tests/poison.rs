@@ -1,6 +1,5 @@
 //! A node stops when its disk fails or its Raft task panics, and the others continue.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,13 +11,24 @@ use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, TIMEOUT, eventually, granted, lock, open_session, send};
 use crate::consensus::{ProposeError, RaftSettings};
-use crate::network::PeerLimits;
 use crate::storage::disk::FaultDisk;
+
+/// Settings for a test that stalls a disk.
+///
+/// A node must persist its vote before it enters a new term, so an election during the stall would
+/// block the node. The long election timeout keeps a loaded host from causing an election.
+fn stall_settings(stall_ms_max: u64) -> RaftSettings {
+    RaftSettings {
+        election_ms: 3_000,
+        stall_ms_max,
+        ..RaftSettings::default()
+    }
+}
 
 #[tokio::test]
 async fn node_with_a_failed_disk_stops_and_the_others_continue() {
     let disk = FaultDisk::new();
-    let mut cluster = Cluster::three_with_disk(1, disk.clone()).await;
+    let mut cluster = Cluster::three_with_disk(1, disk.clone(), RaftSettings::default()).await;
     let session = open_session(&cluster.nodes[&2], 60_000).await;
     disk.fail_sync_after(0);
     // Whichever node leads, this write reaches the failing disk.
@@ -44,7 +54,7 @@ async fn node_with_a_failed_disk_stops_and_the_others_continue() {
 #[tokio::test]
 async fn leader_whose_disk_hangs_shows_it_and_stops() {
     let disk = FaultDisk::new();
-    let mut cluster = Cluster::three_with_disk(1, disk.clone()).await;
+    let mut cluster = Cluster::three_with_disk(1, disk.clone(), stall_settings(3_000)).await;
     let hanging = cluster.nodes[&1].clone();
     let transferred = async {
         while cluster.leader().await != 1 {
@@ -92,16 +102,8 @@ async fn leader_whose_disk_hangs_shows_it_and_stops() {
 #[tokio::test]
 async fn follower_whose_disk_hangs_does_not_block() {
     let disk = FaultDisk::new();
-    let disks = BTreeMap::from([(1, disk.clone())]);
-    // Raft must wait for the disk to persist a vote, so no election may happen during the stall.
-    // Nor may the node stop because of the stall. Both could happen on a loaded host.
-    let raft_settings = RaftSettings {
-        election_ms: 3_000,
-        stall_ms_max: u64::MAX,
-        ..RaftSettings::default()
-    };
-    let limits = PeerLimits::default();
-    let mut cluster = Cluster::begin_on(&[1, 2, 3], raft_settings, disks, limits).await;
+    // The node must not stop because of the stall, however long the writes take on a loaded host.
+    let mut cluster = Cluster::three_with_disk(1, disk.clone(), stall_settings(u64::MAX)).await;
     while cluster.leader().await == 1 {
         let _ = cluster.nodes[&1].transfer(None).await;
     }

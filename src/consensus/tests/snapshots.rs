@@ -1,6 +1,5 @@
 //! A follower installs a snapshot from the leader.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use super::cluster::{Cluster, eventually, granted, open_session, peer};
 use crate::consensus::net::snapshot_stream;
 use crate::consensus::raft::{EncodedEntry, LogId, Membership, SnapshotMeta, Vote};
 use crate::consensus::{RaftSettings, wire};
-use crate::network::{PeerLimits, Target};
+use crate::network::Target;
 use crate::storage::disk::{FaultDisk, Tear};
 use crate::storage::snapshots::{SnapshotName, Snapshots};
 
@@ -20,9 +19,7 @@ use crate::storage::snapshots::{SnapshotName, Snapshots};
 #[tokio::test]
 async fn power_failure_during_the_installation_of_a_snapshot_allows_a_restart() {
     let disk = FaultDisk::new();
-    let disks = BTreeMap::from([(1, disk.clone())]);
-    let settings = RaftSettings::default();
-    let mut cluster = Cluster::begin_on(&[1, 2, 3], settings, disks, PeerLimits::default()).await;
+    let mut cluster = Cluster::three_with_disk(1, disk.clone(), RaftSettings::default()).await;
     while cluster.leader().await != 1 {
         let _ = cluster.nodes[&2].transfer(Some(1)).await;
     }
