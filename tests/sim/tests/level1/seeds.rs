@@ -7,11 +7,13 @@ use lockring_sim::panics::on_simulation_thread;
 use lockring_sim::run::{Verdict, run};
 
 /// Seeds with which `run` has found a bug.
-const REGRESSIONS: [u64; 2] = [
+const REGRESSIONS: [u64; 3] = [
     // A pause during a sync made an election count again that was over.
     1_798_502_768,
     // The check took a majority for healthy while planned disk faults stopped both of its nodes.
     1_798_748_118,
+    // A fault queued hundreds of leadership transfers, which continued after the fault had ended.
+    1_798_974_135,
 ];
 
 fn run_without_violations(seed: u64) -> Verdict {
