@@ -26,6 +26,13 @@ pub(crate) fn lockring_command() -> Command {
     isolated_command(env!("CARGO_BIN_EXE_lockring"))
 }
 
+/// The default options for a cluster with the binary under test.
+fn cluster_options() -> Options {
+    // All tests of a program share this limit, and some have thousands of connections.
+    lockring::server::raise_open_file_limit();
+    Options::new(env!("CARGO_BIN_EXE_lockring"))
+}
+
 /// Starts a cluster of three nodes with the binary under test.
 pub(crate) async fn three_nodes() -> Cluster {
     with_sections("").await
@@ -33,17 +40,14 @@ pub(crate) async fn three_nodes() -> Cluster {
 
 /// Starts three nodes with additional sections in their configuration.
 pub(crate) async fn with_sections(sections: &str) -> Cluster {
-    // All tests of a program share this limit, and some have thousands of connections.
-    lockring::server::raise_open_file_limit();
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut options = cluster_options();
     options.sections = sections.to_owned();
     Cluster::start(options).await.unwrap()
 }
 
 /// Starts a cluster of one node.
 pub(crate) async fn one_node() -> Cluster {
-    lockring::server::raise_open_file_limit();
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut options = cluster_options();
     options.nodes = 1;
     Cluster::start(options).await.unwrap()
 }

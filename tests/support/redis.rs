@@ -22,8 +22,14 @@ impl Nodes {
     }
 
     /// Starts three nodes with additional sections in their configuration.
+    ///
+    /// During an election, commands fail with `CLUSTERDOWN`, and most tests do not retry them. The
+    /// long election timeout keeps a loaded host from causing an election.
     pub(crate) async fn with_sections(sections: &str) -> Self {
-        let cluster = super::with_sections(sections).await;
+        let mut options = super::cluster_options();
+        options.cluster = "election_ms = 1500".to_owned();
+        options.sections = sections.to_owned();
+        let cluster = Cluster::start(options).await.unwrap();
         Self { cluster }
     }
 
