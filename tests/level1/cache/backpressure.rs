@@ -158,8 +158,10 @@ async fn pipeline_that_is_sent_before_reading_completes_or_is_disconnected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_of_all_nodes_count_toward_the_limit_of_a_transaction() {
     let setup = Setup::new().await;
-    let nodes = setup.start_small_and_large().await;
-    let mut client = connect(&nodes[0].address).await.unwrap();
+    // The client uses the node that owns most keys. If that node were called by the other one, it
+    // could need so long for its share on a loaded host that the call would time out.
+    let [_small, large] = setup.start_small_and_large().await;
+    let mut client = connect(&large.address).await.unwrap();
     let pairs: Vec<_> = (0..70).map(|key| (key, vec![0_u8; MIB / 10])).collect();
     let () = client.mset(&pairs).await.unwrap();
 
@@ -168,13 +170,12 @@ async fn replies_of_all_nodes_count_toward_the_limit_of_a_transaction() {
     let transaction = [&b"MULTI\r\n"[..], &Vec::from_iter(gets), b"EXEC\r\n"].concat();
     let later = (0..70).flat_map(|key| packed("GET", key));
     let requests = [transaction, later.collect()].concat();
-    let replies = send_then_read(&nodes[0].address, &requests, 1)
-        .await
-        .unwrap();
+    let replies = send_then_read(&large.address, &requests, 1).await.unwrap();
 
     // The later commands are not affected.
     let (executed, later) = replies.split_at(replies.len() - 70 * (MIB / 10 + 11));
-    assert!((60 * MIB..66 * MIB).contains(&executed.len()));
+    let mib = executed.len() / MIB;
+    assert!((60..66).contains(&mib), "{mib} MiB");
     assert!(later.starts_with(b"$") && !later.contains(&b'-'));
 }
 

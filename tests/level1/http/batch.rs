@@ -1,8 +1,11 @@
 //! `POST /v1/batch`, which sends several requests at once.
 
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::node::Node;
+use super::raw::{Response, request};
 
 async fn send(node: &Node, requests: Value) -> Vec<Value> {
     let body = json!({ "requests": requests }).to_string();
@@ -80,14 +83,25 @@ async fn key_of_a_whole_batch_is_invalid() {
 #[tokio::test]
 async fn large_responses_of_a_batch_are_limited() {
     let node = Node::alone().await;
-    let body = json!({ "mode": "shared", "ttl_ms": 60_000, "value": "v".repeat(1024) });
+    let body = json!({ "mode": "shared", "ttl_ms": 600_000, "value": "v".repeat(1024) });
     let acquire = json!({ "path": "/v1/locks/shared/acquire", "body": body });
     send(&node, json!(vec![acquire; 100])).await;
     // Each of these responses contains 100 values of 1 KiB, and the limit for all responses of a
     // batch is 16 MiB. The last response is small.
     let mut reads = vec![json!({ "method": "GET", "path": "/v1/locks/shared" }); 165];
     reads.push(json!({ "method": "GET", "path": "/v1/locks/free" }));
-    let responses = send(&node, json!(reads)).await;
+
+    // A debug build needs seconds of CPU time for this response, and shows no progress meanwhile.
+    // Any timeout would therefore assert the speed of the host.
+    let body = json!({ "requests": reads }).to_string();
+    let batch = request("POST", "/v1/batch", "", &body);
+    let mut stream = TcpStream::connect(node.at).await.unwrap();
+    stream.write_all(&batch).await.unwrap();
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+
+    let body = Response::parse(&text).success(200);
+    let responses = body["responses"].as_array().unwrap();
     let (read, too_large): (Vec<_>, Vec<_>) =
         responses.iter().partition(|one| one["status"] == 200);
     assert!((100..165).contains(&read.len()), "{}", read.len());

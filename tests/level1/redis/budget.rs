@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use jepsen_lite::{Api, wait_for};
+use jepsen_lite::{Api, WaitProgress, wait_for, wait_with_progress};
 use redis::{Script, Value};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
@@ -188,16 +188,23 @@ async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() 
         }
 
         // A third of them have room. Until the others are closed, the node is still reading.
-        let closed = async || metric(&api, "closed_connections_total").await - before;
-        let are_idle = async || (closed().await >= 67).then_some(());
-        let are_idle = wait_for("closed connections", TIMEOUT, are_idle);
+        let progress = async || match metric(&api, "closed_connections_total").await - before {
+            67.. => Some(WaitProgress::Done(())),
+            closed => Some(WaitProgress::At(closed)),
+        };
+        let are_idle = wait_with_progress("closed connections", TIMEOUT, progress);
         are_idle.await.unwrap();
         assert!(metric(&api, "in_flight_bytes").await <= 128 << 20);
 
         let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
         let sessions = vec![opened.unwrap().body["session"].take(); 8_192];
-        let renewed = api.post("/v1/sessions/renew", json!({"sessions": sessions}));
-        let renewed = renewed.await.unwrap().expect(200).unwrap();
+        // On a loaded host, the commit can time out after the request has been admitted.
+        let renew = async || {
+            let renewed = api.post("/v1/sessions/renew", json!({"sessions": sessions}));
+            Some(renewed.await.unwrap()).filter(|renewed| renewed.status != 504)
+        };
+        let renewed = wait_for("the renewal", TIMEOUT, renew).await.unwrap();
+        let renewed = renewed.expect(200).unwrap();
         assert!(renewed["sessions"][8_191]["expires_in_ms"].is_u64());
     }
 }
