@@ -13,11 +13,14 @@ use super::random::log::Log;
 use super::random::{reproduce, seeds};
 use crate::*;
 
-/// The waiters of each lock, in order.
-type Queues = BTreeMap<LockName, Vec<SessionId>>;
+/// The session and the ticket of each waiter of each lock, in order.
+///
+/// The ticket identifies the waiter. In one entry, a session's waiter can time out and the session
+/// can join the queue again, at the back.
+type Queues = BTreeMap<LockName, Vec<(SessionId, u64)>>;
 
 fn queues(machine: &Machine) -> Queues {
-    let queue = |view: &LockView| view.queue.iter().map(|w| w.session).collect();
+    let queue = |view: &LockView| view.queue.iter().map(|w| (w.session, w.ticket)).collect();
     let views = machine.locks("", None);
     views.map(|v| (v.lock.clone(), queue(&v))).collect()
 }
@@ -72,7 +75,7 @@ fn no_waiter_is_overtaken() {
             for (lock, granted) in grants(&applied.events) {
                 let empty = Vec::new();
                 let queue = before.get(lock).unwrap_or(&empty);
-                let at = queue.iter().position(|id| *id == granted);
+                let at = queue.iter().position(|(id, _)| *id == granted);
                 if at.is_some() {
                     waited += 1;
                 }
@@ -80,7 +83,7 @@ fn no_waiter_is_overtaken() {
                 // A holder that did not wait must not overtake any waiter.
                 let ahead = &queue[..at.unwrap_or(queue.len())];
                 let left = after.get(lock).unwrap_or(&empty);
-                let overtaken: Vec<_> = ahead.iter().filter(|id| left.contains(id)).collect();
+                let overtaken: Vec<_> = ahead.iter().filter(|w| left.contains(w)).collect();
                 assert!(
                     overtaken.is_empty(),
                     "{overtaken:?} were overtaken at {lock}; {}",
@@ -93,7 +96,7 @@ fn no_waiter_is_overtaken() {
                 }
             }
 
-            for id in after.values().flatten() {
+            for (id, _) in after.values().flatten() {
                 assert!(
                     machine.session(*id).is_ok(),
                     "{id:?} has ended, but still waits; {}",
