@@ -143,7 +143,13 @@ impl ReplicaInner {
                 self.exclusively(self.remove(removed)).await.map(|()| id)
             }
             Change::Transfer { to } => {
+                let term = self.role.borrow().term;
                 let _permit = self.change_permit.acquire().await;
+                // An earlier transfer may have ended the term. This node could then report itself
+                // as the leader although it is not or, if it has been re-elected, resign again.
+                if self.role.borrow().term != term {
+                    return Err(MembershipError::Unready);
+                }
                 self.transfer(to).await
             }
         }

@@ -406,6 +406,19 @@ async fn leadership_is_transferred_to_the_requested_node() {
     cluster.stop_all().await;
 }
 
+/// Regression test: the second request succeeded, and named the former leader as the leader.
+#[tokio::test]
+async fn queued_transfer_fails_if_the_term_has_ended() {
+    let mut cluster = Cluster::three().await;
+    let leader = cluster.leader().await;
+    let to = cluster.follower().await;
+    let replica = &cluster.nodes[&leader];
+    let (first, second) = tokio::join!(replica.transfer(Some(to)), replica.transfer(Some(leader)));
+    assert_eq!(first, Ok(to));
+    assert_eq!(second, Err(MembershipError::Unready));
+    cluster.stop_all().await;
+}
+
 #[tokio::test]
 async fn leadership_is_not_transferred_to_a_node_that_is_down() {
     let mut cluster = Cluster::three().await;
