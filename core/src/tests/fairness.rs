@@ -13,16 +13,25 @@ use super::random::log::Log;
 use super::random::{reproduce, seeds};
 use crate::*;
 
-/// The session and the ticket of each waiter of each lock, in order.
-///
-/// The ticket identifies the waiter. In one entry, a session's waiter can time out and the session
-/// can join the queue again, at the back.
-type Queues = BTreeMap<LockName, Vec<(SessionId, u64)>>;
+/// The waiters of each lock, in order.
+type Queues = BTreeMap<LockName, Vec<SessionId>>;
 
 fn queues(machine: &Machine) -> Queues {
-    let queue = |view: &LockView| view.queue.iter().map(|w| (w.session, w.ticket)).collect();
+    let queue = |view: &LockView| view.queue.iter().map(|w| w.session).collect();
     let views = machine.locks("", None);
     views.map(|v| (v.lock.clone(), queue(&v))).collect()
+}
+
+/// Removes the waiters that left their queue without a grant. In a single entry, a waiter can time
+/// out and its session can join the same queue again, at the back.
+fn remove_ended_waiters(queues: &mut Queues, events: &[Event]) {
+    for event in events {
+        if let EventData::WaitEnded { lock, session, .. } = &event.data
+            && let Some(queue) = queues.get_mut(lock)
+        {
+            queue.retain(|id| id != session);
+        }
+    }
 }
 
 /// Returns the new grants, excluding those that replace an existing lease.
@@ -61,8 +70,9 @@ fn no_waiter_is_overtaken() {
             entry.stamp.term = term;
             entry.commands.truncate(1);
 
-            let before = queues(&machine);
+            let mut before = queues(&machine);
             let applied = machine.apply(term, &entry);
+            remove_ended_waiters(&mut before, &applied.events);
             log.learn(&entry, &applied);
             let after = queues(&machine);
             let context = || {
@@ -75,7 +85,7 @@ fn no_waiter_is_overtaken() {
             for (lock, granted) in grants(&applied.events) {
                 let empty = Vec::new();
                 let queue = before.get(lock).unwrap_or(&empty);
-                let at = queue.iter().position(|(id, _)| *id == granted);
+                let at = queue.iter().position(|id| *id == granted);
                 if at.is_some() {
                     waited += 1;
                 }
@@ -83,7 +93,7 @@ fn no_waiter_is_overtaken() {
                 // A holder that did not wait must not overtake any waiter.
                 let ahead = &queue[..at.unwrap_or(queue.len())];
                 let left = after.get(lock).unwrap_or(&empty);
-                let overtaken: Vec<_> = ahead.iter().filter(|w| left.contains(w)).collect();
+                let overtaken: Vec<_> = ahead.iter().filter(|id| left.contains(id)).collect();
                 assert!(
                     overtaken.is_empty(),
                     "{overtaken:?} were overtaken at {lock}; {}",
@@ -96,7 +106,7 @@ fn no_waiter_is_overtaken() {
                 }
             }
 
-            for (id, _) in after.values().flatten() {
+            for id in after.values().flatten() {
                 assert!(
                     machine.session(*id).is_ok(),
                     "{id:?} has ended, but still waits; {}",
