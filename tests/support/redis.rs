@@ -23,8 +23,9 @@ impl Nodes {
 
     /// Starts three nodes with additional sections in their configuration.
     ///
-    /// During an election, commands fail with `CLUSTERDOWN`, and most tests do not retry them. The
-    /// long election timeout keeps a loaded host from causing an election.
+    /// A node replies `CLUSTERDOWN` if it cannot confirm a leader within its contact limit, and
+    /// most tests do not retry. The long `election_ms` keeps a loaded host from causing an
+    /// election, and raises the contact limit from 2 to 9 seconds.
     pub(crate) async fn with_sections(sections: &str) -> Self {
         let mut options = super::cluster_options();
         options.cluster = "election_ms = 1500".to_owned();

@@ -1,8 +1,11 @@
 //! `POST /v1/batch`, which sends several requests at once.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::node::Node;
 use super::raw::{Response, request};
@@ -92,13 +95,14 @@ async fn large_responses_of_a_batch_are_limited() {
     reads.push(json!({ "method": "GET", "path": "/v1/locks/free" }));
 
     // A debug build needs seconds of CPU time for this response, and shows no progress meanwhile.
-    // Any timeout would therefore assert the speed of the host.
+    // The usual timeout would assert the speed of the host, so wait for as long as the leases last.
     let body = json!({ "requests": reads }).to_string();
     let batch = request("POST", "/v1/batch", "", &body);
     let mut stream = TcpStream::connect(node.at).await.unwrap();
     stream.write_all(&batch).await.unwrap();
     let mut text = String::new();
-    stream.read_to_string(&mut text).await.unwrap();
+    let read = timeout(Duration::from_secs(600), stream.read_to_string(&mut text));
+    read.await.expect("the batch has timed out").unwrap();
 
     let body = Response::parse(&text).success(200);
     let responses = body["responses"].as_array().unwrap();

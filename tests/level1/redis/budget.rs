@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use jepsen_lite::{Api, WaitProgress, wait_for, wait_with_progress};
+use jepsen_lite::{Api, ApiResponse, WaitProgress, wait_with_progress};
 use redis::{Script, Value};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
@@ -178,35 +178,44 @@ async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() 
         (redis, format!("AUTH a\r\n*1\r\n$1000001\r\n{spaces}")),
         (redis, format!("AUTH a\r\n{reads}")),
     ] {
-        let before = metric(&api, "closed_connections_total").await;
-        let mut open = Vec::new();
-        for _ in 0..100 {
-            let mut stream = TcpStream::connect(address).await.unwrap();
-            // The node may have closed it already.
-            let _ = stream.write_all(request.as_bytes()).await;
-            open.push(stream);
+        // On a loaded host, the commit can time out. Each retry needs new connections, because the
+        // node eventually closes the old ones, and the renewal would then succeed in any case.
+        let mut renewed = renew_while_memory_is_full(&api, address, &request).await;
+        for _ in 0..3 {
+            if renewed.status == 504 {
+                renewed = renew_while_memory_is_full(&api, address, &request).await;
+            }
         }
-
-        // A third of them have room. Until the others are closed, the node is still reading.
-        let progress = async || match metric(&api, "closed_connections_total").await - before {
-            67.. => Some(WaitProgress::Done(())),
-            closed => Some(WaitProgress::At(closed)),
-        };
-        let are_idle = wait_with_progress("closed connections", TIMEOUT, progress);
-        are_idle.await.unwrap();
-        assert!(metric(&api, "in_flight_bytes").await <= 128 << 20);
-
-        let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
-        let sessions = vec![opened.unwrap().body["session"].take(); 8_192];
-        // On a loaded host, the commit can time out after the request has been admitted.
-        let renew = async || {
-            let renewed = api.post("/v1/sessions/renew", json!({"sessions": sessions}));
-            Some(renewed.await.unwrap()).filter(|renewed| renewed.status != 504)
-        };
-        let renewed = wait_for("the renewal", TIMEOUT, renew).await.unwrap();
         let renewed = renewed.expect(200).unwrap();
         assert!(renewed["sessions"][8_191]["expires_in_ms"].is_u64());
     }
+}
+
+/// Sends `request` to `address` on 100 connections, and renews 8,192 sessions while those
+/// connections use up the access token's memory.
+async fn renew_while_memory_is_full(api: &Api, address: &str, request: &str) -> ApiResponse {
+    let before = metric(api, "closed_connections_total").await;
+    let mut open = Vec::new();
+    for _ in 0..100 {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        // The node may have closed it already.
+        let _ = stream.write_all(request.as_bytes()).await;
+        open.push(stream);
+    }
+
+    // A third of them have room. Until the others are closed, the node is still reading.
+    let progress = async || match metric(api, "closed_connections_total").await - before {
+        67.. => Some(WaitProgress::Done(())),
+        closed => Some(WaitProgress::At(closed)),
+    };
+    let are_idle = wait_with_progress("closed connections", TIMEOUT, progress);
+    are_idle.await.unwrap();
+    assert!(metric(api, "in_flight_bytes").await <= 128 << 20);
+
+    let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
+    let sessions = vec![opened.unwrap().body["session"].take(); 8_192];
+    let renewed = api.post("/v1/sessions/renew", json!({"sessions": sessions}));
+    renewed.await.unwrap()
 }
 
 /// Regression test: such a watcher kept an old table of the ring, which was not counted.
