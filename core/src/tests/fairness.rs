@@ -3,7 +3,8 @@
 //! The test applies random logs with all lock modes and at most one command per entry, and compares
 //! the queues before and after each entry. When a lock is granted, no waiter that was ahead of the
 //! new holder may remain in the queue. Replacing the value of a Redis key is exempt, because the
-//! lease already existed. In addition, no queue may contain an ended session.
+//! lease already existed. In addition, the remaining waiters must keep their order, and no queue
+//! may contain an ended session.
 
 use std::collections::BTreeMap;
 use std::format;
@@ -82,10 +83,11 @@ fn no_waiter_is_overtaken() {
                 )
             };
 
-            for (lock, granted) in grants(&applied.events) {
+            let granted = grants(&applied.events);
+            for &(lock, holder) in &granted {
                 let empty = Vec::new();
                 let queue = before.get(lock).unwrap_or(&empty);
-                let at = queue.iter().position(|id| *id == granted);
+                let at = queue.iter().position(|id| *id == holder);
                 if at.is_some() {
                     waited += 1;
                 }
@@ -104,6 +106,21 @@ fn no_waiter_is_overtaken() {
                 if lock.is_some_and(|view| view.holders_total > 1) {
                     beside_others += 1;
                 }
+            }
+
+            for (lock, queue) in &before {
+                let is_granted = |id| granted.contains(&(lock, id));
+                let remaining: Vec<_> = queue
+                    .iter()
+                    .copied()
+                    .filter(|id| !is_granted(*id))
+                    .collect();
+                let left = after.get(lock).map_or(&[][..], Vec::as_slice);
+                assert!(
+                    left.starts_with(&remaining),
+                    "the queue of {lock} changed from {queue:?} to {left:?}; {}",
+                    context()
+                );
             }
 
             for id in after.values().flatten() {
