@@ -128,7 +128,8 @@ impl ReplicaInner {
     /// Makes a change if this node is the leader. Returns the leader after the change.
     pub(crate) async fn change_as_leader(&self, change: Change) -> Result<NodeId, MembershipError> {
         let id = self.id;
-        if !self.role.borrow().has_applied_own_term {
+        let role = self.role.borrow().clone();
+        if !role.has_applied_own_term {
             return Err(MembershipError::Unready);
         }
         if !matches!(change, Change::Transfer { .. }) {
@@ -143,11 +144,10 @@ impl ReplicaInner {
                 self.exclusively(self.remove(removed)).await.map(|()| id)
             }
             Change::Transfer { to } => {
-                let term = self.role.borrow().term;
                 let _permit = self.change_permit.acquire().await;
-                // An earlier transfer may have ended the term. This node could then report itself
-                // as the leader although it is not or, if it has been re-elected, resign again.
-                if self.role.borrow().term != term {
+                // An earlier transfer may have ended the term. If this node has been re-elected
+                // since, each queued request would make it resign and interrupt writes again.
+                if self.role.borrow().term != role.term {
                     return Err(MembershipError::Unready);
                 }
                 self.transfer(to).await
@@ -198,9 +198,17 @@ impl ReplicaInner {
         if level::latest() <= level {
             return;
         }
+        let configuration = || (self.role.borrow().term, self.links.membership());
+        let before = configuration();
         let Some(common) = self.links.common_level().await else {
             return;
         };
+        // During the handshakes, a node with an older version may have been added, or may have
+        // passed `check_level` and be about to be added.
+        let permit = self.change_permit.try_acquire();
+        if permit.is_err() || configuration() != before {
+            return;
+        }
         let previous = self.applied.level.fetch_max(common, Ordering::Relaxed);
         if previous < common {
             tracing::info!(level = common, "all members support a newer feature level");

@@ -32,7 +32,13 @@ impl ReplicaInner {
 
         let to = self.wait_for_successor(to).await?;
         if to == id {
-            return Ok(id);
+            // A leader that is partitioned may have been replaced without knowing it.
+            let is_confirmed = self.read_index().await.is_some();
+            return if is_confirmed && self.role.borrow().leader == Some(id) {
+                Ok(id)
+            } else {
+                Err(MembershipError::Unready)
+            };
         }
 
         self.decide(Event::Resign);
@@ -88,7 +94,10 @@ impl ReplicaInner {
             if to == self.id || members.iter().any(is_up_to_date) {
                 return Ok(to);
             }
-            if now() >= deadline || !self.role.borrow().has_applied_own_term {
+            if !self.role.borrow().has_applied_own_term {
+                return Err(MembershipError::Unready);
+            }
+            if now() >= deadline {
                 let why = format!("node {to} has not replicated the latest log entries");
                 return Err(MembershipError::Refused(why));
             }

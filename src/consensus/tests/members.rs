@@ -1,10 +1,12 @@
 //! Nodes join and leave the cluster, lose their disk, and become leader on request.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::poll;
 use lockring_core::level;
 use openraft::{ChangeMembers, EntryPayload, RaftLogReader};
 use tokio::time::sleep;
@@ -406,16 +408,51 @@ async fn leadership_is_transferred_to_the_requested_node() {
     cluster.stop_all().await;
 }
 
-/// Regression test: the second request succeeded, and named the former leader as the leader.
+/// Regression test: a node that had been re-elected resigned again for each queued request.
 #[tokio::test]
 async fn queued_transfer_fails_if_the_term_has_ended() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
+    let other = cluster.follower().await;
+    let replica = cluster.nodes[&leader].clone();
+    let permit = replica.inner.change_permit.acquire().await;
+    let mut queued = pin!(replica.transfer(Some(other)));
+    assert!(poll!(&mut queued).is_pending());
+
+    // The inner method does not wait for the permit.
+    for (from, to) in [(leader, other), (other, leader)] {
+        assert_eq!(cluster.nodes[&from].inner.transfer(Some(to)).await, Ok(to));
+        assert_eq!(cluster.leader().await, to);
+    }
+
+    drop(permit);
+    assert_eq!(queued.await, Err(MembershipError::Unready));
+    cluster.stop_all().await;
+}
+
+/// Regression test: the node reported itself as the leader, although the other nodes could have
+/// elected a new one.
+#[tokio::test]
+async fn isolated_leader_does_not_confirm_a_transfer_to_itself() {
+    let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
+    let leader = cluster.leader().await;
+    cluster.stop(cluster.follower().await).await;
+    let transferred = cluster.nodes[&leader].transfer(Some(leader)).await;
+    assert_eq!(transferred, Err(MembershipError::Unready));
+    cluster.stop_all().await;
+}
+
+/// Regression test: the error claimed that the target was lagging, and clients did not retry.
+#[tokio::test]
+async fn transfer_fails_as_unready_if_the_leader_is_deposed_meanwhile() {
+    let mut cluster = Cluster::three().await;
+    let leader = cluster.leader().await;
     let to = cluster.follower().await;
     let replica = &cluster.nodes[&leader];
-    let (first, second) = tokio::join!(replica.transfer(Some(to)), replica.transfer(Some(leader)));
-    assert_eq!(first, Ok(to));
-    assert_eq!(second, Err(MembershipError::Unready));
+    assert_eq!(replica.transfer(Some(to)).await, Ok(to));
+    // The inner method is what continues after the checks of leadership have passed.
+    let transferred = replica.inner.transfer(Some(to)).await;
+    assert_eq!(transferred, Err(MembershipError::Unready));
     cluster.stop_all().await;
 }
 
