@@ -158,6 +158,7 @@ impl Replica {
             reads: Mutex::default(),
             reads_waiting: Notify::new(),
             change_permit: Semaphore::new(1),
+            transfer_permit: Semaphore::new(1),
             checksums: Mutex::default(),
             diverged_replicas: 0.into(),
             stalled_ms: 0.into(),

@@ -70,6 +70,8 @@ pub(super) struct ReplicaInner {
     /// Held during a membership change, a leadership transfer or the creation of a cluster, so that
     /// only one of them runs at a time.
     pub(super) change_permit: Semaphore,
+    /// Held while a requested leadership transfer is running or waiting for `change_permit`.
+    pub(super) transfer_permit: Semaphore,
     /// This replica's most recent state checksums, as pairs of revision and checksum; see
     /// `compare.rs`.
     pub(super) checksums: Mutex<VecDeque<(u64, u64)>>,

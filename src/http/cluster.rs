@@ -123,6 +123,9 @@ pub(super) async fn remove_node(
 /// highest `leader_priority`, then the most up-to-date Raft log. For this purpose, a node is
 /// healthy if it has caught up, can reach a quorum, and has neither a much slower disk than the
 /// leader nor an unusually high network latency.
+///
+/// The leader handles one transfer request at a time. Additional requests fail with `unready`, and
+/// can be retried.
 #[utoipa::path(
     post, path = route::CLUSTER_TRANSFER, tag = "cluster", request_body = wire::TransferLeader,
     responses(

@@ -128,8 +128,7 @@ impl ReplicaInner {
     /// Makes a change if this node is the leader. Returns the leader after the change.
     pub(crate) async fn change_as_leader(&self, change: Change) -> Result<NodeId, MembershipError> {
         let id = self.id;
-        let role = self.role.borrow().clone();
-        if !role.has_applied_own_term {
+        if !self.role.borrow().has_applied_own_term {
             return Err(MembershipError::Unready);
         }
         if !matches!(change, Change::Transfer { .. }) {
@@ -143,15 +142,7 @@ impl ReplicaInner {
             Change::Remove { id: removed } => {
                 self.exclusively(self.remove(removed)).await.map(|()| id)
             }
-            Change::Transfer { to } => {
-                let _permit = self.change_permit.acquire().await;
-                // An earlier transfer may have ended the term. If this node has been re-elected
-                // since, each queued request would make it resign and interrupt writes again.
-                if self.role.borrow().term != role.term {
-                    return Err(MembershipError::Unready);
-                }
-                self.transfer(to).await
-            }
+            Change::Transfer { to } => self.handle_transfer(to).await,
         }
     }
 

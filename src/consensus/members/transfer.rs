@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockring_core::NodeId;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::clock::now;
 use crate::consensus::leadership::Event;
@@ -21,6 +21,30 @@ pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl ReplicaInner {
+    /// Handles a request for a transfer, after any membership change that is in progress. Returns
+    /// the new leader.
+    ///
+    /// Only one request is admitted at a time. A transfer that fails can take seconds, so a queue
+    /// of requests would delay membership changes for minutes.
+    pub(super) async fn handle_transfer(
+        &self,
+        to: Option<NodeId>,
+    ) -> Result<NodeId, MembershipError> {
+        let Ok(_admitted) = self.transfer_permit.try_acquire() else {
+            return Err(MembershipError::Unready);
+        };
+        let term = self.role.borrow().term;
+        let _permit = self.change_permit.acquire().await;
+
+        // A request from an earlier term must not make a re-elected leader resign again. A leader
+        // without a quorum cannot tell which voters are up, so the caller must try another node.
+        let role = self.role.borrow().clone();
+        if role.term != term || !role.accepts_commands() {
+            return Err(MembershipError::Unready);
+        }
+        self.transfer(to).await
+    }
+
     /// Transfers leadership from this node to `to`, or to the best other voter if `to` is `None`.
     /// Returns the new leader.
     pub(crate) async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, MembershipError> {
@@ -33,11 +57,9 @@ impl ReplicaInner {
         let to = self.wait_for_successor(to).await?;
         if to == id {
             // A leader that is partitioned may have been replaced without knowing it.
-            let is_confirmed = self.read_index().await.is_some();
-            return if is_confirmed && self.role.borrow().leader == Some(id) {
-                Ok(id)
-            } else {
-                Err(MembershipError::Unready)
+            return match timeout_at(self.deadline(TRANSFER_TIMEOUT), self.read_index()).await {
+                Ok(Some(_)) if self.role.borrow().leader == Some(id) => Ok(id),
+                _ => Err(MembershipError::Unready),
             };
         }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::poll;
+use futures_util::{FutureExt, poll};
 use lockring_core::level;
 use openraft::{ChangeMembers, EntryPayload, RaftLogReader};
 use tokio::time::sleep;
@@ -430,15 +430,39 @@ async fn queued_transfer_fails_if_the_term_has_ended() {
     cluster.stop_all().await;
 }
 
-/// Regression test: the node reported itself as the leader, although the other nodes could have
-/// elected a new one.
+/// Regression test: a queue of failing transfers blocked membership changes for over a minute.
 #[tokio::test]
-async fn isolated_leader_does_not_confirm_a_transfer_to_itself() {
+async fn only_one_transfer_is_admitted_at_a_time() {
+    let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
+    let replica = cluster.nodes[&cluster.leader().await].clone();
+    let permit = replica.inner.change_permit.acquire().await;
+    let mut first = pin!(replica.transfer(Some(1)));
+    assert!(poll!(&mut first).is_pending());
+    let second = replica.transfer(Some(1)).now_or_never();
+    assert_eq!(second, Some(Err(MembershipError::Unready)));
+
+    drop(permit);
+    assert_eq!(first.await, Ok(1));
+    assert_eq!(replica.transfer(Some(1)).await, Ok(1));
+    cluster.stop_all().await;
+}
+
+/// Regression test: the node gave definite answers, although the other nodes could have elected a
+/// new leader.
+#[tokio::test]
+async fn isolated_leader_neither_confirms_nor_refuses_a_transfer() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
     let leader = cluster.leader().await;
     cluster.stop(cluster.follower().await).await;
-    let transferred = cluster.nodes[&leader].transfer(Some(leader)).await;
+    let replica = &cluster.nodes[&leader];
+    let transferred = replica.transfer(Some(leader)).await;
     assert_eq!(transferred, Err(MembershipError::Unready));
+
+    eventually("the leader notices that it has no quorum", || {
+        (!replica.role().borrow().reaches_quorum).then_some(())
+    })
+    .await;
+    assert_eq!(replica.transfer(None).await, Err(MembershipError::Unready));
     cluster.stop_all().await;
 }
 

@@ -10,7 +10,6 @@
 //! this time, the other nodes cannot reach each other for a while after the leader is paused.
 
 use lockring_core::NodeId;
-use tokio::task::JoinHandle;
 
 use crate::faults::{ids, links_where};
 use crate::rng::Rng;
@@ -33,8 +32,6 @@ pub(crate) struct Comeback {
     transfer_after_ms: u64,
     /// When another node became leader.
     deposed_at_ms: Option<u64>,
-    /// The latest request to transfer leadership back.
-    transfer: Option<JoinHandle<()>>,
 }
 
 impl Comeback {
@@ -55,7 +52,6 @@ impl Comeback {
             return_after_ms: rng.between(0, if pauses { 20 } else { 800 }),
             transfer_after_ms: rng.between(0, 250),
             deposed_at_ms: None,
-            transfer: None,
         }
     }
 
@@ -85,20 +81,18 @@ impl Comeback {
             world.net.cut_only([]);
         }
 
-        // Transfers leadership back, and retries until the node leads. The leader queues these
-        // requests, so concurrent retries would keep moving leadership long after the fault.
+        // Transfers leadership back, and tries it every 5 ms until the node leads.
         if let Some(leader) = other
             && now_ms > returns_at_ms + self.transfer_after_ms
             && now_ms.is_multiple_of(5)
-            && self.transfer.as_ref().is_none_or(JoinHandle::is_finished)
         {
             let by = &world.nodes[leader];
             let to = self.id;
             let process = by.process.as_ref().expect("the leader is up");
             let replica = process.replica.clone();
-            self.transfer = Some(process.runtime.spawn(async move {
+            process.runtime.spawn(async move {
                 let _ = replica.transfer(Some(to)).await;
-            }));
+            });
         }
 
         over

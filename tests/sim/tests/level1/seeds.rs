@@ -12,7 +12,7 @@ const REGRESSIONS: [u64; 3] = [
     1_798_502_768,
     // The check took a majority for healthy while planned disk faults stopped both of its nodes.
     1_798_748_118,
-    // A fault queued hundreds of leadership transfers, which continued after the fault had ended.
+    // The leader queued hundreds of leadership transfers, which continued after the fault.
     1_798_974_135,
 ];
 
