@@ -124,8 +124,8 @@ pub(super) async fn remove_node(
 /// healthy if it has caught up, can reach a quorum, and has neither a much slower disk than the
 /// leader nor an unusually high network latency.
 ///
-/// The leader handles one transfer request at a time. Additional requests fail with `unready`, and
-/// can be retried.
+/// The leader handles one transfer request at a time. Additional requests fail with `unready`. Set
+/// `to` if you retry, because each successful request without `to` moves leadership again.
 #[utoipa::path(
     post, path = route::CLUSTER_TRANSFER, tag = "cluster", request_body = wire::TransferLeader,
     responses(
