@@ -39,6 +39,18 @@ pub(crate) fn fresh_key() -> String {
     format!("{}-{next}", std::process::id())
 }
 
+/// Repeats a request while it fails with status 503 or 504, because a loaded host can cause an
+/// election at any time. Unlike [`Caller`], this panics if a connection or a TLS handshake fails.
+pub(crate) async fn despite_elections(
+    request: impl AsyncFn() -> anyhow::Result<ApiResponse>,
+) -> ApiResponse {
+    let definite = jepsen_lite::wait_for("a definite response", TIMEOUT, async || {
+        let answer = request().await.unwrap();
+        (!matches!(answer.status, 503 | 504)).then_some(answer)
+    });
+    definite.await.unwrap()
+}
+
 impl Caller {
     pub(crate) fn of(cluster: &Cluster) -> Self {
         Self::of_nodes(cluster, cluster.ids())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockring_client::wire::{AcquireAll, ErrorCode, OpenSession, Want, Wants};
-use lockring_client::{Client, LockName, Mode};
+use lockring_client::{Client, Error, LockName, Mode};
 
 const SESSIONS: usize = 100;
 const LOCKS_PER_SESSION: usize = 100;
@@ -16,11 +16,24 @@ pub(crate) async fn hold_all(client: &Client) {
 
 /// Opens a session, and acquires locks that it will lose.
 async fn hold(client: &Client, nth: usize) {
+    while let Err(error) = try_hold(client, nth).await {
+        match error.code() {
+            // On a loaded host, the leases can expire before the response arrives. They were
+            // granted, so they count.
+            Some(ErrorCode::LeaseEnded) => return,
+            // The session can also expire before the request arrives. Nothing was granted then.
+            Some(ErrorCode::SessionGone) => {}
+            _ => panic!("{error}"),
+        }
+    }
+}
+
+async fn try_hold(client: &Client, nth: usize) -> Result<(), Error> {
     let open = OpenSession {
         ttl_ms: Some(u64::try_from(TTL.as_millis()).unwrap()),
         ..OpenSession::default()
     };
-    let session = client.open_session(&open).await.unwrap().session;
+    let session = client.open_session(&open).await?.session;
     let wants = (0..LOCKS_PER_SESSION).map(|lock| Want {
         lock: LockName::parse(&format!("storm/{nth}/{lock}")).unwrap(),
         mode: Mode::Exclusive,
@@ -30,9 +43,6 @@ async fn hold(client: &Client, nth: usize) {
         locks: Wants::parse(wants.collect()).unwrap(),
         max_hold_ms: None,
     };
-
-    // On a busy machine, the leases can expire before the response. They count nevertheless.
-    if let Err(error) = client.acquire_locks(&all).await {
-        assert_eq!(error.code(), Some(ErrorCode::LeaseEnded), "{error}");
-    }
+    client.acquire_locks(&all).await?;
+    Ok(())
 }

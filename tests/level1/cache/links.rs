@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::support::cache::{CacheNode, Setup, TIMEOUT, connect, ring, settled};
+use crate::support::calls::despite_elections;
 use crate::support::metrics;
 
 /// With this TTL, a node counts as dead after 2 s without a byte.
@@ -254,8 +255,9 @@ async fn node_that_becomes_unreachable_is_stalled_and_leaves() {
         .change(|link| link.connections = Connections::Reset);
     let api = pair.setup.cluster.api(1);
     let before = ring(&api).await.unwrap()["members"][0]["slots"].as_u64();
-    let drain = api.post("/v1/rings/cache/members/near/drain", serde_json::json!({}));
-    drain.await.unwrap().expect(200).unwrap();
+    let path = "/v1/rings/cache/members/near/drain";
+    let drain = async || api.post(path, serde_json::json!({})).await;
+    despite_elections(drain).await.expect(200).unwrap();
     let is_loading = async || (ring(&api).await?["members"][0]["loading"] == true).then_some(());
     wait_for("a batch", TIMEOUT, is_loading).await.unwrap();
     // Otherwise it would finish its drain, and a node that is alone need not be reached.

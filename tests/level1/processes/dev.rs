@@ -10,6 +10,7 @@ use jepsen_lite::{Api, wait_for};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
+use crate::support::calls::{despite_elections, fresh_key};
 use crate::support::{base_port, lockring_command};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,7 +83,7 @@ impl Dev {
 }
 
 async fn holder_fence(api: &Api) -> Option<u64> {
-    let lock = api.get("/v1/locks/demo").await.ok()?;
+    let lock = despite_elections(async || api.get("/v1/locks/demo").await).await;
     lock.body["holders"][0]["fence"].as_u64()
 }
 
@@ -129,8 +130,9 @@ async fn nodes_stop_without_a_leadership_transfer_and_keep_their_locks() {
     let base = base_port();
     let dev = Dev::start(base, &arguments);
     let body = serde_json::json!({"ttl_ms": 600_000});
-    let granted = dev.api(0).post("/v1/locks/demo/acquire", body).await;
-    let granted = granted.unwrap().expect(200).unwrap();
+    let (api, path, key) = (dev.api(0), "/v1/locks/demo/acquire", fresh_key());
+    let acquire = async || api.post_idempotent(path, &key, body.clone()).await;
+    let granted = despite_elections(acquire).await.expect(200).unwrap();
     assert_eq!(dev.end(Signal::INT).await, Some(0));
     for id in 1..=3 {
         let log = directory.path().join(format!("node-{id}.log"));

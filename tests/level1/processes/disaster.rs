@@ -168,8 +168,7 @@ async fn cluster_is_restored_from_a_backup() {
         assert_eq!(caller.held_fence("held").await, fence);
         assert_eq!(caller.held_fence("later").await, None);
         if !keep_sessions {
-            let history = cluster.api(1).get("/v1/locks/held/history").await.unwrap();
-            let events = history.expect(200).unwrap()["events"].to_string();
+            let events = caller.get("/v1/locks/held/history").await["events"].to_string();
             assert!(events.contains("restored from the backup"), "{events}");
         }
         let session = caller.open("next").await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use jepsen_lite::{Api, ApiResponse, Cluster, Options, wait_for};
 use serde_json::{Value, json};
 
-use crate::support::calls::Caller;
+use crate::support::calls::{Caller, despite_elections};
 use crate::support::{lockring_command, three_nodes};
 
 #[tokio::test]
@@ -41,12 +41,8 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
         .unwrap();
     assert!(replace.status.success(), "{replace:?}");
     cluster.wait_ready(lost).await.unwrap();
-    let seen = api
-        .get("/v1/locks/held")
-        .await
-        .unwrap()
-        .expect(200)
-        .unwrap();
+    let seen = despite_elections(async || api.get("/v1/locks/held").await).await;
+    let seen = seen.expect(200).unwrap();
     assert_eq!(seen["holders"][0]["fence"].as_u64(), Some(held.fence));
 
     // The node is a voter again: the cluster continues with it and without the leader.
@@ -108,35 +104,32 @@ async fn fourth_node_joins_and_another_leaves() {
     cluster.wait_ready(fourth).await.unwrap();
     let session = caller.open("holder").await;
     let held = caller.acquire(&session, "held", 0).await;
-    let seen = api
-        .get("/v1/locks/held")
-        .await
-        .unwrap()
-        .expect(200)
-        .unwrap();
+    let seen = despite_elections(async || api.get("/v1/locks/held").await).await;
+    let seen = seen.expect(200).unwrap();
     assert_eq!(seen["holders"][0]["fence"].as_u64(), Some(held.fence));
 
     let leaving = cluster.others(leader)[0];
     let path = format!("/v1/cluster/nodes/{leaving}");
-    let removed = cluster.api(leader).delete(&path).await.unwrap();
-    let removed = removed.expect(200).unwrap();
-    let nodes = removed["nodes"].as_array().unwrap();
-    assert!(nodes.iter().all(|node| node["id"] != leaving), "{removed}");
+    let at_leader = cluster.api(leader);
+    let removed = despite_elections(async || at_leader.delete(&path).await).await;
+    let members = match removed.status {
+        // An attempt that was interrupted has already removed the node.
+        404 => {
+            Caller::of_nodes(&cluster, [leader])
+                .get("/v1/cluster")
+                .await
+        }
+        _ => removed.expect(200).unwrap(),
+    };
+    let nodes = members["nodes"].as_array().unwrap();
+    assert!(nodes.iter().all(|node| node["id"] != leaving), "{members}");
     caller.release(&held).await;
 }
 
-/// Adds a node. Repeats the request if it was interrupted, because a leader on a busy machine may
-/// lose its quorum for a moment.
+/// Adds a node to the cluster.
 async fn join(at: &Api, node: Value) {
-    let answered = wait_for(
-        "the node to be joined",
-        Duration::from_secs(30),
-        async || {
-            let answer = at.post("/v1/cluster/nodes", node.clone()).await.unwrap();
-            (!matches!(answer.status, 503 | 504)).then_some(answer)
-        },
-    );
-    answered.await.unwrap().expect(200).unwrap();
+    let request = async || at.post("/v1/cluster/nodes", node.clone()).await;
+    despite_elections(request).await.expect(200).unwrap();
 }
 
 /// Waits until the response of `/readyz` contains a text. That can take a moment, because the node

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
+use crate::support::calls::{LONG_MS, despite_elections, fresh_key};
 use crate::support::lockring_command;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,8 +80,10 @@ impl Authority {
 /// Requests a lock, and returns the status and the error code.
 async fn acquire(api: &Api, lock: &str) -> (u16, Value) {
     let path = format!("/v1/locks/{lock}/acquire");
-    let body = json!({"owner": "test", "ttl_ms": 60_000});
-    let answer = api.post(&path, body).await.unwrap();
+    let body = json!({"owner": "test", "ttl_ms": LONG_MS});
+    let key = fresh_key();
+    let request = async || api.post_idempotent(&path, &key, body.clone()).await;
+    let answer = despite_elections(request).await;
     (answer.status, answer.body["code"].clone())
 }
 
@@ -99,7 +102,8 @@ async fn cluster_with_tls_and_tokens_serves_only_allowed_requests() {
         assert_eq!(acquire(&unknown, &lock).await.0, 401);
         assert_eq!(acquire(&reader, &lock).await, (403, json!("forbidden")));
         assert_eq!(acquire(&worker, &lock).await.0, 200);
-        let seen = reader.get(&format!("/v1/locks/{lock}")).await.unwrap();
+        let path = format!("/v1/locks/{lock}");
+        let seen = despite_elections(async || reader.get(&path).await).await;
         let seen = seen.expect(200).unwrap();
         assert!(seen["holders"][0]["fence"].is_u64(), "{seen}");
     }
@@ -277,9 +281,7 @@ async fn ca_of_a_running_cluster_is_replaced_without_downtime() {
     }
     cluster.kill(ids[0]).unwrap();
     let worker = cluster.api(ids[1]).with_token(WORKER);
-    let granted = async || (acquire(&worker, "after").await.0 == 200).then_some(());
-    let granted = jepsen_lite::wait_for("a lock from the other two", TIMEOUT, granted);
-    granted.await.unwrap();
+    assert_eq!(acquire(&worker, "after").await.0, 200);
 }
 
 #[tokio::test]
