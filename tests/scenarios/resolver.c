@@ -15,7 +15,7 @@ int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints
     }
     if (!name || strcmp(name, "two.test"))
         return real(name, port, hints, found);
-    int error = real("127.0.0.1", port, hints, found);
+    int error = real("127.0.0.3", port, hints, found);
     while (!error && *found)
         found = &(*found)->ai_next;
     return error ? error : real("127.0.0.2", port, hints, found);

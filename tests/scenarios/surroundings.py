@@ -96,8 +96,9 @@ def name_server_is_slow(cluster):
 def first_address_is_dead(cluster):
     """A client works if the first address of a name does not answer."""
     port = cluster.start_balancer(host="127.0.0.2").port
-    # When its queue is full, the kernel drops requests for further connections.
-    with socket.create_server(("127.0.0.1", port), backlog=0) as dead:
+    # `two.test` resolves to 127.0.0.3 and 127.0.0.2. On 127.0.0.1, the port could be in use.
+    # When the listen queue is full, the kernel drops requests for further connections.
+    with socket.create_server(("127.0.0.3", port), backlog=0) as dead:
         with socket.create_connection(dead.getsockname()):
             _hold_through(cluster, f"http://two.test:{port}")
 

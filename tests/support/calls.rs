@@ -1,5 +1,6 @@
 //! An HTTP client for these tests, which repeats each request until it has a definite result.
 
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -41,8 +42,8 @@ pub(crate) fn fresh_key() -> String {
 
 /// Repeats a request while it fails with status 503 or 504, because a loaded host can cause an
 /// election at any time. Unlike [`Caller`], this panics if a connection or a TLS handshake fails.
-pub(crate) async fn despite_elections(
-    request: impl AsyncFn() -> anyhow::Result<ApiResponse>,
+pub(crate) async fn despite_elections<E: Debug>(
+    request: impl AsyncFn() -> Result<ApiResponse, E>,
 ) -> ApiResponse {
     let definite = jepsen_lite::wait_for("a definite response", TIMEOUT, async || {
         let answer = request().await.unwrap();
