@@ -135,7 +135,11 @@ async fn transaction_is_atomic_at_each_node() {
     let read = async {
         for nth in 0.. {
             let member = format!("cache-{}", nth % 3 + 1);
-            let values = reader.mget(&at(&member)).await.unwrap();
+            // Outside a transaction, a write can run between the two reads of one `MGET`.
+            let mut transaction = redis::pipe();
+            transaction.atomic().mget(&at(&member));
+            let (values,): (Vec<Option<String>>,) =
+                transaction.query_async(&mut reader).await.unwrap();
             assert_eq!(values[0], values[1], "{member}, read {nth}");
         }
     };
