@@ -7,6 +7,7 @@ use lockring_client::{Client, Error, LockName, Mode};
 
 const SESSIONS: usize = 100;
 const LOCKS_PER_SESSION: usize = 100;
+const ATTEMPTS: usize = 10;
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
 pub(crate) async fn hold_all(client: &Client) {
@@ -16,16 +17,20 @@ pub(crate) async fn hold_all(client: &Client) {
 
 /// Opens a session, and acquires locks that it will lose.
 async fn hold(client: &Client, nth: usize) {
-    while let Err(error) = try_hold(client, nth).await {
+    for _ in 0..ATTEMPTS {
+        let Err(error) = try_hold(client, nth).await else {
+            return;
+        };
         match error.code() {
             // On a loaded host, the leases can expire before the response arrives. They were
             // granted, so they count.
             Some(ErrorCode::LeaseEnded) => return,
-            // The session can also expire before the request arrives. Nothing was granted then.
+            // The session can also expire before the locks are granted.
             Some(ErrorCode::SessionGone) => {}
             _ => panic!("{error}"),
         }
     }
+    panic!("{ATTEMPTS} sessions in a row expired before their locks were granted");
 }
 
 async fn try_hold(client: &Client, nth: usize) -> Result<(), Error> {

@@ -110,7 +110,8 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
         assert_eq!(name, "lockring\n");
     }
 
-    // The nodes must serve requests as soon as the line is printed.
+    // The nodes must serve requests as soon as the line is printed, so these requests are not
+    // repeated.
     let body = serde_json::json!({"ttl_ms": 60_000});
     let granted = dev
         .api(2)
@@ -118,7 +119,9 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
         .await
         .unwrap();
     let granted = granted.expect(200).unwrap();
-    assert_eq!(holder_fence(&dev.api(1)).await, granted["fence"].as_u64());
+    let lock = dev.api(1).get("/v1/locks/demo").await.unwrap();
+    let lock = lock.expect(200).unwrap();
+    assert_eq!(lock["holders"][0]["fence"], granted["fence"]);
 
     assert_eq!(dev.end(Signal::INT).await, Some(0));
 }

@@ -168,7 +168,9 @@ async fn cluster_is_restored_from_a_backup() {
         assert_eq!(caller.held_fence("held").await, fence);
         assert_eq!(caller.held_fence("later").await, None);
         if !keep_sessions {
-            let events = caller.get("/v1/locks/held/history").await["events"].to_string();
+            // Only the restored node has this event.
+            let restored = Caller::of_nodes(&cluster, [1]);
+            let events = restored.get("/v1/locks/held/history").await["events"].to_string();
             assert!(events.contains("restored from the backup"), "{events}");
         }
         let session = caller.open("next").await;

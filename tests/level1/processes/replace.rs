@@ -112,17 +112,16 @@ async fn fourth_node_joins_and_another_leaves() {
     let path = format!("/v1/cluster/nodes/{leaving}");
     let at_leader = cluster.api(leader);
     let removed = despite_elections(async || at_leader.delete(&path).await).await;
-    let members = match removed.status {
-        // An attempt that was interrupted has already removed the node.
-        404 => {
-            Caller::of_nodes(&cluster, [leader])
-                .get("/v1/cluster")
-                .await
-        }
-        _ => removed.expect(200).unwrap(),
+    // The status is 404 if an interrupted attempt has already removed the node.
+    assert!(matches!(removed.status, 200 | 404), "{}", removed.body);
+    let has_left = async || {
+        let status = at_leader.get("/v1/cluster").await.ok()?;
+        let nodes = status.body["nodes"].as_array()?;
+        nodes.iter().all(|node| node["id"] != leaving).then_some(())
     };
-    let nodes = members["nodes"].as_array().unwrap();
-    assert!(nodes.iter().all(|node| node["id"] != leaving), "{members}");
+    wait_for("the removal", Duration::from_secs(30), has_left)
+        .await
+        .unwrap();
     caller.release(&held).await;
 }
 
