@@ -40,6 +40,8 @@ DESCRIPTORS = "descriptors"
 DISK = "disk, MiB"
 LATENCY = "p99, ms"
 NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 64, LATENCY: 10}
+# The faults restart these processes, so their memory use shows only how long ago that happened.
+RESTARTED = {"node 3", "cache 2"}
 SAMPLES = 240
 FAULTS = 40
 # The minimum duration for leak detection. In a shorter run, the warm-up looks like a leak.
@@ -258,7 +260,8 @@ def main():
         f"Possible leak in {name}: the measurement '{figure}' keeps growing"
         for figure, lines in soak.series.items()
         for name, points in lines.items()
-        if keeps_growing(figure, [value for _, value in points])
+        if not (figure == MEMORY and name in RESTARTED)
+        and keeps_growing(figure, [value for _, value in points])
     ]
     sys.exit("\n".join(growing) or None)
 
