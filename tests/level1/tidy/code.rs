@@ -1,143 +1,60 @@
-//! Reads just enough of Rust to find the paths in a file, such as `std::fmt`.
+//! Splits Rust files into tokens and extracts their paths, such as `std::fmt`.
+//!
+//! The checks use the tokens of `proc_macro2` instead of the syntax tree of `syn`. A syntax tree
+//! leaves the arguments of macros and attributes unparsed, and the checks must cover those, too.
 
-/// Replaces comments, strings and character literals with spaces. Lines and columns stay the same.
-pub(crate) fn code(text: &str) -> String {
-    let mut scan = Scan {
-        chars: text.chars().collect(),
-        at: 0,
-        out: String::new(),
-    };
-    while let Some(next) = scan.peek(0) {
-        match (next, scan.peek(1)) {
-            ('/', Some('/')) => scan.blank_while(|scan| scan.peek(0) != Some('\n')),
-            ('/', Some('*')) => scan.blank_block_comment(),
-            ('"', _) => scan.blank_string(),
-            ('r', _) if scan.raw_string_hashes().is_some() => scan.blank_raw_string(),
-            ('\'', Some('\\')) => {
-                scan.blank(3);
-                scan.blank_while(|scan| scan.peek(0) != Some('\''));
-                scan.blank(1);
-            }
-            ('\'', _) if scan.peek(2) == Some('\'') => scan.blank(3),
-            _ => scan.keep(),
-        }
-    }
-    scan.out
+use std::sync::OnceLock;
+
+use proc_macro2::{Delimiter, Spacing, TokenStream, TokenTree};
+
+use super::tree::rust_files;
+
+/// A tokenized Rust file. Its path is relative to the workspace.
+pub(crate) struct Source {
+    pub path: String,
+    pub tokens: Vec<Token>,
 }
 
-struct Scan {
-    chars: Vec<char>,
-    at: usize,
-    out: String,
+/// Unlike a [`TokenTree`], a `Token` is `Sync`, so tests on different threads can share it.
+#[derive(Clone, PartialEq)]
+pub(crate) enum Token {
+    /// A keyword, or an identifier without any `r#` prefix.
+    Word(String),
+    /// `::`
+    PathSeparator,
+    Punct(char),
+    Literal,
+    Group(Delimiter, Vec<Token>),
 }
 
-impl Scan {
-    fn peek(&self, ahead: usize) -> Option<char> {
-        self.chars.get(self.at + ahead).copied()
-    }
-
-    fn keep(&mut self) {
-        self.out.extend(self.peek(0));
-        self.at += 1;
-    }
-
-    fn blank(&mut self, chars: usize) {
-        for _ in 0..chars {
-            let Some(next) = self.peek(0) else { return };
-            self.out.push(if next == '\n' { '\n' } else { ' ' });
-            self.at += 1;
+impl Source {
+    pub(crate) fn new(path: &str, text: &str) -> Self {
+        let stream = text
+            .parse()
+            .unwrap_or_else(|error| panic!("{path} is not valid Rust: {error}"));
+        Self {
+            path: path.to_owned(),
+            tokens: convert(stream),
         }
-    }
-
-    fn blank_while(&mut self, more: impl Fn(&Self) -> bool) {
-        while self.peek(0).is_some() && more(self) {
-            self.blank(1);
-        }
-    }
-
-    fn blank_block_comment(&mut self) {
-        let mut depth = 0;
-        loop {
-            match (self.peek(0), self.peek(1)) {
-                (None, _) => return,
-                (Some('/'), Some('*')) => depth += 1,
-                (Some('*'), Some('/')) => depth -= 1,
-                _ => {
-                    self.blank(1);
-                    continue;
-                }
-            }
-            self.blank(2);
-            if depth == 0 {
-                return;
-            }
-        }
-    }
-
-    fn blank_string(&mut self) {
-        self.blank(1);
-        while let Some(next) = self.peek(0) {
-            self.blank(if next == '\\' { 2 } else { 1 });
-            if next == '"' {
-                return;
-            }
-        }
-    }
-
-    /// The number of `#` of the raw string that begins here, or `None` if there is none.
-    fn raw_string_hashes(&self) -> Option<usize> {
-        // After a letter, this `r` is a part of a word, except in `br"…"` and `cr"…"`.
-        let before = self.at.checked_sub(1).and_then(|at| self.chars.get(at));
-        if before.is_some_and(|c| c.is_alphanumeric() && *c != 'b' && *c != 'c' || *c == '_') {
-            return None;
-        }
-        let hashes = self.chars[self.at + 1..]
-            .iter()
-            .take_while(|c| **c == '#')
-            .count();
-        (self.peek(1 + hashes) == Some('"')).then_some(hashes)
-    }
-
-    fn blank_raw_string(&mut self) {
-        let hashes = self.raw_string_hashes().expect("the caller has checked it");
-        self.blank(2 + hashes);
-        self.blank_while(|scan| {
-            let ends = scan.peek(0) == Some('"');
-            !(ends && (1..=hashes).all(|ahead| scan.peek(ahead) == Some('#')))
-        });
-        self.blank(1 + hashes);
     }
 }
 
-/// Removes the modules that are only compiled for tests.
-pub(crate) fn without_tests(code: &str) -> String {
-    let mut rest = code;
-    let mut kept = String::new();
-    while let Some(start) = rest.find("#[cfg(test)]") {
-        let (before, after) = rest.split_at(start);
-        kept.push_str(before);
-        let end = match after.find(['{', ';']) {
-            // `mod tests;` has no block.
-            Some(at) if after[at..].starts_with(';') => at + 1,
-            _ => block_end(after).unwrap_or(after.len()),
-        };
-        rest = &after[end..];
-    }
-    kept + rest
-}
-
-/// Where the first `{…}` ends.
-fn block_end(code: &str) -> Option<usize> {
-    let mut depth = 0_usize;
-    for (at, c) in code.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth == 1 => return Some(at + 1),
-            '}' => depth = depth.saturating_sub(1),
-            _ => {}
+impl Token {
+    pub(crate) fn word(&self) -> Option<&str> {
+        match self {
+            Self::Word(word) => Some(word),
+            _ => None,
         }
     }
-    None
+}
+
+/// All Rust files of the workspace. Tokenizing is slow in a debug build, so the result is cached.
+pub(crate) fn sources() -> &'static [Source] {
+    static SOURCES: OnceLock<Vec<Source>> = OnceLock::new();
+    SOURCES.get_or_init(|| {
+        let files = rust_files().into_iter();
+        files.map(|it| Source::new(&it.path, &it.text)).collect()
+    })
 }
 
 /// Whether a file contains only tests.
@@ -145,127 +62,152 @@ pub(crate) fn is_test_file(path: &str) -> bool {
     path.contains("/tests/") || path.starts_with("tests/") || path.ends_with("/tests.rs")
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Token<'a> {
-    Word(&'a str),
-    /// `::`
-    Join,
-    Sign(char),
+/// Returns `tokens` itself, followed by the contents of each group at any depth.
+pub(crate) fn sequences(tokens: &[Token]) -> Vec<&[Token]> {
+    let mut found = vec![tokens];
+    for token in tokens {
+        if let Token::Group(_, inner) = token {
+            found.extend(sequences(inner));
+        }
+    }
+    found
 }
 
-pub(crate) fn tokens(code: &str) -> Vec<Token<'_>> {
+/// Removes the items, statements, fields and match arms that are marked with `#[cfg(test)]`.
+pub(crate) fn without_tests(tokens: &[Token]) -> Vec<Token> {
+    let cfg_test = convert("#[cfg(test)]".parse().unwrap());
+    let mut kept = Vec::new();
+    let mut rest = tokens;
+    while let [first, after @ ..] = rest {
+        if rest.starts_with(&cfg_test) {
+            rest = after_item(rest);
+            continue;
+        }
+        kept.push(match first {
+            Token::Group(delimiter, inner) => Token::Group(*delimiter, without_tests(inner)),
+            other => other.clone(),
+        });
+        rest = after;
+    }
+    kept
+}
+
+/// Skips past the first block, semicolon or comma. Commas between generic arguments are ignored.
+fn after_item(tokens: &[Token]) -> &[Token] {
+    let mut depth = 0_usize;
+    for (at, token) in tokens.iter().enumerate() {
+        match token {
+            Token::Punct('<') => depth += 1,
+            Token::Punct('>') => depth = depth.saturating_sub(1),
+            Token::Punct(',') if depth > 0 => {}
+            Token::Punct(',' | ';') | Token::Group(Delimiter::Brace, _) => {
+                return &tokens[at + 1..];
+            }
+            _ => {}
+        }
+    }
+    &[]
+}
+
+/// Returns all imported paths, and all other paths with multiple segments. `use a::{b, c}` is
+/// expanded to `a`, `a::b` and `a::c`.
+pub(crate) fn paths(tokens: &[Token]) -> Vec<Vec<&str>> {
+    let mut found = Vec::new();
+    let mut is_import = false;
+    for chunk in tokens.chunk_by(are_in_same_path) {
+        if is_import || chunk.len() > 2 {
+            expand(&[], chunk, &mut found);
+        } else if let [.., Token::Group(_, inner)] = chunk {
+            found.extend(paths(inner));
+        }
+        // `crate` is not part of a path in `extern crate name`.
+        is_import = matches!(chunk, [Token::Word(word)] if word == "use" || word == "crate");
+    }
+    found
+}
+
+fn are_in_same_path(left: &Token, right: &Token) -> bool {
+    match (left, right) {
+        (Token::Word(word), Token::PathSeparator) => word != "use",
+        (Token::PathSeparator, Token::Word(_) | Token::Group(Delimiter::Brace, _)) => true,
+        _ => false,
+    }
+}
+
+/// Adds the path in `tokens` to `found`, followed by the members of its group, if it has one.
+fn expand<'a>(prefix: &[&'a str], tokens: &'a [Token], found: &mut Vec<Vec<&'a str>>) {
+    let mut path = prefix.to_vec();
+    path.extend(tokens.iter().filter_map(Token::word));
+    if path.len() > prefix.len() {
+        found.push(path.clone());
+    }
+    if let [.., Token::Group(_, members)] = tokens {
+        for member in members.split(|token| *token == Token::Punct(',')) {
+            let chunks = member.chunk_by(are_in_same_path);
+            for chunk in chunks.take_while(|chunk| chunk[0].word() != Some("as")) {
+                expand(&path, chunk, found);
+            }
+        }
+    }
+}
+
+fn convert(stream: TokenStream) -> Vec<Token> {
     let mut tokens = Vec::new();
-    let mut rest = code.trim_start();
-    while let Some(first) = rest.chars().next() {
-        let is_word = |c: char| c.is_alphanumeric() || c == '_';
-        let length = if is_word(first) {
-            let length = rest.find(|c| !is_word(c)).unwrap_or(rest.len());
-            tokens.push(Token::Word(&rest[..length]));
-            length
-        } else if rest.starts_with("::") {
-            tokens.push(Token::Join);
-            2
-        } else {
-            tokens.push(Token::Sign(first));
-            first.len_utf8()
+    let mut follows_colon = false;
+    for tree in stream {
+        let is_joint_colon = matches!(&tree, TokenTree::Punct(punct)
+            if punct.as_char() == ':' && punct.spacing() == Spacing::Joint);
+        let token = match tree {
+            TokenTree::Punct(punct) if follows_colon && punct.as_char() == ':' => {
+                tokens.pop();
+                Token::PathSeparator
+            }
+            TokenTree::Punct(punct) => Token::Punct(punct.as_char()),
+            TokenTree::Ident(ident) => Token::Word(ident.to_string().replace("r#", "")),
+            TokenTree::Literal(_) => Token::Literal,
+            TokenTree::Group(group) => Token::Group(group.delimiter(), convert(group.stream())),
         };
-        rest = rest[length..].trim_start();
+        follows_colon = is_joint_colon;
+        tokens.push(token);
     }
     tokens
 }
 
-/// All paths with two or more segments, and all imported ones. Groups are expanded.
-pub(crate) fn paths(code: &str) -> Vec<Vec<String>> {
-    let tokens = tokens(code);
-    let mut paths = Vec::new();
-    let mut at = 0;
-    while at < tokens.len() {
-        let before = at.checked_sub(1).map(|at| tokens[at]);
-        let continues = match before {
-            Some(Token::Sign('.')) => true,
-            // `::name` begins a path; `word::name` and `<T>::name` continue one.
-            Some(Token::Join) => at >= 2 && !matches!(tokens[at - 2], Token::Sign(c) if c != '>'),
-            _ => false,
-        };
-        if !matches!(tokens[at], Token::Word(_)) || continues {
-            at += 1;
-            continue;
-        }
-        // After `use` or `extern crate`.
-        let imported = matches!(before, Some(Token::Word("use" | "crate")));
-        let first = paths.len();
-        at = expand(&tokens, at, &[], &mut paths);
-        if !imported && paths[first].len() < 2 {
-            paths.truncate(first);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn product_paths(text: &str) -> String {
+        let tokens = without_tests(&Source::new("a.rs", text).tokens);
+        let paths: Vec<String> = paths(&tokens).iter().map(|it| it.join("::")).collect();
+        paths.join(" ")
+    }
+
+    #[test]
+    fn paths_are_found_in_imports_expressions_and_macros() {
+        for (text, expected) in [
+            ("use a::{b, c::{d as e, f}};", "a a::b a::c a::c::d a::c::f"),
+            ("use a; use ::r#b::*; extern crate c;", "a b c"),
+            (
+                "let a: ::b::C = ::d::e(f.g::<H>(), 0..i::J);",
+                "b::C d::e i::J",
+            ),
+            ("#[a(b::C)] d::e! { _ = [f::g()] => {} }", "b::C d::e f::g"),
+            ("/// a::b\nf(/* c::d */ \"e::f\"); // g::h", ""),
+        ] {
+            assert_eq!(product_paths(text), expected, "{text}");
         }
     }
-    paths
-}
 
-/// Reads the path at `at`, which continues `before`. Returns where it ends.
-fn expand(
-    tokens: &[Token<'_>],
-    mut at: usize,
-    before: &[String],
-    paths: &mut Vec<Vec<String>>,
-) -> usize {
-    let mut path = before.to_vec();
-    while let Some(Token::Word(word)) = tokens.get(at) {
-        path.push((*word).to_owned());
-        at += 1;
-        match (tokens.get(at), tokens.get(at + 1)) {
-            (Some(Token::Join), Some(Token::Word(_))) => at += 1,
-            (Some(Token::Join), Some(Token::Sign('{'))) => {
-                return expand_group(tokens, at + 2, &path, paths);
-            }
-            _ => break,
+    #[test]
+    fn only_the_code_for_tests_is_removed() {
+        for text in [
+            "#[cfg(test)] mod t { use a::b; } use c::D;",
+            "#[cfg(test)] mod t; use c::D;",
+            "#[cfg(test)] fn f() -> Result<A, B> { a::b() } use c::D;",
+            "struct S { #[cfg(test)] a: a::B, c: c::D }",
+        ] {
+            assert_eq!(product_paths(text), "c::D", "{text}");
         }
     }
-    paths.push(path);
-    at
-}
-
-/// Reads the elements of `prefix::{…}`. Returns where the group ends.
-fn expand_group(
-    tokens: &[Token<'_>],
-    mut at: usize,
-    prefix: &[String],
-    paths: &mut Vec<Vec<String>>,
-) -> usize {
-    paths.push(prefix.to_vec());
-    loop {
-        match tokens.get(at) {
-            None => return at,
-            Some(Token::Sign('}')) => return at + 1,
-            Some(Token::Word("as")) => at += 2,
-            Some(Token::Word(_)) => at = expand(tokens, at, prefix, paths),
-            Some(Token::Join | Token::Sign(_)) => at += 1,
-        }
-    }
-}
-
-#[test]
-fn comments_and_literals_are_replaced_with_spaces() {
-    let text = "a /* b /* c */ d */ e // f\n\"g\\\"h\" i r#\"j\"k\"# l 'm' '\\'' 'n: &'o str";
-    let words: Vec<String> = code(text).split_whitespace().map(str::to_owned).collect();
-    assert_eq!(words, ["a", "e", "i", "l", "'n:", "&'o", "str"]);
-    assert_eq!(code(text).chars().count(), text.chars().count());
-}
-
-#[test]
-fn test_modules_are_removed() {
-    let text = "fn a() {}\n#[cfg(test)]\nmod t { fn b() { c } }\nfn d() {}";
-    assert_eq!(without_tests(text), "fn a() {}\n\nfn d() {}");
-    assert_eq!(
-        without_tests("#[cfg(test)]\nmod t;\nfn d() {}"),
-        "\nfn d() {}"
-    );
-}
-
-#[test]
-fn paths_are_found_in_groups_and_expressions() {
-    let code = "use a::{b, c::{d as e, f}}; use g; let h = ::i::j(k.l::<M>()); x::y!();";
-    let found: Vec<String> = paths(code).iter().map(|path| path.join(".")).collect();
-    let wanted = ["a", "a.b", "a.c", "a.c.d", "a.c.f", "g", "i.j", "x.y"];
-    assert_eq!(found, wanted);
 }

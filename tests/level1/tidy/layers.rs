@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::code::{code, is_test_file, paths, without_tests};
-use super::tree::File;
+use super::code::{Source, Token, is_test_file, paths, sequences, without_tests};
 
 /// The modules in `src/`, and what each may import.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -127,8 +126,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("lib", &[]),
 ];
 
-/// Folders in `src/` whose `mod.rs` lists the files from the bottom to the top: each file may
-/// import only from those before it in the list.
+/// Directories in `src/` whose `mod.rs` declares the submodules from the lowest layer to the
+/// highest. A submodule may import only from the submodules that are declared before it.
 pub(crate) const ORDERED: &[&str] = &[
     "consensus",
     "consensus/batching",
@@ -144,7 +143,7 @@ pub(crate) const ORDERED: &[&str] = &[
     "server",
 ];
 
-/// The order in the core: a module may import those in the lines above and in its own line.
+/// The layers of the core, lowest first. A module may import from its own layer and lower layers.
 const CORE: &[&[&str]] = &[
     &[
         "limits", "name", "slot", "time", "fence", "mode", "digest", "paged", "planted", "level",
@@ -159,11 +158,13 @@ const CORE: &[&[&str]] = &[
     &["snapshot"],
 ];
 
-/// An exception: these modules are in one line, but may not import each other. Only the machine
-/// combines them.
+/// As an exception, these modules share a layer but may not import each other. Only the state
+/// machine combines them.
 const TABLES: &[&str] = &["session", "lock", "ring", "deadlines"];
 
-/// The module of a file of the server, and what it may import.
+type Exports<'a> = BTreeMap<&'a str, &'a str>;
+
+/// Returns the top-level module that contains a file of the server, and what it may import.
 pub(crate) fn of(path: &str) -> Option<(&'static str, &'static [&'static str])> {
     let inside = path.strip_prefix("src/")?;
     let top = inside.split('/').next()?;
@@ -171,20 +172,21 @@ pub(crate) fn of(path: &str) -> Option<(&'static str, &'static [&'static str])> 
     LAYERS.iter().find(|(module, _)| *module == top).copied()
 }
 
-/// The names that a crate's root re-exports, with their modules.
-pub(crate) fn exports(root: &str) -> BTreeMap<String, String> {
-    let code = code(root);
-    let uses = code
-        .split(';')
-        .filter_map(|statement| statement.split_once("pub use "));
-    let paths = uses.flat_map(|(_, path)| paths(&format!("use {path}")));
-    let long = paths.filter(|path| path.len() > 1);
-    long.map(|path| (path[path.len() - 1].clone(), path[0].clone()))
+/// Maps each name that `root` re-exports with `pub use` to the module that defines the name.
+pub(crate) fn exports(root: &[Token]) -> Exports<'_> {
+    let is_export = |pair: &[Token]| pair[0].word() == Some("pub") && pair[1].word() == Some("use");
+    sequences(root)
+        .into_iter()
+        .flat_map(|tokens| tokens.split(|token| *token == Token::Punct(';')))
+        .filter_map(|item| Some(&item[item.windows(2).position(is_export)?..]))
+        .flat_map(paths)
+        .filter(|path| path.len() > 1)
+        .map(|path| (path[path.len() - 1], path[0]))
         .collect()
 }
 
 /// Checks a file of any crate in the workspace.
-pub(crate) fn check(file: &File, exports: &BTreeMap<String, String>) -> Vec<String> {
+pub(crate) fn check(file: &Source, exports: &Exports<'_>) -> Vec<String> {
     let top = file.path.split('/').next().unwrap_or_default();
     let allowed: &[&str] = match top {
         "src" => match of(&file.path) {
@@ -200,7 +202,7 @@ pub(crate) fn check(file: &File, exports: &BTreeMap<String, String>) -> Vec<Stri
         _ => return Vec::new(),
     };
     let own = of(&file.path).map(|(module, _)| module);
-    let mut errors: Vec<String> = paths(&code(&file.text))
+    let mut errors: Vec<String> = paths(&file.tokens)
         .iter()
         .filter_map(|path| imported(path, &file.path, exports))
         .filter(|import| Some(import.split("::").next().unwrap_or_default()) != own)
@@ -219,9 +221,9 @@ fn is_within(import: &str, allowed: &str) -> bool {
             .is_some_and(|rest| rest.starts_with("::"))
 }
 
-/// The part of the workspace that a path names, if any: `core`, `client::wire`, `storage::history`,
-/// …
-fn imported(path: &[String], file: &str, exports: &BTreeMap<String, String>) -> Option<String> {
+/// Returns the part of the workspace that a path refers to, if any, such as `core`, `client::wire`
+/// or `storage::history`.
+fn imported(path: &[&str], file: &str, exports: &Exports<'_>) -> Option<String> {
     let (first, rest) = path.split_first()?;
     let of_crate = |name: &str| {
         let module = rest
@@ -229,7 +231,7 @@ fn imported(path: &[String], file: &str, exports: &BTreeMap<String, String>) -> 
             .filter(|module| module.starts_with(char::is_lowercase));
         Some(module.map_or(name.to_owned(), |module| format!("{name}::{module}")))
     };
-    match first.as_str() {
+    match *first {
         "lockring_core" => of_crate("core"),
         "lockring_client" => of_crate("client"),
         // The server's crate. In `src/`, only `main.rs` uses this name.
@@ -238,7 +240,7 @@ fn imported(path: &[String], file: &str, exports: &BTreeMap<String, String>) -> 
         "crate" if file.starts_with("src/") => of_server(rest, exports),
         // A path with `super` reaches another module only if it goes up to `src/` itself.
         "super" if file.starts_with("src/") => {
-            let ups = path.iter().take_while(|word| *word == "super").count();
+            let ups = path.iter().take_while(|word| **word == "super").count();
             let inside = file.strip_prefix("src/")?.trim_end_matches(".rs");
             let depth = inside.trim_end_matches("/mod").split('/').count();
             (ups == depth)
@@ -249,18 +251,18 @@ fn imported(path: &[String], file: &str, exports: &BTreeMap<String, String>) -> 
     }
 }
 
-fn of_server(rest: &[String], exports: &BTreeMap<String, String>) -> Option<String> {
+fn of_server(rest: &[&str], exports: &Exports<'_>) -> Option<String> {
     let first = rest.first()?;
     let module = exports.get(first).unwrap_or(first);
     LAYERS.iter().find(|(name, _)| name == module)?;
     let deeper = rest
         .get(1)
         .filter(|module| module.starts_with(char::is_lowercase));
-    Some(deeper.map_or(module.clone(), |deeper| format!("{module}::{deeper}")))
+    Some(deeper.map_or(module.to_string(), |deeper| format!("{module}::{deeper}")))
 }
 
-/// Checks the order in the core.
-pub(crate) fn check_core(file: &File, exports: &BTreeMap<String, String>) -> Vec<String> {
+/// Checks that a file of the core respects the layers in [`CORE`].
+pub(crate) fn check_core(file: &Source, exports: &Exports<'_>) -> Vec<String> {
     let inside = file.path.strip_prefix("core/src/");
     let Some(inside) = inside.filter(|_| !is_test_file(&file.path)) else {
         return Vec::new();
@@ -289,15 +291,15 @@ pub(crate) fn check_core(file: &File, exports: &BTreeMap<String, String>) -> Vec
         None => true,
     };
 
-    let product = without_tests(&code(&file.text));
+    let product = without_tests(&file.tokens);
     let mut errors: Vec<String> = paths(&product)
         .iter()
         .filter(|path| path[0] == "crate" && path.len() > 1)
-        .map(|path| match exports.get(&path[1]) {
-            Some(module) => module.as_str(),
+        .map(|path| match exports.get(path[1]) {
+            Some(module) => module,
             // The root exports the names of `command` with `*`.
             None if path[1].starts_with(char::is_uppercase) => "command",
-            None => path[1].as_str(),
+            None => path[1],
         })
         .filter(|module| !is_below(module))
         .map(|module| {
@@ -312,8 +314,9 @@ pub(crate) fn check_core(file: &File, exports: &BTreeMap<String, String>) -> Vec
     errors
 }
 
-/// Checks a file in the folder of `root`, which is the `mod.rs` or `lib.rs` of an ordered one.
-pub(crate) fn check_order(root: &File, file: &File) -> Vec<String> {
+/// Checks that `file` imports only from the modules that `root`, a `mod.rs` or `lib.rs`, declares
+/// before it. Files outside the directory of `root` are ignored.
+pub(crate) fn check_order(root: &Source, file: &Source) -> Vec<String> {
     let is_crate = root.path.ends_with("lib.rs");
     let folder = &root.path[..root.path.len() - "mod.rs".len()];
     let inside = file.path.strip_prefix(folder).filter(|path| {
@@ -326,30 +329,31 @@ pub(crate) fn check_order(root: &File, file: &File) -> Vec<String> {
     let depth = inside.split('/').count();
     let own = inside.split('/').next().unwrap_or_default();
 
-    let root = without_tests(&code(&root.text));
+    let root = without_tests(&root.tokens);
     let order: Vec<&str> = root
-        .split(';')
-        .filter_map(|statement| statement.split_once("mod ").map(|(_, name)| name))
+        .windows(3)
+        .filter(|item| item[0].word() == Some("mod") && item[2] == Token::Punct(';'))
+        .filter_map(|item| item[1].word())
         .collect();
     let before = order.split(|module| *module == own).next();
     let before = before.unwrap_or_default();
     let exports = exports(&root);
     let name = folder.trim_start_matches("src/").trim_end_matches('/');
 
-    let product = without_tests(&code(&file.text));
+    let product = without_tests(&file.tokens);
     let mut errors: Vec<String> = paths(&product)
         .iter()
         .filter_map(|path| {
-            let ups = path.iter().take_while(|word| *word == "super").count();
+            let ups = path.iter().take_while(|word| **word == "super").count();
             match path.as_slice() {
-                [first, rest @ ..] if first == "crate" && is_crate => rest.first(),
-                [first, second, rest @ ..] if first == "crate" && second == name => rest.first(),
+                ["crate", rest @ ..] if is_crate => rest.first(),
+                ["crate", second, rest @ ..] if *second == name => rest.first(),
                 rest if ups > 0 && ups == depth => rest.get(ups),
                 _ => None,
             }
         })
         .map(|import| exports.get(import).unwrap_or(import))
-        .filter(|module| *module != own && !before.contains(&module.as_str()))
+        .filter(|module| **module != own && !before.contains(module))
         .map(|module| format!("{} imports {module}, which is not before it", file.path))
         .collect();
     errors.sort();
@@ -362,8 +366,11 @@ mod tests {
     use super::*;
 
     fn errors(path: &str, text: &str) -> usize {
-        let root = "pub mod consensus; pub use consensus::Replica;";
-        check(&File::new(path, text), &exports(root)).len()
+        let root = Source::new(
+            "src/lib.rs",
+            "pub mod consensus; pub use consensus::Replica;",
+        );
+        check(&Source::new(path, text), &exports(&root.tokens)).len()
     }
 
     #[test]
@@ -435,8 +442,10 @@ mod tests {
 
     #[test]
     fn tables_of_the_core_may_not_import_each_other() {
-        let root = exports("pub use machine::Machine; pub use name::{LockName, NodeId};");
-        let count = |path: &str, text: &str| check_core(&File::new(path, text), &root).len();
+        let root = "pub use machine::Machine; pub use name::{LockName, NodeId};";
+        let root = Source::new("core/src/lib.rs", root);
+        let root = exports(&root.tokens);
+        let count = |path: &str, text: &str| check_core(&Source::new(path, text), &root).len();
         assert_eq!(count("core/src/lock/mod.rs", "use crate::LockName;"), 0);
         assert_eq!(
             count("core/src/lock/queue.rs", "use crate::lock::lease::Lease;"),
@@ -456,11 +465,12 @@ mod tests {
             0
         );
     }
+
     #[test]
     fn files_of_an_ordered_folder_import_only_from_those_before_them() {
         let root = "mod raft; pub mod journal; mod open; pub use open::Options; pub fn run() {}";
-        let root = File::new("src/consensus/mod.rs", root);
-        let count = |path: &str, text: &str| check_order(&root, &File::new(path, text)).len();
+        let root = Source::new("src/consensus/mod.rs", root);
+        let count = |path: &str, text: &str| check_order(&root, &Source::new(path, text)).len();
         let journal = "src/consensus/journal.rs";
         assert_eq!(
             count(journal, "use super::raft::Entry; use crate::clock;"),

@@ -1,8 +1,8 @@
-//! Checks the structure and the style of the source code, as far as clippy cannot.
+//! Checks the structure and the style of the source code, where clippy has no suitable lint.
 //!
-//! These checks read the text of the source code, not its types, so they are simple and can be
-//! circumvented. If a rule is wrong, change it instead. Most rules have a test that shows that they
-//! can fail.
+//! These checks read the text and the tokens of the source code and do not resolve names or types,
+//! so they are simple but can be circumvented. If a rule is wrong, change the rule instead of
+//! working around it. Most rules have a test that shows that the rule detects a violation.
 
 mod tree;
 mod code;
@@ -14,20 +14,25 @@ mod troubleshooting;
 
 use std::fs;
 
+use code::{Source, sources};
 use tree::{File, Tree, rust_files, workspace};
 
-/// Reports all errors at once.
+/// Fails with a single message that lists all errors, if there are any.
 fn assert_none(errors: impl IntoIterator<Item = String>) {
     let errors: Vec<String> = errors.into_iter().collect();
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
+fn source(path: &str) -> &'static Source {
+    let found = sources().iter().find(|file| file.path == path);
+    found.unwrap_or_else(|| panic!("there is no {path}"))
+}
+
 #[test]
 fn modules_import_only_from_lower_layers() {
-    let tree = workspace();
-    let exports = layers::exports(&tree.read("src/lib.rs"));
-    let core_exports = layers::exports(&tree.read("core/src/lib.rs"));
-    let files = rust_files();
+    let exports = layers::exports(&source("src/lib.rs").tokens);
+    let core_exports = layers::exports(&source("core/src/lib.rs").tokens);
+    let files = sources();
     assert_none(files.iter().flat_map(|file| layers::check(file, &exports)));
     assert_none(
         files
@@ -38,14 +43,11 @@ fn modules_import_only_from_lower_layers() {
 
 #[test]
 fn files_import_only_from_those_before_them() {
-    let tree = workspace();
-    let files = rust_files();
     let roots = layers::ORDERED.iter().map(|it| format!("src/{it}/mod.rs"));
     let roots = roots.chain(["cache/src/lib.rs".to_owned()]);
-    let roots = roots.map(|path| File::new(&path, &tree.read(&path)));
-    assert_none(roots.flat_map(|root| {
-        let errors = files.iter().map(|file| layers::check_order(&root, file));
-        errors.flatten().collect::<Vec<_>>()
+    assert_none(roots.map(|path| source(&path)).flat_map(|root| {
+        let files = sources().iter();
+        files.flat_map(|file| layers::check_order(root, file))
     }));
 }
 
@@ -65,17 +67,17 @@ fn every_module_of_the_server_belongs_to_a_layer() {
 
 #[test]
 fn external_crates_are_used_only_where_allowed() {
-    assert_none(rust_files().iter().flat_map(restricted::check_crates));
+    assert_none(sources().iter().flat_map(restricted::check_crates));
 }
 
 #[test]
 fn tests_start_only_isolated_processes() {
-    assert_none(rust_files().iter().filter_map(restricted::check_commands));
+    assert_none(sources().iter().filter_map(restricted::check_commands));
 }
 
 #[test]
 fn no_wait_keeps_its_channel_locked() {
-    assert_none(rust_files().iter().filter_map(restricted::check_waits));
+    assert_none(sources().iter().filter_map(restricted::check_waits));
 }
 
 #[test]
@@ -90,7 +92,7 @@ fn files_have_specific_names() {
 
 #[test]
 fn no_test_is_ignored_or_expects_a_panic() {
-    assert_none(rust_files().iter().flat_map(style::check_attributes));
+    assert_none(sources().iter().flat_map(style::check_attributes));
 }
 
 #[test]
@@ -150,8 +152,8 @@ fn code_in_the_documentation_is_run_by_a_test() {
     );
 }
 
-/// On these pages, each link whose text is an identifier leads to the file of a test with this
-/// name.
+/// On these pages, a link whose text is an identifier must point to a file that defines a test with
+/// that name.
 #[test]
 fn guarantees_name_tests_of_level_1_or_2() {
     let tree = workspace();

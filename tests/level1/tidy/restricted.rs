@@ -1,9 +1,10 @@
-//! Crates and functions that only some folders may use.
+//! Crates and functions that only certain directories may use.
 
-use super::code::{code, is_test_file, paths};
-use super::tree::File;
+use proc_macro2::Delimiter;
 
-/// External crates that only these folders may use.
+use super::code::{Source, Token, is_test_file, paths, sequences};
+
+/// External crates, each with the directories and files that may use it.
 const CRATES: &[(&str, &[&str])] = &[
     ("anyhow", &["src/cli/", "jepsen-lite/", "load/", "bench/"]),
     ("arc_swap", &["client/src/", "src/access/", "src/network/"]),
@@ -77,9 +78,9 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
 ];
 
-pub(crate) fn check_crates(file: &File) -> Vec<String> {
+pub(crate) fn check_crates(file: &Source) -> Vec<String> {
     let mut errors = Vec::new();
-    for path in paths(&code(&file.text)) {
+    for path in paths(&file.tokens) {
         let restricted = CRATES.iter().find(|(name, _)| *name == path[0]);
         let Some((name, folders)) = restricted else {
             continue;
@@ -93,16 +94,19 @@ pub(crate) fn check_crates(file: &File) -> Vec<String> {
     errors
 }
 
-/// A process that inherits the user's variables can reach the user's cluster.
-pub(crate) fn check_commands(file: &File) -> Option<String> {
+/// A process that inherits the user's environment variables could connect to the user's cluster.
+pub(crate) fn check_commands(file: &Source) -> Option<String> {
     let folders = ["tests/", "jepsen-lite/tests/"];
     let is_test = folders.iter().any(|folder| file.path.starts_with(folder));
-    let inherits = is_test && code(&file.text).contains("Command::new(");
+    // The suffix also matches an alias such as `StdCommand`.
+    let is_constructor =
+        |path: &Vec<&str>| matches!(path[..], [.., name, "new"] if name.ends_with("Command"));
+    let inherits = is_test && paths(&file.tokens).iter().any(is_constructor);
     inherits.then(|| format!("{} must use isolated_command, not Command::new", file.path))
 }
 
 /// The guard that `watch::Receiver::wait_for` returns can cause a deadlock: see `src/watch.rs`.
-pub(crate) fn check_waits(file: &File) -> Option<String> {
+pub(crate) fn check_waits(file: &Source) -> Option<String> {
     let path = file.path.as_str();
     let folders = ["src/", "cache/src/", "client/src/"];
     let is_product = folders.iter().any(|folder| path.starts_with(folder));
@@ -111,8 +115,12 @@ pub(crate) fn check_waits(file: &File) -> Option<String> {
         return None;
     }
 
-    let code = code(&file.text);
-    let gets_guard = code.contains(".wait_for(") || code.contains("::wait_for(");
+    let sequences = sequences(&file.tokens);
+    let gets_guard = sequences.iter().flat_map(|it| it.windows(3)).any(|call| {
+        matches!(call[0], Token::Punct('.') | Token::PathSeparator)
+            && call[1].word() == Some("wait_for")
+            && matches!(call[2], Token::Group(Delimiter::Parenthesis, _))
+    });
     gets_guard.then(|| format!("{path} must use wait_until, not wait_for"))
 }
 
@@ -123,20 +131,20 @@ mod tests {
     #[test]
     fn process_that_inherits_all_variables_is_found() {
         let text = "tokio::process::Command::new(program)";
-        assert!(check_commands(&File::new("tests/level1/exec.rs", text)).is_some());
-        assert!(check_commands(&File::new("src/program.rs", text)).is_none());
+        assert!(check_commands(&Source::new("tests/level1/exec.rs", text)).is_some());
+        assert!(check_commands(&Source::new("src/program.rs", text)).is_none());
     }
 
     #[test]
     fn wait_that_returns_a_guard_is_found() {
         let text = "select! { _ = role.wait_for(is_lost) => self.unready() }";
-        assert!(check_waits(&File::new("src/consensus/role.rs", text)).is_some());
-        assert!(check_waits(&File::new("src/watch.rs", text)).is_none());
+        assert!(check_waits(&Source::new("src/consensus/role.rs", text)).is_some());
+        assert!(check_waits(&Source::new("src/watch.rs", text)).is_none());
     }
 
     #[test]
     fn every_use_of_a_crate_is_found() {
-        let count = |path: &str, text: &str| check_crates(&File::new(path, text)).len();
+        let count = |path: &str, text: &str| check_crates(&Source::new(path, text)).len();
         for text in [
             "use openraft::Raft;",
             "use openraft as raft;",

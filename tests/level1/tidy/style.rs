@@ -1,11 +1,13 @@
 //! Checks the lengths of lines, file names and the attributes of tests.
 
-use super::code::{Token, code, tokens};
+use proc_macro2::Delimiter;
+
+use super::code::{Source, Token, sequences};
 use super::tree::File;
 
 const COLUMNS_MAX: usize = 100;
 
-/// Names that do not say what a file contains.
+/// Names that do not describe what a file contains.
 const VAGUE_NAMES: &[&str] = &[
     "util", "utils", "common", "helper", "helpers", "misc", "shared", "manager", "types",
 ];
@@ -32,22 +34,20 @@ pub(crate) fn check_name(file: &File) -> Option<String> {
     ))
 }
 
-pub(crate) fn check_attributes(file: &File) -> Vec<String> {
-    let code = code(&file.text);
-    let tokens = tokens(&code);
-    let mut errors = Vec::new();
-    let mut report = |what: &str| errors.push(format!("{} has {what}", file.path));
-    for pair in tokens.windows(2) {
-        match pair {
-            [
-                Token::Sign('['),
-                Token::Word(word @ ("ignore" | "should_panic")),
-            ] => report(word),
-            [Token::Sign(','), Token::Word(word @ "should_panic")] => report(word),
-            _ => {}
-        }
-    }
-    errors
+pub(crate) fn check_attributes(file: &Source) -> Vec<String> {
+    sequences(&file.tokens)
+        .into_iter()
+        .flat_map(|tokens| tokens.windows(2))
+        .filter_map(|pair| match pair {
+            [_, Token::Group(Delimiter::Bracket, attribute)] => {
+                let name = attribute.first()?.word();
+                name.filter(|name| ["ignore", "should_panic"].contains(name))
+            }
+            [Token::Punct(','), Token::Word(name)] if name == "should_panic" => Some(name),
+            _ => None,
+        })
+        .map(|name| format!("{} has {name}", file.path))
+        .collect()
 }
 
 #[cfg(test)]
@@ -73,15 +73,17 @@ mod tests {
 
     #[test]
     fn ignored_tests_are_found() {
+        let count = |text: &str| check_attributes(&Source::new("src/watch.rs", text)).len();
         for text in [
             "#[ignore] fn f() {}",
             "#[ignore = \"slow\"] fn f() {}",
             "#[should_panic] fn f() {}",
+            "mod tests { cases! { #[ignore] fn f() {} } }",
             "#[test_case(1), should_panic] fn f() {}",
         ] {
-            assert_eq!(check_attributes(&file(text)).len(), 1, "{text}");
+            assert_eq!(count(text), 1, "{text}");
         }
         let fine = "fn f() { ignore(\"#[ignore]\") }";
-        assert!(check_attributes(&file(fine)).is_empty());
+        assert_eq!(count(fine), 0);
     }
 }
