@@ -31,7 +31,7 @@ jobs:
             ~/go/pkg/mod
             target/debug
             target/tools
-          key: tests-${{ hashFiles('Cargo.*', 'cluster/Dockerfile', 'tests/setup', 'tests/tools/*') }}
+          key: tests-${{ hashFiles('Cargo.*', 'cluster/Dockerfile', 'docs/site/build', 'tests/setup', 'tests/tools/*') }}
       - run: .ci/run
       - name: Render the chart
         run: target/tools/python/bin/python tests/level3/chart

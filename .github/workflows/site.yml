@@ -21,6 +21,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      # The runner has npm and Cargo but not micromamba, so this step compiles mdBook.
       - run: docs/site/build
       - uses: actions/upload-pages-artifact@v4
         with:
