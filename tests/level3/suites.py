@@ -22,13 +22,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from urllib.parse import urljoin
-from urllib.request import urlopen
 
 TOOLS = Path(__file__).resolve().parents[2] / "target/tools/suites"
 PYTHON = TOOLS / "python/bin/python"
+PIP = [PYTHON, "-m", "pip", "--quiet", "--disable-pip-version-check"]
 PACKAGES = """pytest==9.2.0 pytest-asyncio==1.5.0 pytest-timeout==2.4.0 process-tests==3.0.0
-    gevent==26.9.0 eventlet==0.41.4 mmh3==5.3.2 typing_extensions==4.16.0 redis==8.1.0"""
+    gevent==26.9.0 eventlet==0.41.4 mmh3==5.3.2 typing_extensions==4.16.0 redis==8.1.0
+    hatchling==1.33.0 setuptools==84.2.1 wheel==0.48.0"""
 SUITE_SECONDS = 900
 # Many tests measure time, so they can fail on a busy machine.
 TRIES = 3
@@ -75,8 +75,7 @@ def install_pytest():
     stamp = TOOLS / "python/installed"
     if not stamp.exists() or stamp.read_text() != PACKAGES:
         subprocess.run([sys.executable, "-m", "venv", "--clear", TOOLS / "python"], check=True)
-        pip = [PYTHON, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-        subprocess.run([*pip, *PACKAGES.split()], check=True)
+        subprocess.run([*PIP, "install", *PACKAGES.split()], check=True)
         stamp.write_text(PACKAGES)
 
 
@@ -88,11 +87,14 @@ def download(library):
         return source
     with tempfile.TemporaryDirectory(dir=TOOLS) as directory:
         if files:
-            index = f"https://pypi.org/simple/{package}/"
-            page = urlopen(index, timeout=60).read().decode()
-            link = re.search(rf'href="([^"]+-{re.escape(version)}\.tar\.gz)', page)[1]
-            archive = urlopen(urljoin(index, link), timeout=60).read()
-            subprocess.run(["tar", "-xzf", "-", "-C", directory], input=archive, check=True)
+            # Only source distributions contain tests. pip runs their build backends to read the
+            # metadata. Without build isolation, it uses the backends that `PACKAGES` pins.
+            options = ["--no-deps", "--no-binary", package, "--no-build-isolation"]
+            command = [*PIP, "download", *options, "--dest", directory, f"{package}=={version}"]
+            subprocess.run(command, check=True)
+            [archive] = Path(directory).iterdir()
+            subprocess.run(["tar", "-xzf", archive, "-C", directory], check=True)
+            archive.unlink()
         else:
             command = ["go", "mod", "download", "-json", f"{package}@{version}"]
             module = json.loads(subprocess.check_output(command, cwd=directory))["Dir"]
@@ -243,10 +245,10 @@ def run(library, server, attempt=1, only=()):
 def compare(library):
     """Prints the results of the library, and returns whether they are as expected."""
     _, version, files, at_least = LIBRARIES[library]
-    source = download(library)
     if files:
         install_pytest()
-    else:
+    source = download(library)
+    if not files:
         # Otherwise both runs would compile the same dependencies.
         subprocess.run(["go", "test", "-vet=off", "-c", "-o", os.devnull], cwd=source, check=True)
     with ThreadPoolExecutor() as pool:
