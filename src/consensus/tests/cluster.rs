@@ -1,4 +1,11 @@
 //! An in-process cluster for tests, and helpers for common requests.
+//!
+//! The cluster runs in virtual time, so a test needs `#[tokio::test(start_paused = true)]`. As in
+//! the simulation, all replicas run on the test's thread and write to their disks inline. The clock
+//! advances only when all tasks are idle, so a loaded host can neither cause an election nor make a
+//! timeout expire. In return, a loop that waits for another task must sleep.
+//!
+//! The exception is [`Cluster::three_on_threads`], for tests in which a thread blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -10,13 +17,15 @@ use lockring_core::{
     Owner, Reply, Request, RequestId, SessionId, TokenId, Ttl,
 };
 use tempfile::TempDir;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock::{self, ClusterClock};
 use crate::consensus::{
     Founder, MembershipError, NewCluster, OpenError, Options, ProposeError, RaftSettings, Replica,
 };
 use crate::network::{Certificate, Identity, Memory, PeerLimits};
+use crate::random;
 use crate::storage::Poison;
 use crate::storage::disk::{Disk, FaultDisk, RealDisk};
 use crate::storage::snapshots::Snapshots;
@@ -36,8 +45,17 @@ pub(super) struct Cluster {
     pub(super) network: Memory,
     /// Simulated disks of some nodes.
     pub(super) disks: BTreeMap<NodeId, FaultDisk>,
-    /// The WAL write mode for nodes that are started from now on.
-    pub(super) write_mode: WriteMode,
+    /// The tasks that write the nodes' logs in virtual time. A test can remove a node's task to
+    /// control the node's writes itself.
+    pub(super) log_writers: BTreeMap<NodeId, AbortOnDropHandle<()>>,
+    time: Time,
+}
+
+#[derive(Clone, Copy)]
+enum Time {
+    Virtual,
+    /// Each replica and each write-ahead log has its own thread, as in the server.
+    Real,
 }
 
 /// The initial peer address of a node.
@@ -69,41 +87,14 @@ pub(super) fn certificate(address: &str) -> Certificate {
 }
 
 impl Cluster {
-    /// Starts the initial members and waits for a leader.
-    pub(super) async fn begin(founders: &[NodeId], raft_settings: RaftSettings) -> Self {
-        Self::begin_on(
-            founders,
-            raft_settings,
-            BTreeMap::new(),
-            PeerLimits::default(),
-        )
-        .await
-    }
-
-    pub(super) async fn begin_on(
-        founders: &[NodeId],
-        raft_settings: RaftSettings,
-        disks: BTreeMap<NodeId, FaultDisk>,
-        limits: PeerLimits,
-    ) -> Self {
-        let mut cluster = Self {
-            raft_settings,
-            limits,
-            disks,
-            ..Self::without_nodes()
-        };
-        for id in founders {
-            cluster.start(*id).await;
-        }
-        cluster.nodes[&founders[0]]
-            .init(new_cluster(founders))
-            .await
-            .unwrap();
-        cluster.leader().await;
-        cluster
-    }
-
     pub(super) fn without_nodes() -> Self {
+        assert_eq!(clock::now(), clock::now(), "the test needs `start_paused`");
+        // On a seeded thread, blocking work runs inline.
+        random::set_seed(1);
+        Self::new(Time::Virtual)
+    }
+
+    fn new(time: Time) -> Self {
         Self {
             nodes: BTreeMap::new(),
             directories: BTreeMap::new(),
@@ -112,36 +103,59 @@ impl Cluster {
             limits: PeerLimits::default(),
             network: Memory::new(),
             disks: BTreeMap::new(),
-            write_mode: WriteMode::Thread,
+            log_writers: BTreeMap::new(),
+            time,
         }
+    }
+
+    /// Starts the initial members and waits for a leader.
+    pub(super) async fn begin(founders: &[NodeId], raft_settings: RaftSettings) -> Self {
+        let cluster = Self {
+            raft_settings,
+            ..Self::without_nodes()
+        };
+        cluster.init(founders).await
     }
 
     pub(super) async fn three() -> Self {
         Self::begin(&[1, 2, 3], RaftSettings::default()).await
     }
 
-    /// Three nodes, one of which has a simulated disk.
-    pub(super) async fn three_with_disk(
-        id: NodeId,
-        disk: FaultDisk,
-        raft_settings: RaftSettings,
-    ) -> Self {
-        let disks = BTreeMap::from([(id, disk)]);
-        Self::begin_on(&[1, 2, 3], raft_settings, disks, PeerLimits::default()).await
+    /// Three nodes, of which node 1 has a simulated disk.
+    pub(super) async fn three_with_disk(disk: FaultDisk) -> Self {
+        let mut cluster = Self::without_nodes();
+        cluster.disks.insert(1, disk);
+        cluster.init(&[1, 2, 3]).await
     }
 
     /// Three nodes with this limit for the messages between them.
     pub(super) async fn three_with_message_limit(body_bytes_max: usize) -> Self {
-        let limits = PeerLimits {
-            body_bytes_max,
-            ..PeerLimits::default()
-        };
-        // On a loaded host, large messages can delay pings, so use a longer election timeout.
-        let raft_settings = RaftSettings {
-            election_ms: 1_500,
-            ..RaftSettings::default()
-        };
-        Self::begin_on(&[1, 2, 3], raft_settings, BTreeMap::new(), limits).await
+        let mut cluster = Self::without_nodes();
+        cluster.limits.body_bytes_max = body_bytes_max;
+        cluster.init(&[1, 2, 3]).await
+    }
+
+    /// Three nodes that run in real time, of which node 1 has a simulated disk. A stalled disk
+    /// blocks the thread that writes to it, so these nodes cannot share the test's thread.
+    pub(super) async fn three_on_threads(disk: FaultDisk, stall_ms_max: u64) -> Self {
+        let mut cluster = Self::new(Time::Real);
+        cluster.disks.insert(1, disk);
+        // The long election timeout keeps a loaded host from causing an election.
+        cluster.raft_settings.election_ms = 3_000;
+        cluster.raft_settings.stall_ms_max = stall_ms_max;
+        cluster.init(&[1, 2, 3]).await
+    }
+
+    async fn init(mut self, founders: &[NodeId]) -> Self {
+        for id in founders {
+            self.start(*id).await;
+        }
+        self.nodes[&founders[0]]
+            .init(new_cluster(founders))
+            .await
+            .unwrap();
+        self.leader().await;
+        self
     }
 
     /// The current peer address of a node.
@@ -170,13 +184,16 @@ impl Cluster {
             None => Arc::new(RealDisk),
         };
 
-        let options = wal::Options {
+        let mut options = wal::Options {
             segment_bytes: 1 << 20,
             files: Maintenance::Inline,
-            queue_bytes_max: 256 << 10,
-            write_mode: self.write_mode,
             ..wal::Options::default()
         };
+        match self.time {
+            Time::Virtual => options.write_mode = WriteMode::Manual,
+            // A test can fill this queue quickly.
+            Time::Real => options.queue_bytes_max = 256 << 10,
+        }
         let snapshots = directory.path().join("snapshots");
         let snapshots = Snapshots::open(Arc::clone(&disk), &snapshots).unwrap();
         let path = directory.path().join("wal");
@@ -186,17 +203,25 @@ impl Cluster {
         let options = Options {
             identity: Arc::new(identity),
             raft_settings: self.raft_settings,
-            wal,
+            wal: wal.clone(),
             recovered,
             snapshots,
             history: None,
             transport: Arc::new(network),
             limits: self.limits,
-            clock: ClusterClock::default(),
+            clock: ClusterClock::simulated(clock::wall_ms),
             listen: address,
         };
 
-        let replica = Replica::open_on_dedicated_thread(options).await?;
+        let replica = match self.time {
+            Time::Virtual => {
+                let log_writer = AbortOnDropHandle::new(tokio::spawn(write_log(wal)));
+                let replica = Replica::open(options).await?;
+                self.log_writers.insert(id, log_writer);
+                replica
+            }
+            Time::Real => Replica::open_on_dedicated_thread(options).await?,
+        };
         self.nodes.insert(id, replica);
         Ok(())
     }
@@ -208,6 +233,7 @@ impl Cluster {
     pub(super) async fn stop(&mut self, id: NodeId) {
         let replica = self.nodes.remove(&id).unwrap();
         replica.shutdown().await;
+        self.log_writers.remove(&id);
     }
 
     /// Deletes a node's directory, so that the next start finds an empty one.
@@ -225,13 +251,13 @@ impl Cluster {
 
     /// Adds a node through a member.
     pub(super) async fn join(&self, by: NodeId, id: NodeId) {
-        let started = clock::instant();
+        let started = clock::now();
         // The change fails if there is no leader, or if the leader changes meanwhile.
         while let Err(error) = self.nodes[&by].join(id, api(id), self.address(id)).await {
             use MembershipError::{Indeterminate, Unready};
             assert!(matches!(error, Unready | Indeterminate(_)), "{error}");
             assert!(started.elapsed() < TIMEOUT);
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            sleep(Duration::from_millis(20)).await;
         }
     }
 
@@ -248,6 +274,13 @@ impl Cluster {
             agreed.then_some(*leader)
         })
         .await
+    }
+
+    /// Transfers leadership to node `id`, unless that node is the leader already.
+    pub(super) async fn make_leader(&self, id: NodeId) {
+        let leader = &self.nodes[&self.leader().await];
+        assert_eq!(leader.transfer(Some(id)).await, Ok(id));
+        assert_eq!(self.leader().await, id);
     }
 
     pub(super) async fn follower(&self) -> NodeId {
@@ -269,6 +302,14 @@ impl Cluster {
     }
 }
 
+/// Writes the queued requests of a log every few milliseconds, in place of the log's thread.
+async fn write_log(wal: Wal) {
+    loop {
+        sleep(Duration::from_millis(5)).await;
+        wal.write_batch();
+    }
+}
+
 /// Calls `look` until it returns a value.
 pub(super) async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let polling = async {
@@ -276,7 +317,7 @@ pub(super) async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T
             if let Some(seen) = look() {
                 return seen;
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            sleep(Duration::from_millis(5)).await;
         }
     };
     timeout(TIMEOUT, polling)
@@ -301,7 +342,7 @@ pub(super) fn request(replica: &Replica, op: Op) -> Command {
 /// Sends an operation, and retries it with the same request id until there is a reply.
 pub(super) async fn send(replica: &Replica, op: Op) -> Reply {
     let command = request(replica, op);
-    let started = clock::instant();
+    let started = clock::now();
     loop {
         match replica
             .propose(TokenId::default(), command.clone(), TIMEOUT / 4)
@@ -311,6 +352,7 @@ pub(super) async fn send(replica: &Replica, op: Op) -> Reply {
             Err(ProposeError::Stopped) => panic!("the replica has stopped"),
             Err(error) => assert!(started.elapsed() < TIMEOUT, "no reply: {error}"),
         }
+        sleep(Duration::from_millis(20)).await;
     }
 }
 

@@ -25,7 +25,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn member_that_has_lost_the_end_of_its_log_is_rejected() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -72,7 +72,7 @@ pub(super) fn recover(cluster: &Cluster, id: NodeId) {
     saved.create_cluster(disk, &directory, id, member).unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn recovered_node_does_not_start_without_its_snapshot() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     cluster.stop(1).await;
@@ -85,7 +85,7 @@ async fn recovered_node_does_not_start_without_its_snapshot() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_with_data_from_before_a_recovery_cannot_join() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
     cluster.stop(1).await;
@@ -107,7 +107,7 @@ async fn node_with_data_from_before_a_recovery_cannot_join() {
 
 /// After a recovery, the snapshot lists a single member. A node that replaces that member has the
 /// same ID, but must neither elect itself as the only voter nor reject the leader's certificate.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_member_at_a_recovery_can_be_replaced_later() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     cluster.stop(1).await;
@@ -131,7 +131,7 @@ async fn only_member_at_a_recovery_can_be_replaced_later() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replica_that_differs_from_the_majority_stops() {
     let raft_settings = RaftSettings {
         compare_interval_ms: 200,

@@ -20,7 +20,7 @@ use crate::consensus::net::snapshot_stream::{self, InstallError};
 use crate::consensus::raft::Vote;
 use crate::storage::snapshots::SnapshotReader;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn another_node_takes_over_when_the_leader_stops() {
     let mut cluster = Cluster::three().await;
     let survivor = cluster.follower().await;
@@ -38,9 +38,7 @@ async fn another_node_takes_over_when_the_leader_stops() {
     cluster.stop_all().await;
 }
 
-/// On a loaded host, the first election can fail, and the next one starts only after the election
-/// timeout. The test therefore requires only two of five failovers to be fast.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stopped_leader_is_replaced_before_the_election_timeout() {
     let raft_settings = RaftSettings {
         election_ms: 2_000,
@@ -48,23 +46,20 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
     };
     let mut cluster = Cluster::begin(&[1, 2, 3], raft_settings).await;
     cluster.agree().await;
-    let mut quick = 0;
-    for _ in 0..5 {
+    for round in 0..5 {
         let leader = cluster.leader().await;
         cluster.stop(leader).await;
-        let stopped = clock::instant();
+        let stopped = clock::now();
         cluster.leader().await;
-        if stopped.elapsed().as_millis() < 2_000 {
-            quick += 1;
-        }
+        let took = stopped.elapsed();
+        assert!(took < Duration::from_secs(2), "round {round}: {took:?}");
         cluster.start(leader).await;
         cluster.agree().await;
     }
-    assert!(quick >= 2, "{quick} of 5");
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn commands_take_effect_once_when_the_leader_stops() {
     let mut cluster = Cluster::three().await;
     let survivor = cluster.follower().await;
@@ -100,29 +95,25 @@ async fn commands_take_effect_once_when_the_leader_stops() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_session_expires_early_after_a_failover() {
     let mut cluster = Cluster::three().await;
     let survivor = cluster.follower().await;
     let ttl = Duration::from_millis(1_500);
-    let opened = clock::instant();
+    let opened = clock::now();
     let session = open_session(&cluster.nodes[&survivor], 1_500).await;
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
     let next = cluster.leader().await;
     let replica = &cluster.nodes[&next];
-    let ended_after = loop {
-        if replica.view(|machine| machine.session(session).is_err()) {
-            break opened.elapsed();
-        }
-        assert!(opened.elapsed() < TIMEOUT);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    };
+    let has_ended = || replica.view(|machine| machine.session(session).err());
+    eventually("the expiry", has_ended).await;
+    let ended_after = opened.elapsed();
     assert!(ended_after >= ttl, "{ended_after:?}");
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cluster_time_stops_without_a_leader() {
     let mut cluster = Cluster::three().await;
     open_session(&cluster.nodes[&1], 60_000).await;
@@ -133,7 +124,7 @@ async fn cluster_time_stops_without_a_leader() {
     let before = clock_of(&cluster, 1);
     cluster.stop_all().await;
     tokio::time::sleep(Duration::from_millis(700)).await;
-    let restarted = clock::instant();
+    let restarted = clock::now();
     for id in 1..=3 {
         cluster.start(id).await;
     }
@@ -147,7 +138,7 @@ async fn cluster_time_stops_without_a_leader() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn acknowledged_grants_survive_a_restart_of_all_nodes() {
     let mut cluster = Cluster::three().await;
     let session = open_session(&cluster.nodes[&2], 60_000).await;
@@ -173,7 +164,7 @@ async fn acknowledged_grants_survive_a_restart_of_all_nodes() {
 
 /// The leader must back off when it reopens the log stream to a stopped node, instead of retrying
 /// in a busy loop.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stopped_node_is_dialed_with_pauses() {
     let mut cluster = Cluster::three().await;
     let down = cluster.follower().await;
@@ -181,7 +172,7 @@ async fn stopped_node_is_dialed_with_pauses() {
     cluster.stop(down).await;
     let session = open_session(&cluster.nodes[&leader], 60_000).await;
     let before = cluster.network.refused();
-    let since = clock::instant();
+    let since = clock::now();
     let mut number = 0;
     while since.elapsed() < Duration::from_secs(1) {
         granted(&cluster.nodes[&leader], session, &format!("lock-{number}")).await;
@@ -189,18 +180,13 @@ async fn stopped_node_is_dialed_with_pauses() {
     }
     let dialed = cluster.network.refused() - before;
     // With backoff, there are a few attempts a second. Without it, there would be thousands.
-    let bound = 60 * (1 + since.elapsed().as_millis() / 1000);
-    assert!(
-        u128::from(dialed) < bound,
-        "{dialed} in {:?}",
-        since.elapsed()
-    );
+    assert!(dialed < 60, "{dialed} attempts");
     cluster.start(down).await;
     cluster.agree().await;
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_behind_the_purged_log_catches_up_by_snapshot() {
     let raft_settings = RaftSettings {
         snapshot_entries: 100,
@@ -249,7 +235,7 @@ async fn node_behind_the_purged_log_catches_up_by_snapshot() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn old_entries_are_deleted_when_they_have_too_many_bytes() {
     let raft_settings = RaftSettings {
         snapshot_entries: 100,
@@ -270,7 +256,7 @@ async fn old_entries_are_deleted_when_they_have_too_many_bytes() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn snapshots_are_requested_while_the_log_is_too_long() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let replica = &cluster.nodes[&1];
@@ -312,7 +298,7 @@ fn flip_a_bit(path: &Path) {
 }
 
 /// The leader must replace a corrupt snapshot instead of resending the same file forever.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_catches_up_although_the_snapshot_of_the_leader_is_damaged() {
     let raft_settings = RaftSettings {
         kept_entries: 0,
@@ -336,7 +322,7 @@ async fn node_catches_up_although_the_snapshot_of_the_leader_is_damaged() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn backup_of_an_idle_cluster_replaces_a_damaged_snapshot() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let replica = &cluster.nodes[&1];
@@ -384,7 +370,7 @@ fn large_command(session: SessionId, first: u32, locks: u32) -> Command {
     Command::from(op)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn large_entries_are_distributed_over_several_messages() {
     // Together, the commands below exceed this message limit of 2.6 MB.
     let mut cluster = Cluster::three_with_message_limit(5 << 19).await;
@@ -405,7 +391,7 @@ async fn large_entries_are_distributed_over_several_messages() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_that_cannot_commit_gives_up_leadership() {
     let mut cluster = Cluster::three_with_message_limit(48 << 10).await;
     let leader = cluster.leader().await;

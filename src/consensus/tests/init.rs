@@ -24,7 +24,7 @@ async fn init(replica: &Replica, founders: &[u64]) -> Result<(), String> {
         })
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn first_member_of_a_grown_cluster_creates_no_second_one_without_its_data() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     for id in [2, 3] {
@@ -44,7 +44,7 @@ async fn first_member_of_a_grown_cluster_creates_no_second_one_without_its_data(
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn majority_that_has_lost_its_data_creates_no_second_cluster() {
     let mut cluster = Cluster::three().await;
     for id in [4, 5] {
@@ -66,7 +66,7 @@ async fn majority_that_has_lost_its_data_creates_no_second_cluster() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_one_cluster_is_created_if_all_nodes_are_asked_at_once() {
     let mut cluster = Cluster::without_nodes();
     for id in [1, 2, 3] {
@@ -87,7 +87,7 @@ async fn only_one_cluster_is_created_if_all_nodes_are_asked_at_once() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cluster_is_not_created_without_one_of_its_members() {
     let mut cluster = Cluster::without_nodes();
     cluster.start(1).await;
@@ -100,7 +100,7 @@ async fn cluster_is_not_created_without_one_of_its_members() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nodes_of_two_clusters_with_the_same_name_refuse_each_other() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     cluster.start(2).await;
@@ -119,7 +119,7 @@ async fn nodes_of_two_clusters_with_the_same_name_refuse_each_other() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn old_nodes_stop_when_they_meet_the_recovered_cluster() {
     let mut cluster = Cluster::three().await;
     cluster.stop(1).await;

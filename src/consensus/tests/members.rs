@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_util::{FutureExt, poll};
 use lockring_core::level;
 use openraft::{ChangeMembers, EntryPayload, RaftLogReader};
-use tokio::time::sleep;
 
 use super::cluster::{Cluster, TIMEOUT, certificate, eventually, granted, open_session, peer};
+use crate::clock;
 use crate::consensus::raft::{Addresses, Member};
 use crate::consensus::{JoinStatus, MembershipError, RaftSettings};
 use crate::invariant::VIOLATED;
@@ -19,7 +19,6 @@ use crate::network::{
     AcknowledgedPositions, CallError, Certificate, ConnectedPeer, Dialer, FrameStream, Hello,
     Identity, Listener, PeerHandler, PeerLimits, Purpose, Rejection, Target, Trust,
 };
-use crate::storage::wal::WriteMode;
 
 /// The members and whether they vote, according to the node `by`.
 fn members(cluster: &Cluster, by: u64) -> Vec<(u64, bool)> {
@@ -41,7 +40,7 @@ async fn wait_until_outside(cluster: &Cluster, id: u64, why: &str) {
     eventually(why, is_outside).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nodes_join_and_leave() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let session = open_session(&cluster.nodes[&1], 60_000).await;
@@ -98,7 +97,7 @@ async fn nodes_join_and_leave() {
 }
 
 /// If the leader failed during joint consensus, nothing would complete the transition.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn voters_change_without_joint_consensus() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     for id in 2..=5 {
@@ -122,13 +121,13 @@ async fn voters_change_without_joint_consensus() {
 }
 
 /// The fix for the 2015 bug in single-server changes. openraft enforces it, and we rely on that.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_changes_no_members_before_it_commits_in_its_own_term() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     open_session(&cluster.nodes[&1], 60_000).await;
     cluster.stop(1).await;
-    cluster.write_mode = WriteMode::Manual;
     cluster.start(1).await;
+    cluster.log_writers.remove(&1);
     let inner = Arc::clone(&cluster.nodes[&1].inner);
 
     // Persist the vote, but not the first entry of the new term.
@@ -157,7 +156,7 @@ async fn leader_changes_no_members_before_it_commits_in_its_own_term() {
 }
 
 /// Figure 4.6 of Ongaro's dissertation: only the removed voter has the entry that removes it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removed_voter_campaigns_until_its_removal_is_committed() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
     let removed = cluster.leader().await;
@@ -181,7 +180,7 @@ async fn removed_voter_campaigns_until_its_removal_is_committed() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unsafe_or_outdated_membership_change_is_rejected() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -209,7 +208,7 @@ async fn unsafe_or_outdated_membership_change_is_rejected() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_that_does_not_support_the_next_entry_cannot_join() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     cluster.start(2).await;
@@ -225,7 +224,7 @@ async fn node_that_does_not_support_the_next_entry_cannot_join() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_does_not_use_the_feature_level_of_an_earlier_term() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -239,7 +238,7 @@ async fn leader_does_not_use_the_feature_level_of_an_earlier_term() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removed_leader_transfers_leadership_first() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -255,7 +254,7 @@ async fn removed_leader_transfers_leadership_first() {
 
 /// A leader that changes its address must end up as a voter again. If it removed and re-added
 /// itself, it would keep leading as a learner.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_that_gets_a_new_address_votes_again() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -273,7 +272,7 @@ async fn leader_that_gets_a_new_address_votes_again() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn last_voter_cannot_be_removed() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let refused = cluster.nodes[&1].remove(1).await.unwrap_err();
@@ -283,7 +282,7 @@ async fn last_voter_cannot_be_removed() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn voter_cannot_be_removed_if_the_others_have_no_majority() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -314,7 +313,7 @@ async fn voter_cannot_be_removed_if_the_others_have_no_majority() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn change_without_a_majority_fails_at_once_and_has_no_effect() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
     let leader = cluster.leader().await;
@@ -326,7 +325,7 @@ async fn change_without_a_majority_fails_at_once_and_has_no_effect() {
         (!replica.metrics().leads_majority).then_some(())
     })
     .await;
-    let started_at = std::time::Instant::now();
+    let started_at = clock::now();
     let removed = replica.remove(down).await;
     let moved = replica.join(down, "http://moved".into(), "moved".into());
     let added = replica.join(3, "http://node-3".into(), peer(3));
@@ -336,7 +335,8 @@ async fn change_without_a_majority_fails_at_once_and_has_no_effect() {
         assert!(error.to_string().contains("only 1 of 2 voters"), "{error}");
     }
     let took = started_at.elapsed();
-    assert!(took < TIMEOUT, "{took:?}");
+    // Each of the three changes waits 2 s for a majority.
+    assert!(took < Duration::from_secs(7), "{took:?}");
     cluster.start(down).await;
     let replica = &cluster.nodes[&cluster.leader().await];
     open_session(replica, 60_000).await;
@@ -344,7 +344,7 @@ async fn change_without_a_majority_fails_at_once_and_has_no_effect() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_effect() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -377,7 +377,7 @@ async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_ef
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leadership_is_transferred_to_the_requested_node() {
     let mut cluster = Cluster::three().await;
     for round in 0..3 {
@@ -389,14 +389,7 @@ async fn leadership_is_transferred_to_the_requested_node() {
             .keys()
             .find(|id| ![leader, to].contains(id))
             .unwrap();
-        let transferred = loop {
-            match cluster.nodes[&third].transfer(Some(to)).await {
-                // Its connection to the leader may not be open yet.
-                Err(MembershipError::Unready) => sleep(Duration::from_millis(20)).await,
-                transferred => break transferred,
-            }
-        };
-        assert_eq!(transferred, Ok(to));
+        assert_eq!(cluster.nodes[&third].transfer(Some(to)).await, Ok(to));
         assert_eq!(cluster.leader().await, to);
         let session = open_session(&cluster.nodes[&third], 60_000).await;
         granted(&cluster.nodes[&leader], session, &format!("round-{round}")).await;
@@ -409,7 +402,7 @@ async fn leadership_is_transferred_to_the_requested_node() {
 }
 
 /// Regression test: a node that had been re-elected resigned again for each queued request.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn queued_transfer_fails_if_the_term_has_ended() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -431,7 +424,7 @@ async fn queued_transfer_fails_if_the_term_has_ended() {
 }
 
 /// Regression test: a queue of failing transfers blocked membership changes for over a minute.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_one_transfer_is_admitted_at_a_time() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let replica = cluster.nodes[&cluster.leader().await].clone();
@@ -449,7 +442,7 @@ async fn only_one_transfer_is_admitted_at_a_time() {
 
 /// Regression test: the node gave definite answers, although the other nodes could have elected a
 /// new leader.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn isolated_leader_neither_confirms_nor_refuses_a_transfer() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
     let leader = cluster.leader().await;
@@ -467,7 +460,7 @@ async fn isolated_leader_neither_confirms_nor_refuses_a_transfer() {
 }
 
 /// Regression test: the error claimed that the target was lagging, and clients did not retry.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn transfer_fails_as_unready_if_the_leader_is_deposed_meanwhile() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -480,7 +473,7 @@ async fn transfer_fails_as_unready_if_the_leader_is_deposed_meanwhile() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leadership_is_not_transferred_to_a_node_that_is_down() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -499,7 +492,7 @@ async fn leadership_is_not_transferred_to_a_node_that_is_down() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn transfer_ends_early_if_the_next_leader_stops() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
     let leader = cluster.leader().await;
@@ -516,7 +509,7 @@ async fn transfer_ends_early_if_the_next_leader_stops() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
     let mut cluster = Cluster::three().await;
     let lost = cluster.follower().await;
@@ -553,7 +546,7 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
 
 /// A leader can add an empty node as a learner, replicate its log to that node, and fail before the
 /// membership entry is committed. The next leader then finds a rejoining node that is not empty.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejoining_node_that_already_has_entries_is_added() {
     let raft_settings = RaftSettings {
         auto_replace: true,
@@ -579,7 +572,7 @@ async fn rejoining_node_that_already_has_entries_is_added() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn returned_node_follows_a_leader_that_has_moved() {
     let mut cluster = Cluster::begin(&[1, 2, 3, 4, 5], RaftSettings::default()).await;
     let leader = cluster.leader().await;
@@ -597,13 +590,7 @@ async fn returned_node_follows_a_leader_that_has_moved() {
     cluster.moved.insert(moved);
     cluster.start(moved).await;
     cluster.join(leader, moved).await;
-    // Another node may win the election while the moved one still connects to the others.
-    let transferred = async {
-        while cluster.leader().await != moved {
-            let _ = cluster.nodes[&leader].transfer(Some(moved)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, transferred).await.unwrap();
+    cluster.make_leader(moved).await;
     let session = open_session(&cluster.nodes[&moved], 60_000).await;
 
     cluster.start(down).await;
@@ -656,7 +643,7 @@ impl PeerHandler for SilentNode {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn join_is_indeterminate_if_the_leader_changes_halfway() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -699,7 +686,7 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_without_data_accepts_members_that_have_moved() {
     let mut cluster = Cluster::without_nodes();
     cluster.start(1).await;

@@ -1,5 +1,5 @@
 //! Tests that run complete replicas in one process, with logs in temporary directories and an
-//! in-memory network.
+//! in-memory network. Nearly all of them run in virtual time; see [`cluster`].
 
 mod cluster;
 mod data_loss;

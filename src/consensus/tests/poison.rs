@@ -13,22 +13,10 @@ use super::cluster::{Cluster, TIMEOUT, eventually, granted, lock, open_session, 
 use crate::consensus::{ProposeError, RaftSettings};
 use crate::storage::disk::FaultDisk;
 
-/// Settings for a test that stalls a disk.
-///
-/// A node must persist its vote before it enters a new term, so an election during the stall would
-/// block the node. The long election timeout keeps a loaded host from causing an election.
-fn stall_settings(stall_ms_max: u64) -> RaftSettings {
-    RaftSettings {
-        election_ms: 3_000,
-        stall_ms_max,
-        ..RaftSettings::default()
-    }
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_with_a_failed_disk_stops_and_the_others_continue() {
     let disk = FaultDisk::new();
-    let mut cluster = Cluster::three_with_disk(1, disk.clone(), RaftSettings::default()).await;
+    let mut cluster = Cluster::three_with_disk(disk.clone()).await;
     let session = open_session(&cluster.nodes[&2], 60_000).await;
     disk.fail_sync_after(0);
     // Whichever node leads, this write reaches the failing disk.
@@ -54,14 +42,9 @@ async fn node_with_a_failed_disk_stops_and_the_others_continue() {
 #[tokio::test]
 async fn leader_whose_disk_hangs_shows_it_and_stops() {
     let disk = FaultDisk::new();
-    let mut cluster = Cluster::three_with_disk(1, disk.clone(), stall_settings(3_000)).await;
+    let mut cluster = Cluster::three_on_threads(disk.clone(), 3_000).await;
     let hanging = cluster.nodes[&1].clone();
-    let transferred = async {
-        while cluster.leader().await != 1 {
-            let _ = cluster.nodes[&2].transfer(Some(1)).await;
-        }
-    };
-    timeout(TIMEOUT, transferred).await.unwrap();
+    cluster.make_leader(1).await;
 
     let session = open_session(&hanging, 60_000).await;
     eventually("the newest entry is on disk", || {
@@ -103,11 +86,9 @@ async fn leader_whose_disk_hangs_shows_it_and_stops() {
 async fn follower_whose_disk_hangs_does_not_block() {
     let disk = FaultDisk::new();
     // The node must not stop because of the stall, however long the writes take on a loaded host.
-    let mut cluster = Cluster::three_with_disk(1, disk.clone(), stall_settings(u64::MAX)).await;
-    while cluster.leader().await == 1 {
-        let _ = cluster.nodes[&1].transfer(None).await;
-    }
-    let leader = cluster.nodes[&cluster.leader().await].clone();
+    let mut cluster = Cluster::three_on_threads(disk.clone(), u64::MAX).await;
+    cluster.make_leader(2).await;
+    let leader = cluster.nodes[&2].clone();
     let session = open_session(&leader, 60_000).await;
 
     disk.set_stalled(true);
@@ -137,7 +118,7 @@ async fn follower_whose_disk_hangs_does_not_block() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn panic_of_the_raft_task_is_reported() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let node = cluster.nodes[&1].clone();

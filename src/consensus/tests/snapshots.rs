@@ -9,20 +9,18 @@ use openraft::vote::RaftLeaderId;
 use super::cluster::{Cluster, eventually, granted, open_session, peer};
 use crate::consensus::net::snapshot_stream;
 use crate::consensus::raft::{EncodedEntry, LogId, Membership, SnapshotMeta, Vote};
-use crate::consensus::{RaftSettings, wire};
+use crate::consensus::wire;
 use crate::network::Target;
 use crate::storage::disk::{FaultDisk, Tear};
 use crate::storage::snapshots::{SnapshotName, Snapshots};
 
 /// A follower must truncate its conflicting entries before it publishes a received snapshot. In the
 /// opposite order, a crash between the two steps would leave the follower unable to start.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn power_failure_during_the_installation_of_a_snapshot_allows_a_restart() {
     let disk = FaultDisk::new();
-    let mut cluster = Cluster::three_with_disk(1, disk.clone(), RaftSettings::default()).await;
-    while cluster.leader().await != 1 {
-        let _ = cluster.nodes[&2].transfer(Some(1)).await;
-    }
+    let mut cluster = Cluster::three_with_disk(disk.clone()).await;
+    cluster.make_leader(1).await;
     let session = open_session(&cluster.nodes[&1], 600_000).await;
 
     // Node 1 appends many entries that are never committed.
@@ -74,7 +72,7 @@ async fn power_failure_during_the_installation_of_a_snapshot_allows_a_restart() 
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_snapshot_from_a_peer_is_rejected() {
     let mut cluster = Cluster::three().await;
     let leader = &cluster.nodes[&cluster.leader().await].inner;

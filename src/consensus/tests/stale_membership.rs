@@ -26,7 +26,7 @@ async fn stop_member(cluster: &mut Cluster, id: NodeId) {
 
 /// Removes a member, and stops it.
 async fn remove(cluster: &mut Cluster, by: NodeId, id: NodeId) {
-    let started = clock::instant();
+    let started = clock::now();
     loop {
         match cluster.nodes[&by].remove(id).await {
             Ok(()) | Err(MembershipError::NotFound(_)) => break,
@@ -75,9 +75,8 @@ async fn connect_until<T>(
     timeout(TIMEOUT, attempts).await.unwrap()
 }
 
-/// Waits until node `to` rejects node `from` as unknown. This may take multiple attempts: on a
-/// loaded host, a healthy node can briefly lose contact with its leader, and then accepts
-/// configured members.
+/// Waits until node `to` rejects node `from` as unknown. This may take multiple attempts, because a
+/// node accepts configured members until it is in contact with a leader.
 async fn wait_until_rejected(cluster: &Cluster, from: NodeId, to: NodeId) {
     connect_until(cluster, from, to, |result| {
         matches!(
@@ -106,7 +105,7 @@ async fn assert_rejection_is_no_removal(cluster: &Cluster, id: NodeId, by: NodeI
     assert_eq!(member.incarnation, cluster.directories[&id].1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stale_member_and_new_voter_elect_a_leader() {
     let mut cluster = Cluster::three().await;
     stop_member(&mut cluster, 3).await;
@@ -128,7 +127,7 @@ async fn stale_member_and_new_voter_elect_a_leader() {
 
 /// The removed node's membership is newer than the stale member's, but does not include the
 /// candidate either. That must not keep the stale member from accepting the candidate.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn membership_that_is_newer_but_also_stale_does_not_prevent_an_election() {
     let mut cluster = Cluster::three().await;
     stop_member(&mut cluster, 3).await;
@@ -148,7 +147,7 @@ async fn membership_that_is_newer_but_also_stale_does_not_prevent_an_election() 
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejection_by_a_member_that_knows_an_older_incarnation_is_no_removal() {
     let mut cluster = Cluster::begin(&[1, 2, 3, 4, 5], RaftSettings::default()).await;
     stop_member(&mut cluster, 3).await;
@@ -166,7 +165,7 @@ async fn rejection_by_a_member_that_knows_an_older_incarnation_is_no_removal() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removed_node_in_the_configuration_is_accepted_only_without_a_leader() {
     let mut cluster = Cluster::three().await;
     remove(&mut cluster, 1, 3).await;
@@ -188,7 +187,7 @@ async fn removed_node_in_the_configuration_is_accepted_only_without_a_leader() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn newer_membership_closes_the_connection_of_a_node_that_it_excludes() {
     let mut cluster = Cluster::three().await;
     stop_member(&mut cluster, 3).await;

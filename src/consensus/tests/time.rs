@@ -12,8 +12,8 @@ use crate::consensus::{MembershipError, RaftSettings};
 const QUIET: Duration = Duration::from_secs(3);
 
 /// The most cluster time that a leader failure may lose: the maximum age of the last entry while a
-/// deadline is pending, plus a margin for a loaded host.
-const LOST_MS_MAX: u64 = 2_500;
+/// deadline is pending.
+const LOST_MS_MAX: u64 = 1_000;
 
 /// Opens a session, so that a deadline is pending, and returns the time after a quiet period.
 async fn time_after_quiet_period(cluster: &Cluster) -> ClusterTime {
@@ -25,7 +25,7 @@ async fn time_after_quiet_period(cluster: &Cluster) -> ClusterTime {
 
 /// The next leader must resume from the time of the transfer. If it resumed from the last command,
 /// the idle time would be lost, and every lease would be extended by that time.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn quiet_time_counts_after_a_transfer_of_leadership() {
     let mut cluster = Cluster::three().await;
     let before = time_after_quiet_period(&cluster).await;
@@ -37,7 +37,7 @@ async fn quiet_time_counts_after_a_transfer_of_leadership() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn quiet_time_counts_after_the_removal_of_the_leader() {
     let mut cluster = Cluster::three().await;
     let before = time_after_quiet_period(&cluster).await;
@@ -49,7 +49,7 @@ async fn quiet_time_counts_after_the_removal_of_the_leader() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn quiet_time_counts_after_the_failure_of_the_leader() {
     let mut cluster = Cluster::three().await;
     let before = time_after_quiet_period(&cluster).await;
@@ -61,7 +61,7 @@ async fn quiet_time_counts_after_the_failure_of_the_leader() {
 }
 
 /// A node that shuts down tries to transfer its leadership first.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn quiet_time_counts_after_the_restart_of_a_single_node() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let before = time_after_quiet_period(&cluster).await;
@@ -73,7 +73,7 @@ async fn quiet_time_counts_after_the_restart_of_a_single_node() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_cluster_without_deadlines_writes_nothing() {
     let mut cluster = Cluster::three().await;
     let leader = &cluster.nodes[&cluster.leader().await];
@@ -82,15 +82,8 @@ async fn idle_cluster_without_deadlines_writes_nothing() {
     sleep(QUIET).await;
     assert!(leader.metrics().last_log_index > opened);
     send(leader, Op::Close(Close::done(session))).await;
-    loop {
-        let closed = leader.metrics();
-        sleep(QUIET).await;
-        let now = leader.metrics();
-        // On a busy machine, there can be an election, which adds entries.
-        if now.term == closed.term {
-            assert_eq!(now.last_log_index, closed.last_log_index);
-            break;
-        }
-    }
+    let closed = leader.metrics().last_log_index;
+    sleep(QUIET).await;
+    assert_eq!(leader.metrics().last_log_index, closed);
     cluster.stop_all().await;
 }

@@ -11,9 +11,10 @@ use lockring_core::{
 use super::cluster::{
     Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session, request, send,
 };
+use crate::clock;
 use crate::consensus::RaftSettings;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_node_accepts_commands_and_all_agree() {
     let mut cluster = Cluster::three().await;
     let mut fences = Vec::new();
@@ -30,7 +31,7 @@ async fn every_node_accepts_commands_and_all_agree() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_one_of_many_clients_gets_the_lock() {
     let mut cluster = Cluster::three().await;
     let attempts = cluster.nodes.values().flat_map(|replica| {
@@ -48,7 +49,17 @@ async fn only_one_of_many_clients_gets_the_lock() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+async fn concurrent_commands_share_a_log_entry() {
+    let mut cluster = Cluster::three().await;
+    let leader = &cluster.nodes[&cluster.leader().await];
+    let before = leader.metrics().last_log_index.unwrap();
+    join_all((0..32).map(|_| open_session(leader, 60_000))).await;
+    assert_eq!(leader.metrics().last_log_index, Some(before + 1));
+    cluster.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_tokens() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -75,7 +86,8 @@ async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_
     });
 
     let mut backlog = [(); 20].map(|()| Box::pin(propose(follower, "a", large.clone())));
-    // Poll each call only once for now, so that the backlog remains however fast the cluster is.
+    // Poll each call only once for now, so that the calls outside the window remain unsent. No
+    // other task runs during this loop, so no reply can make room in the window.
     for call in &mut backlog {
         assert_eq!(call.now_or_never(), None);
     }
@@ -88,12 +100,12 @@ async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_
 
     let revisions = join_all(backlog).await;
     let held_back = revisions.iter().filter(|revision| **revision > last);
-    assert!(held_back.count() >= 12, "{revisions:?}, {last}");
+    assert_eq!(held_back.count(), 20 - 8, "{revisions:?}, {last}");
 
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn follower_has_applied_a_command_before_it_replies() {
     let mut cluster = Cluster::three().await;
     let replica = &cluster.nodes[&cluster.follower().await];
@@ -107,7 +119,7 @@ async fn follower_has_applied_a_command_before_it_replies() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_barrier_shows_grants_of_other_nodes() {
     let mut cluster = Cluster::three().await;
     let writer = &cluster.nodes[&cluster.leader().await];
@@ -125,7 +137,7 @@ async fn read_barrier_shows_grants_of_other_nodes() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn all_nodes_publish_the_same_events_in_order() {
     let mut cluster = Cluster::three().await;
     let mut listeners: Vec<_> = cluster
@@ -162,26 +174,21 @@ async fn all_nodes_publish_the_same_events_in_order() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn session_expires_without_traffic_and_not_before_its_ttl() {
     let mut cluster = Cluster::three().await;
-    let started = crate::clock::instant();
-    let session = open_session(&cluster.nodes[&cluster.leader().await], 500).await;
-    let ended_after = loop {
-        // On a busy machine, there may be another leader by now.
-        let leader = &cluster.nodes[&cluster.leader().await];
-        if leader.view(|machine| machine.session(session).is_err()) {
-            break started.elapsed();
-        }
-        assert!(started.elapsed() < TIMEOUT);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    };
-    assert!(ended_after >= Duration::from_millis(500), "{ended_after:?}");
+    let started = clock::now();
+    let leader = &cluster.nodes[&cluster.leader().await];
+    let session = open_session(leader, 500).await;
+    let has_ended = || leader.view(|machine| machine.session(session).err());
+    eventually("the expiry", has_ended).await;
+    let ended_after_ms = started.elapsed().as_millis();
+    assert!((500..600).contains(&ended_after_ms), "{ended_after_ms} ms");
     cluster.agree().await;
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn commands_and_reads_fail_without_a_majority() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
@@ -212,7 +219,7 @@ async fn commands_and_reads_fail_without_a_majority() {
     cluster.stop_all().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unfinished_backup_is_not_reported_as_a_missing_leader() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let replica = &cluster.nodes[&1];
