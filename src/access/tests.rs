@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, Instant, advance, timeout};
 
 use super::Phase::{self, Receiving, Sending, Working};
 use super::budget::{Charge, ConnectionBudget, Lane, NodeBudget, TokenBudget};
@@ -35,7 +35,8 @@ async fn steps_meanwhile(
         budget.is_stream.store(true, Relaxed);
         let work = async move {
             for _ in 0..3 {
-                std::thread::sleep(STEP);
+                // One poll advances the clock, so that the whole step is charged to this poll.
+                let _ = advance(STEP).now_or_never();
                 steps.fetch_add(1, Relaxed);
                 yield_now().await;
             }
@@ -63,7 +64,7 @@ async fn steps_meanwhile(
     steps_during_task
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_with_many_busy_connections_lets_other_tasks_run() {
     let node = Arc::default();
     let first = Arc::default();
@@ -74,7 +75,7 @@ async fn client_with_many_busy_connections_lets_other_tasks_run() {
     assert!(shared <= 20, "{shared}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn request_does_not_wait_for_all_streams_of_its_client() {
     let steps = steps_meanwhile(&Arc::default(), &Arc::default(), true).await;
     assert!(steps <= 140, "{steps}");
@@ -84,7 +85,7 @@ async fn request_does_not_wait_for_all_streams_of_its_client() {
 async fn long_step_causes_no_pause_beside_another_token() {
     let slices = Slices::default();
     let started = Instant::now();
-    tokio::time::advance(STEP).await;
+    advance(STEP).await;
     let queue = slices.charge_step(started, None);
     assert_eq!(slices.wait(true, queue).await, started + STEP);
 }

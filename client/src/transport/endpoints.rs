@@ -384,8 +384,8 @@ mod tests {
         assert!(responds(7, 2));
     }
 
-    #[test]
-    fn failed_servers_are_avoided_although_they_are_named_as_leader() {
+    #[tokio::test(start_paused = true)]
+    async fn failed_servers_are_avoided_although_they_are_named_as_leader() {
         let endpoints = three();
         // Without a scheme, this is the same server.
         name_leader(&endpoints, "b:1");

@@ -174,6 +174,9 @@ async fn burst_of_locks_opens_few_sessions_at_a_time() {
             for open in batch.requests {
                 let _ = sender.send(open.idempotency_key);
             }
+        } else {
+            // A retry is sent without a batch if few other requests are in flight.
+            let _ = sender.send(request.key.clone());
         }
         Act::code(ErrorCode::Indeterminate)
     })
@@ -181,14 +184,14 @@ async fn burst_of_locks_opens_few_sessions_at_a_time() {
     let client = Client::builder().endpoint(&fake.url);
     let client = client.timeout(Duration::from_secs(3600)).build().unwrap();
 
-    // All calls begin before the server can answer one, because it runs on this thread.
+    // All calls start before the server can respond to one, because it runs on this thread.
     let locks = (0..1_000).map(|nth| client.lock(format!("lock-{nth}")).into_future());
     let mut locks: Vec<_> = locks.collect();
     for lock in &mut locks {
         assert!(futures_util::poll!(lock).is_pending());
     }
 
-    // No call ends, and its retries keep their key.
+    // No call completes, and all retries of a call have the same idempotency key.
     let mut calls = HashSet::new();
     for _ in 0..2_000 {
         calls.insert(keys.recv().await.unwrap());

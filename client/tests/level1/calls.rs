@@ -8,6 +8,7 @@ use lockring_client::wire::{
 };
 use lockring_client::{Client, Error, Fence, SessionId};
 
+use crate::clock::ignore_pauses;
 use crate::fake::{Act, Fake, Seen};
 
 const OPENED: &str = r#"{"session":"00000000000000000000000000000007","ttl_ms":10000,
@@ -352,12 +353,13 @@ async fn unreachable_server_is_skipped() {
 
 #[tokio::test]
 async fn silent_server_is_skipped() {
+    ignore_pauses();
     let silent = Fake::script([Act::Hang]).await;
     let fake = Fake::script([Act::ok(CLUSTER)]).await;
     let client = Client::builder()
         .endpoint(&*silent.url)
         .endpoint(&*fake.url)
-        .attempt_timeout(Duration::from_millis(50))
+        .attempt_timeout(Duration::from_millis(200))
         .build()
         .unwrap();
     client.admin().cluster().await.unwrap();
@@ -370,6 +372,7 @@ async fn silent_server_is_skipped() {
 /// the other. Meanwhile its sessions expired.
 #[tokio::test]
 async fn idle_connections_are_closed_after_a_timeout() {
+    ignore_pauses();
     let requests = AtomicUsize::new(0);
     let fake = Fake::start(move |request| {
         let were_dropped = requests.fetch_add(1, Ordering::Relaxed) >= 3;
@@ -472,6 +475,7 @@ async fn error_says_whether_the_request_may_have_had_an_effect() {
         "{error}"
     );
 
+    ignore_pauses();
     let fake = Fake::script([Act::Cut, Act::code(ErrorCode::Unready)]).await;
     let error = with_timeout(2, &fake.url)
         .release_lock("db", &release)

@@ -5,6 +5,8 @@
 mod api;
 mod batches;
 mod calls;
+#[path = "../../../tests/support/clock.rs"]
+mod clock;
 mod events;
 mod fake;
 mod rings;

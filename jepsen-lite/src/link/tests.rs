@@ -8,6 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
 
 use super::*;
+use crate::wait::wait_for;
 
 /// Generous, because these tests may run on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -120,6 +121,8 @@ async fn a_connection_that_lost_data_is_reset_when_the_link_is_restored() {
     ends.set(Flow::Dropped, Connections::Open);
     ends.near.write_all(b"lost").await.unwrap();
     ends.near.shutdown().await.unwrap();
+    let has_dropped = async || (ends.link.affected() > 0).then_some(());
+    wait_for("the loss", TIMEOUT, has_dropped).await.unwrap();
     assert!(is_silent(&mut ends.far).await);
     ends.restore();
     assert!(is_reset(&mut ends.far).await);

@@ -42,7 +42,7 @@ async fn raw(network: &Memory, bytes: &[u8]) -> Vec<u8> {
     back
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn garbage_is_refused_while_other_connections_continue() {
     let network = Memory::new();
     let node = Arc::default();
@@ -75,7 +75,7 @@ async fn reply_to(body: &[u8]) -> Vec<u8> {
     reply.body[8..].to_vec()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn peer_without_the_key_learns_only_the_protocol_version() {
     let version = hello::FORMAT.to_be_bytes();
     let hello = [&b"lockring"[..], &version, &[7; 200]].concat();
@@ -93,7 +93,7 @@ async fn peer_without_the_key_learns_only_the_protocol_version() {
 }
 
 /// A peer may be faulty even after a successful handshake.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn too_long_frame_ends_the_connection() {
     let network = Memory::new();
     let node = Arc::default();
@@ -238,7 +238,7 @@ async fn no_more_requests_are_read_from_a_caller_that_stops_reading() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_connections_do_not_block_peers() {
     let network = Memory::new();
     let node = Arc::default();

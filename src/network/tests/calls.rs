@@ -13,7 +13,7 @@ async fn pair() -> (Listener, Arc<TestNode>, Calls) {
     (listener, node, calls)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn call_returns_the_reply_or_the_error_of_the_peer() {
     let (_listener, _, calls) = pair().await;
     let answer = calls.call(ECHO, "hi".into(), TIMEOUT).await;
@@ -22,7 +22,7 @@ async fn call_returns_the_reply_or_the_error_of_the_peer() {
     assert_eq!(answer, Err(CallError::Remote("no leader".into())));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn slow_call_does_not_delay_others() {
     let (_listener, _, calls) = pair().await;
     let hanging = calls.clone();
@@ -56,7 +56,7 @@ async fn calls_start_in_order_and_get_their_own_replies() {
     assert_eq!(seen, bodies);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn call_timeout_does_not_end_the_connection() {
     let (_listener, _, calls) = pair().await;
     calls.call(ECHO, Bytes::new(), TIMEOUT).await.unwrap();
@@ -92,7 +92,7 @@ async fn slow_peer_keeps_its_connection() {
     other.abort();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn call_to_a_missing_peer_fails_at_once() {
     let network = Memory::new();
     let calls = dialer(&network, 1).calls(target(2, "nobody"), 0);
@@ -106,7 +106,7 @@ async fn call_to_a_missing_peer_fails_at_once() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn calls_succeed_after_a_restart_of_the_peer() {
     let network = Memory::new();
     let node = Arc::default();
@@ -162,7 +162,7 @@ async fn hint_ends_the_pause_between_attempts() {
     assert!(matches!(*link.borrow(), Link::Up(_)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn too_long_body_fails_only_its_own_call() {
     let (_listener, _, calls) = pair().await;
     let bytes_max = limits().body_bytes_max;
@@ -200,7 +200,7 @@ async fn thousands_of_concurrent_calls_succeed() {
     assert_eq!(answers.len(), 5_000);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shutdown_completes_calls_and_ends_streams() {
     let network = Memory::new();
     let node = Arc::default();
@@ -221,7 +221,7 @@ async fn shutdown_completes_calls_and_ends_streams() {
     assert!(dialer.handshake(&target(2, "two")).await.is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shutdown_does_not_wait_for_a_hanging_call() {
     let (listener, node, calls) = pair().await;
     let hanging = tokio::spawn(async move { calls.call(HANG, Bytes::new(), TIMEOUT * 6).await });

@@ -15,7 +15,7 @@ async fn handshake_after(change: impl FnOnce(&mut Identity)) -> Result<Welcome, 
     within(dialer.handshake(&target(2, "two"))).await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn member_is_accepted() {
     let welcome = Welcome {
         id: 2,
@@ -26,7 +26,7 @@ async fn member_is_accepted() {
     assert_eq!(handshake_after(|_| {}).await, Ok(welcome));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn different_identities_are_refused_with_the_reason() {
     let refused = |refusal| Err(CallError::Rejected(refusal));
     assert_eq!(
@@ -57,7 +57,7 @@ async fn different_identities_are_refused_with_the_reason() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hello_for_another_node_is_refused() {
     let network = Memory::new();
     let _listener = serve(&network, "two", &Arc::default()).await;
@@ -69,7 +69,7 @@ async fn hello_for_another_node_is_refused() {
     assert_eq!(result, Err(CallError::Rejected(refusal)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dialer_refuses_an_unexpected_incarnation() {
     let network = Memory::new();
     let _listener = serve(&network, "two", &Arc::default()).await;
@@ -93,7 +93,7 @@ async fn dialer_refuses_an_unexpected_incarnation() {
     assert_eq!(calls.call(ECHO, Bytes::new(), TIMEOUT).await, Err(expected));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn calls_succeed_after_the_peer_admits_the_node() {
     let network = Memory::new();
     let node = Arc::new(TestNode::default());
@@ -111,7 +111,7 @@ async fn calls_succeed_after_the_peer_admits_the_node() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn too_many_connections_are_refused() {
     let network = Memory::new();
     let node = Arc::new(TestNode::default());
@@ -136,7 +136,7 @@ async fn too_many_connections_are_refused() {
     within(room).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_with_another_key_is_refused() {
     let change_key = |identity: &mut Identity| identity.keys = [[1; 32]; 2];
     let refused = Err(CallError::Rejected(Rejection::Unauthenticated));

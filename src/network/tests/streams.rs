@@ -50,7 +50,7 @@ fn connected() -> (FrameStream, FrameStream, Arc<AtomicUsize>) {
     (framed(near), framed(Duplex::split(far)), writes)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn buffered_frames_are_written_together_and_in_order() {
     let (mut near, mut far, writes) = connected();
     let frames: Vec<Frame> = (0..100).map(|i| Frame::new(i, vec![i; 100])).collect();
@@ -65,7 +65,7 @@ async fn buffered_frames_are_written_together_and_in_order() {
     assert!(far.receiver.receive_ready().is_none());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn directions_are_independent() {
     let (near, far, _) = connected();
     let (mut near_sender, mut near_receiver) = near.split();

@@ -289,6 +289,9 @@ fn spare_segment_replaces_an_unfilled_one() {
         );
         append(&wal, next..next + 1).unwrap();
         next += 1;
+        // With fast fsyncs, the loop could otherwise fill the segment while the maintenance thread
+        // is not scheduled.
+        std::thread::sleep(std::time::Duration::from_millis(1));
     }
 
     let lengths = lengths();
